@@ -1,6 +1,8 @@
 """Which files count as code beside those of the fingerprint, and whether they are the ones that run."""
 
+import marshal
 import os
+import pathlib
 import py_compile
 import socket
 import sys
@@ -146,14 +148,38 @@ def test_a_schema_that_changed_after_the_import_is_noticed(project, column):
     assert bool(source_of(machine).stale) == (column == "b")
 
 
-def test_stale_bytecode_is_noticed(project):
-    project.write({"bank.py": bank(top="RATE = 30")})
+@pytest.mark.parametrize(
+    ("old", "new"),
+    [
+        ("30", "60"),
+        ("a + b", "a - b"),
+        ("a - b", "b - a"),
+        ("a < b", "a > b"),
+        ("a and b", "a or  b"),
+        ("a(b)", "a[b]"),
+        ("f(g(a), b)", "f(g(a, b))"),
+        ("f'{a!r}'", "f'{a!s}'"),
+    ],
+)
+def test_stale_bytecode_is_noticed(project, old, new):
+    project.write({"bank.py": bank(top=f"def rate(a, b): return {old}")})
     path = project.directory / "bank.py"
     cached, before = py_compile.compile(path), path.stat()
-    project.write({"bank.py": bank(top="RATE = 60")})
+    project.write({"bank.py": bank(top=f"def rate(a, b): return {new}")})
     os.utime(path, ns=(before.st_atime_ns, before.st_mtime_ns))
     project.forget()
     assert f"delete {cached}" in source_of(__import__("bank").Bank).stale
+
+
+def test_bytecode_of_another_patch_release_of_python_is_not_stale(project):
+    project.write({"bank.py": bank(top="pass\nRATE = 30")})
+    cached = pathlib.Path(py_compile.compile(project.directory / "bank.py"))
+    header, code = cached.read_bytes()[:16], marshal.loads(cached.read_bytes()[16:])
+    other = compile(bank(top="\nRATE = 30"), code.co_filename, "exec")
+    assert other.co_code != code.co_code
+    cached.write_bytes(header + marshal.dumps(other))
+    project.forget()
+    assert source_of(__import__("bank").Bank).stale == ""
 
 
 PLUGIN = """

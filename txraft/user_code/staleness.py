@@ -10,6 +10,7 @@ from __future__ import annotations
 import contextlib
 import datetime as dt
 import decimal
+import dis
 import hashlib
 import os
 import types
@@ -23,6 +24,8 @@ from txraft.user_code.loaded import STARTED_NS, globals_of, note_of
 
 _SCALARS = (bool, int, float, complex, str, bytes, decimal.Decimal, dt.date, dt.timedelta)
 _MAX_DEPTH = 8
+_WITH_OPERAND = {*dis.hasconst, *dis.hasname, *dis.haslocal, *dis.hasfree}
+_OPERATIONS = ("UNARY_", "BINARY_", "BUILD_", "CALL", "FORMAT_", "CONVERT_", "UNPACK_")
 
 
 def why_stale(module: Module) -> str:
@@ -97,8 +100,7 @@ def _text_of(value: Any, depth: int = 0) -> str:
     if kind in _SCALARS:
         return "/" if kind is str and os.path.isabs(value) else ascii(value)
     if kind is types.CodeType:
-        texts = [ascii(each) if type(each) is str else _text_of(each) for each in value.co_consts]
-        return ascii([value.co_code, value.co_names, value.co_varnames]) + ",".join(texts)
+        return ",".join(_steps_of(value))
     if issubclass(kind, dict):
         value = value.items()
     elif fields := getattr(kind, "__match_args__", None):
@@ -110,3 +112,22 @@ def _text_of(value: Any, depth: int = 0) -> str:
         return ""
     texts = [f"({_text_of(each, depth + 1)})" for each in value] if depth < _MAX_DEPTH else []
     return "".join(sorted(texts) if issubclass(kind, set | frozenset) else texts)
+
+
+def _steps_of(code: types.CodeType) -> Iterator[str]:
+    """
+    Yield the names, constants, operators and conditions of a code, in their order.
+
+    The other instructions differ between patch releases of Python, which use each other's cached bytecode.
+    """
+    for each in dis.get_instructions(code):
+        if each.argrepr == "''" or each.opname == "BUILD_STRING":
+            # Early releases of 3.12 add an empty text to some f-strings.
+            continue
+        if each.opcode in _WITH_OPERAND:
+            value = code.co_consts[each.arg or 0] if each.opcode in dis.hasconst else each.argval
+            yield _text_of(value) if type(value) in (types.CodeType, frozenset) else ascii(value)
+        elif each.opname.endswith("_OP") or each.opname.startswith(_OPERATIONS):
+            yield f"{each.opname} {each.arg}"
+        elif "_IF_" in each.opname or each.opname.startswith(("RETURN_", "RAISE_")):
+            yield each.opname
