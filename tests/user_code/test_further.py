@@ -138,6 +138,13 @@ def test_a_file_that_changed_after_the_import_is_noticed(project, edits, refused
     assert os.path.basename(source_of(machine).stale.partition(" has changed")[0]) == refused
 
 
+def test_a_refusal_names_the_value_that_differs(project):
+    top = HERE + "PRICES = (HERE / 'prices.json').read_text()"
+    machine = project.load("bank:Bank", {"bank.py": bank(top=top), "prices.json": "3"})
+    project.write({"prices.json": "5"})
+    assert "another bank.PRICES." in source_of(machine).stale
+
+
 @pytest.mark.parametrize("column", ["a", "b"])
 def test_a_schema_that_changed_after_the_import_is_noticed(project, column):
     source = bank(top=HERE + "from txraft.parts import Database")

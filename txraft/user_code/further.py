@@ -172,8 +172,12 @@ def _staleness(modules: Collection[Module], findings: Findings, request: Request
     for name, fresh in survey(request).values.items():
         own = staleness.values_of(name)
         # A value such as `time.time()` differs between any two imports.
-        if any(own.get(key, each) != each == again().get(name, {}).get(key) for key, each in fresh.items()):
-            yield staleness.replaced(touched[name])
+        for key, each in fresh.items():
+            if own.get(key, each) != each == again().get(name, {}).get(key):
+                yield (
+                    f"{staleness.replaced(touched[name])}. A fresh import gives another {name}.{key.split()[0]}. If "
+                    "your program itself writes that file, let it do so before it imports txraft"
+                )
 
 
 class _Graph:
