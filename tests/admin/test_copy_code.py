@@ -176,6 +176,16 @@ def test_the_copy_of_an_installed_wheel_lands_in_the_package_of_its_project(proj
     project.write(files)
 
 
+def test_the_project_is_found_from_one_of_its_subdirectories(project, tmp_path, monkeypatch):
+    files = {"shop/__init__.py": "", "shop/bank.py": bank()}
+    project.write({f"src/{name}": text for name, text in files.items()} | {"pyproject.toml": ""})
+    Project(tmp_path, monkeypatch, "site-packages").write(files)
+    monkeypatch.chdir(project.directory / "src/shop")
+    assert main(["copy-code", "shop.bank:Bank"]) == 0
+    assert [*tmp_path.rglob("*_v1")] == [project.directory / "src/shop/bank_v1"]
+    project.write(files)
+
+
 READING = """
 import glob, importlib.metadata, os, pathlib, pkgutil, runpy, threading
 from importlib.resources import files

@@ -144,7 +144,9 @@ def _stem_for(home: Module) -> str:
 
 def _in_project(package: str, directory: pathlib.Path) -> pathlib.Path:
     """Return where a package is edited. The class may have been imported from the installed wheel."""
-    places = (pathlib.Path.cwd().joinpath(top, *package.split(".")) for top in ("src", ""))
+    here = pathlib.Path.cwd()
+    projects = [each for each in (here, *here.parents) if any(os.path.isfile(each / name) for name in _PROJECT_FILES)]
+    places = (each.joinpath(top, *package.split(".")) for each in (here, *projects[:1]) for top in ("src", ""))
     return next((each for each in places if any(each.glob("*.py"))), directory)
 
 
