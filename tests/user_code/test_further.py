@@ -138,6 +138,15 @@ def test_a_file_that_changed_after_the_import_is_noticed(project, edits, refused
     assert os.path.basename(source_of(machine).stale.partition(" has changed")[0]) == refused
 
 
+def test_a_program_may_change_its_settings_and_touch_a_file_that_the_import_has_read(project):
+    top = HERE + "PRICES = (HERE / 'prices.json').read_text()\nDEBUG, LIMITS = False, {'a': 1}"
+    machine = project.load("bank:Bank", {"bank.py": bank(top=top), "prices.json": "3"})
+    module = __import__("bank")
+    module.DEBUG, module.LIMITS["b"] = True, 2
+    (project.directory / "prices.json").chmod(0o600)
+    assert source_of(machine).stale == ""
+
+
 def test_a_refusal_names_the_value_that_differs(project):
     top = HERE + "PRICES = (HERE / 'prices.json').read_text()"
     machine = project.load("bank:Bank", {"bank.py": bank(top=top), "prices.json": "3"})

@@ -170,10 +170,10 @@ def _staleness(modules: Collection[Module], findings: Findings, request: Request
     request = msgspec.structs.replace(request, compared=[*touched])
     again = functools.cache(lambda: survey(request).values)
     for name, fresh in survey(request).values.items():
-        own = staleness.values_of(name)
+        own, first = staleness.values_of(name), staleness.values_of(name, as_imported=True)
         # A value such as `time.time()` differs between any two imports.
         for key, each in fresh.items():
-            if own.get(key, each) != each == again().get(name, {}).get(key):
+            if each not in (own.get(key, each), first.get(key)) and each == again().get(name, {}).get(key):
                 yield (
                     f"{staleness.replaced(touched[name])}. A fresh import gives another {name}.{key.split()[0]}. If "
                     "your program itself writes that file, let it do so before it imports txraft"

@@ -18,14 +18,17 @@ from typing import Any, NamedTuple
 STARTED_NS = time.time_ns()
 """When txraft was imported. No machine is older."""
 
+_MAX_ITEMS = 1000
+
 
 class Note(NamedTuple):
-    """A module's file, soon after its import."""
+    """A module's file, soon after its import. `constants` are its plain values, which the program may change later."""
 
     spec: object
     data: bytes
     inode: int
     time_ns: int
+    constants: dict[str, Any]
 
 
 _notes: dict[str, Note] = {}
@@ -50,7 +53,18 @@ def take_notes(kind: type) -> None:
             continue
         if name.partition(".")[0] == top or not (path.startswith(platform) or "-packages/" in path):
             with contextlib.suppress(OSError), io.FileIO(path) as file:
-                _notes[name] = Note(_import_of(name), file.readall(), os.fstat(file.fileno()).st_ino, time.time_ns())
+                inode = os.fstat(file.fileno()).st_ino
+                _notes[name] = Note(_import_of(name), file.readall(), inode, time.time_ns(), _constants_in(space))
+
+
+def _constants_in(space: dict[str, Any]) -> dict[str, Any]:
+    found = {}
+    for key, value in [*space.items()]:
+        if type(value) in (dict, list, set) and len(value) <= _MAX_ITEMS and not key.startswith("__"):
+            found[key] = value.copy()
+        elif type(value) in (bool, int, float, str, tuple) or type(value).__module__ in ("decimal", "datetime"):
+            found[key] = value
+    return found
 
 
 def note_of(name: str) -> Note | None:

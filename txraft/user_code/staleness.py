@@ -69,13 +69,17 @@ def may_be_newer(path: str, root: Module) -> bool:
         return True
 
 
-def values_of(name: str) -> dict[str, str]:
+def values_of(name: str, as_imported: bool = False) -> dict[str, str]:
     """
     Return a hash of each constant and function of an imported module, to compare it with a fresh import.
 
     This leaves out None and empty containers, which a program often fills after the import.
+
+    :param as_imported: undo what the program has changed since, as far as that was noted.
     """
     space, hashes = globals_of(name), {}
+    if as_imported and (note := note_of(name)):
+        space = space | note.constants
     is_rewritten = type(space.get("__loader__")).__module__.startswith(("_pytest", "typeguard", "beartype"))
     for key, value in _members([*space.items()] if not is_rewritten else (), name, ""):
         with contextlib.suppress(Exception):
