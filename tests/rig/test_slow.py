@@ -60,6 +60,6 @@ def test_the_gate_runs_the_slow_tests_that_a_plain_pytest_leaves_out(tmp_path: p
 
     plain = collected()
     assert (name in plain, "::test_new" in plain, "`pytest --slow`" in plain) == (False, True, True)
-    [of_gate] = re.findall(r'stage "quick and slow tests" pytest \S+ (.*) \|\|', (ROOT / ".ci" / "run").read_text())
+    [of_gate] = re.findall(r'stage "slow tests" pytest \S+ (.*) \|\|', (ROOT / ".ci" / "run").read_text())
     assert name in collected(*of_gate.split())
     assert name in collected("-m", "not process")
