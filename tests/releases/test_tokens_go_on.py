@@ -150,6 +150,8 @@ def test_tokens_rise_after_each_restore_and_recovery_but_not_after_a_restart(tmp
 
     other = site.server("other", free_ports(3))
     other.start(stack)
+    status = [*RAFTCTL, "status", "--config", "raft.conf"]
+    wait_until(lambda: "passive" in run(status, other.directory).stdout, "the new server answers")
     raftctl(server, "add", f"127.0.0.1:{other.rpc_port}")
     other.kill()
     server.kill()
