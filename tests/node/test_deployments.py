@@ -277,6 +277,15 @@ def test_servers_whose_code_differs_never_stall_the_cluster_with_a_full_log():
     world.wait(lambda: len(world.told) > 250, 20)
 
 
+def test_standbys_whose_logs_fill_before_any_check_take_a_snapshot():
+    world = World(snapshot_log_bytes=1000, snapshot_ratio=0, check_percent=0)
+    for name in ("s1", "s2"):
+        world.deploy(name, capped)
+    world.node("s3").replicas.hurry = lambda: None
+    world.keep_selling([5000])
+    world.wait(lambda: len(world.told) > 150, 10)
+
+
 def test_a_new_member_does_not_keep_its_replay_of_the_old_codes_entries():
     world = with_a_past(passive=1, log_keep_entries=1000)
     for name in world.ids:

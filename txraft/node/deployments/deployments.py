@@ -147,6 +147,7 @@ class Deployments:
             replay=self._replays.progress,
             has_migrated=self._has_migrated,
             is_quarantined=server.is_quarantined,
+            is_log_full=self._snapshots.limit.is_held,
             is_paused=self._replicas.holds_state,
             is_leaving=self.is_leaving,
             is_handing_over=self._is_handing_over,

@@ -114,6 +114,7 @@ class Facts(Struct, frozen=True, kw_only=True):
     :ivar served_index: see `Standing`.
     :ivar has_migrated: a migration has just replaced its code. A migration does so on all servers at the same entry.
     :ivar is_paused: it applies nothing, since its state is being compared or saved.
+    :ivar is_log_full: as a follower, it stores no entries until it has a newer snapshot.
     :ivar is_handing_over: it is stopping, and is the last voter with the active code.
     :ivar may_accept: `accept_changed_code` names its code, and no command has come since its start.
     :ivar has_waited: it has had a leader for `wait_s`, and no voter has served meanwhile.
@@ -143,6 +144,7 @@ class Facts(Struct, frozen=True, kw_only=True):
     has_migrated: bool = False
     is_quarantined: bool = False
     is_paused: bool = False
+    is_log_full: bool = False
     is_leaving: bool = False
     is_handing_over: bool = False
     may_accept: bool = False
@@ -639,7 +641,12 @@ def wish_of(facts: Facts, last: Result, was_compared: bool, needs_snapshot: bool
     :param was_compared: whether a check has compared it since it has caught up.
     :param needs_snapshot: its log is due to be compacted, which only a confirmed server can do.
     """
-    if not facts.unconfirmed or facts.is_paused or facts.replay is Replay.RUNNING:
+    if not facts.unconfirmed or facts.replay is Replay.RUNNING:
+        return ""
+    if facts.is_log_full:
+        # It couldn't store a check. If the majority's logs are full, none would even be committed.
+        return SNAPSHOT
+    if facts.is_paused:
         return ""
     leader = facts.others.get(facts.leader_id or "")
     is_switch_near = leader is not None and leader.is_leaving and not is_served(facts)
