@@ -122,7 +122,7 @@ def test_checks_are_paced_by_their_cost_on_the_slowest_server(cost_s, percent, c
     slow = followers(cluster)[0]
     digester = cluster.node(slow).replicas.digester
     digest = digester.digest
-    digester.digest = lambda size: digest(size).addCallback(lambda found: Digest(found.parts, int(cost_s * 1000)))
+    digester.digest = lambda *how: digest(*how).addCallback(lambda found: Digest(found.parts, int(cost_s * 1000)))
     seen = {check(cluster).index}
     for _ in range(100):
         write(cluster)
@@ -174,7 +174,7 @@ def test_a_server_that_replays_its_log_digests_only_at_the_last_check_and_correc
     restart(cluster, odd)
     digester = cluster.node(odd).replicas.digester
     digest = digester.digest
-    digester.digest = lambda size: digests.append(size) or digest(size)
+    digester.digest = lambda *how: digests.append(how) or digest(*how)
     cluster.run(2)
     assert (len(digests), shown(cluster).quarantined) == (1, (odd,))
 

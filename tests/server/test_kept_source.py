@@ -207,10 +207,12 @@ async def test_a_child_that_cannot_repeat_a_command_says_why(project, body, sent
 
 @in_asyncio
 async def test_an_older_copy_is_tried_if_the_newest_fails(project):
-    files = {"shop/__init__.py": "", "shop/bank.py": bank()}
+    # A docstring doesn't count, so both copies have the active code, and neither is deleted.
+    check = f"assert not ({IN_CHILD} and __doc__), 'no settings'"
+    files = {"shop/__init__.py": check, "shop/bank.py": bank()}
     async with project.serving(project.load("shop.bank:Bank", files)):
         pass
-    machine = project.load("shop.bank:Bank", {"shop/__init__.py": f"assert not {IN_CHILD}, 'no settings'"})
+    machine = project.load("shop.bank:Bank", {"shop/__init__.py": f"'Fails.'\n{check}"})
     async with project.serving(machine) as server:
         first, _ = project.kept()
         await outcome(server.node.kept_code.probe(entry_of(code_of(machine).fingerprint)))
