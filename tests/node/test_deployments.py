@@ -277,6 +277,15 @@ def test_servers_whose_code_differs_never_stall_the_cluster_with_a_full_log():
     world.wait(lambda: len(world.told) > 250, 20)
 
 
+def test_a_standby_that_differs_gets_a_snapshot_before_its_log_is_full():
+    world = World(snapshot_log_bytes=1000, snapshot_ratio=0)
+    world.deploy("s1", capped)
+    world.keep_selling([5000], pause_s=0.5)
+    snapshots = world.node("s1").snapshots
+    world.wait(lambda: snapshots.receiver.received_count or snapshots.limit.is_reached)
+    assert not snapshots.limit.is_reached
+
+
 def test_standbys_whose_logs_fill_before_any_check_take_a_snapshot():
     world = World(snapshot_log_bytes=1000, snapshot_ratio=0, check_percent=0)
     for name in ("s1", "s2"):
