@@ -32,7 +32,8 @@ class Club(Machine):
     def names(self) -> list[str]:
         return [self.newest, *(name for (name,) in self.db.execute("SELECT name FROM people ORDER BY id"))]
 """
-SETTINGS = "state_machine=bank:Club", "min_election_timeout=1000", "max_election_timeout=2000"
+# After a check, the backup would need one more snapshot than the test counts.
+SETTINGS = "state_machine=bank:Club", "min_election_timeout=1000", "max_election_timeout=2000", "check_percent=0"
 GONE = "Rumpelstiltskin"
 
 
