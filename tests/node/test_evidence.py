@@ -267,7 +267,7 @@ def test_the_order_of_a_dict_survives_the_switch(end):
     world = midway(check_percent=5)
     world.sell(1)
     world.run(4)
-    assert world.is_ready("s1")
+    assert world.is_ready("s1") and world.node("s3").replicas.status().result == "equal"
     getattr(world, end)("s3")
     world.wait(lambda: world.all_serve(reordered))
     assert order_of_receipts(world) == {(0, 1)}

@@ -134,6 +134,11 @@ class State:
         return self.code.builds if self.code else {}
 
     @property
+    def unequal_index(self) -> int:
+        """Like `unconfirmed_index`, for the entries after the last equal digest."""
+        return self._since_equal[1]
+
+    @property
     def is_equal(self) -> bool:
         """Whether the state is confirmed, or at least `==` to a confirmed one."""
         return not self._since_equal[0]

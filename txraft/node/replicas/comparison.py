@@ -245,6 +245,9 @@ class Replicas:
             self.on_compared(raft)
             if self._snapshots.is_due:
                 self._snapshots.take().addErrback(lambda _: None)
+        elif found.is_equal:
+            # The regular comparison needs only `==`. But this exact digest must not confirm another server.
+            self._report = msgspec.structs.replace(own, exact=msgspec.UNSET)
         else:
             parts = found.parts or msgspec.UNSET
             self._report = self._new_report(own.index, problem=_UNCONFIRMED, cost_ms=own.cost_ms, changed_parts=parts)
@@ -365,7 +368,7 @@ class Replicas:
         if self._digesting or self._confirming or self.rebuild_index or raft.server_id not in current.check.members:
             return
         known, own = current.reports.get(raft.server_id), self._report
-        if own is not None and not own.problem and 0 < self._state.unconfirmed_index <= own.index:
+        if own is not None and not own.problem and 0 < self._state.unequal_index <= own.index:
             # An entry after the check has shown that this code wasn't the active one.
             own = None
         # After a restore, ask for a new check. The restored state was never compared, whatever this server has reported

@@ -2,7 +2,7 @@
 Confirms a state that changed code has made, by comparing its digest with that of a confirmed server (a *witness*).
 
 The unconfirmed server pauses at a check, digests its state, and looks ahead in its log for the reports on that check.
-It serves no clients anyway, so the pause delays none. A server reports a digest only for a confirmed state. So each
+It serves no clients anyway, so the pause delays none. A server reports only a confirmed state's digest. So each
 digest in a log can confirm another server, even years later.
 
 The regular digest compares like `==`. But a command can also see the order of a dict, for example. So during a rollout,
