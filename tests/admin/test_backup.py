@@ -8,6 +8,7 @@ import io
 import json
 import os
 import random
+import socket
 import tempfile
 from typing import Any
 
@@ -24,8 +25,10 @@ from tests.support.changes import outcome
 from tests.support.raftctl import SimulatedTestCase, Terminal
 from tests.support.snapshot_cases import CHUNKS, encoded, meta
 from txraft.admin.cli import backup, raftctl
+from txraft.admin.cli.backup_stream import open_stream
 from txraft.admin.cli.connection import Target, carry_out
 from txraft.admin.cli.screen import Screen
+from txraft.errors import DamagedSnapshot, TxraftError
 from txraft.storage.files import FileSystem
 from txraft.storage.snapshot_file import SnapshotFileReader, verify
 from txraft.testing.world.disk import FakeDisk, Halted
@@ -73,13 +76,13 @@ class OneServer:
         return succeed(self.response) if url.endswith("/backup") else Deferred()
 
 
-def saved(server, files, path=FILE, is_forced=False, is_json=False, err=None, seconds=0.0):
+def saved(server, files, path=FILE, is_forced=False, is_json=False, err=None, seconds=0.0, stream=None):
     """Save a backup. Return the exit status, stdout and stderr."""
     out, err, clock = io.StringIO(), err or io.StringIO(), Clock()
     screen = Screen(out, err, is_json)
 
     async def work(client: Any, screen: Screen) -> int:
-        return await backup.save(client, screen, path, None, is_forced, files)
+        return await backup.save(client, screen, path, None, is_forced, files, stream)
 
     ended: list[Any] = []
     done = carry_out(work, Target(("a:29998",)), screen, server, clock, 10.0)
@@ -243,6 +246,62 @@ def test_a_crash_leaves_the_old_or_the_new_backup(keep):
             files.crash(keep)
             outcomes.add(files.read_file(FILE))
     assert outcomes == {b"last monday", DATA}
+
+
+# -- streams
+
+
+@pytest.mark.parametrize("is_forced", [False, True])
+def test_a_named_pipe_gets_the_backup_and_stays_a_pipe(tmp_path, is_forced):
+    os.mkfifo(pipe := tmp_path / "pipe")
+    with open(os.open(pipe, os.O_RDONLY | os.O_NONBLOCK), "rb") as reader:
+        with open_stream(str(pipe), is_forced) as stream:
+            status, out, _ = saved(OneServer(), FileSystem(), str(pipe), is_forced, stream=stream)
+        assert (status, reader.read(), out.endswith("verified.\n")) == (0, DATA, True)
+    assert pipe.is_fifo() and os.listdir(tmp_path) == ["pipe"]
+
+
+def test_a_stream_that_is_damaged_or_cut_fails_and_is_no_backup(tmp_path):
+    flipped = [DATA[:at] + bytes([DATA[at] ^ 4]) + DATA[at + 1 :] for at in range(0, len(DATA), 290)]
+    for server in (*map(OneServer, (*flipped, DATA[:-1], DATA + b"x", b"")), OneServer(stop=2500)):
+        with open(tmp_path / "out", "wb") as file, open_stream(f"/dev/fd/{file.fileno()}", False) as stream:
+            assert saved(server, FileSystem(), "-", stream=stream)[:2] == (1, "")
+        with pytest.raises(DamagedSnapshot):
+            verify(FileSystem(), file.name)
+
+
+def test_a_reader_that_has_ended_fails_the_backup():
+    reading, writing = os.pipe()
+    os.close(reading)
+    with io.FileIO(writing, "w") as stream:
+        status, _, err = saved(OneServer(), FileSystem(), "-", stream=stream)
+    assert (status, "its reader has ended" in err) == (1, True)
+
+
+def test_a_download_that_advances_outlasts_an_unanswered_request_for_progress():
+    server, clock, bodies = OneServer(), Clock(), []
+    server.response = type("Slow", (Response,), {"deliverBody": bodies.append})(DATA, 0, len(DATA), None)
+    screen = Screen(io.StringIO(), io.StringIO())
+    done = carry_out(
+        lambda *both: backup.save(*both, FILE, None, False, disk()), Target(("a:1",)), screen, server, clock, 10
+    )
+    bodies[0].makeConnection(server.response)
+    for at in range(0, len(DATA), 1000):
+        clock.advance(1)
+        bodies[0].dataReceived(DATA[at : at + 1000])
+        clock.advance(15)
+    bodies[0].connectionLost(Failure(ResponseDone()))
+    assert done.result == 0
+
+
+def test_force_replaces_no_terminal_socket_or_directory(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    ours, theirs = os.openpty()
+    with socket.socket(socket.AF_UNIX) as listener, io.FileIO(ours), io.FileIO(theirs):
+        listener.bind("socket")
+        for path, why in ((os.ttyname(theirs), "not for a terminal"), ("socket", "neither"), (".", "neither")):
+            with pytest.raises(TxraftError, match=why):
+                open_stream(path, True)
 
 
 # -- simulated servers

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import pathlib
 import re
+import shlex
 
 import pytest
 
@@ -55,6 +56,23 @@ def test_a_restored_cluster_has_all_writes_acknowledged_before_the_backup(
     second_has_it(cluster, first, acknowledged["two"])
     assert old.voters(a) == sorted([server_id(a), server_id(b)]), "the old cluster is unchanged"
     assert missing_in(a if a.is_leader else b, writer.acknowledged[-20:]) == []
+
+
+@pytest.mark.long
+def test_a_backup_streams_through_gzip(tmp_path: pathlib.Path, stack: contextlib.ExitStack) -> None:
+    server = Cluster(tmp_path, stack).start(is_first=True)
+    wait_until(lambda: server.is_leader, "a leader")
+    converse(server.client_port, ["set key1 value1"])
+    backup = shlex.join([*RAFTCTL, "backup", "-", "--json", f"--server=127.0.0.1:{server.admin_port}"])
+    for rest, status, said in (
+        ("| gzip | gunzip > one", 0, '"digest"'),
+        ("2>&1 | cat >&2", 2, "leave out 2>&1"),
+        (">&-", 1, "stdout is closed"),
+    ):
+        ended = run(["bash", "-o", "pipefail", "-c", f"{backup} {rest}"], tmp_path)
+        assert (ended.returncode, said in ended.stderr) == (status, True), ended.stderr
+    assert not (tmp_path / "-").exists()
+    restored(tmp_path, "one", [1], stack)
 
 
 def restored(

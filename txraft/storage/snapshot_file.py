@@ -451,7 +451,7 @@ class SnapshotFileReader:
                 self._path, f"offset {HEADER_BYTES} lacks txraft's mark. It may be no backup or snapshot at all"
             )
         self._offset += len(data)
-        with _as_damaged_snapshot(self._path):
+        with as_damaged_snapshot(self._path):
             if data:
                 return decode(data)
             self._decoder.finish(self.size)
@@ -492,7 +492,7 @@ class SnapshotFileReader:
         """
         start = self.read(0, OUTLINE_BYTES)
         stop = self.read(max(0, self.size - TRAILER_FRAME_BYTES), TRAILER_FRAME_BYTES)
-        with _as_damaged_snapshot(self._path):
+        with as_damaged_snapshot(self._path):
             return Snapshot(*outline(start, stop, self.size))
 
     def close(self) -> None:
@@ -502,7 +502,8 @@ class SnapshotFileReader:
 
 
 @contextmanager
-def _as_damaged_snapshot(path: str) -> Iterator[None]:
+def as_damaged_snapshot(path: str) -> Iterator[None]:
+    """Turn the errors of a `Decoder` into `DamagedSnapshot`."""
     try:
         yield
     except BadSnapshot as error:

@@ -11,6 +11,7 @@ import argparse
 import contextlib
 import dataclasses
 import functools
+import io
 import os
 import secrets
 import sys
@@ -19,6 +20,7 @@ from typing import Any
 
 from txraft.admin import tables
 from txraft.admin.cli import connection
+from txraft.admin.cli.backup_stream import BackupStream, open_stream, screen_beside
 from txraft.admin.cli.connection import server_id
 from txraft.admin.cli.mistakes import checking_usage
 from txraft.admin.cli.owners import files_of_server
@@ -68,7 +70,10 @@ def add_backup_arguments(parser: argparse.ArgumentParser) -> None:
     )
     parser.epilog = "Example: raftctl backup monday.backup --config raft.conf"
     parser.add_argument(
-        "file", type=connection.new_path, metavar="FILE", help="the file to create; if it exists, use --force"
+        "file",
+        type=connection.new_path,
+        metavar="FILE",
+        help="the file to create; if it exists, use --force. A named pipe, or - for standard output, gets a stream",
     )
     _add_member(parser)
     parser.add_argument("--force", action="store_true", help="replace FILE if it exists, after a complete download")
@@ -134,24 +139,38 @@ async def take_snapshot(client: AdminClient, screen: Screen, member: str | None)
 
 
 def backup(options: argparse.Namespace) -> int:
-    return connection.run(
-        options,
-        lambda client, screen: save(client, screen, options.file, options.member, options.force, FileSystem()),
-    )
+    stream = open_stream(options.file, options.force)
+
+    async def work(client: AdminClient, screen: Screen) -> int:
+        return await save(client, screen, options.file, options.member, options.force, FileSystem(), stream)
+
+    if stream is None:
+        return connection.run(options, work)
+    with stream:
+        return connection.run(options, work, screen_beside(stream, options.json))
 
 
 async def save(
-    client: AdminClient, screen: Screen, path: str, member: str | None, is_forced: bool, files: IFileSystem
+    client: AdminClient,
+    screen: Screen,
+    path: str,
+    member: str | None,
+    is_forced: bool,
+    files: IFileSystem,
+    stream: io.FileIO | None = None,
 ) -> int:
     """
     Save a backup from `member`, or from the leader if that is None. Return the exit status.
 
     Afterwards, `path` is either a complete, checked and durable backup, or unchanged.
 
+    :param stream: takes the backup instead, if `path` is no ordinary file. See `open_stream`.
     :raises NotSaved: the file can't be written, or the download is damaged.
     """
+    name = "stdout" if path == "-" else path
     try:
-        with contextlib.closing(BackupFile(screen, path, is_forced, files)) as file:
+        file = BackupFile(screen, path, is_forced, files) if stream is None else BackupStream(screen, name, stream)
+        with contextlib.closing(file):
             await client.backup(file, member)
             saved = file.commit()
     except StorageError as error:
@@ -167,7 +186,7 @@ async def save(
         "digest": saved.digest.hex(),
     }
     what = f"everything up to entry {meta.last_index:,} of cluster {meta.cluster_id}"
-    screen.answer(answer, [tables.printable(f"{path} has {what}: {tables.size(saved.size)}, verified.")])
+    screen.answer(answer, [tables.printable(f"{name} has {what}: {tables.size(saved.size)}, verified.")])
     return 0
 
 

@@ -506,7 +506,7 @@ class AdminClient:
         answer = self._asker.ask(server, "POST", path, body, download=download)
         # A download has its own progress bar.
         show = show or (self._show_progress if download is None else lambda progress: None)
-        watching = Deferred.fromCoroutine(self._watch(server, show))
+        watching = Deferred.fromCoroutine(self._watch(server, show, download))
         is_silent = False
 
         def give_up(_: object) -> None:
@@ -533,17 +533,20 @@ class AdminClient:
             addresses = [read_address(member["admin_address"]) for member in answer["members"]]
             self._members_seen = [address for address in addresses if address is not None]
 
-    async def _watch(self, server: str, show: Callable[[Answer], None]) -> None:
+    async def _watch(self, server: str, show: Callable[[Answer], None], download: Download | None) -> None:
         """Show the progress of a change on `server`. Return when the server stops answering."""
         while True:
             await deferLater(self._asker.clock, POLL_S)
+            received = download and download.received
             try:
                 await self._learn_members(server)
                 show(await self._get(server, "/v1/progress"))
             except ErrorResponse:
                 continue
             except TxraftError:
-                return
+                # A download into a slow pipe may have kept this process from reading the answer in time.
+                if download is None or download.received == received:
+                    return
 
 
 def _member(members: Sequence[Answer], server: str, leader: Answer | None) -> Answer:

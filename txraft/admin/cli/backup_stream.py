@@ -1,0 +1,130 @@
+"""A backup into standard output, a named pipe or a device, as in `raftctl backup - | gzip`."""
+
+from __future__ import annotations
+
+import contextlib
+import io
+import os
+import re
+import signal
+import stat
+import sys
+from collections.abc import Iterator
+
+from txraft.admin.cli.mistakes import WrongUsage
+from txraft.admin.cli.screen import ProgressBar, Screen
+from txraft.admin.problems import NotSaved
+from txraft.seams import Snapshot
+from txraft.storage.files import sync
+from txraft.storage.snapshot_file import Decoder, as_damaged_snapshot
+
+_DESCRIPTORS = {"-": 1, "/dev/stdin": 0, "/dev/stdout": 1, "/dev/stderr": 2}
+
+
+def open_stream(path: str, is_forced: bool) -> io.FileIO | None:
+    """
+    Open what `path` names, or return None if that is an ordinary file or nothing. A named pipe waits for its reader.
+
+    :raises WrongUsage: it can't take a backup.
+    """
+    # These are links, also to ordinary files. A new file must never replace them.
+    numbered = re.fullmatch(r"/(?:dev|proc/self)/fd/([0-9]{1,9})", path)
+    descriptor = int(numbered[1]) if numbered else _DESCRIPTORS.get(path)
+    if descriptor is None and not _is_stream(path, is_forced):
+        return None
+    if descriptor == 1 and sys.__stdout__ is None:
+        raise NotSaved("stdout is closed, so the backup would be lost; name a file")
+    try:
+        stream = io.FileIO(os.open(path, os.O_WRONLY | os.O_NOCTTY) if descriptor is None else os.dup(descriptor), "w")
+    except OSError as error:
+        raise NotSaved(f"can't write {path}: {error.strerror}") from None
+    if stream.isatty():
+        stream.close()
+        raise WrongUsage("a backup is not for a terminal; name a file, or add a pipe: raftctl backup - | gzip > FILE")
+    os.set_blocking(stream.fileno(), True)
+    return stream
+
+
+def _is_stream(path: str, is_forced: bool) -> bool:
+    if not os.path.exists(path) or os.path.isfile(path):
+        return False
+    found = os.stat(path)
+    if not stat.S_ISFIFO(found.st_mode) and not stat.S_ISCHR(found.st_mode):
+        raise NotSaved(f"{path}: already exists, and is neither a file nor a pipe; name the file to create")
+    if found.st_uid not in (0, os.geteuid()) and not is_forced:
+        raise NotSaved(f"{path}: this pipe is another user's; to send all data there, add --force")
+    return True
+
+
+def screen_beside(stream: io.FileIO, is_json: bool) -> Screen:
+    """
+    Return a screen whose text doesn't end up in the backup.
+
+    :raises WrongUsage: stderr goes into the stream, too.
+    """
+    found = os.fstat(stream.fileno())
+    if os.path.samestat(found, os.fstat(2)) and not os.path.samestat(found, os.stat(os.devnull)):
+        raise WrongUsage("stderr goes to the same place as the backup, and messages would damage it; leave out 2>&1")
+    return Screen(sys.stderr if os.path.samestat(found, os.fstat(1)) else sys.stdout, sys.stderr, is_json)
+
+
+class BackupStream:
+    """
+    A `Download` like `BackupFile`, for data that can't be taken back. It is checked on its way.
+
+    After a failure, the reader has no complete backup, so `raftctl restore` refuses what it got.
+    """
+
+    def __init__(self, screen: Screen, name: str, stream: io.FileIO) -> None:
+        self.received = 0
+        self.size: int | None = None
+        self._screen = screen
+        self._name = name
+        self._stream = stream
+        self._decoder = Decoder()
+        self._bar: ProgressBar | None = None
+
+    def begin(self, size: int) -> None:
+        self.size = size
+        self._bar = self._screen.bar(size)
+
+    def write(self, data: bytes) -> None:
+        with as_damaged_snapshot("the download"):
+            self._decoder.feed(data)
+        self._decoder.sessions.clear()  # saves memory
+        # This blocks the reactor, so a slow reader slows the server's sending down.
+        with self._writing():
+            rest = memoryview(data)
+            while rest:
+                rest = rest[os.write(self._stream.fileno(), rest) :]
+        self.received += len(data)
+        if self._bar is not None:
+            self._bar.add(len(data))
+
+    def commit(self) -> Snapshot:
+        """:raises DamagedSnapshot: the download is incomplete."""
+        with as_damaged_snapshot("the download"):
+            digest = self._decoder.finish(self.received).digest
+        with self._writing():
+            if stat.S_ISREG(os.fstat(self._stream.fileno()).st_mode):
+                sync(self._stream.fileno())
+        assert self._decoder.meta is not None, "a trailer without a header"
+        return Snapshot(self._decoder.meta, self.received, digest)
+
+    def close(self) -> None:
+        if self._bar is not None:
+            self._bar.clear()
+
+    @contextlib.contextmanager
+    def _writing(self) -> Iterator[None]:
+        # The reactor's handlers would wait for the end of the write, and there is nothing to clean up.
+        handled = [each for each in (signal.SIGINT, signal.SIGTERM) if callable(signal.getsignal(each))]
+        handlers = {each: signal.signal(each, signal.SIG_DFL) for each in handled}
+        try:
+            yield
+        except OSError as error:
+            why = "its reader has ended" if isinstance(error, BrokenPipeError) else error.strerror
+            raise NotSaved(f"can't write to {self._name} after {self.received} of {self.size} bytes: {why}") from None
+        finally:
+            for each, handler in handlers.items():
+                signal.signal(each, handler)
