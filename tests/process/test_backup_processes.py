@@ -60,10 +60,11 @@ def test_a_restored_cluster_has_all_writes_acknowledged_before_the_backup(
 
 @pytest.mark.long
 def test_a_backup_streams_through_gzip(tmp_path: pathlib.Path, stack: contextlib.ExitStack) -> None:
-    server = Cluster(tmp_path, stack).start(is_first=True)
+    cluster = Cluster(tmp_path, stack)
+    server = cluster.start(is_first=True)
     wait_until(lambda: server.is_leader, "a leader")
     converse(server.client_port, ["set key1 value1"])
-    backup = shlex.join([*RAFTCTL, "backup", "-", "--json", f"--server=127.0.0.1:{server.admin_port}"])
+    backup = shlex.join([*RAFTCTL, "backup", "-", "--json", f"--server={cluster.admin(server)}"])
     for rest, status, said in (
         ("| gzip | gunzip > one", 0, '"digest"'),
         ("2>&1 | cat >&2", 2, "leave out 2>&1"),
