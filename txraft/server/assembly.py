@@ -57,7 +57,10 @@ from txraft.server.service import (
     Greeting,
     Part,
 )
+from txraft.storage.files import FileSystem
+from txraft.storage.history_reader import Past
 from txraft.storage.outcome_file import OutcomeFile
+from txraft.storage.stopped import Paths
 from txraft.storage.writer import WriterThread
 from txraft.user_code.fingerprint import code_of
 
@@ -119,6 +122,9 @@ def make_server(plan: Plan, reactor: Any, max_wait_s: float = 0.0) -> Server:
         node = make_node(config, machine, transport, reactor, id_of(plugin), max_wait_s)
         front_end, front_end_key, listens_on = make_front_end(plugin, node, machine, config, reactor, plain)
         operations = make_operations(plan, node, transport, tls, warnings, reactor)
+        operations.past = Past(
+            FileSystem(), Paths(config.data_dir, config.log_file, config.core_map_file, config.snapshot_dir)
+        )
         http_port, http = make_http(config, operations, reactor, secure_http, plain)
         manholes = make_manholes(config, operations, reactor)
     except ConfigError as error:

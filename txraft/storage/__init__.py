@@ -6,6 +6,7 @@ What a server keeps on disk: the log, its term and vote, its identity, and snaps
 - `segment` describes the log's files, `wal` writes them, and `recovery` reads them at a start.
 - `state_file` has term, vote and identity.
 - `snapshot_file` describes, writes and reads one snapshot. `snapshots` manages their directory.
+- `history` keeps the files that compaction no longer needs, and `history_reader` reads them with the live ones.
 - `files` has every system call. `writer` is the thread that makes them.
 - `stopped` is for tools that read or change the data of a stopped server.
 

@@ -97,6 +97,9 @@ class IFileSystem(Interface):
     def free_bytes(path: str) -> int:
         """Return how many more bytes this process may write in a directory. Space reserved for root doesn't count."""
 
+    def total_bytes(path: str) -> int:
+        """Return the size of the disk that a directory is on."""
+
 
 @attrs.frozen
 class OpenFile:
@@ -314,6 +317,11 @@ class FileSystem:
         with as_storage_error(path, "statvfs"):
             found = os.statvfs(path)
             return found.f_bavail * found.f_frsize
+
+    def total_bytes(self, path: str) -> int:
+        with as_storage_error(path, "statvfs"):
+            found = os.statvfs(path)
+            return found.f_blocks * found.f_frsize
 
 
 class Syncs:

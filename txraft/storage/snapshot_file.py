@@ -438,6 +438,11 @@ class SnapshotFileReader:
         """Return the next chunk of the session table from what `next_chunk` has read so far, or None."""
         return self._decoder.sessions.popleft() if self._decoder.sessions else None
 
+    def sessions(self) -> Iterator[bytes]:
+        """Yield the chunks of the session table, and read no further than needed. Call this before `next_chunk`."""
+        while not self._chunks and self._advance():
+            yield from iter(self.next_sessions, None)
+
     def _advance(self) -> bool:
         """Decode the next part of the file into `_chunks`, last chunk first. Return False at the end of the file."""
         chunks = self._decode(self._decoder.feed)

@@ -5,6 +5,7 @@ A server's snapshots on disk: their directory, and the `ISnapshotStore` that use
     <index>-<term>.tmp                   a snapshot that this server is writing
     <index>-<term>-<size>-<digest>.part  a snapshot that another server is sending
     before-...-<index>/                  the snapshots of a state that differed and was replaced; never deleted
+    history/                             older snapshots; see `txraft.storage.history`
 
 A file gets the ending `.snapshot` only after it was synced, read back and verified. Then the directory is synced. Older
 snapshots and the log are deleted after that. A crash can leave these states:
@@ -24,10 +25,10 @@ import re
 import sys
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import closing, suppress
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import attrs
-from twisted.internet.defer import Deferred
+from twisted.internet.defer import Deferred, succeed
 from twisted.logger import Logger
 from zope.interface import implementer
 
@@ -37,6 +38,9 @@ from txraft.seams import IPartialSnapshot, ISnapshotArchive, ISnapshotReader, IS
 from txraft.storage.files import IFileSystem, Syncs, make_directory, unlink_if_there
 from txraft.storage.snapshot_file import SnapshotFileReader, SnapshotFileWriter, damaged, verify
 from txraft.storage.writer import IWriter
+
+if TYPE_CHECKING:
+    from txraft.storage.history import History
 
 _log = Logger()
 
@@ -76,7 +80,8 @@ class SnapshotDirectory:
     :ivar skipped: path of the newest snapshot if `open` found it damaged, otherwise an empty string.
     """
 
-    def __init__(self, files: IFileSystem, syncs: Syncs, path: str, keep: int) -> None:
+    def __init__(self, files: IFileSystem, syncs: Syncs, path: str, keep: int, history: History | None = None) -> None:
+        self._history = history
         self._files = files
         self._syncs = syncs
         self._keep = keep
@@ -109,13 +114,17 @@ class SnapshotDirectory:
                 _log.error("{error}. The server tries the snapshot before it, if there is one", error=error)
         self.kept = tuple(found[: self._keep])
         for snapshot in found[self._keep :]:
-            self._files.unlink(self.path_of(snapshot.meta))
+            self._retire(self.path_of(snapshot.meta))
         newest = found[0] if found else None
         for name in names:
             is_outdated = newest and name.endswith(".part") and name <= _prefix(newest.meta) + "-~"
             if is_outdated or _TEMPORARY.fullmatch(name):
                 self._files.unlink(self._join(name))
         return newest
+
+    def _retire(self, path: str) -> None:
+        if self._history is None or not self._history.keep(path):
+            self._files.unlink(path)
 
     def _examine(self, name: str, whole: bool) -> Snapshot:
         path = self._join(name)
@@ -225,6 +234,10 @@ class SnapshotDirectory:
         """Make a directory for the snapshots before `index`, and return its path. See `ISnapshotArchive`."""
         path = self._join(name)
         make_directory(self._files, self._syncs, path)
+        if self._history is not None:
+            # Nobody knows since when this state is wrong. The other servers have the history.
+            with suppress(StorageError):
+                self._history.clear(self._syncs)
         self._aside = path, index
         return path
 
@@ -243,12 +256,12 @@ class SnapshotDirectory:
         self._aside = "", 0
 
     def _remove_others(self) -> None:
-        """Delete old and damaged snapshots. A failure only costs disk space."""
+        """Remove old and damaged snapshots. A failure only costs disk space."""
         wanted = {self.path_of(each.meta) for each in self.kept}
         try:
             for name in self._files.list_directory(self.path):
                 if _NAME.fullmatch(name) and self._join(name) not in wanted:
-                    self._files.unlink(self._join(name))
+                    self._retire(self._join(name))
         except StorageError as error:
             _log.warn("can't delete old snapshots: {error}", error=error)
 
@@ -289,6 +302,9 @@ class SnapshotDirectory:
             if other.endswith(".part") and (other != name or other in self._distrusted):
                 self._files.unlink(self._join(other))
         self._distrusted.clear()
+        if self._history is not None:
+            with suppress(StorageError):
+                self._history.prune(coming_bytes=offer.size)
         partial = PartialFile(
             self._files, self._syncs, self._join(name), offer, self._make_newest, lambda: self._distrusted.add(name)
         )
@@ -392,13 +408,17 @@ class SnapshotStore:
     :param keep: how many snapshots to keep, at least 1.
     :param fsync: see `LogStore`.
     :param writer: a writer of its own, so that the log never waits for a snapshot.
+    :param history: takes the old snapshots, and the old segments of the log. None: they are deleted.
     """
 
-    def __init__(self, files: IFileSystem, path: str, keep: int, fsync: bool, writer: IWriter) -> None:
+    def __init__(
+        self, files: IFileSystem, path: str, keep: int, fsync: bool, writer: IWriter, history: History | None = None
+    ) -> None:
         self.path = path
+        self.history = history
         self._files = files
         self._fsync = fsync
-        self._directory = SnapshotDirectory(files, Syncs(files, fsync), path, keep)
+        self._directory = SnapshotDirectory(files, Syncs(files, fsync), path, keep, history)
         self._writer = writer
 
     @property
@@ -436,6 +456,12 @@ class SnapshotStore:
     def purge(self, snapshot: Snapshot) -> Deferred[list[str]]:
         """See `SnapshotDirectory.purge`."""
         return self._writer.run(self._directory.purge, snapshot)
+
+    def clear_history(self) -> Deferred[None]:
+        """See `History.clear`."""
+        if self.history is None:
+            return succeed(None)
+        return self._writer.run(self.history.clear, Syncs(self._files, self._fsync))
 
     def set_aside(self, name: str, index: int) -> Deferred[ISnapshotStore]:
         return self._writer.run(self._set_aside, name, index)

@@ -69,6 +69,7 @@ class LogStore:
         machine: str = "",
     ) -> None:
         self.snapshots = snapshots
+        self._history = snapshots.history
         self.full = ""
         self._data_dir = data_dir
         self._lock_path = os.path.join(data_dir, "lock")
@@ -136,6 +137,8 @@ class LogStore:
     def _recover(self, notes_machine: bool) -> Recovered:
         state = self._state_file.read()
         sequences = find_segments(self._files, self._log_file)
+        if state is not None and self._history is not None:
+            self._history.past.log_id = state[0].incarnation
         snapshot = self.snapshots.recover()
         if state is None:
             return self._start_new(sequences, snapshot)
@@ -195,6 +198,8 @@ class LogStore:
         self._wal = WriteAheadLog(
             self._files, self._syncs, self._log_file, self._segment_bytes, log_id=identity.incarnation
         )
+        if self._history is not None:
+            self._history.past.log_id, self._wal.retire = identity.incarnation, self._history.keep
         return self._wal
 
     def _check_identity(self, found: Identity) -> None:
@@ -283,6 +288,9 @@ class LogStore:
         first_index = snapshot.meta.last_index + 1
         yield self._release(first_index)
         yield self._unless_full(lambda wal: wal.purge(first_index))
+        if self._is_closing:
+            raise self._not_open()
+        yield self.snapshots.clear_history()
         return set_aside
 
     def _unless_full(self, job: Callable[[WriteAheadLog], _Result]) -> Deferred[_Result]:
@@ -414,6 +422,9 @@ class LogStore:
     def _find_room(self) -> None:
         if self._wal is None or self._failure is not None:
             return
+        if self._history is not None:
+            with suppress(StorageError):
+                self._history.prune(freed_bytes=self._segment_bytes)
         try:
             if self._state_file.reserve() and self._wal.complete_next():
                 self.full = ""

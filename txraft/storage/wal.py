@@ -17,7 +17,7 @@ next one are open, so they can be written again.
 from __future__ import annotations
 
 import os
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import ExitStack, suppress
 
 import attrs
@@ -57,6 +57,8 @@ class WriteAheadLog:
 
     After an exception from any method, only call `close`. What is on disk then must be recovered by a new object.
     The exceptions are those methods that raise `NoSpace`: nothing has changed then, and they can be called again.
+
+    :ivar retire: gets the path of a segment that is no longer needed. Returns whether it has moved the file away.
     """
 
     def __init__(self, files: IFileSystem, syncs: Syncs, log_path: str, segment_bytes: int, log_id: int) -> None:
@@ -74,9 +76,11 @@ class WriteAheadLog:
         self._next_index = 1
         self._reset_index = 0  # Where the empty log begins that the disk has no room for yet; 0 if there is none.
         self._cut_sequence = 0  # Of the segment that the last `cut` has begun.
+        self._committed_on_disk = 0  # The last committed entry that `recover` has found; 0 after the first `append`.
         self.commit_index = 0
         """The highest commit index that `recover` found in the log."""
         self.segments: list[Segment] = []
+        self.retire: Callable[[str], bool] = lambda path: False
 
     @property
     def used_bytes(self) -> int:
@@ -113,6 +117,7 @@ class WriteAheadLog:
                 self.reset(first_index)
                 self.release(0)
             return []
+        self._committed_on_disk = min(recovered.commit_index, recovered.last_index)
         return recovered.runs
 
     def append(self, runs: Sequence[EntryRun], commit_index: int = 0) -> None:
@@ -135,7 +140,8 @@ class WriteAheadLog:
         # A crash may have cut the record for which this segment was made. The header's first index would then be too
         # low. If this became the log's first segment, entries that it never had would seem to be in it.
         is_too_early = segment.stop_offset == layout.HEADER_BYTES and segment.header.first_index < runs[0].first_index
-        if is_full or is_too_early:
+        # Only `raftctl recover` replaces committed entries. Readers of the history learn that from a segment's header.
+        if is_full or is_too_early or runs[0].first_index <= self._committed_on_disk:
             segment = self._add_segment(segment.header.sequence + 1, runs[0].first_index, extent)
         data, checksum = layout.encode_record(segment.header, segment.stop_offset, self._checksum, payload)
         # Some file systems need room to overwrite, too.
@@ -148,7 +154,7 @@ class WriteAheadLog:
         for run in runs:
             self._next_index = run.last_index + 1
             segment.last_index = max(segment.last_index, self._next_index - 1)
-        self._last_extent = extent
+        self._last_extent, self._committed_on_disk = extent, 0
 
     def _remove_torn_record(self) -> None:
         """Make the end of the log zero again. Otherwise, recovery could take the rest of the record for damage."""
@@ -280,7 +286,7 @@ class WriteAheadLog:
     def release(self, first_index: int) -> None:
         """
         Delete the segments that only have entries before `first_index`, and those that a `reset` has replaced. One of
-        them is reused as the next segment.
+        them is reused as the next segment, unless `retire` takes it.
 
         The deleted entries must be committed and in a snapshot. The oldest segment goes first, and each deletion is
         durable before the next one. So a crash leaves no gap.
@@ -301,14 +307,18 @@ class WriteAheadLog:
     def _release(self, count: int) -> None:
         for _ in range(count):
             segment = self.segments[0]
-            if self._spare is None and segment.size == self._segment_bytes:
-                with suppress(FileNotFoundError):
-                    self._files.rename(segment.path, self._spare_path)
-                    self._spare = _Spare(self._files.open(self._spare_path))
-            else:
-                self._files.unlink(segment.path)
+            if not self.retire(segment.path):
+                self._discard(segment)
             del self.segments[0]
             self._syncs.directory_of(segment.path)
+
+    def _discard(self, segment: Segment) -> None:
+        if self._spare is None and segment.size == self._segment_bytes:
+            with suppress(FileNotFoundError):
+                self._files.rename(segment.path, self._spare_path)
+                self._spare = _Spare(self._files.open(self._spare_path))
+        else:
+            self._files.unlink(segment.path)
 
     def cut(self) -> int:
         """

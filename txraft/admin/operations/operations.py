@@ -43,6 +43,7 @@ from txraft.node.snapshots.keeper import HeldSnapshot
 from txraft.seams import REFUSED, Snapshot
 from txraft.sessions.passwords import PasswordHash, check_user
 from txraft.sessions.users import DEFAULT, ChangeKind, User, UserChange
+from txraft.storage.history_reader import Past
 
 if TYPE_CHECKING:
     from txraft.monitoring.metrics import Metrics
@@ -104,6 +105,8 @@ class Operations:
         self.node = node
         self.health = Health(node, seconds, warnings)
         self.history = History()
+        self.past: Past | None = None
+        """Reads the log and the history on this server's disk. None if the server has a store of its own."""
         self._certificate_end_s = certificate_end_s
         # These reach the machine like the ports for clients do.
         host = Host(node, node.inspector.server.clock)

@@ -428,6 +428,10 @@ class FakeDisk:
         below = [name.removeprefix(start) for name in self._names if name.startswith(start)]
         return sorted(name for name in below if name and "/" not in name)
 
+    def total_bytes(self, path: str) -> int:
+        self._count("statvfs", path)
+        return 1 << 40
+
     def free_bytes(self, path: str) -> int:
         self._count("statvfs", path)
         return self._freed if self.is_full else self.free

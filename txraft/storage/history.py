@@ -1,0 +1,205 @@
+"""
+The history: files that Raft no longer needs, kept so that an operator can get an earlier state.
+
+Compaction renames a file into the folder `history` beside it, instead of deleting it. So nothing is copied.
+
+    <log id>-<name of the segment>        beside the log
+    <log id>-<name of the snapshot>       beside the snapshots
+    <log id>-<index>-<name of the copy>   in the data directory: code that replays up to this entry may need
+
+Raft and the start never read these files. There is no index of them, and nothing is synced for them. So a crash, damage
+or `rm -r` costs only history. `txraft.storage.history_reader` reads them.
+
+A replay needs a snapshot and the log after it. So the oldest snapshot is deleted together with the log up to the next.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from itertools import pairwise
+
+import attrs
+
+from txraft.errors import StorageError
+from txraft.storage.files import Syncs, directory_of
+from txraft.storage.history_reader import Inventory, Past, PastFile, history_path
+
+GIB = 1 << 30
+
+
+@attrs.frozen
+class Reach:
+    """
+    How far back a server can go.
+
+    :ivar first_index: the earliest entry before which it has the state.
+    :ivar time_ms: the time of that state, in ms since 1970.
+    :ivar whole_index: from this entry on, the log has no gap.
+    :ivar bytes: the size of the files in the history.
+    """
+
+    first_index: int
+    time_ms: int
+    whole_index: int
+    bytes: int
+
+
+class History:
+    """
+    Keeps and prunes the history of one server. All methods block. Several threads may call them at once.
+
+    :param age_ms: how far back it should reach. 0: keep nothing.
+    :param max_bytes: its limit. None: the larger of 1 GiB and four snapshots, but at most a tenth of the disk.
+    :ivar is_due: whether files have come since the last `prune`.
+    :ivar is_held: set it while a replay reads the files. Then only a nearly full disk deletes any.
+    :ivar reach: as of the last `prune`; None if unknown.
+    """
+
+    def __init__(self, past: Past, age_ms: int, max_bytes: int | None, wall_ms: Callable[[], int]) -> None:
+        self.past, self._files = past, past.files
+        self._age_ms, self._max_bytes, self._wall_ms = age_ms, max_bytes, wall_ms
+        self.is_due, self.is_held = True, False
+        self.reach: Reach | None = None
+        self._snapshot_bytes = 0
+
+    def keep(self, path: str) -> bool:
+        """Move a segment or a snapshot into the history. Return False if the caller must delete it instead."""
+        return self._move(path, directory_of(path), os.path.basename(path))
+
+    def keep_copy(self, path: str, index: int) -> bool:
+        """Do the same as `keep` for a copy of code, which no replay after this entry needs."""
+        return self._move(path, self.past.paths.data_dir, f"{index:020d}-{os.path.basename(path)}")
+
+    def _move(self, path: str, directory: str, name: str) -> bool:
+        try:
+            if not self._age_ms or self.past.log_id is None:
+                return False
+            if self._files.free_bytes(directory) < self.needed_bytes(directory):
+                return False
+            new_path = history_path(directory, name, self.past.log_id)
+            with suppress(FileExistsError):
+                self._files.mkdir(directory_of(new_path))
+            self._files.rename(path, new_path)
+        except (FileNotFoundError, StorageError):
+            return False
+        finally:
+            self.is_due = True
+        return True
+
+    def needed_bytes(self, directory: str) -> int:
+        """
+        Return the free space that the server may soon need on a disk: for a snapshot, a database and the log.
+
+        `prune` leaves twice as much. So it is ahead of need, and a replay has space for its own files.
+        """
+        return 2 * self._snapshot_bytes + min(GIB // 2, self._files.total_bytes(directory) // 4)
+
+    def prune(self, coming_bytes: int = 0, freed_bytes: int = 0) -> None:
+        """
+        Delete what is useless, too old or too much.
+
+        :param coming_bytes: the size of a snapshot that is about to arrive.
+        :param freed_bytes: delete at least so much, whatever the disk says. It doesn't show a user's quota.
+        :raises StorageError: a directory can't be read or changed.
+        """
+        self.is_due = False
+        found = self.past.look()
+        self._snapshot_bytes = max([coming_bytes, *(each.size for each in found.snapshots[-1:])])
+        for path in found.junk:
+            self._files.unlink(path)
+        limit = _bytes_in(found) - freed_bytes
+        if not self.is_held:
+            found = self._delete(found, [*_superfluous(found)])
+            limit = min(limit, self._limit_bytes())
+        for start, following in pairwise([None, *found.starts]):
+            assert following is not None
+            is_old = not self.is_held and (following.time_ms or 0) <= self._wall_ms() - self._age_ms
+            if start is not None and not (is_old or _bytes_in(found) > limit or self._lacks_space(found)):
+                break
+            found = self._delete(found, _before(found, following.index))
+        else:
+            if _bytes_in(found) > limit or self._lacks_space(found):
+                found = self._delete(found, _retired(found))
+        self.reach = _reach_of(found)
+
+    def _limit_bytes(self) -> int:
+        if not self._age_ms:
+            return 0
+        if self._max_bytes is not None:
+            return self._max_bytes
+        paths = self.past.paths
+        disk_bytes = min(map(self._files.total_bytes, (directory_of(paths.log_file), paths.snapshot_dir)))
+        return min(max(GIB, 4 * self._snapshot_bytes), disk_bytes // 10)
+
+    def _lacks_space(self, found: Inventory) -> bool:
+        folders, factor = {directory_of(each.paths[-1]) for each in _retired(found)}, 1 if self.is_held else 2
+        return any(self._files.free_bytes(each) < factor * self.needed_bytes(each) for each in sorted(folders))
+
+    def _delete(self, found: Inventory, doomed: list[PastFile]) -> Inventory:
+        """Delete those of these files that are in the history, and return what is left."""
+        gone = dict.fromkeys(each.paths for each in doomed if not each.is_live)
+        for [path] in gone:
+            self._files.unlink(path)
+        return Inventory(
+            [each for each in found.segments if each.paths not in gone],
+            [each for each in found.snapshots if each.paths not in gone],
+            [each for each in found.copies if each.paths not in gone],
+            [],
+        )
+
+    def clear(self, syncs: Syncs) -> None:
+        """
+        Delete the whole history, durably.
+
+        :raises StorageError: a file may be left.
+        """
+        paths = self.past.retired()
+        for path in paths:
+            self._files.unlink(path)
+        for path in {directory_of(path): path for path in paths}.values():
+            syncs.directory_of(path)
+        self.reach = _reach_of(self.past.look())
+
+
+def _retired(found: Inventory) -> list[PastFile]:
+    return [each for each in (*found.segments, *found.snapshots, *found.copies) if not each.is_live]
+
+
+def _bytes_in(found: Inventory) -> int:
+    return sum(each.size for each in _retired(found))
+
+
+def _before(found: Inventory, index: int) -> list[PastFile]:
+    """Return the files that no replay from the state at this entry needs."""
+    return [
+        *(each for each in found.snapshots if each.index < index),
+        *found.segments[: -len(found.segments_from(index + 1))],
+        *(each for each in found.copies if each.index <= index),
+    ]
+
+
+def _superfluous(found: Inventory) -> Iterator[PastFile]:
+    """
+    Yield the snapshots that are larger than the log which leads to them.
+
+    Those before and after a switch of the code stay, since the old code may no longer run. So does one after a gap.
+    """
+    kept = found.snapshots[:1]
+    for each, following in pairwise(found.snapshots[1:]):
+        log_bytes = found.log_bytes(kept[-1].index, each.index)
+        if log_bytes is not None and log_bytes < each.size and kept[-1].code == each.code == following.code:
+            yield each
+        else:
+            kept.append(each)
+
+
+def _reach_of(found: Inventory) -> Reach | None:
+    starts = found.starts
+    if not starts or starts[0].time_ms is None:
+        return None
+    # No backup ends before entry 1, which has the members.
+    first_index = max(2, starts[0].index + 1)
+    gaps = [each.index + 1 for before, each in pairwise(starts) if found.log_bytes(before.index, each.index) is None]
+    return Reach(first_index, starts[0].time_ms, max(gaps, default=first_index), _bytes_in(found))

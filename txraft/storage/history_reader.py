@@ -1,0 +1,293 @@
+"""
+Reads the past of a running server: its live log and snapshots, together with those in `txraft.storage.history`.
+
+It takes no lock, and changes nothing. The server may move or delete any file meanwhile, which at worst makes a gap.
+
+A segment can have entries that were never committed, also a sealed one. So an entry counts only with a proof. Each
+record has the commit index at its time, which proves the entries up to there as the log had them then. The caller
+proves the last entries, by naming a committed one.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import re
+from collections import deque
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import closing
+from functools import partial
+from itertools import accumulate
+from typing import Any, TypeVar
+
+import attrs
+
+from txraft.core.log import EntryRun
+from txraft.errors import ProtocolError, StorageError
+from txraft.formats import codec
+from txraft.seams import Snapshot
+from txraft.storage import segment as layout
+from txraft.storage.files import IFileSystem, Syncs, closing_handle, directory_of
+from txraft.storage.segment import BadHeader, OtherFormat, SegmentHeader
+from txraft.storage.snapshot_file import SnapshotFileReader
+from txraft.storage.state_file import StateFile
+from txraft.storage.stopped import Paths
+
+FOLDER = "history"
+
+_PASSING = (errno.EMFILE, errno.ENFILE, errno.ENOMEM)
+"""These errors say nothing about the file."""
+
+T = TypeVar("T")
+
+
+def history_path(directory: str, name: str, log_id: int) -> str:
+    """Return the place of a file in the history. The id tells it from the files of an earlier data directory."""
+    return os.path.join(directory, FOLDER, f"{log_id:016x}-{name}")
+
+
+@attrs.frozen
+class PastFile:
+    """
+    A file that is live, or in the history.
+
+    :ivar paths: where it may be now. The last one is in the history.
+    :ivar index: of a segment, its first entry. Of a snapshot, its last entry. Of a copy of code, an entry after which
+        no replay needs it.
+    :ivar time_ms: of that entry. None for a copy, and for a segment without records.
+    """
+
+    paths: tuple[str, ...]
+    size: int
+    index: int
+    time_ms: int | None
+
+    @property
+    def is_live(self) -> bool:
+        return len(self.paths) > 1
+
+
+@attrs.frozen
+class PastSegment(PastFile):
+    header: SegmentHeader
+
+
+@attrs.frozen
+class PastSnapshot(PastFile):
+    """:ivar code: the code that was active there. See `Past`."""
+
+    snapshot: Snapshot
+    code: Any
+
+
+@attrs.frozen
+class Inventory:
+    """
+    A server's files at one moment, oldest first.
+
+    :ivar junk: the paths of files in the history that are damaged, or of an earlier data directory.
+    """
+
+    segments: list[PastSegment]
+    snapshots: list[PastSnapshot]
+    copies: list[PastFile]
+    junk: list[str]
+
+    @property
+    def starts(self) -> list[PastFile]:
+        """The states at which a replay can begin. While the log has entry 1, the first one is the initial state."""
+        initial = [PastFile((), 0, 0, each.time_ms) for each in self.segments[:1] if each.index == 1]
+        return [*initial, *self.snapshots]
+
+    def segments_from(self, index: int) -> list[PastSegment]:
+        """Return the segments that have the entries from `index` on; all of them if the log begins later."""
+        fitting = (
+            number
+            for number, each in enumerate(self.segments)
+            # A crash may have cut the record for which a segment was made. Its header then says nothing.
+            if each.index <= index and (each.time_ms is not None or each.header.begins_anew)
+        )
+        return self.segments[max(fitting, default=0) :]
+
+    def log_bytes(self, after: int, last_index: int) -> int | None:
+        """Return the size of the log between two entries, in whole segments. None: it has a gap there."""
+        segments = self.segments_from(after + 1)
+        if not segments or segments[0].index > after + 1:
+            return None
+        size = 0
+        for before, each in zip(segments, segments[1:], strict=False):
+            if each.header.sequence != before.header.sequence + 1:
+                return None
+            if each.index > last_index + 1:
+                break
+            if each.header.begins_anew:
+                return None
+            size += before.size
+        return size
+
+
+class Past:
+    """
+    The files of one server. All methods block, and any thread may call them. They raise only `StorageError`.
+
+    :param code_in: gets the chunks of a snapshot's table of sessions, and returns the active code.
+    """
+
+    def __init__(
+        self, files: IFileSystem, paths: Paths, code_in: Callable[[Iterator[bytes]], object] = lambda chunks: None
+    ) -> None:
+        self.files, self.paths, self._code_in = files, paths, code_in
+        self.log_id: int | None = None
+        self._kinds: list[tuple[str, str, Callable[[tuple[str, ...], str], PastFile]]] = [
+            (directory_of(paths.log_file), re.escape(os.path.basename(paths.log_file)) + r"\.\d{16}", self._segment),
+            (paths.snapshot_dir, r"\d{20}-\d{20}\.snapshot", self._snapshot),
+            (paths.data_dir, r"\d{20}-\d{8,}-[0-9a-f]{16}\.zip", self._copy),
+        ]
+        self._known: dict[tuple[str, ...], PastFile] = {}
+
+    # -- files
+
+    def look(self) -> Inventory:
+        """Return what there is. Cost: it lists the directories, and reads the beginning of each new file."""
+        if self.log_id is None:
+            if (state := StateFile(self.files, Syncs(self.files, False), self.paths.core_map_file).look()) is None:
+                raise StorageError(f"{self.paths.core_map_file}: missing")
+            self.log_id = state[0].incarnation
+        found: list[list[Any]] = []
+        junk: list[str] = []
+        for directory, pattern, read in self._kinds:
+            # The live files first. So a file that moves meanwhile is in one of the two lists.
+            live = {
+                history_path(directory, os.path.basename(path), self.log_id): path
+                for path in self._listed(directory, pattern)
+            }
+            retired, prefix = self._retired(directory, pattern), history_path(directory, "", self.log_id)
+            own = sorted(path for path in {*live, *retired} if path.startswith(prefix))
+            places = [(live[path], path) if path in live else (path,) for path in own]
+            found.append([*filter(None, (self._known.get(at) or _at_any(at, partial(read, at)) for at in places))])
+            junk += sorted({*retired} - {each.paths[-1] for each in found[-1]})
+        self._known = {each.paths: each for files in found for each in files if each.time_ms is not None}
+        return Inventory(found[0], found[1], found[2], junk)
+
+    def retired(self) -> list[str]:
+        """Return the paths of all files in the history, whatever they contain."""
+        return [path for directory, pattern, _ in self._kinds for path in self._retired(directory, pattern)]
+
+    def _retired(self, directory: str, pattern: str) -> list[str]:
+        return self._listed(os.path.join(directory, FOLDER), "[0-9a-f]{16}-" + pattern)
+
+    def _listed(self, directory: str, pattern: str) -> list[str]:
+        try:
+            names = self.files.list_directory(directory)
+        except (FileNotFoundError, StorageError) as error:
+            if isinstance(error.__cause__ or error, FileNotFoundError | NotADirectoryError):
+                return []
+            raise
+        return [os.path.join(directory, name) for name in filter(re.compile(pattern).fullmatch, names)]
+
+    def _segment(self, paths: tuple[str, ...], path: str) -> PastSegment:
+        with closing_handle(self.files, self.files.open(path)) as handle:
+            data = self.files.pread(handle, 0, layout.HEADER_BYTES + layout.RECORD_HEADER_BYTES)
+            header = SegmentHeader.decode(data)
+            if record := layout.decode_record_header(header, data, layout.HEADER_BYTES):
+                data = self.files.pread(handle, 0, layout.HEADER_BYTES + layout.extent(record.length))
+            time_ms = next((runs[0].time_ms for runs, _, _ in _records(header, data)), None)
+            return PastSegment(paths, self.files.size(handle), header.first_index, time_ms, header)
+
+    def _snapshot(self, paths: tuple[str, ...], path: str) -> PastSnapshot:
+        with closing(SnapshotFileReader(self.files, path)) as reader:
+            found, code = reader.outline(), self._code_in(reader.sessions())
+        return PastSnapshot(paths, found.size, found.meta.last_index, found.meta.time_ms, found, code)
+
+    def _copy(self, paths: tuple[str, ...], path: str) -> PastFile:
+        with closing_handle(self.files, self.files.open(path)) as handle:
+            return PastFile(paths, self.files.size(handle), int(path.split("-")[-3]), None)
+
+    def open(self, paths: Sequence[str]) -> SnapshotFileReader:
+        """Open a snapshot at the first of these paths that exists."""
+        if (reader := _at_any(paths, partial(SnapshotFileReader, self.files))) is None:
+            raise StorageError(f"{paths[0]}: this snapshot was deleted, or can't be read")
+        return reader
+
+    # -- entries
+
+    def runs(self, head: tuple[int, int], first_index: int = 0, since_ms: int = 0) -> Iterator[EntryRun]:
+        """
+        Yield the committed entries from an index and a time on, in order. One segment at a time is in memory.
+
+        Entries that this server lacks are left out, so the caller must check that each run follows the one before.
+
+        :param head: the index and the term of the last entry to read. It must be committed, and on this disk.
+        """
+        found = self.look()
+        earlier = [each.index for each in found.segments if each.time_ms is not None and each.time_ms < since_ms]
+        for run in self._proven(found.segments_from(max([first_index, *earlier[-1:]])), head):
+            if run.first_index > head[0]:
+                return
+            if min(run.last_index, head[0]) >= first_index and run.time_ms >= since_ms:
+                yield run.starting_at(first_index).before(head[0] + 1)
+                first_index = run.last_index + 1
+
+    def _proven(self, segments: list[PastSegment], head: tuple[int, int]) -> Iterator[EntryRun]:
+        # A segment replaces the log from its first entry on. After `raftctl recover`, that holds for committed ones.
+        limits = [head[0] if each.time_ms is None else each.index - 1 for each in segments[1:]]
+        limits = [*accumulate(reversed(limits), min, initial=head[0])]
+        pending: deque[EntryRun] = deque()
+        checksum = None
+        for segment, limit in zip(segments, reversed(limits), strict=False):
+            if segment.header.begins_anew or segment.header.previous_checksum != checksum:
+                # A snapshot has replaced these entries, or a lost record may have.
+                pending.clear()
+            checksum = segment.header.previous_checksum
+            for record in _records(segment.header, _at_any(segment.paths, self._content) or b""):
+                runs, commit_index, checksum = record
+                _replace(pending, runs)
+                yield from _take(pending, min(commit_index, limit))
+        if any(run.first_index <= head[0] <= run.last_index and run.term == head[1] for run in pending):
+            yield from _take(pending, head[0])
+
+    def _content(self, path: str) -> bytes:
+        with closing_handle(self.files, self.files.open(path)) as handle:
+            return self.files.pread(handle, 0, self.files.size(handle))
+
+
+def _at_any(paths: Sequence[str], read: Callable[[str], T]) -> T | None:
+    """Return what `read` makes of the first usable one of these files, or None."""
+    for path in paths:
+        try:
+            return read(path)
+        except (FileNotFoundError, StorageError, BadHeader, OtherFormat, ValueError) as error:
+            if getattr(error.__cause__, "errno", None) in _PASSING:
+                raise
+    return None
+
+
+def _records(header: SegmentHeader, data: bytes) -> Iterator[tuple[list[EntryRun], int, int]]:
+    """Yield the runs, the commit index and the checksum of each record in a segment, up to the first damage."""
+    offset = layout.HEADER_BYTES
+    while (record := layout.decode_record_header(header, data, offset)) and not record.is_seal:
+        if (payload := layout.decode_payload(header, data, offset, record)) is None:
+            return
+        try:
+            runs, commit_index = codec.decode_record(payload)
+        except ProtocolError:
+            return
+        yield runs, commit_index, record.checksum
+        offset += layout.extent(record.length)
+
+
+def _replace(pending: deque[EntryRun], runs: Sequence[EntryRun]) -> None:
+    for run in runs:
+        while pending and pending[-1].first_index >= run.first_index:
+            pending.pop()
+        if pending:
+            pending[-1] = pending[-1].before(run.first_index)
+        pending.append(run)
+
+
+def _take(pending: deque[EntryRun], last_index: int) -> Iterator[EntryRun]:
+    while pending and pending[0].first_index <= last_index:
+        run = pending.popleft()
+        if run.last_index > last_index:
+            pending.appendleft(run.starting_at(last_index + 1))
+        yield run.before(last_index + 1)
