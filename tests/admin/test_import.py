@@ -1,12 +1,17 @@
 """`raftctl import`: what it copies, what it refuses, and that the SQLite file stays as it is."""
 
+import bz2
 import contextlib
 import errno
+import gzip
+import hashlib
+import lzma
 import os
 import pathlib
 import shutil
 import sqlite3
 import sys
+import uuid
 
 import pytest
 
@@ -264,7 +269,110 @@ def test_a_wrong_argument_is_named(capsys, mistake, status, message):
 
 def test_an_sqlite_file_in_the_place_of_a_backup_is_named(capsys):
     assert (run("--base", "club.sqlite"), raftctl.main(["export", "club.sqlite", "new.backup"])) == (1, 1)
-    assert capsys.readouterr().err.count("It may be no backup or snapshot") == 2
+    assert capsys.readouterr().err.count("club.sqlite is an SQLite file, and no backup") == 2
+
+
+READERS = [
+    lambda path: ["export", path, "out"],
+    lambda path: ["restore", path, "--data-dir", "out"],
+    lambda path: ["import", "club.sqlite", "out", "--machine", f"{__name__}:Club", "--base", path],
+]
+
+
+@pytest.mark.parametrize("reading", READERS)
+def test_a_link_to_a_backup_is_read_and_any_other_file_is_named(capsys, reading):
+    assert run() == 0
+    data = files()["club.backup"]
+    others = {"gzip": gzip.compress(data), "xz": lzma.compress(data), "bzip2": bz2.compress(data), "is empty": b""}
+    for kind in ("tar", "zip"):
+        others[f"{kind} archive"] = pathlib.Path(shutil.make_archive("a", kind, base_dir="club.backup")).read_bytes()
+    for said, content in (others | {"may be no backup": b"something else entirely"}).items():
+        pathlib.Path("other").write_bytes(content)
+        assert (raftctl.main(reading("other")), said in capsys.readouterr().err) == (1, True), said
+    os.mkfifo("fifo")
+    for path, said in {"fifo": "is a pipe", "-": "is a pipe", ".": "is a directory"}.items():
+        assert (raftctl.main(reading(path)), said in capsys.readouterr().err) == (1, True), path
+    os.symlink("club.backup", "latest")
+    os.chmod("club.backup", 0o400)
+    assert raftctl.main(reading("latest")) == 0
+    assert txraft.load_backup(Club, "latest").joined == 0
+
+
+@pytest.mark.parametrize("left", ["out-wal", "out-journal", "out-shm"])
+def test_an_export_is_refused_beside_what_an_earlier_file_has_left(capsys, left):
+    assert run() == 0
+    pathlib.Path(left).write_bytes(b"old pages")
+    before = files()
+    assert (raftctl.main(["export", "club.backup", "out"]), files()) == (1, before)
+    assert f"has left {left}" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("words", [["export", "club.backup", "-"], ["import", "club.sqlite", "-", "--machine=a:B"]])
+def test_no_file_is_named_after_stdout(capsys, words):
+    with pytest.raises(SystemExit):
+        raftctl.main(words)
+    assert "name a file to create" in capsys.readouterr().err
+
+
+class Kinds(Machine):
+    db: Database = Database(
+        "CREATE TABLE t (whole INTEGER, real REAL, price DECIMAL(30, 2), text CHAR(32), time DATETIME, untyped)"
+    )
+
+    @query
+    def nothing(self) -> None: ...
+
+
+ID = uuid.UUID("3f2b8c1e-9d4a-4e7b-a1c5-0e6f7d8a9b2c")
+
+
+def import_values(column, values):
+    with contextlib.closing(sqlite3.connect("kinds.sqlite")) as connection, connection:
+        connection.execute(f"CREATE TABLE t ({column})")
+        connection.executemany("INSERT INTO t VALUES (?)", zip(values))
+    assert run(file="kinds.sqlite", machine=f"{__name__}:Kinds") == 0
+
+
+@pytest.mark.parametrize(
+    ("column", "values", "why"),
+    [
+        ("whole", ["12345678901234567890", "12345678901234567891", "1e999", "1e" + "9" * 30], "loses digits"),
+        ("real", [2**53 + 1, str(2**53 + 1)], "loses digits"),
+        ("price", ["1234567890123456.78", "1e-400"], "loses digits"),
+        ("whole", ["1,200", "", "0x10", "1_000", "\x1b[2J", b"7"], "is no number"),
+        ("whole", ["01234", "+4930123456"], "loses its leading"),
+        ("text", [0.1 + 0.2, 1 / 3], "may lose digits"),
+        ("text", [ID.hex, str(ID).upper(), f"{{{ID}}}", ID.bytes], "looks like a UUID"),
+        ("time", ["2030-01-01T12:00:00", "2030-01-01 12:00:00.000000", "2030-01-01 12:00:00+01"], "looks like a time"),
+    ],
+)
+def test_a_value_that_changes_its_meaning_gets_a_warning(capsys, column, values, why):
+    import_values(column, ["7", None, *values])
+    [warning] = capsys.readouterr().err.splitlines()
+    assert warning.startswith(f"Warning: t.{column}: {values[0]!r} (and {len(values) - 1} more) {why}")
+
+
+@pytest.mark.parametrize(
+    ("column", "values"),
+    [
+        ("whole", [" 7 ", "0", "07", "+1", "1e3", str(2**63 - 1), 1.5]),
+        ("real", ["0.1", "0.10000000000000001", "0.30000000000000004", "19.990000000000000000", 2**53]),
+        ("text", [str(ID), "1,200", 0.1, *(hashlib.sha256(bytes(n)).hexdigest()[:32] for n in range(50))]),
+        ("time", ["2030-01-01", "2030-01-01 12:00:00", "2030-01-01 12:00:00.123456+00:00"]),
+        ("untyped", ["12345678901234567890", "007"]),
+    ],
+)
+def test_ordinary_values_get_no_warning(capsys, column, values):
+    import_values(column, values)
+    assert capsys.readouterr().err == ""
+
+
+def test_the_manual_converts_the_uuids_of_django():
+    page = (pathlib.Path(__file__).parents[2] / "docs/import.md").read_text()
+    with contextlib.closing(sqlite3.connect(":memory:")) as connection:
+        connection.execute(f"CREATE TABLE orders AS SELECT '{ID.hex}' AS id")
+        connection.execute(page.split("```sql")[1].split("```")[0])
+        assert connection.execute("SELECT id FROM orders").fetchall() == [(str(ID),)]
 
 
 def test_a_terminal_shows_the_progress(monkeypatch):
@@ -304,7 +412,11 @@ def test_a_base_of_an_earlier_version_is_migrated_first():
 
 @pytest.mark.parametrize(
     ("base", "message"),
-    [("old.backup", "a backup of the state machine 'later'"), ("club.sqlite", "damaged"), ("gone", "no such file")],
+    [
+        ("old.backup", "a backup of the state machine 'later'"),
+        ("club.sqlite", "is an SQLite file"),
+        ("gone", "no such file"),
+    ],
 )
 def test_a_wrong_base_is_refused(capsys, base, message):
     save_base(Log(Before.Later), "later/1")

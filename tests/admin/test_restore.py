@@ -444,7 +444,7 @@ def test_a_backup_in_a_newer_format_is_refused(conf, tmp_path, capsys, monkeypat
 
 def test_a_missing_backup_or_a_directory_is_named(conf, tmp_path, capsys):
     assert f"{tmp_path}/none: no such file" in refused(capsys, 1, tmp_path / "none", "--config", conf)
-    assert f"{tmp_path}: pread failed: Is a directory" in refused(capsys, 1, tmp_path, "--config", conf)
+    assert f"{tmp_path} is a directory; name a backup" in refused(capsys, 1, tmp_path, "--config", conf)
 
 
 def test_restore_accepts_the_list_that_all_servers_have(conf, backup):

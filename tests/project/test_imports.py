@@ -45,15 +45,15 @@ RULES = {
     "client": "errors formats.framing net.addresses net.client_tls net.tcp net.tls typed.calls typed.model.machine "
     "typed.model.numbering typed.model.parts typed.values.generics",
     "typed": "compat.moved core.levels errors user_code interfaces machine_extras util.duplicates",
-    "typed.backups": "errors storage.files storage.snapshot_file typed",
+    "typed.backups": "errors storage.backup_file typed",
     "typed.plugin": "errors frontend interfaces typed",
-    "typed.port": "errors frontend node.requests.tunnels sessions.table typed.calls typed.relay",
+    "typed.port": "errors frontend node.requests.tunnels sessions.table typed.calls typed.relay util.presence",
     "typed.relay": "errors frontend node.requests.tunnels typed.calls",
     "typed.calls.wire": "errors formats.framing",
-    "api": "errors frontend net.http_heads net.origins node.requests.tunnels sessions.idempotency typed",
+    "api": "errors frontend net.http_heads net.origins node.requests.tunnels sessions.idempotency typed util.presence",
     "parts": "Machine before_sending command helper on_leader query client.Remote compat.moved errors",
     "parts.database": "Machine errors",
-    "parts.database.exporting": "errors parts.database storage.files storage.snapshot_file typed",
+    "parts.database.exporting": "errors parts.database storage.backup_file typed",
     "parts.database.operators": "errors parts.database typed",
     "parts.jobs": "Machine command helper query client.Remote compat.moved errors parts typed.calls.round_trip "
     "typed.model.hooks typed.model.parts typed.values.encoding",
@@ -71,7 +71,7 @@ RULES = {
     "admin.operations.method_counts": "admin.answers interfaces",
     "admin.part_requests": "admin.answers admin.problems errors typed",
     "admin.operations.sql": "admin.answers admin.problems errors frontend interfaces parts.database typed",
-    "admin.operations.watching": "frontend",
+    "admin.operations.watching": "frontend util.presence",
     "admin.cli.copy_code": "admin.cli.mistakes config.plugins errors user_code typed",
     "admin.cli.client_port": "admin client errors net.addresses typed",
     "server": "__version__ admin client compat config config_values errors frontend interfaces machine_extras "

@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-import contextlib
 import os
 import tempfile
 from typing import TypeVar, cast
 
 from txraft.errors import WrongVersion
-from txraft.storage.files import FileSystem
-from txraft.storage.snapshot_file import SnapshotFileReader
+from txraft.storage.backup_file import open_backup
 from txraft.typed.model.machine import Machine, is_machine
 from txraft.typed.replica.chunks import is_typed_snapshot
 from txraft.typed.state_machine import TypedStateMachine
@@ -48,10 +46,10 @@ def load_replica(machine: type[Machine], path: str, directory: str) -> TypedStat
         # The rows may not fit into the memory, least of all twice for a migration.
         replica.txraft_files.keep_in(directory)
     restoring = replica.restoring()
-    with contextlib.closing(SnapshotFileReader(FileSystem(), path)) as reader:
+    with open_backup(path) as reader:
         # Verify the whole file first, so that damage isn't blamed on the class.
         name = reader.verify().meta.machine
-    with contextlib.closing(SnapshotFileReader(FileSystem(), path)) as reader:
+    with open_backup(path) as reader:
         first = reader.next_chunk() or b""
         if not is_typed_snapshot(first):
             raise WrongVersion(f"{path} has no state of a txraft.Machine, but of {name or 'another state machine'}")

@@ -41,9 +41,10 @@ from txraft.errors import ConfigError, StorageError
 from txraft.interfaces import IPreparedRestore, IStateMachine, IStateMachinePlugin
 from txraft.seams import Identity, Snapshot
 from txraft.sessions.table import SessionTable
+from txraft.storage.backup_file import open_backup
 from txraft.storage.files import FileSystem, IFileSystem, Syncs, unlink_if_there
 from txraft.storage.snapshot_file import SnapshotFileReader, verify
-from txraft.storage.stopped import NewServer, Paths, ReadOnlyFiles, Restoration
+from txraft.storage.stopped import NewServer, Paths, Restoration
 
 # -- the command lines
 
@@ -384,7 +385,7 @@ def _restore(machine: Any, chunks: Iterator[bytes]) -> None:
 
 def _opened(path: str) -> contextlib.closing[SnapshotFileReader]:
     try:
-        return contextlib.closing(SnapshotFileReader(ReadOnlyFiles(), path))
+        return open_backup(path)
     except FileNotFoundError:
         raise StorageError(f"{path}: no such file") from None
 

@@ -108,6 +108,14 @@ def new_path(text: str) -> str:
         return parse_path(expand(text))
 
 
+def new_file(text: str) -> str:
+    """Like `new_path`, for a command that can't stream its result."""
+    path = new_path(text)
+    if path in ("-", "/dev/stdout") or (os.path.exists(path) and not os.path.isfile(path) and not os.path.isdir(path)):
+        raise argparse.ArgumentTypeError(f"{text!r} is a pipe or a device; name a file to create")
+    return path
+
+
 @checking_argument()
 def _address(text: str, default_port: int) -> str:
     return format_address(*parse_address(text, default_port))

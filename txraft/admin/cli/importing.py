@@ -23,9 +23,9 @@ from txraft.core.machine_id import is_other_machine, machine_name
 from txraft.core.membership import Membership
 from txraft.core.snapshot import SnapshotMeta
 from txraft.errors import DatabaseError, TxraftError
+from txraft.storage.backup_file import open_backup
 from txraft.storage.files import FileSystem, Syncs
-from txraft.storage.snapshot_file import SnapshotFileReader, SnapshotFileWriter, verify
-from txraft.storage.stopped import ReadOnlyFiles
+from txraft.storage.snapshot_file import SnapshotFileWriter, verify
 
 _CLUSTER_ID = "import"
 """Stands for the cluster of a backup that has had none. A restore makes a new id in any case."""
@@ -39,7 +39,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     )
     parser.epilog = "Example: raftctl import shop.sqlite shop.backup --machine shop:Shop"
     parser.add_argument("file", metavar="FILE", help="an SQLite file that no program writes to; it stays unchanged")
-    parser.add_argument("backup", type=connection.new_path, metavar="BACKUP", help="the file to create")
+    parser.add_argument("backup", type=connection.new_file, metavar="BACKUP", help="the file to create")
     parser.add_argument("--machine", required=True, metavar="NAME", help="the class with a Database, such as shop:Shop")
     parser.add_argument(
         "--base",
@@ -100,7 +100,11 @@ def _from_base(plugin: Any, base: str, scratch: str) -> tuple[Any, SnapshotMeta]
     """Like `_new`, for the state of a backup. If that is of an earlier version, this runs the migrations."""
     from txraft.typed.backups import load_replica
 
-    meta = verify(ReadOnlyFiles(), base).meta
+    try:
+        with open_backup(base) as reader:
+            meta = reader.verify().meta
+    except FileNotFoundError:
+        raise TxraftError(f"{base}: there is no such file") from None
     if is_other_machine(meta.machine, id_of(plugin)):
         raise TxraftError(
             f"{base} is a backup of the state machine {machine_name(meta.machine)!r}, and not of {plugin.name!r}; "
@@ -128,6 +132,9 @@ def _copy_rows(path: str, replica: Any, scratch: str) -> list[str]:
                 counts = copying.run(bar.add)
             finally:
                 bar.clear()
+                # Also after an error: rounding may be what has broken a UNIQUE constraint.
+                for warning in copying.warnings:
+                    print(tables.printable(f"Warning: {warning} See docs/import.md#warnings."), file=sys.stderr)
         except DatabaseError as error:
             raise TxraftError(f"{path}: {error}") from None
     lines = tables.table(("table", "rows"), [*counts.items()])
@@ -140,7 +147,7 @@ def _copy_rows(path: str, replica: Any, scratch: str) -> list[str]:
 
 def _sessions_in(base: str | None) -> Iterator[bytes]:
     if base is not None:
-        with contextlib.closing(SnapshotFileReader(ReadOnlyFiles(), base)) as reader:
+        with open_backup(base) as reader:
             # They come before the machine's first chunk.
             reader.next_chunk()
             yield from iter(reader.next_sessions, None)

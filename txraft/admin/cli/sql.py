@@ -97,7 +97,7 @@ def add_export_arguments(parser: argparse.ArgumentParser) -> None:
     )
     parser.epilog = "Example: raftctl export monday.backup monday.sqlite"
     parser.add_argument("backup", metavar="BACKUP", help="a file that `raftctl backup` has saved; it stays unchanged")
-    parser.add_argument("file", type=connection.new_path, metavar="FILE", help="the file to create")
+    parser.add_argument("file", type=connection.new_file, metavar="FILE", help="the file to create")
 
 
 def export(options: argparse.Namespace) -> int:

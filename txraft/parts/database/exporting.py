@@ -8,8 +8,7 @@ import tempfile
 
 from txraft.errors import WrongVersion
 from txraft.parts.database.pages import Pages, Receiver
-from txraft.storage.files import FileSystem
-from txraft.storage.snapshot_file import SnapshotFileReader
+from txraft.storage.backup_file import open_backup
 from txraft.typed.replica.chunks import has_database
 
 _FREE_PAGES = slice(36, 40)
@@ -24,13 +23,12 @@ def export(backup: str, path: str) -> int:
 
     Only its owner can read the file. It appears whole or not at all.
 
-    :raises FileExistsError: `path` exists.
+    :raises FileExistsError: `path` exists, or a file that SQLite would take for a part of it.
     :raises StorageError: the backup is damaged.
     :raises WrongVersion: the backup has no database.
     """
-    if os.path.lexists(path):
-        raise FileExistsError(f"{path} exists; remove it, or choose another name")
-    with contextlib.closing(SnapshotFileReader(FileSystem(), backup)) as reader:
+    _require_unused(path)
+    with open_backup(backup) as reader:
         reader.verify()
     with tempfile.TemporaryDirectory(prefix=".export-", dir=os.path.dirname(os.path.abspath(path))) as directory:
         made, compact = os.path.join(directory, "pages"), os.path.join(directory, "compact")
@@ -43,12 +41,24 @@ def export(backup: str, path: str) -> int:
         os.chmod(made, 0o600)
         with open(made, "rb") as file:
             os.fsync(file.fileno())
+        _require_unused(path)
         os.rename(made, path)
     return os.path.getsize(path)
 
 
+def _require_unused(path: str) -> None:
+    if os.path.lexists(path):
+        raise FileExistsError(f"{path} exists; remove it, or choose another name")
+    # These may have the only copy of somebody's last writes, so they aren't deleted here.
+    if left := [path + ending for ending in ("-wal", "-journal", "-shm") if os.path.lexists(path + ending)]:
+        raise FileExistsError(
+            f"an earlier {path} has left {' and '.join(left)}, and SQLite would mix that into the new file; close the "
+            "programs that use it and remove what it has left, or choose another name"
+        )
+
+
 def _pages_in(backup: str, directory: str) -> Pages:
-    with contextlib.closing(SnapshotFileReader(FileSystem(), backup)) as reader:
+    with open_backup(backup) as reader:
         if not has_database(reader.next_chunk() or b""):
             raise WrongVersion(f"{backup} is the backup of a state machine without a Database")
         receiver = Receiver(directory)

@@ -12,7 +12,7 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 from txraft.errors import DatabaseError
-from txraft.parts.database import schema
+from txraft.parts.database import misfits, schema
 from txraft.parts.database.connection import Connection
 from txraft.parts.database.engine import apsw
 from txraft.parts.database.store import Store
@@ -30,6 +30,7 @@ class _Copy(NamedTuple):
 
     :ivar key: what a message calls a row's first value. That is its rowid, if the file's table has one.
     :ivar skipped: how many values at the start of a row aren't inserted.
+    :ivar columns: those of the values at the end of a row.
     """
 
     name: str
@@ -37,6 +38,7 @@ class _Copy(NamedTuple):
     insert: str
     key: str
     skipped: int
+    columns: list[misfits.Column]
 
 
 class Import:
@@ -83,6 +85,8 @@ class Import:
         rowid = [each for each in _ROWID_NAMES if each not in theirs][:1] if has_rowid else []
         keeps_rowid = bool(rowid and table.rowid) and _alias_of_rowid(self._target, table) not in theirs
         inserted = [table.rowid] * keeps_rowid + copied
+        is_strict = bool(self._target.own(f"PRAGMA main.table_list({name})")[0][-1])
+        types = {each: ours[key][2] for key, each in settable.items() if key in theirs}
         # ABORT overrides a declared ON CONFLICT, which would skip or replace rows.
         return _Copy(
             table.name,
@@ -90,7 +94,13 @@ class Import:
             f"INSERT OR ABORT INTO {name} ({', '.join(inserted)}) VALUES ({', '.join('?' * len(inserted))})",
             "".join([*rowid, *copied][:1]),
             len(rowid) - keeps_rowid,
+            [misfits.Column(f"{table.name}.{each}", kind, is_strict) for each, kind in types.items()],
         )
+
+    @property
+    def warnings(self) -> list[str]:
+        """A sentence for each column and kind of value that was copied, but may not mean the same here."""
+        return [warning for copy in self._copies for column in copy.columns for warning in column.warnings()]
 
     def count(self) -> int:
         """Return how many rows the file has."""
@@ -118,6 +128,8 @@ class Import:
         try:
             with contextlib.closing(self._source.execute(copy.select)) as rows:
                 for count, row in enumerate(rows, 1):
+                    for column, value in zip(copy.columns, row[-len(copy.columns) :], strict=False):
+                        column.note(value)
                     try:
                         if count == 1:
                             self._target.check(copy.insert, row[copy.skipped :])
