@@ -14,6 +14,7 @@ from txraft.core.messages import Report
 from txraft.frontend.logins import WRONG_S
 from txraft.node.requests import tunnels
 from txraft.sessions.users import ChangeKind
+from txraft.util.presence import Presence, presence_of
 
 SELL, RECEIPTS = "/call/sell", "/call/all_receipts"
 EVENTS = {"Accept": "text/event-stream"}
@@ -76,6 +77,16 @@ def test_the_active_code_answers_at_a_standby():
     assert client.ask("GET", SELL).headers["allow"] == "POST"
     assert client.ask("GET", RECEIPTS, Host="evil.example").problem == (403, "forbidden")
     assert (site.receipts("s1"), client.is_closed) == ({1: 1000}, False)
+
+
+def test_the_leader_learns_that_the_client_of_a_query_has_closed_its_side():
+    site, waiters = Site(), []
+    site.node(site.leader)._reads.add = lambda requests, is_many, waiter: waiters.append(waiter)
+    client = site.begin("GET", RECEIPTS)
+    site.wait(lambda: waiters)
+    assert presence_of(waiters[0]) is Presence.WAITING
+    client.connection.readConnectionLost()
+    site.wait(lambda: presence_of(waiters[0]) is Presence.HALF_CLOSED, 1)
 
 
 def test_a_standby_shows_only_the_methods_of_the_active_class():

@@ -105,7 +105,7 @@ class Node:
     def read_many(self, requests: Sequence[bytes]) -> Deferred[Any]:
         return self._ask_together(requests)
 
-    def read_each(self, requests: Sequence[bytes], deliver: Any) -> None:
+    def read_each(self, requests: Sequence[bytes], deliver: Any, presence: Any) -> None:
         self._ask_together(requests).addCallback(lambda answers: deliver(slice(None), answers))
 
     def propose_in_sessions(self, entries: Sequence[SessionCommand]) -> Deferred[Any]:

@@ -15,6 +15,7 @@ from txraft.sessions.passwords import PasswordHash
 from txraft.sessions.users import ChangeKind, UserChange
 from txraft.typed import port, relay
 from txraft.typed.calls.prefixes import UPGRADE
+from txraft.util.presence import Presence, presence_of
 
 RECEIPTS = first.Till.all_receipts
 
@@ -89,6 +90,16 @@ def test_the_active_code_answers_commands_and_queries():
     assert site.cluster.servers["s1"].machine.machine.receipts == {1: 1000}
     site.wait(lambda: site.tunnel.is_closed, 12)
     assert {(each.pending, each.pending_bytes) for each in site.network.factories["s1"].connections} == {(0, 0)}
+
+
+def test_the_leader_learns_that_the_client_of_a_query_has_left():
+    site, waiters = Site(), []
+    site.node(site.leader)._reads.add = lambda requests, is_many, waiter: waiters.append(waiter)
+    site.client(["balancer"], 10).call(RECEIPTS, (), {}, lambda outcome: None)
+    site.wait(lambda: waiters)
+    assert presence_of(waiters[0]) is Presence.WAITING
+    site.network.reset(lambda wire: True)
+    site.wait(lambda: presence_of(waiters[0]) is Presence.GONE, 1)
 
 
 def test_a_method_that_only_the_standby_has_is_refused():

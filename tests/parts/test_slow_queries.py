@@ -21,6 +21,7 @@ from txraft.testing import InMemory
 from txraft.testing.world.cluster import Cluster
 from txraft.typed.calls.methods import decode_outcome, encode_call
 from txraft.typed.state_machine import TypedStateMachine
+from txraft.util.presence import Presence, with_presence
 
 LONG = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 2000) SELECT max(i) FROM n"
 
@@ -214,6 +215,65 @@ def test_a_clients_slow_queries_delay_none_of_its_others(world, is_embedded):
     world.children.end()
     world.run()
     assert [decode_outcome(Reports.slow, outcomes[number]) for number in range(6)] == [1] * 6
+
+
+@pytest.mark.parametrize(
+    "methods", [[Reports.slow], [stale(Reports.slow)], [Reports.quick, Reports.slow, Reports.catching]]
+)
+@pytest.mark.parametrize("way", ["disconnects", "times out"])
+def test_the_children_of_a_client_end_when_it_leaves(world, methods, way):
+    client = world.network.client(2 if way == "times out" else 20, Reports, ("", ""), f"{world.id}:1")
+    for method in methods:
+        client.call(method, (), {}, lambda outcome: None)
+    world.run(1)
+    assert world.children.running
+    if way == "disconnects":
+        world.network.unreachable.update(world.cluster.servers)
+        world.network.reset(lambda wire: True)
+    world.run(1.5)
+    assert not world.children.running
+    assert not any(each.pending for each in world.network.factories[world.id].connections)
+
+
+def test_a_shared_child_stays_for_its_last_caller_and_the_next_query_gets_the_other(world):
+    leaving = [world.node.read(encode_call(Reports.slow, (name,), {})) for name in (0, 1)]
+    answers = [world.ask(Reports.slow, 1), world.ask(Reports.slow, 2)]
+    for each in leaving:
+        each.addErrback(lambda _: None).cancel()
+    world.run()
+    world.children.end()
+    assert (answers, world.children.forks) == ([[1], [1]], 3)
+
+
+@pytest.mark.parametrize("is_first_run", [True, False])
+def test_the_child_of_a_watch_ends_with_it(world, is_first_run):
+    watch = world.host.watch(encode_call(Reports.slow, (), {}), lambda outcome: False).addErrback(lambda _: None)
+    world.run()
+    if not is_first_run:
+        world.children.end()
+        world.add()
+        world.run(2)
+    assert world.children.running
+    watch.cancel()
+    world.run()
+    assert not world.children.running
+
+
+def test_a_client_that_closes_its_side_at_once_keeps_its_child_until_another_needs_it(world):
+    reads = [world.node.read(encode_call(Reports.slow, (name,), {})) for name in (0, 1)]
+    first, second = map(world.outcomes, [with_presence(each, lambda: Presence.HALF_CLOSED) for each in reads])
+    assert (first, second) == ([], [])
+    third = world.ask(Reports.slow, 2)
+    world.children.end()
+    assert ("closed the connection" in str(first[0]), second, third) == (True, [1], [1])
+
+
+def test_a_client_that_closes_its_side_later_has_left(world):
+    read = world.node.read(encode_call(Reports.slow, (), {}))
+    world.outcomes(read)
+    with_presence(read, lambda: Presence.HALF_CLOSED)
+    world.run()
+    assert not world.children.running
 
 
 def test_a_test_in_memory_gets_the_answer_too():

@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import http.client
 import json
 import pathlib
 import urllib.request
@@ -53,13 +54,41 @@ def test_each_way_gets_the_answer_and_an_endless_query_delays_nothing(tmp_path):
                 await asyncio.to_thread(wait_until, lambda: len(children_of(server)) == 2, "two children")
                 assert server.raftctl("snapshot").returncode == 0
                 assert not any(each.done() for each in endless)
+                orphans.extend(pathlib.Path(f"/proc/{each}/statm") for each in children_of(server))
+                server.kill()
                 for each in endless:
                     each.cancel()
 
+        orphans = []
         asyncio.run(meanwhile())
-        orphans = [pathlib.Path(f"/proc/{each}/statm") for each in children_of(server)]
-        server.kill()
         wait_until(lambda: not any(map(_has_memory, orphans)), "the children have noticed")
+
+
+@pytest.mark.long
+def test_http_clients_that_have_left_delay_nobody(tmp_path, stack):
+    [api_port] = free_ports(1)
+    lines = ("state_machine=bank:Reports", f"api_port={api_port}", "query_timeout=10min")
+    [server] = deploy(tmp_path, stack, 1, SOURCE, lines)
+    client = stack.enter_context(connect(Reports, f"127.0.0.1:{server.client_port}", timeout=DEADLINE_S))
+    client.add()
+
+    def ask(port, path, body, children):
+        connection = stack.enter_context(contextlib.closing(http.client.HTTPConnection("127.0.0.1", port)))
+        connection.request("POST", path, json.dumps(body), {"Content-Type": "application/json"})
+        wait_until(lambda: len(children_of(server)) == children, f"a child for {path}")
+        return connection
+
+    ask(api_port, "/call/endless", {"name": 0}, 1)
+    staying, call = children_of(server), {"method": "endless", "arguments": {"name": 1}}
+    for request in (
+        (api_port, "/call/endless", {"name": 1}),
+        (server.http_port, "/v1/sql", {"sql": ENDLESS}),
+        (server.http_port, "/v1/call", call),
+        (server.http_port, "/v1/watch", call),
+    ):
+        ask(*request, 2).close()
+        assert client.report() == 1
+        wait_until(lambda: children_of(server) == staying, "only the first client's child")
 
 
 def _has_memory(statm):

@@ -15,6 +15,7 @@ from txraft.typed.calls.methods import decode_outcome
 from txraft.typed.json.description import MethodInfo
 from txraft.typed.json.json_calls import result_as_json
 from txraft.typed.json.json_values import pieces
+from txraft.util.presence import Presence, with_presence
 
 LARGE_BYTES = 1024
 """A longer result becomes JSON in slices, between the server's other work."""
@@ -42,6 +43,9 @@ class Answer:
 
     def errback(self, error: Exception) -> None:
         self._exchange.fail(error)
+
+    def txraft_presence(self) -> Presence:
+        return self._exchange.presence()
 
     def _convert(self, outcome: bytes) -> None:
         if not self._method.is_command:
@@ -101,7 +105,7 @@ class Watch(Answer):
 
     def _ask(self) -> None:
         self._waiting = self._exchange.server.watch(self._call, lambda outcome: outcome != self._seen)
-        self._waiting.addBoth(self._note)
+        with_presence(self._waiting, self._exchange.presence).addBoth(self._note)
 
     def _note(self, outcome: Any) -> None:
         self._waiting, self._seen = None, outcome

@@ -23,6 +23,7 @@ from txraft.api.parsing import MAX_HEAD_BYTES, Request, take_head
 from txraft.api.problems import MEDIA_TYPE, Kind, Problem
 from txraft.errors import Quarantined, Stopped
 from txraft.frontend import Connection, ConnectionFactory, User
+from txraft.util.presence import Presence
 
 TICK_S = 5
 """How often a connection looks at the times below. Each may be exceeded by so much."""
@@ -83,6 +84,9 @@ class Exchange(BaseExchange):
     @property
     def is_behind(self) -> bool:
         return self.is_over or self.connection.is_behind
+
+    def presence(self) -> Presence:
+        return Presence.HALF_CLOSED if self.connection.has_sent_all and not self.is_over else super().presence()
 
     def known_user(self, credentials: bytes) -> User | None:
         return self.connection.user if credentials == self.connection.credentials else None

@@ -9,6 +9,7 @@ from twisted.python.failure import Failure
 
 from txraft.api.problems import MEDIA_TYPE, Kind, Problem, problem_of
 from txraft.frontend import Host, User
+from txraft.util.presence import Presence
 
 _log = Logger()
 
@@ -65,6 +66,10 @@ class BaseExchange:
     def known_user(self, credentials: bytes) -> User | None:
         """Return the user that this client has become earlier with the same Authorization header, or None."""
         return None
+
+    def presence(self) -> Presence:
+        """Return whether the client still waits for the response."""
+        return Presence.GONE if self.is_over else Presence.WAITING
 
     # -- for subclasses
 

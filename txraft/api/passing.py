@@ -28,6 +28,7 @@ from txraft.api.problems import Kind, Problem
 from txraft.errors import NotLeader, OutcomeUnknown, Quarantined, Stopped
 from txraft.frontend import Host, User
 from txraft.node.requests.tunnels import IDLE_TICKS, Tunnel
+from txraft.util.presence import Presence
 
 MIN_PAUSE_S, MAX_PAUSE_S = 0.002, 0.2
 """While no server serves, a request looks for one after a pause. The pause doubles each time."""
@@ -58,8 +59,14 @@ class _Request(_Message, tag="request"):
     needs_login: bool
 
 
-class _Next(_Message, tag="next"):
-    """The client has read a watch's last result."""
+class _Next(_Message, tag="next", omit_defaults=True):
+    """
+    The client has read a watch's last result.
+
+    :ivar is_half_closed: instead, the client has closed its side. Release 0.5 ignores this field, which does no harm.
+    """
+
+    is_half_closed: bool = False
 
 
 class _Cancel(_Message, tag="cancel"):
@@ -182,6 +189,7 @@ class _Route:
     def __init__(self, tunnel: Tunnel, again: Callable[[Exchange, str, bool], None]) -> None:
         self.tunnel, self._again = tunnel, again
         self._exchanges: dict[int, Exchange] = {}
+        self._half_closed: set[int] = set()
         self._ids, self._idle_ticks = count(), 0
         tunnel.on_message, tunnel.on_tick, tunnel.on_closed = self._receive, self._tick, self._closed
 
@@ -225,6 +233,10 @@ class _Route:
         self.tunnel.send(_encode(_Next(id_)))
 
     def _tick(self) -> None:
+        half_closed = {id_ for id_, each in self._exchanges.items() if each.connection.has_sent_all}
+        for id_ in sorted(half_closed - self._half_closed):
+            self.tunnel.send(_encode(_Next(id_, is_half_closed=True)))
+        self._half_closed = half_closed
         self._idle_ticks = 0 if self._exchanges else self._idle_ticks + 1
         if self._idle_ticks >= IDLE_TICKS:
             self.tunnel.close()
@@ -246,12 +258,15 @@ class PassedExchange(BaseExchange):
         self.method, self.uri, self.headers, self.body = request.method, request.uri, request.headers, request.body
         self._id, self._address, self._tunnel, self._pending = request.id, request.address, tunnel, pending
         self._login: Deferred[Any] | None = None
-        self._is_behind = False
+        self._is_behind = self.is_half_closed = False
         pending[request.id] = self
 
     @property
     def is_behind(self) -> bool:
         return self._is_behind
+
+    def presence(self) -> Presence:
+        return Presence.HALF_CLOSED if self.is_half_closed and not self.is_over else super().presence()
 
     def log_in(self, credentials: bytes, name: str, password: bytes, then: Callable[[User | None], None]) -> None:
         self._login = self.server.logins.login(self._address, name, password)
@@ -316,7 +331,9 @@ class Receiver:
             else:
                 self._tunnel.send(_encode(_Declined(message.id, "too many requests of this standby are pending")))
         elif (exchange := self._pending.get(message.id)) is not None:
-            if isinstance(message, _Next):
+            if isinstance(message, _Next) and message.is_half_closed:
+                exchange.is_half_closed = True
+            elif isinstance(message, _Next):
                 exchange.catch_up()
             else:
                 exchange.end()

@@ -848,8 +848,9 @@ class ClientProtocol:
             call.pack.wanted -= 1
             if not call.pack.wanted:
                 self._close_pack(call.pack)
-        if self._connection is not None and call.id in self._connection.watches:
-            self._connection.forgotten.append(call.id)
+        connection = self._connection
+        if connection and (call.id in connection.watches or (call.kind is QUERY and call.id in connection.pending)):
+            connection.forgotten.append(call.id)
 
 
 def _must_unpack(pack: _Call, welcome: Welcome) -> bool:

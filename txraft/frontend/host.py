@@ -21,6 +21,7 @@ from txraft.node import NodeStatus, RaftNode
 from txraft.node.diagnosis.memory import peak_bytes, resident_bytes
 from txraft.node.reason import Check, Reason
 from txraft.node.requests.pending import Waiter
+from txraft.util.presence import presence_of, with_presence
 
 _DEFAULT_LIMITS = ConnectionLimits()
 
@@ -151,14 +152,15 @@ class Host(MultiService):
             if (index := watches.index_of_known(request, is_news)) is not None:
                 await self.read_many(())
             else:
-                answer = await self.read(request)
+                answer = await with_presence(self.read(request), lambda: presence_of(watching))
                 index = watches.note_answer(request, answer)
                 if is_news(answer):
                     return answer
             on_waiting()
             return await watches.wait(request, is_news, index)
 
-        return Deferred.fromCoroutine(next_answer())
+        watching: Deferred[Any] = Deferred.fromCoroutine(next_answer())
+        return watching
 
     def submit_with_key(
         self, user: str, key: bytes, arguments: bytes, command: bytes, waiter: Waiter, values: bytes = b""

@@ -70,6 +70,7 @@ from txraft.typed.calls.wire import (
     encode_all,
 )
 from txraft.typed.relay import Relay, Relayed, Route
+from txraft.util.presence import Presence
 
 HELLO_S = 10
 """How long a client may take to say `Hello`."""
@@ -125,14 +126,21 @@ class ClientConnection(Connection):
         self._has_packs = hasattr(machine, "call_costs")
         self._costs_at = inf  # When the client may get `Costs` next.
         self._watches: dict[int, Deferred[object]] = {}
+        # The queries that a standby has passed on, and the last ones that the client has given up.
+        self._passed: dict[int, Deferred[object]] = {}
+        self._forgotten: dict[int, None] = {}
         # A `Hello` that must wait until this server knows the users.
         self._early: Hello | None = None
 
     def connectionLost(self, reason: Failure = connectionDone) -> None:
-        """End the client's watches."""
+        """End the client's watches, and the queries that the leader runs for it."""
         super().connectionLost(reason)
-        for watch in list(self._watches.values()):
-            watch.cancel()
+        for outcome in [*self._watches.values(), *self._passed.values()]:
+            outcome.cancel()
+
+    def presence(self, request_id: int) -> Presence:
+        """Return whether the client still waits for the answer to a query."""
+        return Presence.WAITING if self.is_connected and request_id not in self._forgotten else Presence.GONE
 
     def idle(self) -> None:
         """The client hasn't said `Hello` in time."""
@@ -200,11 +208,18 @@ class ClientConnection(Connection):
             case Watch():
                 self._begin_watch(request)
             case Forget():
-                if request.id in self._watches:
-                    self._watches[request.id].cancel()
+                self._forget(request.id)
             case Open():
                 self.pending += 1
                 self.host.open_session().addBoth(self.answer, request.id)
+
+    def _forget(self, request_id: int) -> None:
+        if outcome := self._watches.get(request_id) or self._passed.get(request_id):
+            outcome.cancel()
+            return
+        self._forgotten[request_id] = None
+        if len(self._forgotten) > self.pending + GROUP_REQUESTS:
+            del self._forgotten[next(iter(self._forgotten))]
 
     # -- on standby
 
@@ -219,7 +234,11 @@ class ClientConnection(Connection):
         size = 0 if isinstance(request, Open) else len(request.body)
         self.pending += 1
         self.pending_bytes += size
-        route.ask(self._user_name, request).addCallback(self.answer, request.id, size)
+        outcome = self._passed[request.id] = route.ask(self._user_name, request)
+        outcome.addBoth(self.answer, request.id, size).addCallback(self._end_passed, request.id)
+
+    def _end_passed(self, _: None, request_id: int) -> None:
+        self._passed.pop(request_id, None)
 
     # -- users
 
@@ -290,7 +309,8 @@ class ClientConnection(Connection):
         if isinstance(group[0], Query):
             self.pending += len(group)
             self.pending_bytes += size
-            self.host.read_each([query.body for query in group], partial(self._answer_queries, group))
+            bodies, deliver = [query.body for query in group], partial(self._answer_queries, group)
+            self.host.read_each(bodies, deliver, lambda number: self.presence(group[number].id))
             return
         # A standby checks the commands, too. At the leader, a wrong one would close the tunnel of all clients.
         entries = _entries(group)
@@ -506,6 +526,9 @@ class _Lone(msgspec.Struct):
         self.connection.answer(outcome, self.request_id, self.size)
 
     errback = callback
+
+    def txraft_presence(self) -> Presence:
+        return self.connection.presence(self.request_id)
 
 
 def _entries(commands: Sequence[Command]) -> list[SessionCommand]:

@@ -47,10 +47,12 @@ from txraft.admin.http.original import original_endpoints
 from txraft.admin.http.page import page_endpoints
 from txraft.admin.http.probes import probe_endpoints
 from txraft.admin.operations.operations import Operations
+from txraft.admin.operations.watching import CALLER
 from txraft.admin.problems import MethodNotAllowed, NotFound, problem_of
 from txraft.net.addresses import parse_address
 from txraft.net.http_heads import asks_to_close, split_target
 from txraft.net.tcp import Pace, certificate_of
+from txraft.util.presence import Presence
 
 MAX_CONNECTIONS = 200
 """At this limit, a new connection replaces one that has no request in progress."""
@@ -81,9 +83,11 @@ class _Connection(ProtocolWrapper):
     """A connection whose client may close its side, and still gets the responses that are due (RFC 9112 §9.6)."""
 
     factory: Any
+    presence = Presence.WAITING
 
     def readConnectionLost(self) -> None:
         """Close the connection after the last response."""
+        self.presence = Presence.HALF_CLOSED
         request = self.factory.wrappedFactory.resource.request_of(self)
         if request is None:
             self.loseConnection()
@@ -184,7 +188,8 @@ class AdminResource(Resource):
     async def _serve(self, request: Request) -> None:
         disconnected: list[Failure] = []
         request.notifyFinish().addErrback(disconnected.append)
-        client = _client_of(request)
+        client, connection = _client_of(request), request.channel.transport
+        CALLER.set(lambda: Presence.GONE if disconnected else getattr(connection, "presence", Presence.WAITING))
         try:
             response: Any = await maybeDeferred(self._handle, request)
         except Exception as error:

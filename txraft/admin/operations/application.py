@@ -18,7 +18,7 @@ import msgspec
 from twisted.internet.defer import Deferred, DeferredLock, succeed
 
 from txraft.admin.answers import Called, Method, Methods, Parameter, Showing, StatePage, Watched
-from txraft.admin.operations.watching import watch_at_most
+from txraft.admin.operations.watching import for_caller, watch_at_most
 from txraft.admin.problems import BadArgument, BadRequest, CallUnknown, NotFound, NotShown, NotTyped, Raised
 from txraft.errors import ChildFailed, OutcomeUnknown, UpgradePending
 from txraft.frontend import Host
@@ -119,7 +119,7 @@ class Application:
                 raise CallUnknown(OutcomeUnknown(0, "its request has come twice, so the first answer may be lost"))
             self._ids.append(id)
         try:
-            outcome = await (self._host.propose if method.is_command else self._host.read)(call)
+            outcome = await (self._host.propose(call) if method.is_command else for_caller(self._host.read(call)))
         except OutcomeUnknown as error:
             raise CallUnknown(error) from None
         return Called(result_json=await self._result(method, outcome))

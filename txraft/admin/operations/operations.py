@@ -23,6 +23,7 @@ from txraft.admin.operations.coordination import Coordination
 from txraft.admin.operations.entries import call_in, without_secrets
 from txraft.admin.operations.method_counts import MethodCounts
 from txraft.admin.operations.sql import Sql
+from txraft.admin.operations.watching import for_caller
 from txraft.admin.problems import BadRequest
 from txraft.core.change import Change
 from txraft.core.leader import Leader
@@ -112,7 +113,7 @@ class Operations:
         host = Host(node, node.inspector.server.clock)
         self.application = Application(host, node.machine, forker)
         self.coordination = Coordination(host, node.machine)
-        self.sql = Sql(host, node.machine, node.slow_queries.run)
+        self.sql = Sql(host, node.machine, lambda *work: for_caller(node.slow_queries.run(*work)))
         self.method_counts = MethodCounts(node.machine)
         self._warnings = warnings
         self._refused_names = refused_names

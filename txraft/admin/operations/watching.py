@@ -1,14 +1,24 @@
-"""A watch with a time limit, for requests to the admin port that wait for a new result."""
+"""Requests to the admin port that may wait for long: a watch has a time limit, and a query ends with its caller."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextvars import ContextVar
 from typing import Any
 
-from twisted.internet.defer import CancelledError
+from twisted.internet.defer import CancelledError, Deferred
 from twisted.internet.interfaces import IDelayedCall
 
 from txraft.frontend import Host
+from txraft.util.presence import Presence, with_presence
+
+CALLER: ContextVar[Callable[[], Presence] | None] = ContextVar("caller", default=None)
+"""In the coroutines of an HTTP request: returns whether its client still waits."""
+
+
+def for_caller(answer: Deferred[Any]) -> Deferred[Any]:
+    """Return the Deferred of a query. If that is slow, it ends when the client of the present request leaves."""
+    return with_presence(answer, CALLER.get())
 
 
 async def watch_at_most(
@@ -27,7 +37,7 @@ async def watch_at_most(
         on_waiting()
         timer = host.reactor.callLater(wait_s, lambda: watching.cancel())
 
-    watching = host.watch(query, is_news, begin_to_wait)
+    watching = for_caller(host.watch(query, is_news, begin_to_wait))
     try:
         outcome: bytes = await watching
         return outcome

@@ -31,6 +31,7 @@ from txraft.node.requests.pending import Many, OnlyHere, Proposals, Reads, Separ
 from txraft.node.requests.session import repeat_if_unknown
 from txraft.node.snapshots.keeper import SnapshotKeeper
 from txraft.node.upgrades import Upgrades
+from txraft.util.presence import Presence
 
 _CHECK = EntryKind.CHECK
 
@@ -194,9 +195,14 @@ class Intake:
             return fail(refusal)
         return waiter
 
-    def read_each(self, requests: Sequence[bytes], deliver: Callable[[slice, list[object]], None]) -> None:
-        """Do what `RaftNode.read` does for each request, in much less time. See `Separate` for `deliver`."""
-        waiter = Separate(deliver, 0, len(requests))
+    def read_each(
+        self,
+        requests: Sequence[bytes],
+        deliver: Callable[[slice, list[object]], None],
+        presence: Callable[[int], Presence],
+    ) -> None:
+        """Do what `RaftNode.read` does for each request, in much less time. See `Separate` for the functions."""
+        waiter = Separate(deliver, 0, len(requests), presence)
         try:
             self.submit_read(requests, max(map(len, requests)), True, waiter)
         except Refusal as refusal:

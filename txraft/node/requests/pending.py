@@ -24,6 +24,7 @@ from txraft.core.log import ENTRY_OVERHEAD_BYTES, EntryKind, EntryRun
 from txraft.errors import OutcomeUnknown
 from txraft.machine_extras import Unfinished
 from txraft.node.meters import Meters
+from txraft.util.presence import Presence
 
 LARGE_BATCH = 64
 """From this many commands on, a batch is appended at once: its fixed cost is small beside that of its commands."""
@@ -376,16 +377,21 @@ class Separate:
     The waiter for independent queries that arrived together. They may see different states, and none waits for another.
 
     :ivar deliver: gets the range of some queries and their answers. An error takes the place of an answer.
+    :ivar presence: gets the number of a query, and returns whether its caller still waits.
     """
 
     deliver: Callable[[slice, list[object]], None]
     first: int
     stop: int
+    presence: Callable[[int], Presence] = lambda number: Presence.WAITING
+
+    def txraft_presence(self) -> Presence:
+        return self.presence(self.first)
 
     def take(self, count: int) -> Separate:
         """Return a waiter for the first queries. This one keeps the others."""
         self.first += count
-        return Separate(self.deliver, self.first - count, self.first)
+        return Separate(self.deliver, self.first - count, self.first, self.presence)
 
     def callback(self, answers: list[object]) -> None:
         self.deliver(slice(self.first, self.stop), answers)

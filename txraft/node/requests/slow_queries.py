@@ -26,10 +26,14 @@ from txraft.machine_extras import Unfinished
 from txraft.node.forking import Bounded, IForker
 from txraft.node.local_server import LocalServer
 from txraft.node.requests.pending import Waiter, tell
+from txraft.util.presence import Presence, presence_of, with_presence
 
 MAX_CHILDREN = 2
 MAX_WAITING = 100
 """At most `MAX_CHILDREN` different queries run at a time, and at most `MAX_WAITING` more wait for a child."""
+
+PRESENCE_S = 0.1
+"""How often the server checks whether the callers of slow queries still wait."""
 
 MAX_BYTES = 1 << 30
 """The memory that a child may need beyond what it shares with the server."""
@@ -45,6 +49,7 @@ class Run:
 
     :ivar index: the last entry in the state that its child sees.
     :ivar seconds: how long that child has run.
+    :ivar stayed: the waiters that had their connections open at a check.
     """
 
     key: Hashable
@@ -53,6 +58,7 @@ class Run:
     timer: IDelayedCall | None = None
     child: Deferred[Any] | None = None
     waiters: list[Deferred[bytes]] = attrs.Factory(list)
+    stayed: set[Deferred[bytes]] = attrs.Factory(set)
     index: int = 0
     began: float = 0.0
     seconds: float = 0.0
@@ -78,6 +84,7 @@ class SlowQueries:
         self._limit_s = server.settings.query_timeout / 1000
         self._running: list[Run] = []
         self._waiting: list[Run] = []
+        self._check: IDelayedCall | None = None
         self.delivering: Run | None = None
 
     def finish(self, first: Unfinished, requests: Sequence[bytes], is_many: bool, waiter: Waiter) -> None:
@@ -106,7 +113,7 @@ class SlowQueries:
             # returned a result.
             deliver([bytes(first)])
         else:
-            done = self.run(work, first.statement, tuple(requests))
+            done = with_presence(self.run(work, first.statement, tuple(requests)), partial(presence_of, waiter))
             done.addCallback(msgspec.msgpack.decode).addCallbacks(deliver, failed)
 
     def run(self, work: Work, statement: str, key: Hashable = None) -> Deferred[bytes]:
@@ -129,6 +136,8 @@ class SlowQueries:
             self._waiting.append(run)
         waiter: Deferred[bytes] = Deferred(partial(self._cancel, run))
         run.waiters.append(waiter)
+        if self._check is None:
+            self._check = self._clock.callLater(PRESENCE_S, self._drop_absent)
         self._begin_next()
         return waiter
 
@@ -166,6 +175,25 @@ class SlowQueries:
             why = f"was interrupted after {limit}{waiting}; raise that key, or add an index or a LIMIT"
         self._end(run, _error(why, run.statement))
 
+    def _drop_absent(self) -> None:
+        """Fail the waiters whose callers have left. A run ends with its last waiter."""
+        self._check = self._clock.callLater(PRESENCE_S, self._drop_absent)
+        for run in [*self._waiting, *self._running]:
+            for waiter in [*run.waiters]:
+                # An earlier callback may have ended it.
+                if not waiter.called and self._has_left(run, waiter):
+                    self._cancel(run, waiter)
+                    waiter.errback(_error("was ended, since its client has closed the connection,", run.statement))
+
+    def _has_left(self, run: Run, waiter: Deferred[bytes]) -> bool:
+        presence = presence_of(waiter)
+        if presence is Presence.WAITING:
+            run.stayed.add(waiter)
+            return False
+        # A client that has closed its side from the beginning may still read. It only must not delay others.
+        delays = run.child is not None and len(self._running) + len(self._waiting) > MAX_CHILDREN
+        return presence is Presence.GONE or waiter in run.stayed or delays
+
     def _cancel(self, run: Run, waiter: Deferred[bytes]) -> None:
         run.waiters.remove(waiter)
         if not run.waiters:
@@ -177,6 +205,9 @@ class SlowQueries:
                 runs.remove(run)
         if run.timer is not None and run.timer.active():
             run.timer.cancel()
+        if self._check is not None and not self._running and not self._waiting:
+            self._check.cancel()
+            self._check = None
         child, run.child = run.child, None
         if child is not None:
             child.cancel()

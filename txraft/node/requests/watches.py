@@ -28,6 +28,7 @@ from txraft.machine_extras import Unfinished
 from txraft.node.local_server import LocalServer
 from txraft.node.requests.pending import answer_of
 from txraft.node.requests.slow_queries import SlowQueries
+from txraft.util.presence import Presence, with_presence
 
 SLICE_S = 0.002
 """About how long this server evaluates queries in one turn."""
@@ -178,6 +179,7 @@ class Watches:
         elif type(answer := answer_of(self._query, watch.request)) is Unfinished:
             slow = self._slow[watch.request] = _Slow({waiter: self.waiting.pop(waiter)})
             done: Deferred[Any] = Deferred()
+            with_presence(done, lambda: Presence.WAITING if slow.watches else Presence.GONE)
             done.addBoth(self._finished, watch.request, slow, applied_index)
             self._slow_queries.finish(answer, (watch.request,), False, done)
         elif not self._has_ended(waiter, watch, answer):

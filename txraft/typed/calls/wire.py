@@ -119,7 +119,11 @@ class Watch(_Message, tag=4):
 
 
 class Forget(_Message, tag=5):
-    """End a `Watch`. The server refuses it, unless its result is already on the way."""
+    """
+    End a `Watch`. The server refuses it, unless its result is already on the way.
+
+    From release 0.6 on, it also ends a slow query. The query still gets a reply, which may be an error.
+    """
 
     id: int
 
