@@ -68,6 +68,7 @@ RULES = {
     "node.forking parts.database typed util.duplicates",
     "admin.operations.coordination": "admin.answers admin.operations.watching admin.part_requests admin.problems "
     "frontend interfaces parts typed",
+    "admin.operations.entries": "core interfaces kv.store.spelling sessions typed",
     "admin.operations.method_counts": "admin.answers interfaces",
     "admin.part_requests": "admin.answers admin.problems errors typed",
     "admin.operations.sql": "admin.answers admin.problems errors frontend interfaces parts.database typed",

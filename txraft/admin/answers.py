@@ -98,6 +98,23 @@ class Log(TypedDict):
     entries: list[Entry]
 
 
+class FoundLine(TypedDict):
+    index: Index
+    term: Index
+    kind: EntryKindName
+    time_ms: Index
+    call: Annotated[str, about("for people; it may have control characters")]
+
+
+class FoundLines(TypedDict):
+    lines: Annotated[list[FoundLine], about("the calls of a pack or a transaction have the same index")]
+    next_index: Annotated[Index, about("`first` for the next page")]
+    is_done: Annotated[bool, about("false: ask for the next page, also if this one is empty")]
+    commit_index: Index
+    has_leader: bool
+    lacks_before: Annotated[Index, about("if not 0, this server lacks wanted entries, and has begun at this index")]
+
+
 class Showing(TypedDict):
     done: Index
     total: Index

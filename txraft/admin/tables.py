@@ -19,6 +19,8 @@ MAX_LINK_COLUMNS = 40
 def printable(value: object) -> str:
     """Return `value` as text without control characters, or a dash for None."""
     text = "-" if value is None else str(value)
+    if text.isprintable():
+        return text
     return "".join(each if each.isprintable() else each.encode("unicode_escape").decode() for each in text)
 
 

@@ -44,7 +44,7 @@ class ReadOnlyFiles(FileSystem):
     directory instead.
     """
 
-    _if_locked = "stop that server first, or ask it for its log: GET /v1/log on its admin port"
+    _if_locked = "stop that server first, or ask it for its log: `raftctl log --server HOST`"
 
     def open(self, path: str) -> OpenFile:
         with as_storage_error(path, "open", FileNotFoundError):
@@ -68,6 +68,16 @@ class ReadOnlyFiles(FileSystem):
 
     create = pwrite = allocate = rename = unlink = mkdir = _refuse  # type: ignore[assignment]
     fdatasync = fsync = fsync_directory = _refuse  # type: ignore[assignment]
+
+
+def is_in_use(data_dir: str) -> bool:
+    """Return whether a server, or a command that changes its data, has locked this directory."""
+    try:
+        with open(os.path.join(data_dir, "lock"), "rb") as file:
+            fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
+    except OSError as error:
+        return isinstance(error, BlockingIOError)
+    return False
 
 
 Progress = Callable[[int], None]

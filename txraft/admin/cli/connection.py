@@ -42,6 +42,20 @@ DEV_DIR = "raft-dev"
 
 def add_arguments(parser: argparse.ArgumentParser, has_json: bool = True) -> None:
     """Declare the options of every command that talks to a running cluster."""
+    add_server_argument(parser)
+    parser.add_argument(
+        "--config",
+        metavar="FILE",
+        help="raft.conf of a server on this host; raftctl reads the admin port, the token and tls_dir from it "
+        "(default: $TXRAFT_CONFIG, or without --server, a raft.conf in this directory)",
+    )
+    add_request_arguments(parser, "the one in --config, else no token")
+    if has_json:
+        parser.add_argument("--json", action="store_true", help="print the answer as JSON, for programs")
+
+
+def add_server_argument(parser: argparse.ArgumentParser) -> None:
+    """Declare `--server`."""
     parser.add_argument(
         "--server",
         type=_admin_addresses,
@@ -52,15 +66,6 @@ def add_arguments(parser: argparse.ArgumentParser, has_json: bool = True) -> Non
         f"several servers with commas, in case one is down (default: the server of --config, else "
         f"the cluster of `raftctl dev` in this directory, else localhost:{DEFAULT_PORT})",
     )
-    parser.add_argument(
-        "--config",
-        metavar="FILE",
-        help="raft.conf of a server on this host; raftctl reads the admin port, the token and tls_dir from it "
-        "(default: $TXRAFT_CONFIG, or without --server, a raft.conf in this directory)",
-    )
-    add_request_arguments(parser, "the one in --config, else no token")
-    if has_json:
-        parser.add_argument("--json", action="store_true", help="print the answer as JSON, for programs")
 
 
 def add_request_arguments(parser: argparse.ArgumentParser, default_token: str) -> None:
@@ -288,7 +293,7 @@ def run_reactor(work: Callable[[Any], Deferred[int]], screen: Screen) -> int:
         react(main, _reactor=reactor)
     except SystemExit as end:
         if not ended and not end.code:
-            screen.say("Interrupted. If you asked for a change, it may still happen: see `raftctl members`.")
+            screen.say(screen.if_interrupted)
     return ended[0] if ended else 1
 
 

@@ -38,7 +38,7 @@ def _add_data_arguments(parser: argparse.ArgumentParser) -> None:
     where.add_argument(
         "--config",
         metavar="FILE",
-        help="raft.conf of that server, instead of DATA_DIR (default: $TXRAFT_CONFIG, or ./raft.conf)",
+        help="raft.conf of a server, instead of DATA_DIR (default: $TXRAFT_CONFIG, or ./raft.conf)",
     )
     for key, what in _KEYS.items():
         default = KEYS[key].default
@@ -49,7 +49,7 @@ def _add_data_arguments(parser: argparse.ArgumentParser) -> None:
         )
 
 
-def _find_data(options: argparse.Namespace) -> argparse.Namespace:
+def find_data(options: argparse.Namespace) -> argparse.Namespace:
     """Return the options with the paths that the command line leaves out. :raises WrongUsage:"""
     found = {key: KEYS[key].default for key in _KEYS}
     if options.data_dir is None:
@@ -91,8 +91,6 @@ def paths(options: argparse.Namespace) -> Paths:
 
 
 def add_log_arguments(parser: argparse.ArgumentParser) -> None:
-    parser.description = "Print the log entries of a stopped server, one per line. Changes nothing."
-    parser.epilog = "Example: raftctl log --config raft.conf --from 1 --to 20"
     _add_data_arguments(parser)
     parser.add_argument(
         "--from", type=_index, default=1, dest="first", metavar="INDEX", help="first entry to print (default: 1)"
@@ -101,7 +99,9 @@ def add_log_arguments(parser: argparse.ArgumentParser) -> None:
         "--to", type=_index, dest="last", metavar="INDEX", help="last entry to print (default: the end of the log)"
     )
     parser.add_argument(
-        "--json", action="store_true", help="print one JSON object per line, with the whole data of the entry in base64"
+        "--json",
+        action="store_true",
+        help="print one JSON object per line, with the whole call. A stopped server gives the data in base64",
     )
 
 
@@ -113,7 +113,7 @@ def _index(text: str) -> int:
 
 def log(options: argparse.Namespace) -> int:
     """Run `raftctl log`. Return the exit status: 1 if the log is damaged, or has none of the requested entries."""
-    return with_data(_find_data(options), ReadOnlyFiles(), lambda server: _print_log(options, server))
+    return with_data(find_data(options), ReadOnlyFiles(), lambda server: _print_log(options, server))
 
 
 def _print_log(options: argparse.Namespace, server: StoppedServer) -> int:
@@ -191,7 +191,7 @@ def add_verify_arguments(parser: argparse.ArgumentParser) -> None:
 
 def verify(options: argparse.Namespace) -> int:
     """Run `raftctl verify`. Return the exit status: 0 if nothing is damaged."""
-    return with_data(_find_data(options), ReadOnlyFiles(), _verify)
+    return with_data(find_data(options), ReadOnlyFiles(), _verify)
 
 
 def _verify(server: StoppedServer) -> int:

@@ -38,7 +38,7 @@ COMMANDS = {
     "restore": ("txraft.admin.cli.backup", "create a new cluster from a backup"),
     "recover": ("txraft.admin.cli.recover", "last resort when a majority is lost for good"),
     "verify": ("txraft.admin.cli.offline", "check a stopped server's data for damage"),
-    "log": ("txraft.admin.cli.offline", "print the log entries of a stopped server"),
+    "log": ("txraft.admin.cli.log", "show or search the commands of the last days"),
     "user": ("txraft.admin.cli.user", "list, add, change or remove users"),
     "sql": ("txraft.admin.cli.sql", "read or repair the rows of a machine's Database"),
     "export": ("txraft.admin.cli.sql", "turn a backup's Database into an SQLite file"),

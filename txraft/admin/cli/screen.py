@@ -98,6 +98,8 @@ class ProgressLine:
 class Screen:
     """The output of one command. With `is_json`, answers and errors are JSON on `out`; `err` stays text for people."""
 
+    if_interrupted = "Interrupted. If you asked for a change, it may still happen: see `raftctl members`."
+
     def __init__(
         self, out: TextIO, err: TextIO, is_json: bool = False, seconds: Callable[[], float] = time.monotonic
     ) -> None:

@@ -119,6 +119,37 @@ class AdminClient:
         body["move"] = dict(move or {})
         return Deferred.fromCoroutine(self._at_leader("/v1/members/plan", body))
 
+    def search_log(self, request: Answer, pause_s: float = 0) -> Deferred[Answer]:
+        """After a pause, ask for a page of `/v1/log/search`. It comes from the member that lacks the fewest entries."""
+        return Deferred.fromCoroutine(self._search_log(request, pause_s))
+
+    async def _search_log(self, request: Answer, pause_s: float) -> Answer:
+        def is_old(error: TxraftError) -> bool:
+            return problem_in(error).code == "not_found"
+
+        async def send(server: str, **changes: int) -> Answer:
+            await self._learn_members(server)
+            return await self._held_open(server, "/v1/log/search", request | changes, show=lambda progress: None)
+
+        await deferLater(self._asker.clock, pause_s)
+        try:
+            best = await self._ask(AnyServer(self._last_first, lambda e: is_of_one_server(e) or is_old(e)), send)
+        except ErrorResponse as error:
+            if is_old(error):
+                raise BadRequest("a running server shows its log from txraft 0.6 on; upgrade one, or stop it") from None
+            raise
+        chosen = self.last_asked
+        for server in [each for each in self._members_seen if each != chosen]:
+            if not (stop := best["lacks_before"]):
+                break
+            with contextlib.suppress(TxraftError):
+                page = await send(server, last=stop - 1)
+                # A member that is far behind hasn't come to the gap.
+                if page["lacks_before"] < stop <= page["commit_index"] + 1:
+                    best, chosen = await send(server), server
+        self.last_asked = chosen
+        return best
+
     # -- change
 
     def add(self, servers: Iterable[str], learner: bool = False) -> Deferred[Answer]:

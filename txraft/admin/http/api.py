@@ -24,6 +24,7 @@ from txraft.admin.http.endpoints import (
     AnyResponse,
     Endpoint,
     FileResponse,
+    Response,
     is_monitor,
     json_problem,
     json_response,
@@ -128,6 +129,15 @@ ROUTES = (
         answers.Log,
         lambda ops, query: ops.log(**query),
         parameters=schema.LogPage,
+    ),
+    Route(
+        "/v1/log/search",
+        "search_log",
+        "Return a page of the committed calls in this server's history and log, with their arguments." + _ANYWHERE,
+        answers.FoundLines,
+        lambda ops, body: ops.log_search.page(ops.past, **body),
+        schema.LogSearch,
+        respond=lambda page: Response(200, "application/json", page + b"\n"),
     ),
     Route(
         "/v1/progress",

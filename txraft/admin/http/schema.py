@@ -45,6 +45,16 @@ class LogPage(Fields):
     payloads: Annotated[bool, about("also return the content of the entries"), ReturnsData] = False
 
 
+class LogSearch(Fields):
+    first: Annotated[int, Meta(ge=1, le=2**63 - 1)] = 1
+    last: Number | UnsetType = UNSET
+    since_ms: Annotated[Number, about("the earliest time, in ms since 1970")] = 0
+    until_ms: Number | UnsetType = UNSET
+    grep: Annotated[list[str], about("texts or regular expressions, of which one must match")] | UnsetType = UNSET
+    full: Annotated[bool, about("don't shorten long calls")] = False
+    all: Annotated[bool, about("also return txraft's routine entries")] = False
+
+
 class Add(Fields):
     servers: SomeServers
     learner: bool = False

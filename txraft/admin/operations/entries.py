@@ -2,11 +2,19 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 import attrs
 
 from txraft.core.log import EntryKind
-from txraft.sessions.table import decode_entry
+from txraft.core.membership import Membership
+from txraft.interfaces import IMachineWithParts
+from txraft.sessions import comparisons
+from txraft.sessions.table import Opening, decode_entry
 from txraft.sessions.users import LETTER, UserChange
+
+Spell = Callable[[bytes], list[str]]
+"""Returns a text for each call in a command of the state machine."""
 
 
 def call_in(kind: EntryKind, data: bytes) -> str | None:
@@ -35,3 +43,55 @@ def without_secrets(kind: EntryKind, data: bytes) -> bytes:
     except ValueError:
         return LETTER
     return attrs.evolve(change, password=change.password and "hidden").encode()
+
+
+def spelling_of(machine: object) -> Spell:
+    """Return the function for a machine's commands. It imports nothing, so a forked child may call it."""
+    if IMachineWithParts.providedBy(machine):
+        from txraft.typed.spelling import Spelling
+
+        return Spelling(machine).spell
+    if any(each.__module__.startswith("txraft.kv.") for each in type(machine).__mro__):
+        from txraft.kv.store.spelling import spell
+
+        return spell
+    return lambda command: [command.decode(errors="backslashreplace") or '""']
+
+
+def describe(kind: EntryKind, data: bytes, spell: Spell, with_routine: bool = True) -> list[str]:
+    """
+    Return what any entry does, or each of its calls. The texts may be long, and have control characters.
+
+    :param with_routine: False: return nothing for an entry that txraft appends in its normal course.
+    """
+    try:
+        if kind is EntryKind.COMMAND:
+            return spell(data)
+        if kind is EntryKind.SESSION:
+            entry = decode_entry(data)
+            if isinstance(entry, UserChange):
+                return [f"user {entry.kind.name.lower()} {entry.name}"]
+            return ["open a session"] * with_routine if isinstance(entry, Opening) else spell(entry.command)
+        if kind is EntryKind.CONFIGURATION:
+            roles = zip(_ROLES, Membership.decode(data).roles, strict=True)
+            return ["members: " + "; ".join(f"{name} {', '.join(ids)}" for name, ids in roles if ids)]
+        if kind is EntryKind.CHECK:
+            return _of_replicas(data, with_routine)
+    except Exception:
+        # A client may have sent any bytes, and one entry must not hide the others.
+        return [f"an entry of {len(data):,} bytes that can't be read"]
+    return ["no command: a new leader, or the time for the timers"] * with_routine
+
+
+_ROLES = ("voters", "old voters", "learners", "next voters", "next learners")
+
+
+def _of_replicas(data: bytes, with_routine: bool) -> list[str]:
+    match entry := comparisons.decode(data):
+        case comparisons.Activate():
+            return [f"activate code {entry.fingerprint} from entry {entry.first_index}"]
+        case comparisons.Rebuild():
+            return [f"rebuild {', '.join(entry.servers)}"]
+        case comparisons.Report():
+            return [f"the digest of {entry.server_id} at entry {entry.index}"] * with_routine
+    return ["compare the replicas"] * with_routine

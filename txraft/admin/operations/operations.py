@@ -21,6 +21,7 @@ from txraft.admin import answers
 from txraft.admin.operations.application import Application
 from txraft.admin.operations.coordination import Coordination
 from txraft.admin.operations.entries import call_in, without_secrets
+from txraft.admin.operations.log_search import LogSearch
 from txraft.admin.operations.method_counts import MethodCounts
 from txraft.admin.operations.sql import Sql
 from txraft.admin.operations.watching import for_caller
@@ -114,6 +115,7 @@ class Operations:
         self.application = Application(host, node.machine, forker)
         self.coordination = Coordination(host, node.machine)
         self.sql = Sql(host, node.machine, lambda *work: for_caller(node.slow_queries.run(*work)))
+        self.log_search = LogSearch(node, forker)
         self.method_counts = MethodCounts(node.machine)
         self._warnings = warnings
         self._refused_names = refused_names

@@ -98,7 +98,7 @@ def _matching(keys: Sequence[bytes], pattern: bytes, deadlines: Mapping[bytes, i
     return [key for key in found if deadlines.get(key, now_ms + 1) > now_ms] if deadlines else found
 
 
-_CALLS: dict[bytes, Call] = {
+CALLS: dict[bytes, Call] = {
     call.name.encode(): call
     for call in (
         *expiry.CALLS,
@@ -131,7 +131,7 @@ def _grows(command: bytes) -> bool:
 
 
 def _is_growing(command: bytes) -> bool:
-    return _CALLS[unpack_fields(command)[0]].grows if command[0] == Op.CALL else command[0] in _GROWING
+    return CALLS[unpack_fields(command)[0]].grows if command[0] == Op.CALL else command[0] in _GROWING
 
 
 def _name_of(request: bytes) -> bytes:
@@ -452,7 +452,7 @@ class KeyValueMachine(Keyspace, MachineExtras):
 
     def _call(self, request: bytes, access: Access) -> object:
         fields = unpack_fields(request)
-        call, arguments = _CALLS[fields[0]], fields[1:]
+        call, arguments = CALLS[fields[0]], fields[1:]
         if call.access is not access or not call.accepts(arguments):
             return CORRUPT
         if access is Access.WRITE and call.since > self.version:

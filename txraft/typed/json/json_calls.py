@@ -223,21 +223,29 @@ def _show_packed(call: bytes, limit: int) -> str:
 
 def _show_one(call: bytes, limit: int) -> str | None:
     call = call.removeprefix(FROM_LEADER)
-    try:
-        if len(call) > MAX_SHOWN_BYTES:
-            # A page of the log may have a thousand of these, and to decode all of them would stall the server.
-            found = _BEGINNING.match(call[:300].decode("latin-1"))
+    if len(call) > MAX_SHOWN_BYTES:
+        # A page of the log may have a thousand of these, and to decode all of them would stall the server.
+        found = _BEGINNING.match(call[:300].decode("latin-1"))
+        try:
             name = found[1].encode("latin-1").decode().replace(LEADER, "") if found else ""
-            return f"{printable(name)}(... {len(call):,} bytes)" if name else None
+        except ValueError:
+            return None
+        return f"{printable(name)}(... {len(call):,} bytes)" if name else None
+    if (read := read_call(call)) is None:
+        return None
+    text = readable(dumps(_beginning(read[1], [limit])))[1:-1]
+    return f"{read[0]}({text if len(text) <= limit else text[:limit] + '...'})"
+
+
+def read_call(call: bytes) -> tuple[str, list[Any]] | None:
+    """Return the method's name and the arguments as plain values, or None if these bytes aren't a call."""
+    try:
         call = (not is_deep(call) and unwrap(call)) or call
         tag, *arguments = _call.decode_exactly(b"" if is_deep(call) else call)
     except (ValueError, TypeError, RecursionError):
         return None
     found = _TAG.fullmatch(tag) if isinstance(tag, str) else None
-    if not found or int(found[2]) != len(arguments):
-        return None
-    text = readable(dumps(_beginning(arguments, [limit])))[1:-1]
-    return f"{found[1].replace(LEADER, '')}({text if len(text) <= limit else text[:limit] + '...'})"
+    return (found[1].replace(LEADER, ""), arguments) if found and int(found[2]) == len(arguments) else None
 
 
 def show_time(time_ms: int) -> str:

@@ -1,0 +1,170 @@
+"""
+Searches the committed entries of a running server, in its history and its log, for `raftctl log`.
+
+A forked child makes each page. So neither the disk, nor a million calls, nor a slow pattern delays the server. The
+server keeps nothing between two pages, and the next one may come from another member.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import re
+import time
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
+from typing import Any
+
+import attrs
+import msgspec
+from twisted.internet import defer
+
+from txraft.admin.answers import FoundLine, FoundLines
+from txraft.admin.operations.entries import Spell, describe, spelling_of
+from txraft.admin.problems import BadRequest
+from txraft.core.log import EntryKind, EntryRun
+from txraft.core.raft import Raft
+from txraft.errors import ChildFailed, Stopped
+from txraft.node import RaftNode
+from txraft.node.forking import Bounded, IForker
+from txraft.storage.history_reader import Past
+
+PAGE_S = 1.0
+PAGE_BYTES = 1 << 20
+"""A page ends after this time, or at this size. It never divides an entry."""
+
+LIMIT_S = 20
+MAX_BYTES = 1 << 30
+"""The limits of a child."""
+
+SHOWN_CHARACTERS = 200
+
+_LINE_BYTES = 80
+_STEP_ENTRIES = 1000
+
+
+@attrs.frozen
+class Wanted:
+    """See `schema.LogSearch`."""
+
+    first: int = 1
+    last: int = 2**63
+    since_ms: int = 0
+    until_ms: int = 2**63
+    grep: Sequence[str] = ()
+    full: bool = False
+    all: bool = False
+
+
+class LogSearch:
+    """The searches of one server. One child runs at a time. Without a `forker`, this process makes short pages."""
+
+    def __init__(self, node: RaftNode, forker: IForker | None) -> None:
+        self._node, self._forker, self._lock = node, forker, defer.DeferredLock()
+
+    async def page(self, past: Past | None, **request: Any) -> bytes:
+        """Return `answers.FoundLines` as JSON. Fails with `Stopped` or `BadRequest`."""
+        async with self._lock:
+            node, wanted = self._node, Wanted(**request)
+            if (raft := node.live_raft()) is None:
+                raise Stopped("this server is not running")
+            work = partial(_page, raft, past, wanted, spelling_of(node.machine))
+            if self._forker is None or wanted.first > min(wanted.last, raft.commit_index):
+                return work(node.settings.apply_slice_ms / 1000)
+            child = self._forker.run(Bounded(partial(work, PAGE_S), MAX_BYTES))
+            try:
+                return await child.addTimeout(LIMIT_S, node.inspector.server.clock) or b""
+            except defer.TimeoutError:
+                raise BadRequest(
+                    f"the search was stuck for {LIMIT_S} s; use a simpler pattern, or check the disk"
+                ) from None
+            except ChildFailed as error:
+                raise Stopped(f"this server can't read its log: {error}") from None
+
+
+def _page(raft: Raft, past: Past | None, wanted: Wanted, spell: Spell, seconds: float) -> bytes:
+    page = FoundLines(
+        lines=[],
+        next_index=wanted.first,
+        is_done=True,
+        commit_index=raft.commit_index,
+        has_leader=raft.leader_id is not None,
+        lacks_before=0,
+    )
+    if wanted.first <= min(wanted.last, raft.commit_index):
+        shorten, size, deadline = _shortener(wanted), 0, 0.0
+        for run, index, data in _entries(raft, past, wanted, page):
+            # The time begins here, so a slow seek can't make each page short.
+            deadline = deadline or time.monotonic() + seconds
+            for text in filter(None, map(shorten, describe(run.kind, data, spell, wanted.all))):
+                kind: Any = run.kind.name.lower()
+                page["lines"].append(FoundLine(index=index, term=run.term, kind=kind, time_ms=run.time_ms, call=text))
+                size += len(text) + _LINE_BYTES
+            if size >= PAGE_BYTES or time.monotonic() >= deadline:
+                page["is_done"] = False
+                break
+    return msgspec.json.encode(page)
+
+
+def _entries(raft: Raft, past: Past | None, wanted: Wanted, page: FoundLines) -> Iterator[tuple[EntryRun, int, bytes]]:
+    """Yield the wanted entries up to the next gap, and note in `page` how far they reach."""
+    first, has_begun = wanted.first, False
+    if past is not None and wanted.since_ms:
+        earlier = (each for each in past.look().segments if each.time_ms is not None and each.time_ms < wanted.since_ms)
+        first = max([first, *(each.index for each in earlier if each.index <= raft.commit_index)])
+    page["next_index"] = first
+    for run in _runs(raft, past, first):
+        if page["next_index"] > wanted.last:
+            return
+        if run.time_ms < wanted.since_ms:
+            page["next_index"] = run.last_index + 1
+            continue
+        if run.first_index > page["next_index"]:
+            if has_begun:
+                page["is_done"] = False
+                return
+            page["lacks_before"] = page["next_index"] = run.first_index
+        if run.time_ms > wanted.until_ms:
+            return
+        for index, data in zip(range(run.first_index, wanted.last + 1), run.commands, strict=False):
+            page["next_index"], has_begun = index + 1, True
+            yield run, index, data
+
+
+def _runs(raft: Raft, past: Past | None, first: int) -> Iterator[EntryRun]:
+    """Yield the committed entries that this server has from `first` on: those on its disk, then those in memory."""
+    log = raft.log
+    if past is not None and first < log.first_index:
+        head = max(log.base_index, min(raft.commit_index, log.durable_index))
+        for run in past.runs((head, log.term(head)), first):
+            yield run
+            first = run.last_index + 1
+            if first >= log.first_index:
+                break
+    if first < log.first_index:
+        # A run without entries shows the gap, also if nothing follows it.
+        yield EntryRun(log.first_index, 0, EntryKind.NOOP, log.time_ms(log.base_index), [])
+    for start in range(max(first, log.first_index), raft.commit_index + 1, _STEP_ENTRIES):
+        yield from log.runs(start, min(start + _STEP_ENTRIES, raft.commit_index + 1))
+
+
+def _shortener(wanted: Wanted) -> Callable[[str], str]:
+    """Return a function that returns what to show of a text, which is nothing if no pattern matches it."""
+    patterns = []
+    for each in wanted.grep:
+        # As a text, too, since `deposit("ann"` and `price * 2` aren't meant as regular expressions.
+        for source in dict.fromkeys([r"\s+".join(map(re.escape, re.split(" +", each))), each]):
+            with contextlib.suppress(re.error, OverflowError, RecursionError, ValueError):
+                patterns.append(re.compile(source, re.IGNORECASE | re.MULTILINE))
+
+    def shorten(text: str) -> str:
+        found = next(filter(None, (each.search(text) for each in patterns)), None)
+        if wanted.grep and found is None:
+            return ""
+        if wanted.full or len(text) <= SHOWN_CHARACTERS:
+            return text
+        shown, half = text[:SHOWN_CHARACTERS], SHOWN_CHARACTERS // 2
+        if found is not None and found.start() > half + 20:
+            shown = f"{text[:half]} ... {text[found.start() - 20 :][:half]}"
+        return f"{shown} ... ({len(text):,} characters)"
+
+    return shorten
