@@ -135,7 +135,7 @@ def _runs(raft: Raft, past: Past | None, first: int) -> Iterator[EntryRun]:
     log = raft.log
     if past is not None and first < log.first_index:
         head = max(log.base_index, min(raft.commit_index, log.durable_index))
-        for run in past.runs((head, log.term(head)), first):
+        for run in past.runs((head, log.term(head) or 0), first):
             yield run
             first = run.last_index + 1
             if first >= log.first_index:
@@ -157,7 +157,9 @@ def _shortener(wanted: Wanted) -> Callable[[str], str]:
                 patterns.append(re.compile(source, re.IGNORECASE | re.MULTILINE))
 
     def shorten(text: str) -> str:
-        found = next(filter(None, (each.search(text) for each in patterns)), None)
+        found = None
+        for pattern in patterns:
+            found = found or pattern.search(text)
         if wanted.grep and found is None:
             return ""
         if wanted.full or len(text) <= SHOWN_CHARACTERS:

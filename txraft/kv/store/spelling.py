@@ -14,6 +14,7 @@ _KEYED = {Op.SET: "SET", Op.SET_NEW: "SETNX"}
 _WITH_FIELDS = {Op.SET_MANY: "MSET", Op.DELETE: "DEL", Op.WATCH: "WATCH"}
 _LIMITS = {Op.LIMIT: "kv_max_state_bytes", Op.MAX_STEPS: "kv_max_script_steps"}
 _FLAGS = {SetFlag.IF_ABSENT: b"NX", SetFlag.IF_PRESENT: b"XX", SetFlag.RETURN_OLD: b"GET"}
+_TRANSACTION = bytes([Op.TRANSACTION])
 _PLAIN = re.compile(rb"[!#-&(-\[\]-~]+")
 
 
@@ -23,7 +24,7 @@ def spell(command: bytes) -> list[str]:
 
     :raises ValueError: these bytes are no command.
     """
-    if command[:1] != bytes([Op.TRANSACTION]):
+    if command[:1] != _TRANSACTION:
         return [_spell_one(command)]
     requests = entries.unpack_transaction(command)[1]
     return ["MULTI", *(_spell_one(each) for is_command, each in requests if is_command), "EXEC"]
