@@ -22,7 +22,6 @@ from tests.support.core_text import (
     tick,
 )
 from txraft.core.errors import InvalidMessage, NotLeading, TwoHistories, UncommittedFull
-from txraft.core.leader import NOTICES_TO_ALL
 from txraft.core.messages import AppendEntriesResponse
 from txraft.core.raft import RaftSettings
 from txraft.formats.codec import encode_message
@@ -151,18 +150,23 @@ class TestFollower:
 
 
 class TestLeader:
-    def test_a_peer_learns_of_an_awaited_commit_although_it_awaits_a_later_one_too(self):
+    def test_all_peers_are_told_of_each_commit_before_it_is_applied(self):
         leader = make_leader()
         answer(leader, "2", 2)
         answer(leader, "3", 2)
-        for _ in range(NOTICES_TO_ALL + 2):
-            leader.leader().await_commit("3", propose(leader, [b"a"]))
+        propose(leader, [b"a"] * 6)
         flush(leader)
-        for index, told in enumerate(["23"] * NOTICES_TO_ALL + ["3", "3"], 3):
+        for index in range(3, 9):
             answer(leader, "2", index)
-            notices = [(receiver, message.leader_commit) for receiver, message in flush(leader)]
-            assert notices == [(receiver, index) for receiver in told]
+            notices = [(receiver, message.leader_commit, message.unapplied) for receiver, message in flush(leader)]
+            assert notices == [("2", index, 1), ("3", index, 1)]
         assert flush(leader) == []
+
+    def test_a_commit_does_not_wait_for_the_end_of_a_long_message(self):
+        leader = make_leader(voters="1,2")
+        answer(leader, "2", 2)
+        propose(leader, [b"a" * 20_000])
+        assert [(each.leader_commit, len(each.entries.runs)) for _, each in flush(leader)] == [(2, 0), (2, 1)]
 
     def test_a_new_leader_sends_a_no_op_at_once(self):
         """R16, original 3 and 18."""

@@ -9,7 +9,6 @@ from statistics import median
 import pytest
 
 from tests.support.counting_calls import counted, node_of
-from txraft.core.leader import NOTICES_TO_ALL
 from txraft.core.messages import AppendEntries, AppendEntriesResponse
 from txraft.formats import codec
 from txraft.node import RaftNode
@@ -29,7 +28,7 @@ def settled_cluster() -> Cluster:
 
 
 def test_a_thousand_proposals_in_one_turn_cost_one_of_everything(monkeypatch):
-    """1 encode, 1 sync per server, 2 frames out, 2 back, 1 apply at the leader."""
+    """1 encode, 1 sync per server, 2 frames out, 2 back, 2 notices of the commit, 1 apply at the leader."""
     cluster = settled_cluster()
     leader = cluster.leader()
     assert leader is not None
@@ -49,9 +48,9 @@ def test_a_thousand_proposals_in_one_turn_cost_one_of_everything(monkeypatch):
     cluster.run(0.01)
     assert len(encoded) == 1
     frames = cluster.network.frames
-    assert sum(n for (sender, _, name), n in frames.items() if sender == me and name == "AppendEntries") == 2
+    assert sum(n for (sender, _, name), n in frames.items() if sender == me and name == "AppendEntries") == 4
     assert sum(n for (_, to, name), n in frames.items() if to == me and name == "AppendEntriesResponse") == 2
-    assert sum(frames.values()) == 4
+    assert sum(frames.values()) == 6
     for server_id, server in cluster.servers.items():
         assert server.disk.calls["fdatasync"] - syncs[server_id] == 1
         assert server.disk.calls["pwrite"] - writes[server_id] <= 2, "the record, and zeros ahead of need"
@@ -124,7 +123,7 @@ def one_by_one(cluster: Cluster, request: Callable[[], object], count: int) -> N
 
 @pytest.mark.parametrize(
     ("method", "asked", "budgets"),
-    [("propose", 0, [2, 1, 1]), ("propose", 1, [2, 3, 1]), ("read", 0, [2, 0, 1]), ("read", 1, [2, 2, 1])],
+    [("propose", 0, [2, 2, 2]), ("propose", 1, [2, 3, 2]), ("read", 0, [2, 0, 1]), ("read", 1, [2, 2, 1])],
 )
 def test_a_lone_request_stays_within_its_flushes(method, asked, budgets, monkeypatch):
     """The budgets are for the leader and both followers. A tick adds a flush now and then."""
@@ -209,22 +208,23 @@ def test_followers_that_are_equally_far_get_the_same_message(monkeypatch):
     send, sent = leader._transport.send, []
     monkeypatch.setattr(leader._transport, "send", lambda to, message: (sent.append(message), send(to, message)))
     one_by_one(cluster, lambda: leader.propose(b""), 1)
-    first, second = sent
-    assert isinstance(first, AppendEntries) and first is second
+    first, second, *notices = sent
+    assert isinstance(first, AppendEntries) and first is second and notices[0] is notices[1]
 
 
-def test_a_forwarded_write_costs_seven_frames():
-    """Propose and Proposed, entries and an answer for each follower, and the notice of the commit."""
+def test_a_forwarded_write_costs_eight_frames():
+    """Propose and Proposed, and for each follower the entries, its answer and the notice of the commit."""
     cluster, nodes = quiet_cluster()
-    # The first notices after a heartbeat go to both followers.
-    one_by_one(cluster, lambda: nodes[1].propose(b""), NOTICES_TO_ALL)
+    one_by_one(cluster, lambda: nodes[1].propose(b""), 1)
     cluster.network.frames.clear()
     one_by_one(cluster, lambda: nodes[1].propose(b""), 1)
-    assert sum(cluster.network.frames.values()) == 7
+    assert sum(cluster.network.frames.values()) == 8
 
 
 def test_a_follower_acknowledges_entries_before_it_applies_earlier_ones(monkeypatch):
     cluster, (leader, follower, _) = quiet_cluster()
+    # Without the notice, the next entries bring the commit index.
+    monkeypatch.setattr(leader.leadership(), "_owes_commit", lambda progress: False)
     one_by_one(cluster, lambda: leader.propose(b"first"), 1)
     applied_index, send, seen = follower.raft.applied_index, follower._transport.send, []
 

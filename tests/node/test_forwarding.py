@@ -127,6 +127,7 @@ def test_a_leader_of_an_earlier_version_is_not_asked():
     cluster.network.reset()
     cluster.servers[leader_id].transport.is_old = True
     cluster.run(0.5)
+    cluster.network.frames.clear()
     fired = [outcome(follower.propose(b"x")), outcome(follower.read(b""))]
     cluster.run(0.1)
     assert [error.leader_id for [error] in fired] == [leader_id] * 2
@@ -139,6 +140,7 @@ def test_a_server_that_went_back_to_an_earlier_version_gets_no_late_answer():
     cluster.network.reset()
     cluster.servers[follower_id].transport.is_old = True
     cluster.run(0.5)
+    cluster.network.frames.clear()
     leader._forwarder.receive(leader.raft, follower_id, Propose(leader.raft.term, 7, 1, RUNS))
     leader._forwarder.receive(leader.raft, follower_id, ReadIndex(leader.raft.term, 7, 1))
     leader.arm_flush()

@@ -337,7 +337,7 @@ def test_a_cancelled_command_that_is_proposed_again_is_applied_once(is_in_log):
     failures: list[Any] = []
     attempt.addErrback(failures.append)
     if is_in_log:
-        cluster.run(0.001)
+        cluster.run(0.0001)
     assert leader.raft.log.last_index - last_index == is_in_log
     attempt.cancel()
     assert session.lowest == 1

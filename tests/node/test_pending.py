@@ -90,9 +90,9 @@ def test_proposals_during_a_write_are_one_message_to_each_follower():
         cluster.run(0.001)
     assert cluster.run_until(lambda: len(results) == 10, 1)
     sent = [n for (_, _, name), n in cluster.network.frames.items() if name == "AppendEntries"]
-    # Only this message, and the heartbeats of that time.
+    # Only this message, the notices of two commits, and the heartbeats of that time.
     heartbeats = -(-0.06 // (leader.settings.heartbeat_rate / 1000))
-    assert max(sent) <= 1 + heartbeats
+    assert max(sent) <= 3 + heartbeats
 
 
 def test_commands_proposed_together_fail_as_soon_as_one_of_them_is_lost():

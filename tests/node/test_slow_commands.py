@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from txraft.errors import NotLeader
 from txraft.node.applier import Applier
 from txraft.testing.world.cluster import Cluster
 
@@ -12,8 +13,8 @@ FAILOVER_S = 0.7
 """Two election timeouts, since the first election may end in a split vote."""
 
 
-def led(size: int = 3, seed: int = 1) -> tuple[Cluster, str, list[str]]:
-    cluster = Cluster(seed=seed, size=size)
+def led(size: int = 3, seed: int = 1, **settings) -> tuple[Cluster, str, list[str]]:
+    cluster = Cluster(seed=seed, size=size, **settings)
     cluster.start()
     cluster.elect()
     cluster.run(1)
@@ -135,7 +136,7 @@ def test_a_leader_that_loses_its_followers_soon_after_a_slow_command_steps_down_
 
 
 @pytest.mark.parametrize("is_one_down", [False, True])
-def test_followers_without_a_quorum_of_their_own_run_a_slow_command_with_the_leader(is_one_down):
+def test_followers_run_a_slow_command_with_the_leader(is_one_down):
     cluster, leader_id, followers = led()
     slow_down(cluster, **dict.fromkeys(cluster.ids, 2.0))
     if is_one_down:
@@ -187,18 +188,64 @@ def test_a_restarted_follower_makes_the_leaders_reads_wait_for_all_that_it_may_h
     assert cluster.run_until(lambda: leader.leader().reads.min_index == last_index, 2)
 
 
-def test_followers_share_nothing_under_a_leader_of_an_earlier_release():
-    """Its reads wouldn't wait for what they have applied."""
-    cluster = Cluster(seed=1)
-    cluster.servers["s1"].is_old = True
-    cluster.start()
-    if (first := cluster.elect()) is not cluster.node("s1"):
-        cluster.run(1)
-        first.transfer_leadership("s1")
+def test_followers_that_were_much_slower_than_their_leader_elect_one_as_soon_as_they_are_idle():
+    cluster, leader_id, followers = led()
+    slow_down(cluster, **{leader_id: 1.0}, **dict.fromkeys(followers, 4.0))
+    propose(cluster, leader_id, SLOW)
+    cluster.run(4)
+    assert cluster.run_until(lambda: cluster.leader_count == 2, FAILOVER_S)
+
+
+def test_a_follower_that_alone_was_slow_does_not_excuse_a_dead_leader():
+    cluster, leader_id, (frozen_id, other_id) = led()
+    slow_down(cluster, **{leader_id: 0, frozen_id: 6.0, other_id: 0})
+    propose(cluster, leader_id, SLOW)
+    cluster.run(6.01)
+    cluster.crash(leader_id)
+    assert cluster.run_until(lambda: cluster.leader_count == 2, FAILOVER_S)
+
+
+def test_the_replay_of_a_slow_command_does_not_excuse_a_dead_leader():
+    cluster, leader_id, (restarted_id, _) = led()
+    propose(cluster, leader_id, SLOW)
     cluster.run(1)
-    assert cluster.leader() is cluster.node("s1")
-    slow_down(cluster, s1=0.14, s2=0.14, s3=0.14)
-    propose(cluster, "s1", SLOW)
-    cluster.run(0.135)
-    followers = [cluster.node(server_id).raft for server_id in ("s2", "s3")]
-    assert [(raft.shared_index, raft.log.last_index - raft.commit_index) for raft in followers] == [(0, 1), (0, 1)]
+    cluster.crash(restarted_id)
+    cluster.start(restarted_id)
+    slow_down(cluster, **dict.fromkeys(cluster.ids, 4.0))
+    cluster.run(4)
+    cluster.crash(leader_id)
+    assert cluster.run_until(lambda: cluster.leader_count == 2, 0.2 + FAILOVER_S)
+
+
+def test_all_servers_apply_a_command_at_the_same_time():
+    cluster, leader_id, _ = led()
+    slow_down(cluster, **dict.fromkeys(cluster.ids, 0.06))
+    outcomes = []
+
+    def go_on(outcome):
+        outcomes.append(outcome)
+        cluster.node(leader_id).propose(SLOW).addCallback(go_on)
+
+    go_on(None)
+    assert cluster.run_until(lambda: len(outcomes) > 20, 20 * 0.07)
+
+
+def test_a_read_expires_at_a_follower_that_lags_in_slow_commands():
+    cluster, leader_id, (behind_id, other_id) = led(forward_timeout=1000)
+    slow_down(cluster, **{leader_id: 0, behind_id: 0.06, other_id: 0})
+    for _ in range(200):
+        propose(cluster, leader_id, SLOW)
+        cluster.run(0.01)
+    outcomes = []
+    cluster.servers[behind_id].clock.callLater(0, lambda: cluster.node(behind_id).read(b"").addBoth(outcomes.append))
+    assert cluster.run_until(lambda: outcomes, 1.5)
+    assert outcomes[0].check(NotLeader)
+
+
+def test_a_leader_that_is_killed_in_a_slow_command_is_replaced_when_the_others_have_applied_it():
+    cluster, leader_id, _ = led()
+    slow_down(cluster, **dict.fromkeys(cluster.ids, 2.0))
+    propose(cluster, leader_id, SLOW)
+    cluster.run(1)
+    cluster.crash(leader_id, keep="all")
+    assert cluster.run_until(lambda: cluster.leader_count == 2, 1.1)

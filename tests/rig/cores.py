@@ -137,7 +137,6 @@ class Server:
 
     def _introduce(self) -> None:
         self.raft.introduce(self._registry.incarnations)
-        self.raft.may_share_under = tuple(self._registry.incarnations)
 
 
 class Cluster:

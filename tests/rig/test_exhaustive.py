@@ -33,12 +33,12 @@ from txraft.core.membership import Membership
 from txraft.core.messages import AppendEntries, Message, Refusal, RequestVote, RequestVoteResponse
 from txraft.core.quorum import VoteResult, committed_index
 from txraft.core.raft import Raft, RaftSettings
-from txraft.core.read_index import ReadQueue
+from txraft.core.read_index import ReadQueue, _Round
 from txraft.core.role import Role
 
 NEVER_CHANGED = (type, Enum, Membership, RaftSettings)
 ROOT = pathlib.Path(__file__).parents[2]
-EVERYTHING = Bounds(terms=3, entries=3, crashes=2, reads=2, duplicates=2, rounds=3, messages=6, shares=True)
+EVERYTHING = Bounds(terms=3, entries=3, crashes=2, reads=2, duplicates=2, rounds=3, messages=6, refusals=True)
 
 
 def walk(space: Space, seed: int, length: int) -> Iterator[tuple[State, Any]]:
@@ -344,7 +344,9 @@ class MutantTests(SynchronousTestCase):
 
     def test_a_read_that_joins_a_round_that_has_begun(self) -> None:
         """C01"""
-        self.patch(ReadQueue, "request", lambda reads, read_id: reads.under_way.append(read_id))
+        self.patch(
+            ReadQueue, "request", lambda reads, read_id: reads.under_way.append(_Round(reads.round, 0, [read_id]))
+        )
         self.assertIn("a read is answered too early", self.broken(start=STARTS["agreed"], reads=1))
 
     def test_whatever_the_core_raises_is_a_violation_with_its_path(self) -> None:

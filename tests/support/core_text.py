@@ -134,10 +134,10 @@ def append_entries(
 
 
 def show_message(message: Message) -> str:
-    """Return a message as one line, without checksums and without fields that are zero or false."""
+    """Return a message as one line, without checksums, `unapplied`, and fields that are zero or false."""
     words = [type(message).__name__]
     for name in message.__slots__:
-        if name.endswith("checksum"):
+        if name.endswith("checksum") or name == "unapplied":
             continue
         value = getattr(message, name)
         if isinstance(value, LogSlice):

@@ -222,7 +222,7 @@ class RequestVoteResponse(_message.Message):
     def __init__(self, term: _Optional[int] = ..., granted: bool = ..., refusal: _Optional[_Union[Refusal, _Mapping]] = ...) -> None: ...
 
 class AppendEntries(_message.Message):
-    __slots__ = ("term", "prev_log_index", "prev_log_term", "leader_commit", "round", "runs", "silent_voters", "elapsed_ms", "checksum", "term_checksum")
+    __slots__ = ("term", "prev_log_index", "prev_log_term", "leader_commit", "round", "runs", "silent_voters", "elapsed_ms", "checksum", "term_checksum", "unapplied")
     TERM_FIELD_NUMBER: _ClassVar[int]
     PREV_LOG_INDEX_FIELD_NUMBER: _ClassVar[int]
     PREV_LOG_TERM_FIELD_NUMBER: _ClassVar[int]
@@ -233,6 +233,7 @@ class AppendEntries(_message.Message):
     ELAPSED_MS_FIELD_NUMBER: _ClassVar[int]
     CHECKSUM_FIELD_NUMBER: _ClassVar[int]
     TERM_CHECKSUM_FIELD_NUMBER: _ClassVar[int]
+    UNAPPLIED_FIELD_NUMBER: _ClassVar[int]
     term: int
     prev_log_index: int
     prev_log_term: int
@@ -243,10 +244,11 @@ class AppendEntries(_message.Message):
     elapsed_ms: int
     checksum: int
     term_checksum: int
-    def __init__(self, term: _Optional[int] = ..., prev_log_index: _Optional[int] = ..., prev_log_term: _Optional[int] = ..., leader_commit: _Optional[int] = ..., round: _Optional[int] = ..., runs: _Optional[_Iterable[bytes]] = ..., silent_voters: _Optional[_Iterable[str]] = ..., elapsed_ms: _Optional[int] = ..., checksum: _Optional[int] = ..., term_checksum: _Optional[int] = ...) -> None: ...
+    unapplied: int
+    def __init__(self, term: _Optional[int] = ..., prev_log_index: _Optional[int] = ..., prev_log_term: _Optional[int] = ..., leader_commit: _Optional[int] = ..., round: _Optional[int] = ..., runs: _Optional[_Iterable[bytes]] = ..., silent_voters: _Optional[_Iterable[str]] = ..., elapsed_ms: _Optional[int] = ..., checksum: _Optional[int] = ..., term_checksum: _Optional[int] = ..., unapplied: _Optional[int] = ...) -> None: ...
 
 class AppendEntriesResponse(_message.Message):
-    __slots__ = ("term", "round", "match_index", "refused", "prev_log_index", "hint_index", "hint_term", "lacks_room", "apply_ns", "readiness", "priority", "shared_index")
+    __slots__ = ("term", "round", "match_index", "refused", "prev_log_index", "hint_index", "hint_term", "lacks_room", "apply_ns", "readiness", "priority", "shared_index", "unapplied", "is_receiving")
     TERM_FIELD_NUMBER: _ClassVar[int]
     ROUND_FIELD_NUMBER: _ClassVar[int]
     MATCH_INDEX_FIELD_NUMBER: _ClassVar[int]
@@ -259,6 +261,8 @@ class AppendEntriesResponse(_message.Message):
     READINESS_FIELD_NUMBER: _ClassVar[int]
     PRIORITY_FIELD_NUMBER: _ClassVar[int]
     SHARED_INDEX_FIELD_NUMBER: _ClassVar[int]
+    UNAPPLIED_FIELD_NUMBER: _ClassVar[int]
+    IS_RECEIVING_FIELD_NUMBER: _ClassVar[int]
     term: int
     round: int
     match_index: int
@@ -271,7 +275,9 @@ class AppendEntriesResponse(_message.Message):
     readiness: int
     priority: int
     shared_index: int
-    def __init__(self, term: _Optional[int] = ..., round: _Optional[int] = ..., match_index: _Optional[int] = ..., refused: bool = ..., prev_log_index: _Optional[int] = ..., hint_index: _Optional[int] = ..., hint_term: _Optional[int] = ..., lacks_room: bool = ..., apply_ns: _Optional[int] = ..., readiness: _Optional[int] = ..., priority: _Optional[int] = ..., shared_index: _Optional[int] = ...) -> None: ...
+    unapplied: int
+    is_receiving: bool
+    def __init__(self, term: _Optional[int] = ..., round: _Optional[int] = ..., match_index: _Optional[int] = ..., refused: bool = ..., prev_log_index: _Optional[int] = ..., hint_index: _Optional[int] = ..., hint_term: _Optional[int] = ..., lacks_room: bool = ..., apply_ns: _Optional[int] = ..., readiness: _Optional[int] = ..., priority: _Optional[int] = ..., shared_index: _Optional[int] = ..., unapplied: _Optional[int] = ..., is_receiving: bool = ...) -> None: ...
 
 class TimeoutNow(_message.Message):
     __slots__ = ("term", "is_ordered")

@@ -66,7 +66,19 @@ def members(found: Sequence[Answer], machine: Answer | None = None) -> list[str]
     if not found:
         return ["This server isn't a member of any cluster."]
     deployed = _deployed(found, machine) if machine else {}
-    header = ("server", "role", "link", "clients", "admin", "match index", "lag", "silent s", "version", *deployed)
+    header = (
+        "server",
+        "role",
+        "link",
+        "clients",
+        "admin",
+        "match index",
+        "lag",
+        "silent s",
+        "rtt ms",
+        "version",
+        *deployed,
+    )
     rows = [
         (
             _place(member),
@@ -77,6 +89,7 @@ def members(found: Sequence[Answer], machine: Answer | None = None) -> list[str]
             member["match_index"],
             member["lag"],
             member["silent_s"],
+            round(1000 * member["round_trip_s"], 1) if member.get("round_trip_s") else None,
             member.get("version") or None,
             *(column[at] for column in deployed.values()),
         )

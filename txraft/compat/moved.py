@@ -14,6 +14,7 @@ _MOVES = {
     ("txraft", "txraft.user_code"): "fingerprint libraries",
     ("txraft.server", "txraft.server.embedded"): "embedding direct own_reads loop_reactor processes stdlib_log",
     ("txraft.server", "txraft.server.process"): "signals hangs logs supervision",
+    ("txraft.core", "txraft.core"): "patience>liveness",
     ("txraft.node", "txraft.server"): "collector",
     ("txraft.node.diagnosis", "txraft.node"): "meters reason",
     ("txraft.node.snapshots", "txraft.node"): "forking",

@@ -62,6 +62,9 @@ That is safe, but a server with a bad link could still force one election after 
 - *Stickiness.* A server that hears its leader refuses votes, unless that leader has asked for the election (§4.2.3).
 - *Check-quorum.* A leader that hears no quorum steps down, so that its followers are free to vote (§6.2).
 
+Silence may also come from a long distance, a thin line or a slow command, and a crash can be known sooner than after a
+timeout. `liveness.py` has these cases. They only change when a timer expires.
+
 Replication
 ===========
 
@@ -90,12 +93,9 @@ An entry is committed when a quorum has it on disk, *if it is of the leader's ow
 isn't enough: a server without it may have a later last term, win an election, and replace it (paper, Figure 8). Older
 entries are committed with the first one of the new term. So each leader begins by appending a no-op.
 
-Followers learn the commit index from the next AppendEntries. A follower whose own clients wait is told at once, and
-needn't answer that notice. The commit index needn't be stored: after a restart, the leader tells it again.
-
-A leader that applies a slow command sends nothing, so its followers don't learn of that commit. They can't tell it from
-a dead leader, except by running the command. So when a heartbeat is overdue, they *share* their acknowledgements with
-each other, and commit by the leader's own rule. If the command is slow for them, too, they wait (`patience.py`).
+Only the leader commits. It tells its followers of each commit before it applies the entries, so all servers apply them
+at the same time. A follower that has just answered needn't answer that notice. The commit index needn't be stored:
+after a restart, the leader tells it again.
 
 Reads
 =====
@@ -104,8 +104,7 @@ A leader's state may be outdated, because another leader may have been elected w
 read notes the commit index, waits until a quorum has answered a message that was sent after the read arrived, and is
 answered once that index is applied (thesis §6.4). One round serves all reads that wait. It writes nothing, and trusts
 no clock. A new leader first commits its no-op, since until then it doesn't know what is committed. Any quorum will do,
-so a busy leader mostly asks only the quickest one. A read also waits for what that quorum has shared, since a follower
-may have shown it to a client before the leader has committed it.
+so a busy leader mostly asks only the quickest one. If that quorum is far away, rounds overlap.
 
 Membership
 ==========
@@ -141,7 +140,7 @@ The order in which to read
 4. `follower.py`, with `Log.matches` and `Log.merge` in `log.py`.
 5. `leader.py`, with `progress.py` and `read_index.py`. That is all of Raft for a fixed cluster.
 6. `membership.py` and `change.py`, then `snapshot.py`.
-7. `chain.py`, `histories.py`, `cluster_id.py`, `machine_id.py`, `levels.py` and `patience.py`: beyond the paper.
+7. `chain.py`, `histories.py`, `cluster_id.py`, `machine_id.py`, `levels.py` and `liveness.py`: beyond the paper.
 
 Then read `txraft/node/node.py` for the other side of `Ready`. `docs/pitfalls.md` lists known ways to get Raft wrong.
 """

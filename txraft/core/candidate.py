@@ -64,7 +64,17 @@ class _Campaign(Role):
             if server_id not in self.votes:
                 self.raft.send(server_id, self.request(server_id))
 
+    def awaited(self) -> list[str]:
+        """Return the servers whose distance the timeout must allow for."""
+        raise NotImplementedError
+
     def tick(self) -> None:
+        liveness = self.raft.liveness
+        if liveness.counts(max(liveness.to_all(self.awaited()), liveness.to_quorum(self.raft.membership))):
+            self.advance_timer()
+
+    def advance_timer(self) -> None:
+        """Count a tick towards the next request, and towards the timeout."""
         self.elapsed_ticks += 1
         if self.elapsed_ticks >= self.timeout_ticks:
             if self.raft.may_campaign and not self.lets_others_try:
@@ -96,6 +106,7 @@ class PreCandidate(_Campaign):
     """A server that asks whether it would win. If it wouldn't, no server's term changes. Thesis §9.6."""
 
     name: ClassVar[str] = "pre-candidate"
+    _ticks = 0
 
     def begin(self) -> None:
         self.send_requests()
@@ -112,8 +123,31 @@ class PreCandidate(_Campaign):
         self.raft.become_candidate()
 
     def on_pre_vote_response(self, sender: str, message: PreVoteResponse) -> None:
-        if message.round == self.raft.pre_vote_round:
+        if message.round != self.raft.pre_vote_round:
+            return
+        if message.refusal is not None and self._is_for_lost_leader(message.refusal):
+            # That server may be about to notice the crash, so it is asked again.
+            self.refusals[sender] = message.refusal
+        else:
             self.count(sender, message.granted, message.refusal)
+
+    def _is_for_lost_leader(self, refusal: Refusal) -> bool:
+        return refusal.reason is RefusalReason.LEADER and refusal.server_id == self.raft.liveness.lost_leader
+
+    def awaited(self) -> list[str]:
+        return [server_id for server_id in self.receivers() if server_id not in self.votes]
+
+    def tick(self) -> None:
+        """
+        Ask again those that still heard a leader. They may stop long before a distant server lets this campaign end.
+        """
+        raft, self._ticks = self.raft, self._ticks + 1
+        is_due = self._ticks % raft.settings.min_election_ticks == 0
+        for server_id, refusal in sorted(self.refusals.items()):
+            is_open = refusal.reason is RefusalReason.LEADER and not self.votes.get(server_id)
+            if is_open and (is_due or self._is_for_lost_leader(refusal)):
+                raft.send(server_id, self.request(server_id))
+        super().tick()
 
     HANDLERS = {
         PreVote: Role.on_pre_vote,
@@ -141,7 +175,11 @@ class Candidate(_Campaign):
         self.send_requests()
         self.raft.send(self.raft.server_id, RequestVoteResponse(self.raft.term, granted=True))
 
-    def tick(self) -> None:
+    def awaited(self) -> list[str]:
+        """Return those that have promised their votes. The others may be far away, and aren't needed."""
+        return [voter for voter in self.receivers() if self._told_by_leader or self._promises.get(voter)]
+
+    def advance_timer(self) -> None:
         # The timeout starts when this server's own vote is durable. Otherwise a disk that needs longer than a timeout
         # would get one new term after another, and no election would end.
         if self.raft.server_id not in self.votes:
@@ -151,7 +189,7 @@ class Candidate(_Campaign):
             # The voters' disks may be slow, too. Asking again would keep others from campaigning.
             self._patience_ticks -= 1
         else:
-            super().tick()
+            super().advance_timer()
 
     @property
     def lets_others_try(self) -> bool:

@@ -194,18 +194,18 @@ class CatchUp:
         self.goal_index = last_index
         self.is_done = False
         self._ticks = 0
-        self._idle_ticks = 0
+        self.idle_ticks = 0
         self._match_index = 0
 
     def tick(self, is_idle: bool) -> None:
         """Count a tick. `is_idle` is false while the server receives a snapshot, which takes its time."""
         self._ticks += 1
-        self._idle_ticks = self._idle_ticks + 1 if is_idle else 0
+        self.idle_ticks = self.idle_ticks + 1 if is_idle else 0
 
     def advance(self, match_index: int, last_index: int, election_ticks: int) -> None:
         """Note that the server has all entries up to `match_index`. The leader's log ends at `last_index`."""
         if match_index > self._match_index:
-            self._match_index, self._idle_ticks = match_index, 0
+            self._match_index, self.idle_ticks = match_index, 0
         # With an empty log, a match index of 0 doesn't prove that the server is running.
         if match_index >= self.goal_index and match_index > 0:
             self.is_done |= self._ticks < election_ticks
@@ -217,7 +217,7 @@ class CatchUp:
         """Return why the server can't catch up, or None while it still can."""
         if lost_snapshots >= MAX_ATTEMPTS:
             return "it could not receive a snapshot"
-        if self._idle_ticks >= MAX_IDLE_TIMEOUTS * election_ticks:
+        if self.idle_ticks >= MAX_IDLE_TIMEOUTS * election_ticks:
             return (
                 f"it received nothing for {MAX_IDLE_TIMEOUTS} election timeouts, and has {self._match_index} of "
                 f"{self.goal_index} entries"
@@ -408,13 +408,22 @@ class Reconfiguration:
     def tick(self, progress: dict[str, Progress]) -> None:
         """Advance the timeouts of new and removed servers, and of a transfer, by one tick."""
         for server_id, catch_up in self.catching_up.items():
-            # A snapshot may take long. `SnapshotProgress` notices if it makes no progress.
-            catch_up.tick(is_idle=progress[server_id].state is not ReplicationState.SNAPSHOT)
+            if self._counts_for(server_id):
+                # A snapshot may take long. `SnapshotProgress` notices if it makes no progress.
+                catch_up.tick(is_idle=progress[server_id].state is not ReplicationState.SNAPSHOT)
         for server_id, departure in [*self.departing.items()]:
-            departure.ticks -= 1
+            departure.ticks -= self._counts_for(server_id)
             if departure.ticks <= 0:
                 self._end_departure(server_id, progress)
         self._tick_transfer()
+
+    def _counts_for(self, server_id: str) -> bool:
+        return self._raft.liveness.counts(self._raft.liveness.to(server_id))
+
+    def note_receiving(self, server_id: str) -> None:
+        """Note that a long message is arriving at a server. A new one isn't idle then."""
+        if server_id in self.catching_up:
+            self.catching_up[server_id].idle_ticks = 0
 
     def advance(self, leader: Leader) -> None:
         """Begin the next step of a change, if the one before is committed. Call this while `has_steps`."""
@@ -495,7 +504,7 @@ class Reconfiguration:
 
     def _tick_transfer(self) -> None:
         if self.transfer_to is not None:
-            self._transfer_ticks += 1
+            self._transfer_ticks += self._counts_for(self.transfer_to)
             if self._transfer_ticks >= self._raft.settings.max_election_ticks:
                 self.transfer_to = None
                 self._raft.has_news = True

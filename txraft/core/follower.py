@@ -8,9 +8,10 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, ClassVar
 
-from txraft.core.candidate import other_voters, pre_vote, pre_vote_receivers
+from txraft.core.candidate import pre_vote, pre_vote_receivers
 from txraft.core.errors import InvalidMessage
 from txraft.core.histories import compare_checksum, compare_terms
+from txraft.core.liveness import Silence
 from txraft.core.messages import (
     AppendEntries,
     AppendEntriesResponse,
@@ -20,7 +21,6 @@ from txraft.core.messages import (
     RequestVoteResponse,
     TimeoutNow,
 )
-from txraft.core.quorum import committed_index
 from txraft.core.role import Role
 
 if TYPE_CHECKING:
@@ -41,9 +41,8 @@ class Follower(Role):
         super().__init__(raft)
         self.leader_id = leader_id
         self.elapsed_ticks = 0
-        """Ticks since the leader's last message, since this server last voted, or since it asked who leads."""
-        self.busy_ticks = 0
-        """How long slow commands took since the leader's last message. `elapsed_ticks` doesn't count that time."""
+        """The election timer. It restarts at the leader's bytes, at a vote, and when this server asks who leads."""
+        self.silence = Silence()
         self.is_left = False
         """Whether the leader has been silent for an election timeout. Only servers that aren't members notice this."""
         self.timeout_ticks = raft.election_timeout()
@@ -55,24 +54,24 @@ class Follower(Role):
         """The leader's commit index, by its last message. This log may not reach that far."""
         self.silent_voters: tuple[str, ...] = ()
         """The voters that the leader doesn't hear. Only for operators."""
-        self._shared: dict[str, int] = {}
-        """The match indexes that followers have shared in this term, by server id. It includes this server's."""
         self._answered_index = 0
         self._must_answer = False
-        self._has_just_answered = False
-        """Whether an answer has left since the last tick."""
+        self._quiet_ticks = raft.settings.heartbeat_ticks
+        """Ticks since the last answer has left."""
+        self._is_hurried = False
+        """Whether `timeout_ticks` is this server's turn to replace a crashed leader."""
 
     def tick(self) -> None:
-        raft, self._has_just_answered = self.raft, False
+        raft = self.raft
+        self.silence.ticks += 1
+        self._quiet_ticks += 1
         if self.leader_id is None and raft.voted_for and raft.hard_state != raft.durable_state:
             # The vote isn't on a slow disk yet. The candidate can still win with it.
             return
-        if raft.patience.ticks and self.elapsed_ticks + 1 >= raft.settings.min_election_ticks:
+        if self.elapsed_ticks + 1 >= raft.settings.min_election_ticks and raft.liveness.excuses(self.silence):
             # This server still counts as hearing its leader, so it also refuses votes.
             return
-        self.elapsed_ticks += 1
-        if self.elapsed_ticks > raft.settings.heartbeat_ticks and self._match_index > raft.commit_index:
-            self.share()
+        self.elapsed_ticks += raft.liveness.are_all_near or raft.liveness.counts(self._round_trip_us())
         if self.elapsed_ticks < self.timeout_ticks:
             return
         if self.raft.may_campaign or self._is_needed:
@@ -80,40 +79,50 @@ class Follower(Role):
         else:
             self._ask_who_leads()
 
-    def share(self) -> None:
-        """
-        Tell the other followers what this server has acknowledged, since a heartbeat is overdue.
+    def _round_trip_us(self) -> int:
+        """Return the distance to the leader, or to the servers that may elect one."""
+        raft, liveness = self.raft, self.raft.liveness
+        if self.leader_id is not None:
+            return liveness.to(self.leader_id)
+        to_candidate = liveness.to(raft.voted_for) if raft.voted_for and not self._is_hurried else 0
+        return max(to_candidate, liveness.to_quorum(raft.membership))
 
-        The leader may have committed a slow command, and be busy with it. Only running that command tells such a leader
-        from a dead one. So the followers count acknowledgements as the leader would, and apply what a quorum has.
+    def was_busy(self, ticks: int) -> None:
+        self.silence.busy_ticks += ticks
+        self.answer_soon()
 
-        A client may then see an entry before the leader has committed it. So each answer tells the leader
-        `Raft.shared_index`, and its reads wait for that entry: see `ReadQueue.min_index`.
-        """
-        raft, index = self.raft, self._match_index
-        if self.leader_id not in raft.may_share_under or index <= self._shared.get(raft.server_id, 0):
-            return
-        if raft.log.term(index) != raft.term or not raft.membership.is_voter(raft.server_id):
-            return
-        self._shared[raft.server_id], raft.shared_index = index, max(raft.shared_index, index)
-        for server_id in other_voters(raft):
-            if server_id != self.leader_id:
-                raft.send(server_id, AppendEntriesResponse(raft.term, 0, index))
-        self._commit_shared()
-
-    def on_append_entries_response(self, sender: str, message: AppendEntriesResponse) -> None:
-        """Count what another follower has shared. Share, too, before a slow command can stop this server."""
-        if self.leader_id is not None and self.raft.membership.is_voter(sender):
-            self._shared[sender] = max(self._shared.get(sender, 0), message.match_index)
-            self.share()
-            self._commit_shared()
-
-    def _commit_shared(self) -> None:
-        """Commit by the leader's rule: what a quorum has acknowledged in this term, if it is of this term."""
+    def arriving(self, sender: str) -> None:
+        """Restart the election timer, and answer in place of the heartbeats that wait behind the leader's message."""
         raft = self.raft
-        index = min(committed_index(raft.membership, lambda voter: self._shared.get(voter, 0)), self.proved_index)
-        if raft.log.term(index) == raft.term:
-            raft.commit_to(index)
+        if sender != self.leader_id or self.silence.applied_index is None:
+            return
+        self.elapsed_ticks = 0
+        # A disk that hangs must not look like a slow link.
+        if self._quiet_ticks >= raft.settings.heartbeat_ticks // 2 and not raft.is_disk_stalled:
+            self._answer(sender, self._match_index, is_receiving=True)
+
+    def replace_leader(self, leader_id: str) -> None:
+        """Forget a leader that has crashed, and campaign when it is this server's turn."""
+        raft = self.raft
+        if not raft.membership.is_voter(raft.server_id):
+            return
+        up = [voter for voter in raft.membership.voters if voter not in self.silent_voters]
+        turn_ticks, raft.last_election = raft.liveness.lose_leader(leader_id, raft.server_id, up), None
+        if raft.may_campaign and not turn_ticks:
+            raft.become_pre_candidate()
+            return
+        raft.become_follower(raft.term, None)
+        if raft.may_campaign and isinstance(waiting := raft.role, Follower):
+            waiting.timeout_ticks, waiting._is_hurried = turn_ticks, True
+
+    def on_pre_vote(self, sender: str, message: PreVote) -> None:
+        """Answer. A leader that asks has stepped down, so nothing excuses its silence any more."""
+        if sender == self.leader_id and message.term > self.raft.term:
+            self.silence.applied_index = None
+        super().on_pre_vote(sender, message)
+        if self._is_hurried and self._pre_vote_refusal(sender, message) is None:
+            # Give that server the time to write its vote.
+            self.restart_timer()
 
     @property
     def _is_needed(self) -> bool:
@@ -155,7 +164,7 @@ class Follower(Role):
 
     def restart_timer(self) -> None:
         """Wait for another random election timeout."""
-        self.elapsed_ticks = 0
+        self.elapsed_ticks, self._is_hurried = 0, False
         self.timeout_ticks = self.raft.election_timeout()
 
     def on_append_entries(self, sender: str, message: AppendEntries) -> None:
@@ -167,12 +176,10 @@ class Follower(Role):
             raise InvalidMessage(f"{sender} leads term {message.term} and sends entries of a later one")
         self.leader_id = sender
         self.silent_voters, self.leader_commit = message.silent_voters, message.leader_commit
-        if self.busy_ticks or (raft.patience.ticks and self.elapsed_ticks > raft.settings.heartbeat_ticks + 1):
-            raft.patience.renew()
-        elif raft.patience.ticks:
-            raft.patience.heard()
+        self.silence.end(message.leader_commit - message.unapplied)
         self.elapsed_ticks = 0
-        self.busy_ticks = 0
+        if self._is_hurried:
+            self.restart_timer()
         self.is_left = False
         raft.has_news = True
         if message.round > self.round:
@@ -189,8 +196,8 @@ class Follower(Role):
         if proved_index == raft.log.last_index:
             # With other entries after those, this leader's time could be ahead of them. See `Raft.elapsed_ms`.
             raft.elapsed_ms = message.elapsed_ms
-        # The leader only tells of a commit that this server's clients wait for, and has just had an answer.
-        is_notice = self._has_just_answered and not message.entries.runs and message.leader_commit > raft.commit_index
+        # The leader only tells of a commit, and has just had an answer.
+        is_notice = not message.entries.runs and message.leader_commit > raft.commit_index and not self._quiet_ticks
         raft.commit_to(min(message.leader_commit, proved_index))
         # New entries are acknowledged when they are durable. Without new entries the answer leaves now.
         self._must_answer |= not changed and not is_notice
@@ -236,11 +243,12 @@ class Follower(Role):
     def prepare(self) -> None:
         """Send one answer for everything that was received, or became durable, since the last answer."""
         match_index = self._match_index
-        if self.leader_id is None or not (self._must_answer or match_index > self._answered_index):
-            return
-        self._must_answer, self._has_just_answered = False, True
-        self._answered_index = match_index
-        raft = self.raft
+        if self.leader_id is not None and (self._must_answer or match_index > self._answered_index):
+            self._must_answer, self._answered_index = False, match_index
+            self._answer(self.leader_id, match_index)
+
+    def _answer(self, leader_id: str, match_index: int, is_receiving: bool = False) -> None:
+        raft, self._quiet_ticks = self.raft, 0
         answer = AppendEntriesResponse(
             raft.term,
             self.round,
@@ -250,15 +258,17 @@ class Follower(Role):
             readiness=raft.readiness,
             priority=raft.priority,
             shared_index=raft.shared_index,
+            unapplied=max(0, match_index - raft.applied_index),
+            is_receiving=is_receiving,
         )
-        raft.send(self.leader_id, answer)
+        raft.send(leader_id, answer)
 
     HANDLERS = {
-        PreVote: Role.on_pre_vote,
+        PreVote: on_pre_vote,
         PreVoteResponse: on_pre_vote_response,
         RequestVote: Role.on_request_vote,
         RequestVoteResponse: Role.ignore,
         AppendEntries: on_append_entries,
-        AppendEntriesResponse: on_append_entries_response,
+        AppendEntriesResponse: Role.ignore,
         TimeoutNow: on_timeout_now,
     }

@@ -6,7 +6,6 @@ Sources: Raft paper §5.3, §5.4 and §8; thesis §6.2 (stepping down) and §6.4
 
 from __future__ import annotations
 
-from bisect import bisect_right
 from collections.abc import Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, ClassVar
@@ -35,13 +34,11 @@ from txraft.core.snapshot import SnapshotProgress
 if TYPE_CHECKING:
     from txraft.core.raft import Raft
 
-NOTICES_TO_ALL = 4
-"""
-Between two heartbeats, all peers are told of this many commits at once, if they couldn't learn of them otherwise.
+LONG_MESSAGE_BYTES = 1 << 13
+"""A longer message may not leave at once. Then its commit index would wait until this server has applied entries."""
 
-Followers need a quorum of their own to commit a slow command (`Follower.share`). They may lack it if a voter is down,
-or if one was told because its clients wait, and is busy by then. The limit spares a cluster under load.
-"""
+OVERLAP_US = 1000
+"""From this round trip to the quorum on, reads don't wait for the previous round. Nearer, that wait saves more work."""
 
 
 class Leader(Role):
@@ -69,14 +66,11 @@ class Leader(Role):
         self.silent_voters: tuple[str, ...] = ()
         """The voters that this leader hasn't heard for an election timeout, sorted. Found at each heartbeat."""
         self._check_elapsed_ticks = 0
-        self._has_quorum = True
-        """Whether the last check has found a quorum. Without one, this server only leads on after a slow command."""
         self._heartbeat_elapsed_ticks = 0
         self._heartbeat_due = True
-        self._awaited_index = 0
-        """The last entry that a peer's clients wait for."""
-        self._notices_to_all = 0
-        """How many of `NOTICES_TO_ALL` were sent since the last regular heartbeat."""
+        self._is_quorum_far = False
+        self._round_began_ms = 0
+        """When the last round of reads began. Overlapping rounds are at least a millisecond apart."""
         self._quick: Sequence[str] = ()
         """The peers that confirmed the last round first, if that was since the last tick. See `_begin_round`."""
         self._prepared: dict[tuple[int, int], AppendEntries] = {}
@@ -118,12 +112,12 @@ class Leader(Role):
 
     def membership_changed(self) -> None:
         """Adapt to a new active membership."""
-        # Followers that missed two changes have a quorum that needn't meet ours. What they share is committed by now.
+        # Followers of 0.5 that missed two changes have a quorum that needn't meet ours. What they share is committed.
         self.reads.min_index = max(self.reads.min_index, self.raft.commit_index)
         self.reconfiguration.membership_changed(self.progress)
 
     def is_silent(self, server_id: str) -> bool:
-        """Return whether a peer hasn't answered for an election timeout. `_check_quorum` has a rule of its own."""
+        """Return whether a peer hasn't answered for an election timeout."""
         return self.progress[server_id].silent_ticks >= self.raft.settings.max_election_ticks
 
     def successors(self) -> list[str]:
@@ -150,21 +144,24 @@ class Leader(Role):
     # -- inputs
 
     def tick(self) -> None:
-        settings = self.raft.settings
+        settings, liveness = self.raft.settings, self.raft.liveness
         self.raft.has_news = True
-        for progress in self.progress.values():
-            progress.tick(settings.append_retry_ticks, self.raft.log.last_index)
+        for server_id, progress in self.progress.items():
+            progress.silence.ticks += 1
+            if liveness.are_all_near or liveness.counts(liveness.to(server_id)):
+                progress.tick(settings.append_retry_ticks, self.raft.log.last_index)
         self.reconfiguration.tick(self.progress)
         self.snapshots.tick()
         self._heartbeat_due |= bool(self._quick and self.reads.under_way)
         self._quick = ()
         self._heartbeat_elapsed_ticks += 1
         if self._heartbeat_elapsed_ticks >= settings.heartbeat_ticks:
-            self._heartbeat_elapsed_ticks = self._notices_to_all = 0
+            self._heartbeat_elapsed_ticks = 0
             self._heartbeat_due = True
         self._check_elapsed_ticks += 1
         if self._check_elapsed_ticks >= settings.max_election_ticks:
             self._check_elapsed_ticks = 0
+            self._is_quorum_far = liveness.to_quorum(self.raft.membership) >= OVERLAP_US
             self._check_quorum()
         if self.raft.is_disk_stalled:
             self.step_down()
@@ -172,6 +169,15 @@ class Leader(Role):
     def send_heartbeat(self) -> None:
         """Let the next `Ready` have a heartbeat for each peer."""
         self._heartbeat_due = self.raft.has_news = True
+
+    def was_busy(self, ticks: int) -> None:
+        for progress in self.progress.values():
+            progress.silence.busy_ticks += ticks
+        self.send_heartbeat()
+
+    def arriving(self, sender: str) -> None:
+        if (progress := self.progress.get(sender)) is not None and progress.has_answered:
+            progress.delayed()
 
     def _check_quorum(self) -> None:
         """
@@ -183,14 +189,10 @@ class Leader(Role):
         heard = {self.raft.server_id: True}
         for server_id, progress in self.progress.items():
             is_stalled = progress.stalled_ticks >= self.raft.settings.stalled_disk_ticks
-            heard[server_id] = progress.is_active and not is_stalled
-            progress.is_active = False
-        had_quorum, self._has_quorum = self._has_quorum, vote_result(self.raft.membership, heard) is VoteResult.WON
-        if self._has_quorum and had_quorum:
-            self.raft.patience.heard(within_ticks=self.raft.settings.max_election_ticks)
-        elif self._has_quorum:
-            self.raft.patience.renew()
-        elif not self.raft.patience.ticks:
+            # An answer right after the last check is exactly one timeout old.
+            is_heard = progress.silent_ticks - progress.has_answered < self.raft.settings.max_election_ticks
+            heard[server_id] = not is_stalled if is_heard else self.raft.liveness.excuses(progress.silence)
+        if vote_result(self.raft.membership, heard) is not VoteResult.WON:
             self.step_down()
 
     def step_down(self) -> None:
@@ -215,12 +217,6 @@ class Leader(Role):
         """Append commands for which `reserve` has made room. Return the index of the first one."""
         return self.raft.append(kind, commands)
 
-    def await_commit(self, server_id: str, index: int) -> None:
-        """Tell a peer at once when the entry at `index` is committed, and not with the next heartbeat."""
-        if server_id in self.progress:
-            self._awaited_index = index
-            self.progress[server_id].awaited += (index,)
-
     def on_pre_vote(self, sender: str, message: PreVote) -> None:
         """Answer, and replicate to a server that has missed its removal, so that it learns of it."""
         super().on_pre_vote(sender, message)
@@ -244,6 +240,11 @@ class Leader(Role):
             raise InvalidMessage(f"{sender} acknowledges what this leader never sent: {message}")
         if message.shared_index > self.reads.min_index:
             self.reads.min_index = min(message.shared_index, self.raft.log.last_index)
+        if message.is_receiving:
+            progress.delayed()
+            self.reconfiguration.note_receiving(sender)
+        else:
+            progress.silence.end(message.match_index - message.unapplied)
         progress.heard(message.round)
         progress.lacks_room, progress.apply_ns = message.lacks_room, message.apply_ns
         progress.readiness = message.readiness
@@ -257,8 +258,12 @@ class Leader(Role):
             self._advance_commit()
         if self.snapshots.transfers:
             self.snapshots.answered(sender)
-        self.raft.has_news |= bool(self.reads.under_way) or progress.may_send(
-            self.raft.log.last_index, self.raft.settings.max_inflight_bytes
+        raft = self.raft
+        raft.has_news = (
+            raft.has_news
+            or bool(self.reads.under_way)
+            or self._owes_commit(progress)
+            or progress.may_send(raft.log.last_index, raft.settings.max_inflight_bytes)
         )
 
     def durable_advanced(self) -> None:
@@ -276,11 +281,6 @@ class Leader(Role):
         index = committed_index(raft.memberships.current, matches.__getitem__)
         if index > raft.commit_index and raft.log.term(index) == raft.term:
             self.uncommitted_bytes -= raft.log.bytes_between(raft.commit_index + 1, index + 1)
-            if (
-                self.silent_voters or raft.commit_index < self._awaited_index
-            ) and self._notices_to_all < NOTICES_TO_ALL:
-                self._notices_to_all += 1
-                self._heartbeat_due = True
             raft.commit_to(index)
 
     # -- output
@@ -298,14 +298,15 @@ class Leader(Role):
         # Until an entry of this term is committed, an earlier leader may have committed more than this one knows, and
         # answered clients (thesis §6.4).
         asked: Sequence[str] = ()
-        if reads.waiting and not reads.under_way and raft.log.term(raft.commit_index) == raft.term:
+        may_begin = not reads.under_way or (self._is_quorum_far and raft.monotonic_ms > self._round_began_ms)
+        if reads.waiting and may_begin and raft.log.term(raft.commit_index) == raft.term:
             asked = self._begin_round()
         if self._heartbeat_due:
             self.silent_voters = self._find_silent_voters()
         for server_id, progress in self.progress.items():
             must_send = self._heartbeat_due or server_id in asked
             was_sent_all = progress.state is REPLICATE and progress.next_index > raft.log.last_index
-            if must_send or progress.awaited or not was_sent_all:
+            if must_send or progress.told_commit < raft.commit_index or not was_sent_all:
                 self._replicate(server_id, progress, must_send)
         self._heartbeat_due = False
         self._prepared.clear()
@@ -320,11 +321,11 @@ class Leader(Role):
         """
         Begin to confirm the waiting reads. Return the peers to ask, unless a heartbeat asks all.
 
-        The first round after a tick or a commit asks all. Later ones only ask the quorum that was quickest, which
+        The first round after a tick asks all. Later ones only ask the quorum that was quickest, which
         spares the other servers. If one of that quorum doesn't answer, the next tick asks the rest.
         """
-        # A follower that has asked for the read index can only apply up to there if it is told of that commit.
-        self._heartbeat_due |= not self._quick or self.raft.commit_index > self.reads.read_index
+        self._heartbeat_due |= not self._quick
+        self._round_began_ms = self.raft.monotonic_ms
         self.reads.begin_round(self.raft.commit_index)
         if len(self.raft.memberships.current.voters) == 1:
             # A single server is its own quorum.
@@ -335,10 +336,11 @@ class Leader(Role):
         raft, reads = self.raft, self.reads
         rounds = {server_id: progress.confirmed_round for server_id, progress in self.progress.items()}
         rounds[raft.server_id] = reads.round
-        if done := reads.confirmed(committed_index(raft.memberships.current, rounds.__getitem__), raft.commit_index):
+        round_ = committed_index(raft.memberships.current, rounds.__getitem__)
+        if done := reads.confirmed(round_, raft.commit_index):
             raft.confirmed_reads += done
             self._quick = self._quick or [
-                server_id for server_id, progress in self.progress.items() if progress.confirmed_round == reads.round
+                server_id for server_id, progress in self.progress.items() if progress.confirmed_round >= round_
             ]
 
     def _replicate(self, server_id: str, progress: Progress, must_send: bool) -> None:
@@ -352,13 +354,25 @@ class Leader(Role):
             return
         has_sent = False
         while progress.may_send(log.last_index, max_inflight_bytes):
-            self._send_append(server_id, progress, self._entries_for(progress))
+            entries = self._entries_for(progress)
+            if self._owes_commit(progress) and log.weight(entries) > LONG_MESSAGE_BYTES:
+                self._send_append(server_id, progress, LogSlice(progress.next_index))
+            self._send_append(server_id, progress, entries)
             has_sent = True
             if progress.state is PROBE or progress.next_index > log.last_index:
                 return
-        is_commit_awaited = progress.awaited and progress.awaited[0] <= self.raft.commit_index
-        if (must_send or is_commit_awaited) and not has_sent:
+        if not has_sent and (must_send or self._owes_commit(progress)):
             self._send_append(server_id, progress, LogSlice(progress.next_index))
+
+    def _owes_commit(self, progress: Progress) -> bool:
+        """
+        Return whether a peer must be told the commit index now, since it was sent entries that it may apply.
+
+        All servers then apply a command at the same time. If it is slow, the followers know why their leader is silent.
+        """
+        return progress.state is REPLICATE and progress.told_commit < min(
+            self.raft.commit_index, progress.next_index - 1
+        )
 
     def _entries_for(self, progress: Progress) -> LogSlice:
         if progress.next_index > self.raft.log.last_index or progress.is_probing_silence:
@@ -368,8 +382,7 @@ class Leader(Role):
     def _send_append(self, server_id: str, progress: Progress, entries: LogSlice) -> None:
         raft, key = self.raft, (entries.first_index, entries.last_index)
         progress.sent(entries.last_index, raft.log.weight(entries) if entries.runs else 0)
-        if progress.awaited:
-            progress.awaited = progress.awaited[bisect_right(progress.awaited, raft.commit_index) :]
+        progress.told_commit = raft.commit_index
         if key not in self._prepared:
             self._prepared[key] = self._append_entries(entries)
         raft.send(server_id, self._prepared[key])
@@ -390,6 +403,7 @@ class Leader(Role):
             raft.log.checksum(entries.last_index),
             raft.elapsed_ms,
             raft.log.chain.term_checksum(raft.term),
+            raft.commit_index - raft.applied_index,
         )
 
     HANDLERS = {

@@ -111,6 +111,7 @@ class AppendEntries:
     `silent_voters` are those that the leader hasn't heard for an election timeout. This is for operators.
     `checksum` is the leader's `Log.checksum` at the end of `entries`, and `term_checksum` the one at the first entry of
     `term`. `elapsed_ms` is the leader's `Raft.elapsed_ms` when it sent the message.
+    `unapplied` is how many committed entries the leader had yet to apply. See `txraft.core.liveness`.
     """
 
     term: int
@@ -123,6 +124,7 @@ class AppendEntries:
     checksum: int = 0
     elapsed_ms: int = 0
     term_checksum: int = 0
+    unapplied: int = 0
 
 
 class Readiness(IntEnum):
@@ -146,8 +148,8 @@ class AppendEntriesResponse:
 
     `lacks_room`: the follower would refuse commands if it led. So a leader without room doesn't hand over to it.
     `apply_ns`, `readiness`, `priority` and `shared_index` are those of the follower's `Raft`.
-
-    A follower whose leader is silent sends this to the other followers, too. See `Follower.share`.
+    `unapplied` is how many entries up to `match_index` the follower has yet to apply. `is_receiving`: this answers no
+    message, but the bytes of an unfinished one. See `txraft.core.liveness` for both.
     """
 
     term: int
@@ -162,6 +164,8 @@ class AppendEntriesResponse:
     readiness: int = 0
     priority: int = 0
     shared_index: int = 0
+    unapplied: int = 0
+    is_receiving: bool = False
 
 
 @dataclass(slots=True)

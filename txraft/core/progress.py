@@ -10,6 +10,7 @@ from collections import deque
 from dataclasses import dataclass, field
 from enum import Enum
 
+from txraft.core.liveness import Silence
 from txraft.core.messages import Readiness
 
 DEFAULT_PRIORITY = 1
@@ -49,12 +50,10 @@ class Progress:
     state: ReplicationState = PROBE
     confirmed_round: int = 0
     """The newest round of `ReadQueue` that the peer has confirmed."""
-    awaited: tuple[int, ...] = ()
-    """The entries that the peer's clients wait for, in order. Tell the peer as soon as one is committed."""
+    told_commit: int = 0
+    """The commit index in the last message to the peer."""
     has_answered: bool = False
     """Whether the peer has answered in this term. If so, the term is durable there."""
-    is_active: bool = False
-    """Whether the peer has answered since the leader last checked its quorum."""
     lacks_room: bool = False
     """Whether the peer would refuse commands if it led, by its last answer."""
     apply_ns: int = 0
@@ -64,7 +63,8 @@ class Progress:
     priority: int = DEFAULT_PRIORITY
     """The peer's claim to lead, by its last answer; the default if the peer doesn't say."""
     silent_ticks: int = 0
-    """Ticks since the peer's last answer, or since the leadership began."""
+    """The timer since the peer's last bytes, or since the leadership began. See `Liveness.counts`."""
+    silence: Silence = field(default_factory=Silence)
     stalled_ticks: int = 0
     """Ticks since `match_index` last grew; 0 while the peer has the whole log."""
     lost_snapshots: int = 0
@@ -78,9 +78,13 @@ class Progress:
 
     def heard(self, round_: int) -> None:
         """Note an answer, which confirms `round_`."""
-        self.is_active = self.has_answered = True
+        self.has_answered = True
         self.silent_ticks = 0
         self.confirmed_round = max(self.confirmed_round, round_)
+
+    def delayed(self) -> None:
+        """Note that a long message is on its way, to the peer or from it. The wait for an answer is the network's."""
+        self.stalled_ticks, self.silent_ticks = max(0, self.stalled_ticks - self.silent_ticks), 0
 
     def matched(self, match_index: int, is_accepted: bool) -> bool:
         """

@@ -11,6 +11,7 @@ from txraft.core.chain import CHAIN_START
 from txraft.core.errors import InvalidMessage, InvariantBroken, NotLeading
 from txraft.core.follower import Follower
 from txraft.core.leader import Leader
+from txraft.core.liveness import Liveness
 from txraft.core.log import EntryKind, EntryRun, Log, LogSlice
 from txraft.core.membership import Membership, MembershipHistory
 from txraft.core.messages import (
@@ -26,7 +27,6 @@ from txraft.core.messages import (
     RequestVote,
     RequestVoteResponse,
 )
-from txraft.core.patience import Patience
 from txraft.core.role import Role
 from txraft.core.snapshot import SnapshotMeta
 
@@ -57,6 +57,8 @@ class RaftSettings:
     """The most of the log that is kept for servers that are receiving a snapshot."""
     max_dropped_entries: int = 100_000
     """How many entries compaction drops at once. To free the memory of millions would delay heartbeats."""
+    tick_ms: float = 10
+    """How long a tick is, to compare timeouts with round trips."""
 
     def __post_init__(self) -> None:
         if not 0 < self.heartbeat_ticks < self.min_election_ticks < self.max_election_ticks:
@@ -154,10 +156,8 @@ class Raft:
     """See `set_readiness`."""
     priority = 0
     """Set by the owner: this server's claim to lead. The leader is told. Elections don't look at it."""
-    may_share_under: tuple[str, ...] = ()
-    """Set by the owner: the peers that know `shared_index`. Only their followers share acknowledgements."""
     shared_index = 0
-    """The highest index that this server may have shared with other followers in this term. See `Follower.share`."""
+    """The highest index that this server may have shared in this term, before an upgrade. See `ReadQueue.min_index`."""
     ordered_term = 0
     """The term in which an operator wants this server to lead; 0 if there is none. Only for the owner."""
 
@@ -175,7 +175,7 @@ class Raft:
     """Set by the owner: new entries get the elapsed time of the last one. So no timer of the machine fires at them."""
     holds_votes = False
     """Set by the owner: new servers may catch up, but don't become voters yet."""
-    _monotonic_ms = 0
+    monotonic_ms = 0
     may_have_lost_log = False
     """This server has started with a cluster id and an empty log. It can't tell whether it ever had entries."""
     expects_cluster = False
@@ -219,7 +219,7 @@ class Raft:
         self._term_limit, self._limit_ticks = 0, 0
         self.leaderless_ticks = 0
         """Ticks since this server last heard a leader, or heard of one."""
-        self.patience = Patience(settings.heartbeat_ticks, settings.max_election_ticks)
+        self.liveness = Liveness(settings)
         self.pre_vote_round = 0
         self.last_election: PreCandidate | Candidate | None = None
         """The previous campaign since this server last knew a leader. Only for operators, and to find a leader."""
@@ -351,8 +351,8 @@ class Raft:
         """
         self.time_ms = time_ms
         if self.elapsed_ms:
-            self.elapsed_ms += monotonic_ms - self._monotonic_ms
-        self._monotonic_ms = monotonic_ms
+            self.elapsed_ms += monotonic_ms - self.monotonic_ms
+        self.monotonic_ms = monotonic_ms
 
     def set_room(self, for_commands: bool, for_entries: bool) -> None:
         """
@@ -383,19 +383,23 @@ class Raft:
         self.is_restored = True
 
     def restarted(self) -> None:
-        """Say that this server has run before. It doesn't remember what it has shared, so it assumes the most."""
+        """Say that this server has run before. That may have been with release 0.5: see `shared_index`."""
         if self.log.last_term == self.term:
             self.shared_index = self.log.last_index
 
     def was_busy(self, ticks: int) -> None:
-        """Say that applying entries has just kept this server from all other work for this long. See `Patience`."""
-        role = self.role
-        if isinstance(role, Leader):
-            self.patience.begin(ticks)
-            role.send_heartbeat()
-        elif isinstance(role, Follower) and role.leader_id is not None:
-            self.patience.begin(ticks, role.busy_ticks)
-            role.busy_ticks += ticks
+        """Say that the last applied entry has kept this server from all other work for this long. See `Liveness`."""
+        self.liveness.was_busy(self.applied_index, ticks)
+        self.role.was_busy(ticks)
+
+    def arriving(self, sender: str) -> None:
+        """Say that bytes of an unfinished message have arrived from `sender`."""
+        self.role.arriving(sender)
+
+    def port_closed(self, server_id: str) -> None:
+        """Say that a peer's connections have ended, and that its host has refused a new one."""
+        if server_id == self.leader_id and isinstance(self.role, Follower):
+            self.role.replace_leader(server_id)
 
     def tick(self) -> None:
         """One tick has passed; a long pause is one tick, too. If `has_news` is false now, there is nothing to do."""
@@ -403,10 +407,12 @@ class Raft:
             self._limit_ticks -= 1
         if self.write_age_ticks is not None:
             self.write_age_ticks += 1
-        if self.patience.ticks:
-            self.patience.tick()
+        self.liveness.tick()
         self.role.tick()
-        self.leaderless_ticks = 0 if self.hears_leader() else self.leaderless_ticks + 1
+        if self.hears_leader():
+            self.leaderless_ticks = 0
+        elif self.liveness.counts(self.liveness.to_quorum(self.membership)):
+            self.leaderless_ticks += 1
 
     def step(self, sender: str, message: Message) -> None:
         """
@@ -763,7 +769,7 @@ class Raft:
             self.dropped_reads += self.role.reads.drop()
         if isinstance(self.role, PreCandidate | Candidate):
             self.last_election = self.role
-        self.role, self.patience.ticks = role, 0
+        self.role = role
         self.has_news = True
         if isinstance(role, PreCandidate | Candidate | Leader):
             role.begin()

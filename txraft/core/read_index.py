@@ -6,49 +6,57 @@ The leader notes its commit index and asks a quorum whether it still leads. Sour
 
 from __future__ import annotations
 
+from dataclasses import dataclass
+
+
+@dataclass(slots=True)
+class _Round:
+    """:ivar index: the commit index when the round began. `ReadQueue.min_index` may raise it at the confirmation."""
+
+    number: int
+    index: int
+    read_ids: list[int]
+    is_confirmed: bool = False
+
 
 class ReadQueue:
     """
     The reads that a leader has yet to confirm.
 
-    A round confirms all reads that were waiting when it began. Only one round is in progress at a time. Rounds are
-    numbered within a term, so that an old answer never confirms a newer read.
+    A round confirms all reads that were waiting when it began. Rounds are numbered within a term, so that an old answer
+    never confirms a newer read. An answer to a round also counts for the earlier ones.
     """
 
-    __slots__ = ("_confirmed_index", "min_index", "read_index", "round", "under_way", "waiting")
+    __slots__ = ("min_index", "round", "under_way", "waiting")
 
     def __init__(self) -> None:
         self.round = 0
         """The number of the newest round, which every AppendEntries carries. 0 before the first round."""
-        self.read_index = 0
-        """The commit index when `round` began."""
         self.min_index = 0
         """
-        No read is answered from an earlier state than this, since followers may have applied this entry on their own.
+        No read is answered from an earlier state than this, since followers of release 0.5 may have applied this entry.
 
-        They do so when a quorum of them has shared it (`Follower.share`). One of these servers is in the quorum that
-        confirms a later read, and its answer names the entry. Mostly the leader has committed it long before.
+        When a heartbeat is overdue, they *share* their acknowledgements, and commit what a quorum of them has. One of
+        that quorum also confirms a later read, and its answer names the entry, even after its upgrade.
         """
-        self._confirmed_index = 0
-        """The index for the reads in `under_way`, once a quorum has answered their round. 0 until then."""
         self.waiting: list[int] = []
         """The ids of the reads that wait for the next round."""
-        self.under_way: list[int] = []
-        """Those of the round in progress; empty if there is none."""
+        self.under_way: list[_Round] = []
+        """The rounds in progress, the oldest first."""
 
     def request(self, read_id: int) -> None:
         """Let a read wait for the next round."""
         self.waiting.append(read_id)
 
     def begin_round(self, commit_index: int) -> None:
-        """Begin a round for all waiting reads. There must be some, and no round in progress."""
-        assert self.waiting and not self.under_way
-        self.under_way, self.waiting = self.waiting, []
+        """Begin a round for all waiting reads. There must be some."""
+        assert self.waiting
         self.round += 1
-        self.read_index = commit_index
+        self.under_way.append(_Round(self.round, commit_index, self.waiting))
+        self.waiting = []
 
     def skip_round(self) -> int:
-        """Return a new round, which no answer confirms yet. Reads of the last round wait for this one."""
+        """Return a new round, which no answer confirms yet."""
         self.round += 1
         return self.round
 
@@ -59,17 +67,17 @@ class ReadQueue:
         They are pairs of read id and index. Answer a read when the state machine has applied that index. The index
         is committed. Otherwise the next leader might never have such an entry, and the reads would wait for ever.
         """
-        if round_ < self.round or not self.under_way:
-            return []
-        index = self._confirmed_index or (self.read_index if self.read_index >= self.min_index else self.min_index)
-        if index > commit_index:
-            self._confirmed_index = index
-            return []
-        reads, self.under_way, self._confirmed_index = self.under_way, [], 0
-        return [(read_id, index) for read_id in reads]
+        reads: list[tuple[int, int]] = []
+        while self.under_way and (first := self.under_way[0]).number <= round_:
+            if not first.is_confirmed:
+                first.index, first.is_confirmed = max(first.index, self.min_index), True
+            if first.index > commit_index:
+                break
+            reads += [(read_id, first.index) for read_id in self.under_way.pop(0).read_ids]
+        return reads
 
     def drop(self) -> list[int]:
         """Forget all reads that aren't confirmed, since this server stops leading. Return their ids."""
-        dropped = self.under_way + self.waiting
+        dropped = [read_id for each in self.under_way for read_id in each.read_ids] + self.waiting
         self.under_way, self.waiting = [], []
         return dropped

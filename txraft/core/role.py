@@ -58,6 +58,12 @@ class Role:
         """Handle that more of this server's log is durable."""
         self.raft.has_news = True
 
+    def was_busy(self, ticks: int) -> None:
+        """Handle `Raft.was_busy`."""
+
+    def arriving(self, sender: str) -> None:
+        """Handle `Raft.arriving`."""
+
     def ignore(self, sender: str, message: Message) -> None:
         """Drop a late answer to a role that this server no longer has."""
 

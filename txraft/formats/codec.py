@@ -226,6 +226,7 @@ def _encode_append_entries(message: AppendEntries) -> bytes:
         "checksum": message.checksum,
         "term_checksum": message.term_checksum,
         "elapsed_ms": message.elapsed_ms,
+        "unapplied": message.unapplied,
     }
     if sum(map(len, runs)) > _LONG_BYTES * len(runs):
         pieces = _pieces(raft_pb2.AppendEntries, fields, "runs")
@@ -270,6 +271,7 @@ def _decode_append_entries(parsed: raft_pb2.AppendEntries, max_bytes: int) -> Ap
         parsed.checksum,
         parsed.elapsed_ms,
         parsed.term_checksum,
+        parsed.unapplied,
     )
 
 

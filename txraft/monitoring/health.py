@@ -235,7 +235,7 @@ class Health:
             return {}
         # A leader can't use a voter without a link. A follower's own links tell only until a new leader has had the
         # time to notice who is silent.
-        notice_s = 2 * self.node.settings.max_election_timeout / 1000
+        notice_s = 2 * raft.liveness.longest_timeout_s()
         by_link = status.leader_id in (None, status.server_id) or now - self._elections[-1][1] < notice_s
         silent = silent_voters(raft) if status.leader_id is not None else ()
         down = {

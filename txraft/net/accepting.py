@@ -41,6 +41,7 @@ class Acceptor(Factory):
     :param accept_snapshot: called with a server's id and the snapshot that it offers.
     :param when_connected: called with a server's id after its handshake.
     :param when_disconnected: called with a server's id when its connection for messages is closed.
+    :param arriving: called with a server's id after each read that has left one of its messages unfinished.
     """
 
     noisy = False
@@ -53,6 +54,7 @@ class Acceptor(Factory):
     accept_snapshot: AcceptSnapshot
     _when_connected: Callable[[str], None]
     _when_disconnected: Callable[[str], None]
+    arriving: Callable[[str], None] = lambda server_id: None
     _open: dict[AcceptedLink, None] = attrs.Factory(dict)
     _pending: dict[AcceptedLink, None] = attrs.Factory(dict)
     _links: dict[str, AcceptedLink] = attrs.Factory(dict)
@@ -68,6 +70,10 @@ class Acceptor(Factory):
     def open_links(self) -> list[AcceptedLink]:
         """Return all connections that aren't closed yet, oldest first."""
         return list(self._open)
+
+    def is_connected(self, server_id: str) -> bool:
+        """Return whether messages of a server may still arrive."""
+        return server_id in self._links
 
     def recheck_links(self) -> None:
         """Close the links of servers that aren't peers, and those that the handshake would refuse now."""
@@ -254,8 +260,16 @@ class AcceptedLink(Link):
         if held_bytes or self._held_bytes:
             self._held_bytes = held_bytes
             self._acceptor.holds(self, held_bytes)
+        self.note_bytes(is_unfinished=held_bytes > 0)
+
+    def note_bytes(self, is_unfinished: bool = True) -> None:
+        """Handle a read. TLS calls this for a part of a record, which it can't decrypt yet."""
+        if not self.is_up or self.hello is None or self._reception is not None:
+            return
+        if is_unfinished:
+            self._acceptor.arriving(self.hello.server_id)
         # Any data counts, so that a long message on a slow network doesn't look like silence.
-        if self._confirmation is None and self.is_up and self.hello and self.hello.confirms and self._reception is None:
+        if self._confirmation is None and self.hello.confirms:
             self._confirmation = self.reactor.callLater(CONFIRM_S, self._confirm)
 
     def _confirm(self) -> None:

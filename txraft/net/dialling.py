@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
+from twisted.internet.error import ConnectionRefusedError as ConnectionRefused
 from twisted.internet.error import TimeoutError as ConnectTimeout
 from twisted.internet.interfaces import IDelayedCall, IPushProducer, IStreamClientEndpoint
 from twisted.python.failure import Failure
@@ -29,6 +30,16 @@ connection open whose far end is gone.
 
 SILENCE_CHECKS = 4
 """`SILENCE_S` has this many parts. A pause of this process counts as one, so that it reads what has arrived first."""
+
+CONNECT_FACTOR = 2
+"""For a distant peer, that time and the handshake's timeout grow by this many times what TCP needed to connect."""
+
+QUICK_RETRIES_S = (0.0, 0.005, 0.015)
+"""
+The first delays after a peer has closed a working link, to learn whether it has crashed.
+
+The system closes the files of a killed process one by one, so the port may still accept the first attempt.
+"""
 
 
 class Outgoing:
@@ -59,6 +70,7 @@ class Peer(Dialler["DialledLink"]):
     :ivar status: "connected", "connecting", or why there is no link.
     :ivar diagnosis: the same for programs.
     :ivar when_answered: called after each attempt, whether it succeeded or failed.
+    :ivar is_refused: whether the host has refused the last attempt. `when_refused` is called each time.
     :ivar dropped_messages: messages that were too large, or found the queue full. Those sent while the link is down
         don't count.
     """
@@ -84,6 +96,10 @@ class Peer(Dialler["DialledLink"]):
         self.outgoing = outgoing
         self.status, self.diagnosis = CONNECTING, LinkDiagnosis(LinkState.CONNECTING)
         self.when_answered: Callable[[], None] = lambda: None
+        self.when_refused: Callable[[], None] = lambda: None
+        self.is_refused = False
+        self.dialled_at, self._may_hurry = 0.0, True
+        self._quick_retries: list[float] = []
         self.dropped_messages = 0
         self.max_queue_bytes = max_queue_bytes
         self.handshake_s = handshake_s
@@ -91,6 +107,10 @@ class Peer(Dialler["DialledLink"]):
         self._logger = logger
         self._down_since: float | None = None
         self._max_message_bytes = max_message_bytes
+
+    def dial(self) -> None:
+        self.is_refused, self.dialled_at = False, self.reactor.seconds()
+        super().dial()
 
     def send(self, message: Message | ClientMessage) -> None:
         """Queue a message for the next flush. Drop it if it is too large, the link is down or the queue is full."""
@@ -137,6 +157,7 @@ class Peer(Dialler["DialledLink"]):
 
     def came_up(self, hello: Hello) -> None:
         """The handshake has succeeded."""
+        self._quick_retries.clear()
         self.registry.learn(hello)
         self.registry.refusal, self._down_since = "", None
         self.status, self.diagnosis = CONNECTED, LinkDiagnosis(LinkState.CONNECTED)
@@ -151,6 +172,9 @@ class Peer(Dialler["DialledLink"]):
         # After a timeout, it has waited long enough.
         if link.was_stable or link.has_timed_out:
             self._failures = 0
+        # Not each time: a peer may close every link right after the handshake.
+        if link.end_state is LinkState.CLOSED and link.hello is not None and (self._may_hurry or link.was_stable):
+            self._may_hurry, self._quick_retries = False, [*QUICK_RETRIES_S]
         self.diagnosis = LinkDiagnosis(link.end_state)
         self._down(reason, link.is_premature)
 
@@ -159,7 +183,18 @@ class Peer(Dialler["DialledLink"]):
             self._failures = 0
         if not self._is_stopped:
             self.diagnosis = LinkDiagnosis(LinkState.UNREACHABLE, why_not_connected(failure.value))
+        self.is_refused = failure.check(ConnectionRefused) is not None
+        if self.is_refused:
+            self._may_hurry, self._quick_retries = True, []
         super()._not_connected(failure)
+        if self.is_refused:
+            self.when_refused()
+
+    def _dial_later(self) -> None:
+        if self._quick_retries:
+            self._retry = self.reactor.callLater(self._quick_retries.pop(0), self.dial)
+        else:
+            super()._dial_later()
 
     def _down(self, reason: str, is_premature: bool = False) -> None:
         self.status, now = reason, self.reactor.seconds()
@@ -185,7 +220,9 @@ class DialledLink(Link):
 
     def __init__(self, peer: Peer) -> None:
         super().__init__(peer.reactor)
-        self.handshake_s = peer.handshake_s
+        # Rounded, since these times appear in log lines.
+        distance_s = round(CONNECT_FACTOR * (peer.reactor.seconds() - peer.dialled_at), 1)
+        self.handshake_s, self._silence_s = peer.handshake_s + distance_s, SILENCE_S + distance_s
         self._peer = peer
         self._frames: list[bytes] = []
         self._pending_bytes = 0
@@ -216,7 +253,7 @@ class DialledLink(Link):
 
     def _check_later(self) -> None:
         if self.hello is not None and self.hello.confirms:
-            self._check = self.reactor.callLater(SILENCE_S / SILENCE_CHECKS, self._check_silence)
+            self._check = self.reactor.callLater(self._silence_s / SILENCE_CHECKS, self._check_silence)
 
     def _check_silence(self) -> None:
         self._check = None
@@ -225,7 +262,7 @@ class DialledLink(Link):
         self._silent_checks += 1
         if self._silent_checks > SILENCE_CHECKS:
             self.end_state = LinkState.SILENT
-            self.cut(f"no answer for {SILENCE_S:g} s")
+            self.cut(f"no answer for {self._silence_s:g} s")
         else:
             self._check_later()
 

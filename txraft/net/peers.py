@@ -85,6 +85,12 @@ class PeerTransport:
     _peers: dict[str, Peer] = attrs.Factory(dict)
     _outgoing: Outgoing = attrs.field(factory=Outgoing, init=False)
     _closing: list[Deferred[None]] = attrs.Factory(list)
+    _arriving: Callable[[str], None] = attrs.field(default=lambda server_id: None, init=False)
+    _port_closed: Callable[[str], None] = attrs.field(default=lambda server_id: None, init=False)
+
+    def watch_links(self, arriving: Callable[[str], None], port_closed: Callable[[str], None]) -> None:
+        """Report `Raft.arriving` and `Raft.port_closed`, with the peer's id. Call this before `start`."""
+        self._arriving, self._port_closed = arriving, port_closed
 
     def start(
         self, identity: Identity, receive: ReceiveMessages, met: Callable[[], None], accept: AcceptSnapshot
@@ -105,7 +111,8 @@ class PeerTransport:
             receive,
             accept,
             when_connected=self._dial_back,
-            when_disconnected=self._drop_stranger,
+            when_disconnected=self._disconnected,
+            arriving=self._arriving,
         )
         self._port = listen_now(self._listen_endpoint, acceptor)
         self._acceptor = acceptor
@@ -268,7 +275,18 @@ class PeerTransport:
             self._rng.random,
             self._outgoing,
         )
+        peer.when_refused = lambda: self._check_port(server_id)
         peer.dial()
+
+    def _disconnected(self, server_id: str) -> None:
+        self._check_port(server_id)
+        self._drop_stranger(server_id)
+
+    def _check_port(self, server_id: str) -> None:
+        """Report a closed port, once the server's own connection has ended, too. A firewall may refuse only ours."""
+        peer, acceptor = self._peers.get(server_id), self._acceptor
+        if peer is not None and peer.is_refused and acceptor is not None and not acceptor.is_connected(server_id):
+            self._port_closed(server_id)
 
     def _stop_peer(self, server_id: str, reason: str) -> None:
         closed = self._peers.pop(server_id).stop(reason)

@@ -53,6 +53,8 @@ WARN_BEFORE = datetime.timedelta(days=30)
 """A server warns this long before its certificate expires, or later for a short-lived one of another tool."""
 
 _RECORD_BYTES = 1 << 14
+_PACKET_BYTES = 1200
+"""A read of at least a full packet is probably a part of a long message."""
 """TLS puts at most this much data into one record."""
 
 MAX_WAITING = 64
@@ -245,23 +247,25 @@ class _EncryptedConnection(TLSMemoryBIOProtocol):
         self._timeout = self.factory.clock.callLater(self.factory.handshake_s, self._check_handshake)
 
     def write(self, bytes: bytes) -> None:
-        """Send one record with `write_now`. Twisted handles the rest: long data, the handshake, errors and the end."""
-        if (
-            0 < len(bytes) <= _RECORD_BYTES
-            and self.connected
-            and not (self.disconnecting or self.transport.disconnecting)
-        ):
+        """Send the first record with `write_now`. Twisted handles further ones, the handshake, errors and the end."""
+        if bytes and self.connected and not (self.disconnecting or self.transport.disconnecting):
             connection = self.getHandle()
             try:
-                sent = connection.send(bytes)
+                sent = connection.send(bytes[:_RECORD_BYTES])
             except SSL.Error:
                 pass  # Nothing was sent, and Twisted's attempt ends in the same way.
             else:
                 write_now(self.transport, connection.bio_read(2 * _RECORD_BYTES))
                 if sent == len(bytes):
                     return
-                bytes = bytes[sent:]  # The peer has asked for smaller records.
+                bytes = bytes[sent:]
         super().write(bytes)
+
+    def dataReceived(self, bytes: bytes) -> None:
+        super().dataReceived(bytes)
+        # On a thin line, one record can take longer than an election timeout.
+        if len(bytes) >= _PACKET_BYTES and (note_bytes := getattr(self.wrappedProtocol, "note_bytes", None)):
+            note_bytes()
 
     def _check_handshake(self) -> None:
         if self.getHandle().get_peer_finished() is None:

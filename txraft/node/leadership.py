@@ -344,7 +344,7 @@ class Succession:
             self._begin(leader, transfer, now)
 
     def _begin(self, leader: Leader, transfer: _Transfer, now: float) -> None:
-        self._look_at = now + RETRY_S + self._server.settings.max_election_timeout / 1000
+        self._look_at = now + RETRY_S + leader.raft.liveness.longest_timeout_s()
         with suppress(ChangeRefused):
             leader.reconfiguration.transfer(transfer.successor)
             if transfer.is_for_speed:
@@ -483,9 +483,9 @@ class SlowLeader:
 
     def tick(self, raft: Raft, is_current: bool) -> None:
         """:param is_current: whether this server applies the same commands as the leader at about the same time."""
-        self.wants_probe = self._probe is None
+        server, self.wants_probe = self._server, self._probe is None
         self._longest_write_ticks = max(self._longest_write_ticks, raft.write_age_ticks or 0)
-        if raft.patience.ticks > raft.settings.max_election_ticks:
+        if server.slow_command[1] > server.clock.seconds() + server.settings.max_election_timeout / 1000:
             # The followers may still be applying the same slow command. If they are much quicker, they elect another
             # leader by themselves.
             self.count_anew()

@@ -7,7 +7,6 @@ from dataclasses import replace
 
 from txraft.core.candidate import named_servers
 from txraft.core.leader import Leader
-from txraft.core.levels import Level
 from txraft.core.membership import Contact
 from txraft.core.raft import Raft
 from txraft.seams import ITransport
@@ -43,10 +42,9 @@ class Links:
             self.introduce(self._raft)
 
     def introduce(self, raft: Raft) -> None:
-        """Give the core the peers' data directories and levels, as known from the handshakes."""
+        """Give the core the peers' data directories, as known from the handshakes."""
         peers = self._transport.identities()
         raft.introduce({server_id: peer.incarnation for server_id, peer in peers.items()})
-        raft.may_share_under = tuple(server_id for server_id, peer in peers.items() if peer.level >= Level.V0_5)
         self._met(raft)
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from enum import IntEnum
+from math import inf
 
 from twisted.internet.interfaces import IReactorTime
 from twisted.python.failure import Failure
@@ -45,6 +46,7 @@ class LocalServer:
     :ivar holds_commands: whether this server, as a leader, must append no command yet: its code may not be active.
     :ivar may_owe_floor: whether it must first raise the counters of a restored state. See `txraft.node.token_floor`.
     :ivar found_level: the state shows that the cluster uses this level. See `txraft.node.upgrades`.
+    :ivar slow_command: when the last one began here, and until when the other servers may be busy with it.
     """
 
     def __init__(
@@ -66,6 +68,7 @@ class LocalServer:
         self.is_quarantined = self.is_replaying = self.is_flush_armed = False
         self.is_on_standby = self.is_unconfirmed = self.holds_commands = self.may_owe_floor = False
         self.found_level = Level.V0_1
+        self.slow_command = -inf, -inf
         self._time_holds: dict[object, bool] = {}
 
     @property
@@ -94,10 +97,12 @@ class LocalServer:
             self.clock.callLater(0, self._armed_flush)
 
     def note_commands(self, raft: Raft, began: float) -> None:
-        """Tell the core how long this server was busy applying entries since `began`. See `txraft.core.patience`."""
-        ticks = int((self.clock.seconds() - began) / self.settings.tick_s)
+        """Tell the core how long this server was busy applying entries since `began`. See `txraft.core.liveness`."""
+        now, tick_s = self.clock.seconds(), self.settings.tick_s
+        ticks = int((now - began) / tick_s)
         if ticks >= TICKS_PER_HEARTBEAT // 2:
             raft.was_busy(ticks)
+            self.slow_command = began, now + raft.liveness.patience_ticks(ticks) * tick_s
 
     def note_queries(self, began: float) -> None:
         """

@@ -81,6 +81,7 @@ from txraft.node.requests.slow_queries import SlowQueries
 from txraft.node.requests.stale import StaleReads
 from txraft.node.requests.tunnels import TYPED_FRAME, Tunnels
 from txraft.node.requests.watches import Watches
+from txraft.node.round_trips import RoundTrips
 from txraft.node.settings import MAX_MADE_UP_TICKS, NodeSettings
 from txraft.node.snapshots.keeper import SnapshotKeeper
 from txraft.node.snapshots.purging import Purger
@@ -169,6 +170,7 @@ class RaftNode(Service):
         self.applier = Applier(state, self._proposals, clock, settings.apply_slice_ms / 1000, self._applied)
         self.tunnels, self.typed_tunnels = Tunnels(server), Tunnels(server, TYPED_FRAME)
         self._disk_room = DiskRoom(log_store, clock)
+        self._round_trips = RoundTrips(server)
         self._make_keepers(forker)
         self._make_readers(forker)
         self._intake = Intake(
@@ -473,7 +475,7 @@ class RaftNode(Service):
             leader = self._server.leadership()
         except Refusal as refusal:
             return fail(refusal)
-        deadline = self._clock.seconds() + 4 * self.settings.max_election_timeout / 1000
+        deadline = self._clock.seconds() + 4 * leader.raft.liveness.longest_timeout_s()
         self._begin_change(leader.raft)
         return self._changes.transfer(leader, server_id, lambda: self._clock.seconds() >= deadline, is_ordered)
 
@@ -544,6 +546,8 @@ class RaftNode(Service):
             raft = raft_from_disk(self.settings, self._core_settings, self._rng, recovered)
             belonging = Belonging(self._server, raft, recovered.identity, self._store)
             self._transport.watch_claims(belonging.claimed)
+            if watch_links := getattr(self._transport, "watch_links", None):
+                watch_links(self._arriving, self._port_closed)
             self._peer_disks = PeerDisks(raft)
             self._transport.set_history(
                 # Without syncs, a power failure loses data, which the operator has accepted.
@@ -698,10 +702,15 @@ class RaftNode(Service):
 
     def _receive_for_node(self, raft: Raft, sender: str, message: ClientMessage) -> None:
         if isinstance(message, Report):
-            if not any(
-                part.receive(sender, message.payload)
-                for part in (self.tunnels, self.deployments, self.evidence, self.migrations, self.typed_tunnels)
-            ):
+            parts = (
+                self.tunnels,
+                self.typed_tunnels,
+                self._round_trips,
+                self.deployments,
+                self.evidence,
+                self.migrations,
+            )
+            if not any(part.receive(sender, message.payload) for part in parts):
                 self.on_report(sender, message.payload)
         else:
             self._forwarder.receive(raft, sender, message)
@@ -709,7 +718,17 @@ class RaftNode(Service):
     def _met_peer(self) -> None:
         """A handshake with another server is complete."""
         self._has_chores = True
+        self._round_trips.met()
         self._flush(self._links.introduce)
+
+    def _arriving(self, sender: str) -> None:
+        if (raft := self._server.live) is not None:
+            raft.arriving(sender)
+            if raft.has_news:
+                self._server.arm_flush()
+
+    def _port_closed(self, server_id: str) -> None:
+        self._flush(lambda raft: raft.port_closed(server_id))
 
     def _tick(self) -> None:
         raft = self._server.live
@@ -728,6 +747,7 @@ class RaftNode(Service):
             self.keyed.tick()
             self.succession.tick(raft)
             self.stale_reads.tick(raft)
+            self._round_trips.tick(raft)
         except Exception as error:
             self.fail_with(error)
         # Most ticks of a follower need no flush. It flushes at the leader's next message, or when it campaigns.

@@ -85,6 +85,7 @@ class NodeSettings:
             log_keep_entries=self.log_keep_entries,
             max_kept_bytes=max(self.snapshot_log_bytes // 4, min(self.snapshot_log_bytes, 1 << 20)),
             max_held_bytes=self.snapshot_hold_bytes,
+            tick_ms=self.tick_s * 1000,
         )
 
     def for_taking(self) -> NodeSettings:

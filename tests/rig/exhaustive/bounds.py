@@ -51,7 +51,7 @@ class Bounds:
     `terms`: new terms. `entries`: client commands. `crashes`, `reads`, `duplicates`: number in the whole cluster.
     `rounds`: elections that one server begins between two crashes. `messages`: messages in flight. If there are more,
     the search tries every choice of lost ones. `states`: number of distinct states after which the search gives up.
-    `shares`: whether followers that miss a heartbeat share their acknowledgements.
+    `refusals`: whether a follower may find the port of its leader closed, also of a living one.
     """
 
     servers: int = 3
@@ -62,7 +62,7 @@ class Bounds:
     duplicates: int = 0
     rounds: int = 1
     messages: int = 3
-    shares: bool = False
+    refusals: bool = False
     states: int = 1_000_000
     start: Start = STARTS["new"]
 

@@ -14,6 +14,7 @@ from tests.rig.exhaustive.values import TIMEOUTS, Table, freeze, rename, thaw
 from tests.support import core_text
 from txraft.core.follower import Follower
 from txraft.core.leader import Leader
+from txraft.core.liveness import Liveness, Silence
 from txraft.core.log import EntryRun
 from txraft.core.membership import Membership
 from txraft.core.messages import HardState, Message, PreVoteResponse, RequestVoteResponse
@@ -32,7 +33,7 @@ class Kind(Enum):
 
     TIMEOUT = "election timeout"
     SILENCE = "has not heard its leader for the shortest election timeout"
-    OVERDUE = "misses a heartbeat"
+    REFUSED = "takes its leader for crashed"
     HEARTBEAT = "heartbeat is due"
     RETRY = "retry is due"
     WRITTEN = "write is durable"
@@ -157,6 +158,8 @@ class Servers:
         role = place.raft.role
         if isinstance(role, Leader):
             role._check_elapsed_ticks = SETTINGS.max_election_ticks - 1
+            for progress in role.progress.values():
+                progress.silent_ticks = SETTINGS.max_election_ticks
         else:
             _set_elapsed(place.raft, SETTINGS.max_election_ticks - 1)
         place.raft.tick()
@@ -164,9 +167,8 @@ class Servers:
     def _hear_nothing(self, place: Place, _: int) -> None:
         _set_elapsed(place.raft, SETTINGS.min_election_ticks)
 
-    def _miss_heartbeat(self, place: Place, _: int) -> None:
-        _set_elapsed(place.raft, SETTINGS.heartbeat_ticks)
-        place.raft.tick()
+    def _find_port_closed(self, place: Place, _: int) -> None:
+        place.raft.port_closed(place.raft.leader_id)
 
     def _heartbeat(self, place: Place, _: int) -> None:
         place.raft.leader()._heartbeat_elapsed_ticks = SETTINGS.heartbeat_ticks - 1
@@ -206,7 +208,6 @@ class Servers:
     def _restarted(self, server_id: str, hard_state: HardState, runs: list[EntryRun]) -> Raft:
         recovered = Recovered(Identity("searched", server_id, 0), hard_state, runs)
         raft = raft_from_disk(NodeSettings(server_id=server_id), SETTINGS, TIMEOUTS, recovered)
-        raft.may_share_under = tuple(sorted(self.bounds.server_ids)) if self.bounds.shares else ()
         if not runs:
             raft.bootstrap(Membership("searched", tuple(sorted(self.bounds.server_ids))))
         return raft
@@ -241,14 +242,14 @@ def _own_inputs(raft: Raft, bounds: Bounds) -> list[Kind]:
     if not isinstance(role, Follower):
         kinds.append(Kind.RETRY)
     elif raft.hears_leader():
-        kinds += [Kind.SILENCE, Kind.OVERDUE] if bounds.shares else [Kind.SILENCE]
+        kinds += [Kind.SILENCE, Kind.REFUSED] if bounds.refusals and Kind.TIMEOUT in kinds else [Kind.SILENCE]
     return kinds
 
 
 _INPUTS: dict[Kind, Callable[[Servers, Place, int], None]] = {
     Kind.TIMEOUT: Servers._time_out,
     Kind.SILENCE: Servers._hear_nothing,
-    Kind.OVERDUE: Servers._miss_heartbeat,
+    Kind.REFUSED: Servers._find_port_closed,
     Kind.HEARTBEAT: Servers._heartbeat,
     Kind.RETRY: Servers._retry,
     Kind.WRITTEN: Servers._written,
@@ -291,7 +292,11 @@ def _forget_time(raft: Raft) -> None:
     """Reset all timers, except whether a follower has heard its leader lately. Also drop a cached slice of the log."""
     role = raft.role
     raft.log._cached_slice = None
-    raft.leaderless_ticks = 0
+    raft.leaderless_ticks, raft.liveness = 0, Liveness(SETTINGS)
+    vars(role).pop("_ticks", None)
+    if isinstance(role, Follower):
+        role.silence, role._quiet_ticks = Silence(), min(role._quiet_ticks, 1)
+        role.timeout_ticks, role._is_hurried = raft.election_timeout(), False
     if raft.write_age_ticks is not None:
         raft.write_age_ticks = 0
     if not isinstance(role, Leader):
@@ -301,6 +306,7 @@ def _forget_time(raft: Raft) -> None:
     role._check_elapsed_ticks = role._heartbeat_elapsed_ticks = 0
     for progress in role.progress.values():
         progress.silent_ticks = progress.stalled_ticks = 0
+        progress.silence = Silence()
         if progress.probe_age_ticks is not None:
             progress.probe_age_ticks = 0
 
@@ -312,3 +318,5 @@ def _forget_reasons(raft: Raft, sent: list[Message]) -> None:
     for message in [*sent, *raft._waiting.values()]:
         if isinstance(message, PreVoteResponse | RequestVoteResponse):
             message.refusal = None
+        elif hasattr(message, "unapplied"):
+            message.unapplied = 0

@@ -119,7 +119,11 @@ class Deployments:
         server, state, role = self._server, self._state, raft.role
         others, members, level = self.standings.others(raft), raft.membership.members, 0
         if isinstance(role, Leader):
-            up = [each for each in role.progress if each in members and not server.is_down(role, each)]
+            # A switch can't be undone. So a leader that seems to have crashed gets a whole timeout to be heard again.
+            lost = raft.liveness.lost_leader
+            up = [
+                each for each in role.progress if each in members and (each == lost or not server.is_down(role, each))
+            ]
             level = next(filter(self._upgrades.all_know, (Level.V0_6, Level.V0_5, Level.V0_4)), 0)
         else:
             up = [raft.leader_id] if raft.leader_id else []

@@ -69,7 +69,7 @@ class Stopping:
             await self._until(lambda: False, 2 * settings.heartbeat_rate / 1000)
         last_index = raft.log.last_index
         await self._until(
-            lambda: raft.applied_index >= last_index or not state.is_trusted, settings.max_election_timeout / 1000
+            lambda: raft.applied_index >= last_index or not state.is_trusted, raft.liveness.longest_timeout_s()
         )
         # Try twice: the first call may join a snapshot that had begun earlier, and lacks the last entries.
         for _ in range(2):

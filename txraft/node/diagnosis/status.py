@@ -55,6 +55,7 @@ class MemberStatus:
         release, and for txraft's own machines. Until a migration has switched the class, this is the old class's code.
     :ivar has_active_code: None if its fingerprint or the active one isn't known.
     :ivar code_differs: its changed code has computed another state than the active code. No client sees that state.
+    :ivar round_trip_s: from this server to the member and back, without load. None if it has not been measured.
     """
 
     server_id: str
@@ -71,6 +72,7 @@ class MemberStatus:
     fingerprint: str = ""
     has_active_code: bool | None = None
     code_differs: bool = False
+    round_trip_s: float | None = None
 
 
 class MemberCode(NamedTuple):
@@ -287,7 +289,7 @@ def _member(server: LocalServer, raft: Raft, server_id: str, code: MemberCode) -
     elif isinstance(raft.role, Leader):
         progress = raft.role.progress[server_id]
         match_index, lag = progress.match_index, raft.log.last_index - progress.match_index
-        silent_s = progress.silent_ticks * server.settings.tick_s
+        silent_s = progress.silence.ticks * server.settings.tick_s
     return MemberStatus(
         server_id=server_id,
         address=raft.membership.address(server_id),
@@ -301,6 +303,7 @@ def _member(server: LocalServer, raft: Raft, server_id: str, code: MemberCode) -
         version=__version__ if is_own else (met.version or met.level.release) if met else "",
         machine_version=met.machine.partition("/")[2] if met else "",
         **code._asdict(),
+        round_trip_s=raft.liveness.to(server_id) / 1e6 or None,
     )
 
 

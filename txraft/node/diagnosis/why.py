@@ -358,7 +358,7 @@ def _entries(first: int, last: int) -> str:
 
 
 def _silence(server: LocalServer, progress: Progress) -> str:
-    return f"was last heard from {progress.silent_ticks * server.settings.tick_s:.2f} s ago"
+    return f"was last heard from {progress.silence.ticks * server.settings.tick_s:.2f} s ago"
 
 
 def _is_late(server: LocalServer, ticks: int) -> bool:

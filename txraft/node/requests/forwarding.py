@@ -304,14 +304,14 @@ class Forwarder:
 
     def _expiry_time(self, raft: Raft) -> float:
         """
-        Return the time to compare deadlines with: usually now. -inf lets no request expire. inf expires all, since a
-        server that is stopping doesn't wait for a new leader.
+        Return the time to compare deadlines with: usually now. inf expires all requests, since a server that is
+        stopping doesn't wait for a new leader.
         """
-        if raft.patience.ticks:
-            # A slow command has used up the time, and the leader may still be applying it.
-            return -inf
-        is_hopeless = self._server.phase is not Phase.RUNNING and raft.leader_id is None
-        return inf if is_hopeless else self._clock.seconds()
+        if self._server.phase is not Phase.RUNNING and raft.leader_id is None:
+            return inf
+        # Requests outlast the slow command that has used up their time, since the leader may still be applying it.
+        (began, ends), now = self._server.slow_command, self._clock.seconds()
+        return began if now < ends else now
 
     def receive(self, raft: Raft, sender: str, message: ClientMessage) -> None:
         """Handle a message from another server."""
@@ -356,7 +356,8 @@ class Forwarder:
         """Fail the commands that have waited too long for a leader, for its answer, or for their commit."""
         now = self._expiry_time(raft)
         waiting, sent = self.outbox.expire(now)
-        if self.outbox.is_overdue(self._clock.seconds()):
+        has_crashed = self.outbox.awaits_answers and self.outbox.leader_id == raft.liveness.lost_leader
+        if has_crashed or self.outbox.is_overdue(self._clock.seconds()):
             sent += self._settle(raft)
         if not isinstance(raft.role, Leader):
             self._proposals.expire(now)
@@ -480,7 +481,7 @@ class Forwarder:
         self._inbox.answer(sender, answer)
         self._send(sender, answer)
 
-    def appended(self, leader: Leader, first_index: int) -> None:
+    def appended(self, first_index: int) -> None:
         """
         Tell other servers where their commands are. The gathered ones are in the log from `first_index` on.
 
@@ -491,7 +492,6 @@ class Forwarder:
             answer = Proposed(message.term, message.stream, message.id, first_index=first_index + offset)
             self._inbox.answer(sender, answer)
             self._send(sender, answer)
-            leader.await_commit(sender, leader.raft.log.last_index)
 
     # -- reads
 

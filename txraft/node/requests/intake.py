@@ -178,7 +178,7 @@ class Intake:
                 role.propose(commands, kind)
             self._proposals.appended(first_index, raft.term)
             if self._forwarder.accepted:
-                self._forwarder.appended(role, first_index)
+                self._forwarder.appended(first_index)
             if self._succession.speed.wants_probe:
                 self._succession.begin_probe(role)
         elif not is_writing:

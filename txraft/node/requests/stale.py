@@ -76,11 +76,11 @@ class _Age:
         if isinstance(role, Leader):
             heard = {raft.server_id: now_ms}
             for server_id, peer in role.progress.items():
-                is_new = peer.has_answered and peer.silent_ticks <= 1
+                is_new = peer.silence.applied_index is not None and peer.silence.ticks <= 1
                 heard[server_id] = self.ticked_at_ms if is_new else self._heard_at_ms.get(server_id, _NEVER)
             self._heard_at_ms = heard
             return _Contact(committed_index(raft.membership, heard.__getitem__), raft.term, raft.commit_index)
-        if isinstance(role, Follower) and role.leader_id is not None and not role.is_left and role.elapsed_ticks <= 1:
+        if isinstance(role, Follower) and role.leader_id is not None and not role.is_left and role.silence.ticks <= 1:
             return _Contact(self.ticked_at_ms, raft.term, max(role.leader_commit, raft.commit_index))
         return None
 

@@ -90,9 +90,11 @@ class OpenRequests:
         if now is None or process.idle_since is None:
             process.idle_since = now
         elif now[0] - process.idle_since[0] > IDLE_TIMERS:
+            # One slow command may prolong a request: by its own time, and twice that for the leader.
+            prolonged_s = 3 * server.longest_busy_s
             for request in process.requests.values():
                 since = request.asked_at if request.asked_at > process.idle_since else process.idle_since
-                if now[0] - since[0] > IDLE_TIMERS and now[1] - since[1] > request.patience_s:
+                if now[0] - since[0] > IDLE_TIMERS and now[1] - since[1] > request.patience_s + prolonged_s:
                     broken(
                         "a request was still pending after its leadership had ended", server.server_id, *request.words
                     )
@@ -104,8 +106,5 @@ def _idle_time(server: Server) -> _Time | None:
     if raft is None or server.clock is None or server.clock.is_paused:
         return None
     if raft.role.name == "leader" or raft.applied_index < min(raft.commit_index, raft.log.durable_index):
-        return None
-    if raft.patience.ticks:
-        # `forward_timeout` ends no request while the leader may be in a slow command.
         return None
     return server.clock.timers, server.clock.seconds()

@@ -235,7 +235,8 @@ class Cluster:
         """
         Crash a server's process and its host.
 
-        :param keep: which unsynced writes survive: "none", "some" or "all". See `FakeDisk.crash`.
+        :param keep: which unsynced writes survive: "none", "some" or "all". See `FakeDisk.crash`. With "all", only
+            the process dies, so its host refuses connections.
         """
         server = self.servers[server_id]
         assert server.clock is not None and server.transport is not None
@@ -246,6 +247,8 @@ class Cluster:
             assert writer is not None
             writer.crash()
         server.transport.stop()
+        if keep == "all":
+            self.network.close_port(server_id)
         server.disk.crash(keep)
         if server.own_disk is not None:
             self._take_out(server)

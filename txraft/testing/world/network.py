@@ -177,6 +177,20 @@ class Network:
                 if transfer.involves(transport):
                     transfer.break_off()
 
+    def close_port(self, server_id: str) -> None:
+        """Let the others notice that a server's process has died while its host runs on."""
+        for other_id, transport in sorted(self._receivers.items()):
+            if self.other_end(server_id, other_id) is not None:
+                last_s = max(0.0, self._arrival.get((server_id, other_id), 0.0) - self.clock.now)
+                self.clock.callLater(last_s + 3 * self.delay(), self._refuse, transport, server_id)
+
+    def _refuse(self, transport: SimulatedTransport, server_id: str) -> None:
+        def dial() -> None:
+            if self.is_attached(transport) and server_id not in self._receivers:
+                transport.port_closed(server_id)
+
+        transport.when_awake(dial)
+
     # -- for snapshots
 
     def delay(self) -> float:
@@ -281,6 +295,7 @@ class SimulatedTransport:
         self._met: set[SimulatedTransport] = set()
         self._receive: Receive = lambda sender, messages: None
         self.accept: Accept = lambda sender, offer: fail(Stopped("not started"))
+        self.port_closed: Callable[[str], None] = nothing
         self._queued: list[tuple[str, bytes]] = []
         self.hides_history = False
         """Whether the process says nothing about its disk, as earlier versions of txraft do."""
@@ -401,6 +416,10 @@ class SimulatedTransport:
     def disconnect(self) -> None:
         """Close all connections, so that each needs a new handshake."""
         self._met.clear()
+
+    def watch_links(self, arriving: Callable[[str], None], port_closed: Callable[[str], None]) -> None:
+        """See `PeerTransport`. Messages arrive whole here."""
+        self.port_closed = port_closed
 
     def watch_claims(self, claimed: Callable[[str], None]) -> None:
         self._registry.claimed = lambda claimant: self.when_awake(partial(claimed, claimant))

@@ -70,6 +70,7 @@ class Server:
     writer: FakeWriter | None = None
     snapshot_writer: FakeWriter | None = None
     clock: ProcessClock | None = None
+    longest_busy_s: float = 0.0
 
     def seconds_for_snapshot(self) -> float:
         """Return the duration of the next write to a snapshot."""
@@ -78,6 +79,7 @@ class Server:
     def be_busy(self, seconds: float) -> None:
         """Keep the server's process busy for this time. See `ProcessClock.be_busy`."""
         if seconds and self.clock is not None:
+            self.longest_busy_s = max(self.longest_busy_s, seconds)
             self.clock.be_busy(seconds)
 
 

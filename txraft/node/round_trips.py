@@ -1,0 +1,131 @@
+"""
+Measures the round trip to each peer, for `txraft.core.liveness` and for operators.
+
+A ping travels like any other message, so proxies and TLS count. But it also waits behind long messages and slow
+commands, and a busy server on a quick network must keep its timeouts. So a shorter time counts at once, and a longer
+one only if several pings in a row need that long while the cluster is idle.
+"""
+
+from __future__ import annotations
+
+import math
+
+import attrs
+
+from txraft.core.follower import Follower
+from txraft.core.leader import Leader
+from txraft.core.levels import Level
+from txraft.core.raft import Raft
+from txraft.node.local_server import LocalServer
+from txraft.node.notices import broadcast, peers_with
+
+PING, PONG = b"\xc4", b"\xc5"
+"""How the payload of a `Report` begins. The answer repeats the rest."""
+
+PING_S = 1.0
+
+LOST_S = 3.0
+"""A ping without an answer is given up after this time, or at the next handshake."""
+
+PINGS_IN_A_ROW = 5
+
+KEEP_S = 600.0
+"""In a cluster that is never idle, the shortest time of such a period replaces the older ones."""
+
+
+@attrs.define
+class _Peer:
+    """
+    :ivar sent: the pending ping's payload, when it left, and `_work` then.
+    :ivar longer: the last times in a row that were longer than the known one, although the cluster was idle.
+    :ivar shortest_s: the shortest time since `period_began`.
+    """
+
+    period_began: float
+    ping_at: float = -math.inf
+    sent: tuple[bytes, float, object] | None = None
+    longer: list[float] = attrs.Factory(list)
+    shortest_s: float = math.inf
+
+    def estimate(self, known_s: float, took_s: float, was_idle: bool, now: float) -> float:
+        """Return the round trip after a ping that took `took_s`."""
+        self.shortest_s = min(self.shortest_s, took_s)
+        self.longer = [*self.longer, took_s] if was_idle and _is_much_longer(took_s, known_s) else []
+        if len(self.longer) >= PINGS_IN_A_ROW:
+            known_s = min(self.longer)
+        elif now >= self.period_began + KEEP_S:
+            known_s = self.shortest_s
+        else:
+            return min(known_s, took_s)
+        self.period_began, self.shortest_s, self.longer = now, math.inf, []
+        return known_s
+
+
+class RoundTrips:
+    """Pings the members that understand it, and answers their pings."""
+
+    def __init__(self, server: LocalServer) -> None:
+        self._server, self._clock = server, server.clock
+        self._peers: dict[str, _Peer] = {}
+        self._look_at = -math.inf
+
+    def met(self) -> None:
+        """Note a handshake. A ping may have been lost before it."""
+        self._look_at = -math.inf
+        for peer in self._peers.values():
+            if peer.sent is not None:
+                peer.ping_at = -math.inf
+
+    def tick(self, raft: Raft) -> None:
+        """Send the pings that are due."""
+        now = self._clock.seconds()
+        if now < self._look_at:
+            return
+        self._look_at = now + PING_S / 4
+        self._peers = {each: self._peers.get(each) or _Peer(now) for each in peers_with(self._server, Level.V0_6)}
+        for server_id in raft.liveness.round_trips_us.keys() - self._peers.keys():
+            raft.liveness.measured(server_id, None)
+        for server_id, peer in self._peers.items():
+            if now >= peer.ping_at:
+                self._ping(raft, server_id, now)
+
+    def _ping(self, raft: Raft, server_id: str, now: float) -> None:
+        peer, mark = self._peers[server_id], b"%.6f" % now
+        peer.sent, peer.ping_at = (mark, now, _work(raft)), now + LOST_S
+        broadcast(self._server, PING + mark, [server_id])
+
+    def receive(self, sender: str, payload: bytes) -> bool:
+        """Take the payload of a `Report` if it is a ping or its answer, and return whether it is."""
+        if payload.startswith(PING):
+            broadcast(self._server, PONG + payload[1:], [sender])
+        elif payload.startswith(PONG):
+            self._answered(sender, payload[1:])
+        return payload.startswith((PING, PONG))
+
+    def _answered(self, server_id: str, mark: bytes) -> None:
+        raft, peer, now = self._server.live, self._peers.get(server_id), self._clock.seconds()
+        if raft is None or peer is None or peer.sent is None or peer.sent[0] != mark:
+            return
+        (_, sent_at, work), known = peer.sent, raft.liveness.round_trips_us
+        before_s = known.get(server_id, math.inf) / 1e6
+        round_trip_s = peer.estimate(before_s, now - sent_at, work is not None and work == _work(raft), now)
+        raft.liveness.measured(server_id, round(round_trip_s * 1e6))
+        peer.sent, peer.ping_at = None, now + PING_S
+        if peer.longer or _is_much_longer(before_s, round_trip_s):
+            self._ping(raft, server_id, now)
+
+
+def _is_much_longer(one_s: float, other_s: float) -> bool:
+    return one_s > 1.25 * other_s + 0.002
+
+
+def _work(raft: Raft) -> object:
+    """Return a value that changes with each write and read; None while a member has entries to apply."""
+    role, last_index = raft.role, raft.log.last_index
+    if isinstance(role, Leader):
+        up = [each for server_id, each in role.progress.items() if not role.is_silent(server_id)]
+        is_idle = raft.applied_index == last_index and all(each.silence.applied_index == last_index for each in up)
+        return (last_index, role.reads.round) if is_idle else None
+    if isinstance(role, Follower) and role.leader_id is not None:
+        return (last_index, role.round) if raft.applied_index == role.silence.applied_index == last_index else None
+    return raft.applied_index
