@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Protocol
 
 from txraft.core.levels import Level
@@ -49,6 +49,23 @@ class MachineExtras:
     def has_counters(self) -> bool:
         """Whether the machine issues tokens or ids, which a restore must not repeat. See `floor_entry`."""
         return False
+
+    def defer_table_check(self) -> None:
+        """
+        Accept a snapshot or a log whose SQL tables don't fit the class, since a script may follow that makes them fit.
+
+        The caller must look at `table_refusal` before the class becomes active.
+        """
+
+    @property
+    def table_refusal(self) -> str:
+        """Why the class can't run with the SQL tables as they are now; empty if it can."""
+        return ""
+
+    @property
+    def table_differences(self) -> Sequence[str]:
+        """A text for each SQL object that the class declares otherwise than the database has it."""
+        return ()
 
     def versions_entry(self, with_revision: bool) -> bytes:
         """

@@ -124,6 +124,7 @@ LOG_DIFFERS = _code("log_differs")
 
 MACHINE_UPGRADE = _code("machine_upgrade")
 HOSTS_DIFFER = _code("hosts_differ")
+TABLES_DIFFER = _code("tables_differ")
 MIGRATION_WAITS = _code("migration_waits")
 MIGRATION_RUNS = _code("migration_runs")
 OLD_CLASS_NEEDED = _code("old_class_needed")

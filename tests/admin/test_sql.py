@@ -1,7 +1,10 @@
 """`raftctl sql` and its routes, on simulated servers. tests/process/test_hotel.py has `raftctl export`."""
 
+import contextlib
 import io
 import json
+import sqlite3
+import sys
 from types import SimpleNamespace
 
 import pytest
@@ -10,8 +13,9 @@ from twisted.internet.defer import succeed
 from tests.support.admin_stub import SimulatedServers
 from tests.support.http import Admin
 from tests.support.stored import Shop
-from txraft.admin.cli import connection, raftctl
+from txraft.admin.cli import connection, raftctl, sql_writing
 from txraft.admin.cli.screen import Screen
+from txraft.core.levels import Level
 from txraft.errors import ProtocolError
 from txraft.parts import Coordinator
 from txraft.parts.database import store
@@ -97,7 +101,8 @@ def test_a_long_result_is_cut_and_says_so(site):
 
 def test_a_repair_changes_all_servers(site):
     statement = "UPDATE orders SET amount = amount + 1 WHERE customer = 'ann'"
-    assert site.raftctl("sql", "--write", statement) == (0, "Changed 1 row.\n", "")
+    index = site.leader.raft.log.last_index + 1
+    assert site.raftctl("sql", "--write", statement) == (0, f"Changed 1 row at entry {index}.\n", "")
     assert site.amounts() == [[21]] * 3
 
 
@@ -140,12 +145,10 @@ def test_mistakes_are_named_and_reach_no_log(site):
         (["--write", "SELECT 1"], "leave out --write"),
         (["--write", "UPDATE orders SET amount = 2 - id"], "positive"),
         (["--write", f"UPDATE orders SET amount = {endless}"], "index"),
-        (["--write", "DROP TABLE orders"], "can change the schema"),
-        (["--write", "DROP INDEX by_customer"], "can change the schema"),
-        (["--write", "ALTER TABLE orders ADD COLUMN x"], "can change the schema"),
-        (["--write", "CREATE INDEX i ON orders (amount)"], "can change the schema"),
+        (["--write", "DROP TABLE orders"], "has no table"),
+        (["DROP INDEX by_customer"], "use `raftctl sql --write`"),
         (["--write", "DELETE FROM sqlite_schema"], "Nothing was done"),
-        (["--write", "DELETE FROM orders; DROP TABLE orders"], "statement"),
+        (["--write", "DELETE FROM orders; DROP TABLE order5"], "no such table"),
         (["--write", "PRAGMA foreign_keys = OFF"], "Nothing was done"),
     ]:
         status, out, err = site.raftctl("sql", *words)
@@ -160,3 +163,84 @@ def test_a_machine_without_a_database_says_so(monkeypatch):
     for words in (["SELECT 1"], ["--write", "DELETE FROM a"]):
         status, _, err = site.raftctl("sql", *words)
         assert (status, "has no Database" in err) == (1, True)
+
+
+# -- scripts
+
+SCRIPT = """-- Zoë's; repair
+BEGIN TRANSACTION;
+UPDATE orders SET amount = length('a;
+é'); /* ; */
+CREATE UNIQUE INDEX one_each ON orders (customer);
+COMMIT
+"""
+
+
+@pytest.mark.parametrize(
+    ("encoding", "end"), [("utf-8", "\n"), ("utf-8-sig", "\r\n"), ("utf-16", "\r\n"), ("utf-8", "\r")]
+)
+def test_a_script_is_tried_from_a_file_and_runs_from_standard_input(site, tmp_path, monkeypatch, encoding, end):
+    data, index = SCRIPT.replace("\n", end).encode(encoding), site.leader.raft.log.last_index + 1
+    (tmp_path / "a.sql").write_bytes(data)
+    out = site.raftctl("sql", "--write", "--file", str(tmp_path / "a.sql"), "--dry-run")[1]
+    assert out.startswith("Would change the schema and 2 rows")
+    monkeypatch.setattr(sys, "stdin", SimpleNamespace(buffer=io.BytesIO(data)))
+    assert site.raftctl("sql", "--write", "--file", "-")[1] == f"Changed the schema and 2 rows at entry {index}.\n"
+    assert site.amounts() == [[4]] * 3
+
+
+def test_a_file_that_is_no_script_is_named(site, tmp_path, capsys):
+    for data, why in [
+        (b"DELETE FROM orders;\n" * 4000, "use --from"),
+        (b"\n-- Zo\xeb", "line 2 of"),
+        (b"\n", "is empty"),
+        (b"SQLite format 3\0", "is an SQLite file"),
+    ]:
+        (tmp_path / "a.sql").write_bytes(data)
+        assert site.begin("sql", "--write", "--file", str(tmp_path / "a.sql")) in (1, 2)
+        assert why.lower() in capsys.readouterr().err.lower()
+    for words in (["--dry-run"], ["--write", "--file", "-"], ["--write", "--from", "a"], ["--select", "a"]):
+        assert site.begin("sql", "DELETE FROM orders", *words) == 2
+
+
+def test_a_long_trial_runs_in_a_child_until_its_limit(site, monkeypatch):
+    monkeypatch.setattr(store, "QUERY_S", -1)
+    site.node.slow_queries._forker = SimpleNamespace(run=lambda job: succeed(job(None)))
+    endless = "(WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n) SELECT max(i) FROM n)"
+    for more in ("", "; DROP INDEX by_customer"):
+        err = site.raftctl("sql", "--write", f"UPDATE orders SET amount = {endless}{more}", "--time-limit", "0.02")[2]
+        assert "more than 0.02 s" in err and "--time-limit" in err
+    assert site.raftctl("sql", "--write", "UPDATE orders SET amount = amount + 1; DROP INDEX by_customer")[0] == 0
+    assert site.amounts() == [[21]] * 3
+
+
+def test_rows_come_back_in_batches_that_stop_at_the_first_conflict(site, tmp_path, monkeypatch, capsys):
+    monkeypatch.setattr(sql_writing, "BATCH_ROWS", 2)
+    rows = [(3, 1, b"\xff"), (4, 2**63 - 1, "é"), (5, 3, None), (1, 4, None), (6, 5, None)]
+    with contextlib.closing(sqlite3.connect(tmp_path / "good")) as good, good:
+        good.execute("CREATE TABLE t (a, b, c)").executemany("INSERT INTO t VALUES (?, ?, ?)", rows)
+    words = [
+        "sql",
+        "--write",
+        "INSERT INTO orders VALUES (?, 'ann', ?, ?)",
+        "--from",
+        str(tmp_path / "good"),
+        "--select",
+    ]
+    for select, why in [("SELECT a, b, zeroblob(70000 * (a = 6)) FROM t", "ow 5 of"), ("SELECT d FROM t", "no such")]:
+        assert (site.begin(*words, select), why in capsys.readouterr().err) == (1, True)
+    assert "Would change 3 rows" in site.raftctl(*words, "SELECT * FROM t LIMIT 3", "--dry-run")[1]
+    status, _, err = site.raftctl(*words, "SELECT * FROM t")
+    assert status == 1 and "The first 2 of 5 rows" in err and "Row 4: UNIQUE" in err
+    assert site.amounts() == [[20, 1, 2**63 - 1]] * 3
+    assert site.leader.machine.machine.db.execute("SELECT id, amount, note FROM orders WHERE id > 2") == rows[:2]
+    for bad in ("?", "kA==", "kZGQ"):
+        assert site.admin.post("/v1/sql/write", {"sql": "DELETE FROM orders WHERE ?", "rows": bad}).code == 400
+
+
+def test_beside_release_0_5_only_single_statements_run(site, monkeypatch):
+    monkeypatch.setattr(site.node.upgrades, "behind", lambda level: ["old"] * (level > Level.V0_5))
+    for words in (["DROP INDEX by_customer"], ["DELETE FROM orders;" * 2], ["DELETE FROM orders", "--dry-run"]):
+        assert "need txraft 0.6 on all members, and old" in site.raftctl("sql", "--write", *words)[2]
+    assert site.raftctl("sql", "--write", "UPDATE orders SET amount = 7;") == (0, "Changed 2 rows.\n", "")
+    assert site.amounts() == [[7]] * 3

@@ -644,7 +644,7 @@ def test_an_operator_reads_within_bounds(log):
     )
     assert operators.select(log.replica, "EXPLAIN QUERY PLAN SELECT * FROM t").rows[0][-1] == "SCAN t"
     assert [(each.name, each.rows) for each in operators.tables(log.replica)][2:] == [("days", 0), ("t", 1)]
-    refused = {"DELETE FROM t": "--write", "DROP TABLE t": "@migration", ENDLESS: "interrupted"}
+    refused = {"DELETE FROM t": "--write", "DROP TABLE t": "--write", ENDLESS: "interrupted"}
     for sql, why in {**refused, "PRAGMA table_info(t)": "sqlite_schema has", "SELCT 1": "or DELETE, in"}.items():
         with pytest.raises(DatabaseError, match=why):
             operators.select(log.replica, sql)

@@ -143,7 +143,8 @@ def test_a_kill_a_migration_a_repair_and_an_export(tmp_path, stack, capsys):
     assert hotels.book("late", wish(1, -1)) is None
     wait_until(lambda: all(each["is_mailed"] for each in hotels.bookings()), "no job has to wait for its lease's end")
     hotels.kill_and_start(0, with_version_2=True)
-    assert hotels.raftctl("sql", "--write", "UPDATE bookings SET guest = 'bob' WHERE id = 2") == "Changed 1 row.\n"
+    said = hotels.raftctl("sql", "--write", "UPDATE bookings SET guest = 'bob' WHERE id = 2")
+    assert said.startswith("Changed 1 row at entry ")
     booked[2]["guest"] = "bob"
     hotels.require(booked)
 

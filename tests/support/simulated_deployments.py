@@ -20,9 +20,9 @@ from txraft.node.deployments import kept_code
 from txraft.node.deployments.kept_code import IKeptCode
 from txraft.testing.checks.machine_truth import Witness
 from txraft.testing.world.cluster import Cluster
+from txraft.typed.model.stores import fingerprinted
 from txraft.typed.plugin import TypedPlugin
 from txraft.typed.state_machine import TypedStateMachine
-from txraft.user_code.fingerprint import code_of
 
 SELL = first.Till.sell
 WAY = SnapshotWay.INLINE
@@ -173,7 +173,7 @@ class World:
         return machine
 
     def key_of(self, name):
-        return code_of(self.codes[name].Till).fingerprint, tuple(self.files.get(name, {}).items())
+        return fingerprinted(self.codes[name].Till).fingerprint, tuple(self.files.get(name, {}).items())
 
     def with_other_hosts(self):
         """Let the same entry have other results on another host, or after a restart. The test judges them."""
@@ -250,7 +250,7 @@ class World:
         )
 
     def all_serve(self, code):
-        wanted = code_of(code.Till).fingerprint
+        wanted = fingerprinted(code.Till).fingerprint
         return all(self.serves(name) and self.active(name) == wanted for name in self.up())
 
     # -- clients

@@ -411,6 +411,9 @@ class SqlRows(TypedDict):
 
 class SqlWritten(TypedDict):
     changed: Annotated[Index, about("the number of rows")]
+    index: Annotated[int | None, about("of the entry; null for a dry run, and while a member has release 0.5")]
+    changes_schema: bool
+    trial_ms: Annotated[Index, about("the processor time of the trial; each server pauses for about as long")]
 
 
 # -- errors, see `Problem.as_json`

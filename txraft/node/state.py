@@ -110,6 +110,7 @@ class State:
         self.proposing: Any = IProposingMachine(machine, None)
         self._by_day: Any = ITimeOfDayMachine(machine, None)
         self.extras = extras_of(machine)
+        self.extras.defer_table_check()
         self.outcomes = Outcomes(self.extras.outcomes)
         self._note_code()
 

@@ -84,7 +84,7 @@ class IndexCheck(Periodic):
         sentence = (
             f"An index doesn't fit its rows in the table {', '.join(self._stale)}. Its expression gives other values "
             "than when they were written, as after an update of SQLite. Queries may miss these rows, and UNIQUE may "
-            "take duplicates. When all servers have the same SQLite, run REINDEX in a @migration; "
+            "take duplicates. When all servers have the same SQLite, run `raftctl sql --write REINDEX`; "
             "see docs/database.md#update-sqlite."
         )
         return [Reason(reason_codes.STALE_INDEX, sentence)] if self._stale else []

@@ -31,7 +31,7 @@ def check_new_version(plan: Plan) -> list[str]:
     config, plugin = plan.config, plan.plugin
     if not isinstance(plugin, TypedPlugin) or not (active := _outdated_schemas(plugin.machine, config)):
         return []
-    running = lineage_of(plugin.machine).running(active)
+    running = lineage_of(plugin.machine).running(active, with_tables=False)
     try:
         require_equal_defaults(running, active)
     except WrongVersion as error:

@@ -8,11 +8,12 @@ from typing import Any
 import msgspec
 
 from txraft.typed.calls.packs import calls_in
-from txraft.typed.calls.prefixes import FLOOR, FROM_LEADER, REPAIR, SWITCH, UPGRADE
+from txraft.typed.calls.prefixes import FLOOR, FROM_LEADER, REPAIR, SCRIPT, SWITCH, UPGRADE
 from txraft.typed.json.description import describe_machine
 from txraft.typed.json.json_calls import read_call
 from txraft.typed.json.json_values import dumps, readable
 from txraft.typed.versions.schemas import upgrades
+from txraft.typed.versions.scripts import script_in
 
 _SECRET = re.compile(r"(password|passwd|passphrase|secret|token|(api|secret|private)[-_]?key)(_hash)?$", re.IGNORECASE)
 
@@ -42,6 +43,8 @@ class Spelling:
             return [self._call(command)]
         if command.startswith(REPAIR):
             return [f"sql: {command[len(REPAIR) :].decode()}"]
+        if command.startswith(SCRIPT):
+            return [f"sql: {script_in(command)}"]
         if command.startswith(FLOOR):
             return ["raise the tokens and job ids, after a restore or a recovery"]
         if command.startswith(SWITCH):

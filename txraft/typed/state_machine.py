@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from time import perf_counter
 from typing import Any
 
-from msgspec.structs import astuple
+from msgspec.structs import astuple, replace
 from twisted.logger import Logger
 from zope.interface import implementer
 
@@ -39,7 +39,7 @@ from txraft.typed.calls.methods import (
 )
 from txraft.typed.calls.outcome_sums import OutcomeSums
 from txraft.typed.calls.packs import calls_in, encode_outcomes
-from txraft.typed.calls.prefixes import FLOOR, FROM_LEADER, PACK, REPAIR, SWITCH, UPGRADE
+from txraft.typed.calls.prefixes import FLOOR, FROM_LEADER, PACK, REPAIR, SCRIPT, SWITCH, UPGRADE
 from txraft.typed.calls.wire import MAX_RESULT_BYTES
 from txraft.typed.counts import BugLog, Count
 from txraft.typed.json.json_errors import attributes_as_json
@@ -64,6 +64,7 @@ from txraft.typed.versions.additions import Additions
 from txraft.typed.versions.migration import lineage_of
 from txraft.typed.versions.migration_entries import Switching
 from txraft.typed.versions.schemas import ActiveVersion, Upgrade, follow, upgrades
+from txraft.typed.versions.scripts import SCRIPTED, Script, after_script, after_upgrade, digest_of_tables, script_in
 from txraft.typed.versions.token_floor import Floor, has_counters
 
 BUGS = (AssertionError, AttributeError, NameError, NotImplementedError, TypeError, InvalidStatement)
@@ -109,6 +110,7 @@ class TypedStateMachine(MachineExtras):
         self.counts: dict[str, Count] = {}
         self._bug_log = BugLog()
         self._sums = OutcomeSums()
+        self._compares_tables = True
         self._name = machine.__name__
         if not layout_of(machine).methods:
             raise TypeError(f"{machine.__name__} has neither a @command nor a @query")
@@ -278,6 +280,23 @@ class TypedStateMachine(MachineExtras):
         except DatabaseError as error:
             return encode_error(error.with_traceback(None))
 
+    def _run_script(self, script: Script) -> bytes:
+        """Like `_repair`. The outcome also has the index of the entry."""
+        forget_entry(self.machine)
+        active, stored = self.active, self.transactions
+        try:
+            if active is None or stored is None:
+                raise DatabaseError("the active version has no Database")
+            if script.before and script.before != digest_of_tables(active.parts[stored.path]):
+                raise DatabaseError("the schema has changed since the script's trial; look at it, and try again")
+            changed = stored.store.run_script(script)
+        except DatabaseError as error:
+            return encode_error(error.with_traceback(None))
+        if script.before:
+            schema = after_script(active.parts[stored.path], script.after, stored.store)
+            self._follow(self._version.running, replace(active, parts=active.parts | {stored.path: schema}))
+        return b"=%d %d" % (changed, self.position[0])
+
     def _carry_out(self, data: bytes, as_command: bool, is_unwrapped: bool = False, call: Any = None) -> bytes:
         """Return the outcome of a call. `call` is the decoded `data`, if the caller has that already."""
         attributes = self.machine.__dict__
@@ -333,7 +352,8 @@ class TypedStateMachine(MachineExtras):
         if count is not None:
             count.errors += 1
             # This is no bug: the SQL of a new version fails until its tables are active, as on standby or in a replay.
-            is_early = isinstance(error, InvalidStatement) and self.versions() != self.class_versions
+            lacks_tables = self.versions() != self.class_versions or self.table_refusal
+            is_early = isinstance(error, InvalidStatement) and lacks_tables
             if count.kind == "command" and not is_early:
                 self._bug_log.note(
                     error, outcome, f"{self._name}.{count.name}", self.position[0], bool(self.transactions)
@@ -412,6 +432,8 @@ class TypedStateMachine(MachineExtras):
             return b""
         if entry.startswith(REPAIR):
             return self._repair(entry[len(REPAIR) :])
+        if entry.startswith(SCRIPT):
+            return self._run_script(script_in(entry))
         if not entry.startswith(FROM_LEADER):
             return self._upgrade(upgrades.decode(entry[1:]))
         call = entry[len(FROM_LEADER) :]
@@ -445,6 +467,18 @@ class TypedStateMachine(MachineExtras):
     @property
     def parts_in_force(self) -> dict[str, int]:
         return self._version.part_versions()
+
+    def defer_table_check(self) -> None:
+        # Without source, there is no standby, so nothing else would keep the wrong class from replaying the log.
+        self._compares_tables = self.code is None
+
+    @property
+    def table_refusal(self) -> str:
+        return self._version.table_refusal
+
+    @property
+    def table_differences(self) -> Sequence[str]:
+        return self._version.table_differences
 
     def active_methods(self) -> bytes:
         """Return the methods of the active version, for `txraft.typed.calls.narrowing`."""
@@ -488,13 +522,17 @@ class TypedStateMachine(MachineExtras):
         entries, before, running = {"": entry, **entry.parts}, self._version, self._version.running
         if not entry.applies_to(before.schemas):
             return b""
-        kind = self._lineage.running({path: each.schema for path, each in entries.items()})
+        declared = {path: each.schema for path, each in entries.items()}
+        schemas = after_upgrade(before.schemas, declared, self.transactions.store) if self.transactions else declared
+        if schemas is None:
+            return b""
+        kind = self._lineage.running(schemas, self._compares_tables)
         if kind != running.kind:
             # The cluster begins with an old class, or it has reached this version without a migration.
             running = self._start(kind, before.move_to(kind))
         for path, each in entries.items():
             self.txraft_additions.activate(running.objects[path], running.initial_values(path, each, before.schemas))
-        parts = {path: each.schema for path, each in entry.parts.items()}
+        parts = {path: schemas[path] for path in entry.parts}
         self._follow(running, follow(self.active, entry.schema, entry.level, parts))
         self._version.make_tables(before)
         self.floor.raise_counters(self.parts.values())
@@ -557,6 +595,9 @@ class TypedStateMachine(MachineExtras):
         self.txraft_additions.fills_fields = fields.are_filled
         if (stored := self.transactions) is not None:
             digests |= {f"{stored.path} {table}": each for table, each in stored.store.digests(progress).items()}
+            if SCRIPTED in (schema := self._version.schemas[stored.path]).constants:
+                # A script may fail at the rows of a standby, which later become equal again.
+                digests[f"{stored.path} sqlite_schema"] = digest_of(digest_of_tables(schema), progress, fields)
         return digests
 
     def exact_digest(self, progress: Callable[[int], None]) -> bytes:
@@ -590,7 +631,7 @@ class TypedStateMachine(MachineExtras):
         restoring.finish()
 
     def restoring(self) -> Restoring:
-        return Restoring(self._lineage, self.txraft_files, self._install)
+        return Restoring(self._lineage, self.txraft_files, self._install, self._compares_tables)
 
     def _install(self, restored: Restored) -> None:
         head, running = restored.head, self._version.running

@@ -84,7 +84,7 @@ def add_request_arguments(parser: argparse.ArgumentParser, default_token: str) -
     )
     parser.add_argument(
         "--timeout",
-        type=_seconds,
+        type=seconds_in,
         default=10.0,
         metavar="SECONDS",
         help="give up on a server that has been silent for this long (default: 10). A change may take longer, as long "
@@ -126,7 +126,7 @@ def _address(text: str, default_port: int) -> str:
     return format_address(*parse_address(text, default_port))
 
 
-def _seconds(text: str) -> float:
+def seconds_in(text: str) -> float:
     try:
         value = float(text)
     except ValueError:

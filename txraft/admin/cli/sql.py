@@ -9,7 +9,7 @@ import os
 from collections.abc import Iterator, Sequence
 
 from txraft.admin import tables
-from txraft.admin.cli import connection
+from txraft.admin.cli import connection, sql_writing
 from txraft.admin.cli.mistakes import WrongUsage
 from txraft.admin.cli.screen import Screen
 from txraft.admin.client.admin_client import AdminClient
@@ -26,13 +26,32 @@ def add_sql_arguments(parser: argparse.ArgumentParser) -> None:
         "acknowledged before. Without a statement, list the tables."
     )
     parser.epilog = """Example: raftctl sql "SELECT * FROM orders WHERE customer = 'ann'" """
-    parser.add_argument("statement", nargs="?", metavar="SQL", help="a SELECT, or EXPLAIN QUERY PLAN")
+    parser.add_argument(
+        "statement", nargs="?", metavar="SQL", help="a SELECT, or EXPLAIN QUERY PLAN; with --write, a script"
+    )
     parser.add_argument(
         "--write",
         action="store_true",
-        help="repair rows with an INSERT, UPDATE or DELETE. It runs on all servers, at most once, and none of the "
-        "class's code checks it",
+        help="change rows or the schema. The statements run as one transaction on all servers, at most once, and none "
+        "of the class's code checks them",
     )
+    add = parser.add_argument
+    add("--file", metavar="SCRIPT", help="with --write: read the statements from this file; - is standard input")
+    add("--dry-run", action="store_true", help="with --write: only try the statements, and change nothing")
+    add(
+        "--time-limit",
+        type=connection.seconds_in,
+        metavar="SECONDS",
+        help="with --write: the processor time that the statements may take, in which the servers answer nobody "
+        "(default: 1)",
+    )
+    add(
+        "--from",
+        dest="source",
+        metavar="FILE",
+        help="with --write: run the statement for each row that --select finds in this SQLite file, in batches",
+    )
+    add("--select", metavar="SQL", help="a SELECT for --from, with a column for each ? of the statement")
     connection.add_arguments(parser)
 
 
@@ -40,21 +59,34 @@ def sql(options: argparse.Namespace) -> int:
     statement = options.statement
     if statement is not None and not statement.strip():
         raise WrongUsage("the statement is empty; leave it out to list the tables")
-    if options.write and statement is None:
-        raise WrongUsage('--write needs a statement, such as "UPDATE orders SET amount = 20 WHERE id = 7"')
+    _require_fitting_flags(options)
     if statement is not None and any("\ud800" <= each <= "\udfff" for each in statement):
         raise WrongUsage("the statement isn't valid UTF-8; write bytes as a blob, such as x'ff'")
-    return connection.run(options, lambda client, screen: run_statement(client, screen, statement, options.write))
+    if options.write:
+        return sql_writing.write(options)
+    return connection.run(options, lambda client, screen: run_statement(client, screen, statement))
 
 
-async def run_statement(client: AdminClient, screen: Screen, statement: str | None, is_write: bool) -> int:
+def _require_fitting_flags(options: argparse.Namespace) -> None:
+    flags = {
+        "--file": options.file,
+        "--dry-run": options.dry_run,
+        "--time-limit": options.time_limit,
+        "--from": options.source,
+    }
+    for flag in () if options.write else filter(flags.get, flags):
+        raise WrongUsage(f"{flag} needs --write")
+    if options.write and (options.statement is None) == (options.file is None):
+        raise WrongUsage('--write needs either --file or a statement, such as "DELETE FROM orders WHERE id = 7"')
+    if (options.source is None) != (options.select is None):
+        raise WrongUsage('--from and --select need each other, as in --from good.sqlite --select "SELECT * FROM t"')
+
+
+async def run_statement(client: AdminClient, screen: Screen, statement: str | None) -> int:
     """Run a statement, or list the tables if it is None. Return the exit status."""
     if statement is None:
         answer = await client.tables()
         screen.answer(answer, _tables(answer))
-    elif is_write:
-        answer = await client.repair(statement)
-        screen.answer(answer, [f"Changed {answer['changed']:,} row{'' if answer['changed'] == 1 else 's'}."])
     else:
         answer = await client.select(statement)
         columns, rows = answer["columns"], json.loads(answer["rows_json"])

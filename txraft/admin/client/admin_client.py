@@ -270,9 +270,9 @@ class AdminClient:
         """Fires with the rows of a statement that only reads. See `Sql.select`."""
         return Deferred.fromCoroutine(self._at_any("/v1/sql", {"sql": sql}))
 
-    def repair(self, sql: str) -> Deferred[Answer]:
-        """Change rows, see `Sql.write`. A statement that may have run fails with "outcome_unknown"."""
-        return Deferred.fromCoroutine(self._at_any("/v1/sql/write", {"sql": sql}, is_once=True))
+    def repair(self, sql: str, **fields: object) -> Deferred[Answer]:
+        """Run a script, see `Sql.write`. One that may have run fails with "outcome_unknown"."""
+        return Deferred.fromCoroutine(self._at_any("/v1/sql/write", {"sql": sql, **fields}, is_once=True))
 
     async def _at_any(
         self,

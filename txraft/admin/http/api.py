@@ -353,11 +353,11 @@ ROUTES = (
     Route(
         "/v1/sql/write",
         "sql_write",
-        "Repair rows with an INSERT, UPDATE or DELETE, in one transaction on all servers. Any server can do this. It "
+        "Change rows or the schema with a script, in one transaction on all servers. Any server can do this. It "
         "runs at most once; after outcome_unknown or without a response, a repeated request may run it again.",
         answers.SqlWritten,
         lambda ops, body: ops.sql.write(**body),
-        schema.SqlStatement,
+        schema.SqlScript,
     ),
     Route(
         "/v1/counts",

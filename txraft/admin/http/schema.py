@@ -13,6 +13,7 @@ from msgspec import UNSET, Meta, Struct, UnsetType
 from txraft.admin.answers import Index, about
 from txraft.admin.operations.coordination import MAX_ROWS
 from txraft.admin.operations.operations import MAX_PAGE
+from txraft.admin.operations.sql import TIME_LIMIT_MS
 
 Server = Annotated[
     str,
@@ -143,11 +144,16 @@ class StateRange(StatePath):
     count: Rows = 50
 
 
-class SqlStatement(Fields):
+class SqlScript(Fields):
+    sql: Annotated[str, Meta(min_length=1), about("statements, with semicolons between them")]
+    dry_run: Annotated[bool, about("only try them")] = False
+    time_limit_ms: Annotated[int, Meta(ge=1, le=86_400_000), about("of processor time, for the trial")] = TIME_LIMIT_MS
+    rows: Annotated[str, about("arrays of parameters, as msgpack in Base64; the only statement runs for each")] = ""
+    first_row: Annotated[int, Meta(ge=1, le=2**62), about("the number that an error gives to the first row")] = 1
+
+
+class SqlSelect(Fields):
     sql: Annotated[str, Meta(min_length=1), about("one statement")]
-
-
-class SqlSelect(SqlStatement):
     parameters: Annotated[list[int | float | str | None], about("a value for each ? in the statement")] = []
     count: Annotated[Rows, about("the most rows")] = MAX_ROWS
 

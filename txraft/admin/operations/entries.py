@@ -19,10 +19,16 @@ Spell = Callable[[bytes], list[str]]
 
 def call_in(kind: EntryKind, data: bytes) -> str | None:
     """Return the command of a typed machine, such as `deposit("ann", 20)`. None if the entry has no such command."""
-    from txraft.typed.calls.prefixes import REPAIR
+    from txraft.typed.calls.prefixes import REPAIR, SCRIPT
     from txraft.typed.json.json_calls import show_call
     from txraft.typed.json.json_values import dumps, printable
+    from txraft.typed.versions.scripts import script_in
 
+    if kind is EntryKind.COMMAND and data.startswith(SCRIPT):
+        try:
+            data = REPAIR + str(script_in(data)).encode()
+        except (ValueError, RecursionError):
+            return None
     if kind is EntryKind.COMMAND and data.startswith(REPAIR):
         sql = data[len(REPAIR) :][:1000].decode(errors="replace")
         return f"raftctl sql --write {printable(dumps(sql).decode())}{'...' * (len(data) > len(REPAIR) + 1000)}"

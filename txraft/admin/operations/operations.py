@@ -114,7 +114,7 @@ class Operations:
         host = Host(node, node.inspector.server.clock)
         self.application = Application(host, node.machine, forker)
         self.coordination = Coordination(host, node.machine)
-        self.sql = Sql(host, node.machine, lambda *work: for_caller(node.slow_queries.run(*work)))
+        self.sql = Sql(host, node, lambda *work: for_caller(node.slow_queries.run(*work)))
         self.log_search = LogSearch(node, forker)
         self.method_counts = MethodCounts(node.machine)
         self._warnings = warnings

@@ -8,16 +8,25 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Callable, Iterator, Sequence
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 from twisted.internet.defer import Deferred
 
 from txraft.admin.answers import SqlRows, SqlTable, SqlTables, SqlWritten
 from txraft.admin.problems import BadRequest, CallUnknown
+from txraft.core.levels import Level
 from txraft.errors import DatabaseError, OutcomeUnknown
 from txraft.frontend import Host
 from txraft.interfaces import IMachineWithParts
+from txraft.node import RaftNode
+
+if TYPE_CHECKING:
+    from txraft.parts.database.trial import Tried
+    from txraft.typed.versions.scripts import Script
+
+TIME_LIMIT_MS = 1000
+"""The processor time that a script may take unless the operator allows more. All servers pause for about as long."""
 
 
 class Sql:
@@ -28,10 +37,10 @@ class Sql:
     """
 
     def __init__(
-        self, host: Host, machine: object, in_child: Callable[[Callable[[float], bytes], str], Deferred[bytes]]
+        self, host: Host, node: RaftNode, in_child: Callable[[Callable[[float], bytes], str], Deferred[bytes]]
     ) -> None:
         """:param in_child: see `SlowQueries.run`."""
-        self._host, self._machine, self._in_child = host, machine, in_child
+        self._host, self._node, self._machine, self._in_child = host, node, node.machine, in_child
 
     async def tables(self) -> SqlTables:
         """Return the tables and views. There are none if the machine has no database."""
@@ -79,21 +88,72 @@ class Sql:
             raise BadRequest(answer)
         return answer
 
-    async def write(self, sql: str) -> SqlWritten:
+    async def write(
+        self, sql: str, dry_run: bool = False, time_limit_ms: int = TIME_LIMIT_MS, rows: str = "", first_row: int = 1
+    ) -> SqlWritten:
         """
-        Run an INSERT, UPDATE or DELETE on all servers, at most once.
+        Run a script as one transaction on all servers, at most once. See `operators.script_of` for `rows`.
 
         Also fails with `CallUnknown`, and like `Host.propose`.
         """
-        machine = await self._current_machine()
+        machine, upgrades = await self._current_machine(), self._node.upgrades
         from txraft.parts.database import operators
 
         with _refusing():
-            try:
-                outcome: Any = await self._host.propose(operators.repair_entry(machine, sql))
-            except OutcomeUnknown as error:
-                raise CallUnknown(error) from None
-            return SqlWritten(changed=operators.repaired(outcome))
+            script = operators.script_of(machine, sql, rows, first_row)
+            # After that read, this server knows the members as well as the leader does.
+            if not upgrades.all_know(Level.V0_6) and (behind := upgrades.behind(Level.V0_6)):
+                if script.before or script.statements[1:] or rows or dry_run or time_limit_ms != TIME_LIMIT_MS:
+                    raise BadRequest(
+                        f"scripts need txraft 0.6 on all members, and {', '.join(behind)} may have an earlier release. "
+                        "Until the upgrade, --write takes one INSERT, UPDATE or DELETE, without further flags"
+                    )
+                outcome = await self._propose(operators.repair_entry(machine, script.statements[0][1]))
+                return SqlWritten(changed=operators.repaired(outcome), index=None, changes_schema=False, trial_ms=0)
+            tried = await self._try(script, time_limit_ms / 1000)
+            if script.before:
+                self._require_calm(machine)
+            changed, index = tried.changed, None
+            if not dry_run:
+                changed, index = operators.scripted(await self._propose(tried.script.as_entry()))
+        trial_ms = round(tried.seconds * 1000)
+        return SqlWritten(changed=changed, index=index, changes_schema=bool(script.before), trial_ms=trial_ms)
+
+    async def _try(self, script: Script, limit_s: float) -> Tried:
+        """Return a trial that has succeeded. A slow one runs again in a child."""
+        from txraft.parts.database import operators, tokens
+
+        def patiently(_: float) -> bytes:
+            return msgspec.msgpack.encode(operators.tried(self._machine, script, limit_s, is_child=True))
+
+        tried = operators.tried(self._machine, script, limit_s)
+        if tried.is_late:
+            answer = await self._in_child(patiently, tokens.shown(script.statements[0][1]))
+            tried = msgspec.msgpack.decode(answer, type=type(tried))
+        if tried.is_late:
+            raise BadRequest(
+                f"the script needs more than {limit_s:g} s, in which the servers would answer nobody. Allow that with "
+                "--time-limit SECONDS, or use a narrower WHERE on an index"
+            )
+        if tried.problem:
+            raise BadRequest(tried.problem)
+        return tried
+
+    def _require_calm(self, machine: Any) -> None:
+        """Refuse DDL while another class is on its way. That class was checked against the present tables."""
+        raft, switching = self._node.raft, machine.switching
+        is_migrating = switching.offer or switching.pending_index
+        if is_migrating or machine.upgrade is not None or (raft and self._node.deployments.is_rolling(raft)):
+            raise BadRequest(
+                "the schema can't change during a deployment or a migration; finish that, or roll it back. "
+                "`raftctl why` says what it waits for"
+            )
+
+    async def _propose(self, entry: bytes) -> Any:
+        try:
+            return await self._host.propose(entry)
+        except OutcomeUnknown as error:
+            raise CallUnknown(error) from None
 
     async def _current_machine(self) -> object:
         """Return the machine, once it has every acknowledged write. Use it before the next `await`."""

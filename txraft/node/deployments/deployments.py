@@ -9,11 +9,12 @@ from msgspec import UNSET
 from twisted.logger import Logger
 
 from txraft.core.change import Change
+from txraft.core.follower import Follower
 from txraft.core.leader import Leader
 from txraft.core.levels import Level
 from txraft.core.log import EntryKind
 from txraft.core.raft import Raft
-from txraft.errors import ChangeRefused, Quarantined, Refusal
+from txraft.errors import ChangeRefused, Quarantined, Refusal, WrongVersion
 from txraft.node.deployments import rules, texts
 from txraft.node.deployments.evidence import Evidence
 from txraft.node.deployments.replays import Replays
@@ -235,6 +236,9 @@ class Deployments:
 
     def _follow(self, raft: Raft, facts: Facts) -> None:
         server, state, leader = self._server, self._state, raft.role if isinstance(raft.role, Leader) else None
+        if state.extras.table_refusal and _has_caught_up(raft):
+            # No script is left that could make the tables fit.
+            raise WrongVersion(state.extras.table_refusal)
         if not state.unconfirmed:
             self._replays.forget()
         if state.is_trusted:
@@ -471,3 +475,10 @@ def _level_of(active: Activate) -> Level:
 def _is_current(raft: Raft) -> bool:
     """See `Facts`."""
     return raft.leader_id is not None and raft.is_restored and raft.log.term(raft.applied_index) == raft.term
+
+
+def _has_caught_up(raft: Raft) -> bool:
+    """Return whether this server leads and is current, or has applied all that its leader has committed."""
+    return _is_current(raft) and (
+        not isinstance(raft.role, Follower) or 0 < raft.role.leader_commit <= raft.applied_index
+    )

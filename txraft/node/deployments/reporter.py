@@ -87,6 +87,8 @@ class Reporter:
         raft, state, active = self._server.live, self._state, self._table.code
         if self._deployments.changed_past:
             yield Reason(reason_codes.PAST_CHANGED, self._deployments.changed_past)
+        if found := "; ".join(state.extras.table_differences):
+            yield Reason(reason_codes.TABLES_DIFFER, texts.tables_differ(found), grace_s=math.inf, private=found)
         if raft is None or not self._deployments.is_enabled or self._server.is_replaying or raft.leader_id is None:
             return
         if active is None:

@@ -267,3 +267,11 @@ def libraries_never_alike(facts: Facts) -> str:
                 "as a deployment only after all members have had the same versions"
             )
     return ""
+
+
+def tables_differ(differences: str) -> str:
+    """Return the sentence for a class that doesn't declare the SQL tables as they are."""
+    return (
+        f"The tables aren't as this server's class declares them: {differences}. Deploy a class that declares them as "
+        "they are, or change them with a script; see docs/database.md#change-the-schema."
+    )

@@ -15,6 +15,8 @@ never synced, so no start can find it, let alone trust it.
 | `counters` | AUTOINCREMENT across a migration |
 | `schema` | the tables: whether they are as declared, and a digest of their rows |
 | `extending` | what a higher version may add to the tables |
+| `scripts`, `trial` | an operator's script, and its trial before the entry |
+| `doubts` | warnings about a schema |
 | `blanking` | keeps deleted data out of snapshots |
 | `importing`, `source_file`, `exporting` | from and to an ordinary SQLite file |
 | `indexes` | finds indexes that another SQLite has made stale |

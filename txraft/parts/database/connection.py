@@ -93,6 +93,7 @@ class Connection:
     :ivar is_late: called now and then while a statement runs. True interrupts the statement. Beware: if that is a
         write, SQLite rolls the whole transaction back.
     :ivar sql: the statement that runs, or the last one.
+    :ivar error_offset: the byte at which SQLite has last found a mistake in a statement; 0 if it names none.
     :ivar hooked: the function or collation that release 0.4 took from a hook for the statement that was checked last;
         empty if there is none. See `txraft.parts.database.hooks`.
     :ivar revision: the revision whose rules this connection follows; see `txraft.typed.model.revisions`.
@@ -105,6 +106,7 @@ class Connection:
         self.is_late: Callable[[], bool] = bool
         self.checked: dict[str, Statement] = {}
         self.hooked = self._verb = self._refusal = ""
+        self.error_offset = 0
         self._called: set[str] = set()  # The functions in the statement that was compiled last.
         self.revision: int = 1 if machine is None else machine._txraft_revision
         self._schema_verbs = _SCHEMA | {"reindex"} if self.revision >= 3 else _SCHEMA
@@ -276,6 +278,7 @@ class Connection:
             self._note_hooks("")
         except (apsw.SQLError, apsw.AuthError) as error:
             self._note_hooks(str(error))
+            self.error_offset = max(0, getattr(error, "error_offset", 0))
             raise self._invalid(self._refusal or str(error)) from None
         except Exception as error:
             raise self._error(error) from None

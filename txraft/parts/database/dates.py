@@ -79,7 +79,7 @@ class Dates:
 
     def with_clock(self, name: str, arguments: Sequence[Any], fixed: Callable[[], Iterable[Call]]) -> Any:
         """Compute a date with modifiers. `fixed` returns the calls that must not read the clock."""
-        if any(map(_may_be_zone, arguments[WITHOUT_MODIFIERS[name] :])):
+        if any(map(may_be_zone, arguments[WITHOUT_MODIFIERS[name] :])):
             advice = "the time zone of one server; leave out 'localtime' and 'utc', since 'now' is self.now in UTC"
             return self.without_clock(name, arguments, advice)
         self.has_read_clock = False
@@ -91,7 +91,8 @@ class Dates:
         return value
 
 
-def _may_be_zone(modifier: object) -> bool:
+def may_be_zone(modifier: object) -> bool:
+    """Return whether a modifier may ask for the host's time zone."""
     text = modifier[:9].decode("latin-1") if isinstance(modifier, bytes) else modifier
     return isinstance(text, str) and text[:9].lower().startswith(("utc", "localtime"))
 
@@ -116,6 +117,21 @@ def _in_generated_column(name: str, count: int) -> str:
 
 def fixed_calls(sql: str) -> list[Call]:
     """Return the calls that a CREATE or ALTER statement puts into an index, a generated column or a CHECK."""
+    return [*calls_in(_fixed_words(sql))]
+
+
+def fixed_clocks(sql: str) -> Iterator[str]:
+    """Yield the function of each call in a fixed place that always reads the clock, also one without modifiers."""
+    tokens = _fixed_words(sql)
+    for at, name in enumerate(tokens[:-1]):
+        if tokens[at + 1] == "(" and (plain := WITHOUT_MODIFIERS.get(name)):
+            arguments = [tokens[each] for each in _arguments(tokens, at + 1) if tokens[each]]
+            texts = {lower(_text(each) or "") for each in arguments[:plain]}
+            if len(arguments) < plain or texts & {"now", "subsec", "subsecond"}:
+                yield name
+
+
+def _fixed_words(sql: str) -> list[str]:
     tokens = words(sql)
     head = tokens[: [*tokens, "("].index("(")]
     if head[:1] != ["alter"] and ("as" in head or not {"table", "index"} & {*head[:3]}):
@@ -123,7 +139,7 @@ def fixed_calls(sql: str) -> list[Call]:
     for at in reversed(range(len(tokens) - 1)):
         if tokens[at : at + 2] == ["default", "("]:
             del tokens[at : _arguments(tokens, at + 1)[-1].stop + 1]
-    return [*calls_in(tokens)]
+    return tokens
 
 
 def with_plain_now(sql: str, fixed: Sequence[Call]) -> str:

@@ -60,6 +60,33 @@ def plan(old: str, new: str) -> Plan:
         return found if found.obstacles else found._replace(obstacles=(*_rehearse(before, found, new),))
 
 
+@functools.cache
+def merged(present: str, new: str, declared: str) -> tuple[str, tuple[str, ...]]:
+    """
+    Return the schema `new` with what scripts have made, and the obstacles on the way there. Replays rely on the result.
+
+    :param declared: the schema that scripts have turned into `present`.
+    """
+    if present == declared:
+        return new, plan(present, new).obstacles
+    (had, has, wants), obstacles = map(schema.declared, (declared, present, new)), []
+    with _empty(present) as before, _empty(new) as after:
+        found, wanted = _objects(before), _objects(after)
+    for key, each in found.items():
+        name = " ".join(key)
+        if has[name] in (had.get(name), wants.get(name)):
+            continue
+        if wants.get(name) == had.get(name) or name not in wants:
+            wanted[key] = each
+        elif each.kind == "index":
+            obstacles.append(f"`{wants[name]}` would replace `{has[name]}`, which a script has made")
+    text = schema.joined((each.kind, each.sql) for each in wanted.values())
+    try:
+        return text, (*obstacles, *plan(present, text).obstacles)
+    except DatabaseError as error:
+        return text, (f"the new tables don't fit what a script has made ({error})",)
+
+
 def extend(connection: Connection, found: Plan) -> None:
     """Run the statements of a plan, on a connection that the caller must then close. :raises DatabaseFailed:"""
     # An entry of an index may be longer than the longest row.

@@ -7,6 +7,7 @@ reactor's thread, once `RaftNode.read_many(())` has fired.
 
 from __future__ import annotations
 
+import base64
 import contextlib
 from typing import TYPE_CHECKING, Any, Literal
 
@@ -16,9 +17,11 @@ from txraft.errors import DatabaseError, InvalidStatement, Stopped
 from txraft.parts.database.tokens import quoted, shown, words
 from txraft.typed.calls.methods import error_in
 from txraft.typed.calls.prefixes import REPAIR
+from txraft.typed.versions.scripts import Row, Script, digest_of_tables
 
 if TYPE_CHECKING:
     from txraft.parts.database.store import Store
+    from txraft.parts.database.trial import Tried
 
 MAX_ROWS = 1000
 MAX_BYTES = 4 << 20
@@ -67,7 +70,7 @@ def select(machine: object, sql: str, parameters: Any = (), max_rows: int = MAX_
     with store_of(machine).reading() as connection:
         statement = connection.check(sql, parameters, may_explain=True)
         if statement.changes_schema:
-            raise InvalidStatement(f"only a @migration can change the schema, in `{shown(sql)}`")
+            raise InvalidStatement(f"`{shown(sql)}` changes the schema; use `raftctl sql --write` for that")
         if statement.writes:
             raise InvalidStatement(f"`{shown(sql)}` changes rows; use `raftctl sql --write` for that")
         rows: list[Any] = []
@@ -97,9 +100,49 @@ def tables(machine: object) -> list[Table]:
     return found
 
 
+def script_of(machine: Any, text: str, rows: str = "", first_row: int = 1) -> Script:
+    """
+    Return a script for `tried`.
+
+    :param rows: `Script.rows` as msgpack in Base64; empty if there are none.
+    :raises DatabaseError: the text is no script.
+    """
+    store_of(machine)
+    from txraft.parts.database import scripts
+
+    statements = scripts.statements_in(text)
+    is_ddl = scripts.changes_schema(statements)
+    if not rows:
+        return Script(statements, before=digest_of_tables(machine.active.parts[database_path(machine)]) * is_ddl)
+    if is_ddl or len(statements) > 1:
+        raise InvalidStatement("--from takes one INSERT, UPDATE or DELETE; run the other statements by themselves")
+    try:
+        values = msgspec.msgpack.decode(base64.b64decode(rows), type=list[Row])
+    except (ValueError, RecursionError, msgspec.DecodeError):
+        values = []
+    if not values or not all(isinstance(each, int | float | str | bytes | None) for row in values for each in row):
+        raise InvalidStatement("rows: expected arrays of numbers, texts, bytes and nulls, as msgpack in Base64")
+    return Script(statements, values, first_row)
+
+
+def tried(machine: object, script: Script, limit_s: float, is_child: bool = False) -> Tried:
+    """Try a script. Outside of a child, it has at most a query's time. Propose the result, and call `scripted`."""
+    original = store_of(machine)
+    from txraft.parts.database import store, trial
+
+    limits = (limit_s,) if is_child else (min(limit_s, store.QUERY_S), store.QUERY_WALL_S)
+    return trial.Trial(original, *limits).run(script)
+
+
+def scripted(outcome: bytes) -> tuple[int, int]:
+    """Like `repaired`, for a script. Also return the index of its entry."""
+    count, _, index = outcome.partition(b" ") if outcome[:1] == b"=" else (outcome, b"", b"")
+    return repaired(count), int(index)
+
+
 def repair_entry(machine: object, sql: str) -> bytes:
     """
-    Return the entry that runs an INSERT, UPDATE or DELETE on all servers. Propose it, and call `repaired`.
+    Return an entry with an INSERT, UPDATE or DELETE that release 0.5 knows, too. Propose it, and call `repaired`.
 
     An entry has no time limit. So this tries the statement here first, with a query's limit, and undoes it.
 

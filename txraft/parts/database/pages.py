@@ -287,6 +287,18 @@ class Pages:
         return pages
 
 
+class Draft(Pages):
+    """Pages for one connection that begin as those of a view. Changes go to another file."""
+
+    def __init__(self, view: Pages, file: File) -> None:
+        super().__init__(file)
+        self._view, self.places, self._sums = view, array("i", [-1]) * len(view), view._sums[:]
+
+    def read(self, number: int) -> bytes:
+        is_unchanged = self.places[number] < 0 and number < len(self._view)
+        return self._view.read(number) if is_unchanged else super().read(number)
+
+
 class Receiver:
     """Makes pages from `Pages.chunks`."""
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import functools
 import hashlib
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import NamedTuple
 
 import msgspec
@@ -14,7 +14,7 @@ from txraft.errors import DatabaseError, InvalidStatement
 from txraft.parts.database.connection import Connection
 from txraft.parts.database.engine import apsw
 from txraft.parts.database.pages import MemoryFile, Pages
-from txraft.parts.database.tokens import canonical, lower, quoted, semicolons, shown, words
+from txraft.parts.database.tokens import canonical, lower, quoted, semicolons, shown, spans, words
 
 LAST_ROWID = (1 << 63) - 1
 """After a row with this id, SQLite would choose ids at random. So it is refused."""
@@ -43,7 +43,7 @@ class Table(NamedTuple):
 def create(connection: Connection, schema: str) -> None:
     """Make the tables in an empty database. :raises DatabaseError: the schema is wrong."""
     connection.own("BEGIN")
-    for sql in _statements(schema):
+    for sql in statements(schema):
         tokens = words(sql)
         if tokens[0] != "create" or (tokens[1:2] == ["table"] and "as" in tokens[: [*tokens, "("].index("(")]):
             raise InvalidStatement(
@@ -54,7 +54,8 @@ def create(connection: Connection, schema: str) -> None:
     connection.own("COMMIT")
 
 
-def _statements(script: str) -> Iterator[str]:
+def statements(script: str) -> Iterator[str]:
+    """Yield the statements of a text, each with the comments before it."""
     start = 0
     for stop in [*semicolons(script), len(script)]:
         # The body of a trigger has semicolons, too.
@@ -94,6 +95,19 @@ def objects(connection: Connection) -> dict[str, str]:
     """Return the `canonical` definition of each table, index, view and trigger, by names such as `table orders`."""
     rows = connection.own("SELECT type, name, sql FROM sqlite_schema WHERE name NOT LIKE 'sqlite!_%' ESCAPE '!'")
     return dict(sorted((f"{kind} {lower(name)}", canonical(sql)) for kind, name, sql in rows))
+
+
+def text_of(connection: Connection) -> str:
+    """Return a schema that declares the tables as they are."""
+    sql = "SELECT type, sql FROM sqlite_schema WHERE name NOT LIKE 'sqlite!_%' ESCAPE '!' ORDER BY rowid"
+    return joined(connection.own(sql))
+
+
+def joined(definitions: Iterable[tuple[str, str]]) -> str:
+    """Return a schema with these objects, each given as its kind and its SQL. Those of one kind keep their order."""
+    ordered = sorted(definitions, key=lambda each: ["table", "view", "index", "trigger"].index(each[0]))
+    # SQLite may have kept a comment at the end.
+    return "".join(f"{sql[: spans(sql)[-1][1]]};\n" for _, sql in ordered)
 
 
 def tables(connection: Connection) -> list[Table]:

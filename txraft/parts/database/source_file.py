@@ -55,7 +55,9 @@ def _require_database(path: str) -> None:
     except OSError as error:
         raise DatabaseError(f"{path} can't be read: {error.strerror}") from None
     if b"txraftSN" in start:
-        raise DatabaseError(f"{path} is a backup, and no SQLite file; name the SQLite file first")
+        raise DatabaseError(
+            f"{path} is a backup, and no SQLite file; name the SQLite file first, or make one with `raftctl export`"
+        )
     if not start.startswith(_MAGIC):
         raise DatabaseError(
             f"{path} is {'no SQLite file' if start else 'empty'}; to make one from CSV or a dump, see docs/import.md"

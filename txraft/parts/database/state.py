@@ -28,8 +28,8 @@ class Database(Machine):
     Each command of such a machine is a transaction: if it raises an exception, nothing has changed. So that this can be
     undone, the machine's other attributes must be immutable values, or txraft's parts. Clients can't send SQL.
 
-    :param schema: CREATE statements for the tables, indexes, views and triggers. An addition needs a new `version` of
-        the machine, and most other changes a `@migration`.
+    :param schema: CREATE statements for the tables, indexes, views and triggers. To change them in a cluster, run a
+        script with `raftctl sql --write`, and then deploy the class that declares the result.
     :param max_bytes: a command fails if it makes the database larger than this. A change needs a new `version` of the
         machine.
     """

@@ -18,13 +18,14 @@ from typing import Any
 from twisted.logger import Logger
 
 from txraft.errors import ConstraintError, DatabaseError, DatabaseFailed, InvalidStatement, Stopped
-from txraft.parts.database import extending, hooks, indexes, schema
+from txraft.parts.database import doubts, extending, hooks, indexes, schema, scripts
 from txraft.parts.database.connection import CACHE_KIB, VERSION, Connection, Interrupted, Statement
 from txraft.parts.database.counters import Counters
 from txraft.parts.database.engine import apsw, forking
 from txraft.parts.database.pages import PAGE_BYTES, File, MemoryFile, Pages, Receiver, descriptors, failure, new_file
 from txraft.parts.database.tokens import shown
 from txraft.parts.database.values import checked
+from txraft.typed.versions.scripts import Script
 
 QUERY_S = 0.05
 """A query is interrupted after this much processor time in SQL. That is a third of the default election timeout."""
@@ -120,7 +121,13 @@ class Store:
 
     def declared(self) -> tuple[str, int, dict[str, str]]:
         text, max_bytes = self._part._txraft_declared
-        return text, max_bytes, dict(schema.declared(text))
+        return text, max_bytes, self.objects(text)
+
+    def objects(self, text: str) -> dict[str, str]:
+        return dict(schema.declared(text))
+
+    def doubts(self) -> list[str]:
+        return [*doubts.about(self._part._txraft_declared[0])]
 
     def create(self, text: str) -> None:
         with self._guarded():
@@ -130,8 +137,11 @@ class Store:
         # Each server reads the schema from the file, as after a restart. The order of indexes may decide a plan.
         self.install(pages)
 
-    def obstacles(self, old: str, new: str) -> tuple[str, ...]:
-        return extending.plan(old, new).obstacles
+    def obstacles(self, old: str, new: str, declared: str) -> tuple[str, ...]:
+        return extending.merged(old, new, declared)[1]
+
+    def merged(self, old: str, new: str, declared: str) -> str:
+        return extending.merged(old, new, declared)[0]
 
     def extend(self, old: str, new: str) -> None:
         if (plan := extending.plan(old, new)).statements:
@@ -318,6 +328,12 @@ class Store:
         """
         if self._has_deferred_keys and _has_broken_keys(connection) and not self._had_broken_keys[depth]:
             raise ConstraintError("FOREIGN KEY constraint failed at the end of the command")
+        used = self._require_space(connection)
+        if depth == 1:
+            self._used_pages = used
+
+    def _require_space(self, connection: Connection) -> int:
+        """Return the next `_used_pages`. :raises DatabaseError: the database has grown beyond its limit."""
         max_bytes, used = self.max_bytes, 0
         if connection.own("PRAGMA page_count")[0][0] * PAGE_BYTES > max_bytes:
             used = self._count_used(connection)
@@ -326,8 +342,7 @@ class Store:
                     f"the database is full: it would have {used * PAGE_BYTES} bytes, and max_bytes is {max_bytes}; "
                     "delete rows, or raise max_bytes and the machine's version"
                 )
-        if depth == 1:
-            self._used_pages = used
+        return used
 
     def _note_size(self, connection: Connection) -> None:
         self._used_pages = self._count_used(connection)
@@ -451,6 +466,33 @@ class Store:
         self.execute(sql, ())
         return self.connection.raw.changes()
 
+    def run_script(self, script: Script) -> int:
+        if script.before:
+            return self._alter(script)
+        self.begin(1)
+        try:
+            changed = scripts.run(self.connection, script, lambda sql, row: self.execute(sql, row)[1])
+            self.commit(1)
+        except BaseException:
+            self.rollback(1)
+            raise
+        return changed
+
+    def _alter(self, script: Script) -> int:
+        """Run a script with DDL on a connection of its own. Then read the schema from the file, as after a restart."""
+        pages = self.detach()
+        try:
+            with self._guarded(), contextlib.closing(Connection(pages, self._part)) as connection:
+                connection.is_late = self._is_late
+                with scripts.altering(connection) as execute:
+                    changed = scripts.run(connection, script, execute)
+                    scripts.require_sound(connection, script.after)
+                    self._require_space(connection)
+        finally:
+            if self.trouble is None:
+                self.install(pages)
+        return changed
+
     # -- snapshots and digests. Their children use only a view, and never the server's connection
 
     def forking(self) -> contextlib.AbstractContextManager[Callable[[], None] | None]:
@@ -496,19 +538,19 @@ class Store:
 
     # -- migrations
 
-    def begin_migration(self, old: Pages | None, file: File, alive: Callable[[], None]) -> None:
+    def begin_migration(self, old: Pages | None, file: File, text: str, alive: Callable[[], None]) -> None:
         self._disconnect()
         self.directory = file.directory
         connection = self._connection = Connection(old.copy_to(file, alive) if old else Pages(file), self._part)
         if old is None:
-            schema.create(connection, self._part._txraft_declared[0])
+            schema.create(connection, text)
         # With foreign keys on, replacing a table would delete the rows that refer to it. They are checked at the end.
         connection.own("PRAGMA foreign_keys=OFF")
         connection.own("PRAGMA journal_mode=TRUNCATE")
         connection.own("BEGIN")
         self._is_migrating = True
 
-    def end_migration(self, alive: Callable[[], None]) -> bytes:
+    def end_migration(self, text: str, alive: Callable[[], None]) -> bytes:
         def show_life() -> bool:
             alive()
             return False
@@ -517,7 +559,7 @@ class Store:
         if not connection.raw.in_transaction:
             raise ValueError("an error that the migration has caught has undone all statements before it")
         connection.is_late = show_life
-        schema.require_migrated(connection, self._part._txraft_declared[0])
+        schema.require_migrated(connection, text)
         connection.own("COMMIT")
         self._is_migrating = False
         return connection.pages.describe()

@@ -21,3 +21,6 @@ REPAIR = UPGRADE + b"\xc4"
 
 PACK = UPGRADE + b"\xc5"
 """Several calls of one client follow. See `txraft.typed.calls.packs`."""
+
+SCRIPT = UPGRADE + b"\xc6"
+"""An operator's SQL script follows. See `txraft.typed.versions.scripts`."""

@@ -15,8 +15,9 @@ from typing import Annotated, Any
 from msgspec import inspect
 
 from txraft.typed.calls.methods import signature_of
-from txraft.typed.model.machine import OWN_PARTS, make
+from txraft.typed.model.machine import OWN_PARTS, has_store, make
 from txraft.typed.model.parts import layout_of, parts_in
+from txraft.typed.model.stores import new_store, store_path
 from txraft.typed.values.encoding import Codec, inner_values, parts_of
 from txraft.typed.values.substitutes import package_of, substitute_for
 from txraft.typed.values.types import is_inexact
@@ -25,7 +26,13 @@ from txraft.typed.versions.schemas import types_of
 
 def surprises(machine: Any) -> list[str]:
     """Return the warnings for a class that can be served, and for its parts."""
-    return [*dict.fromkeys([*_changed_values(machine), *_ignored_checks(machine), *_inexact_steps(machine)])]
+    kinds = _changed_values, _ignored_checks, _inexact_steps, _failing_sql
+    return [*dict.fromkeys(warning for find in kinds for warning in find(machine))]
+
+
+def _failing_sql(machine: Any) -> Iterator[str]:
+    for doubt in new_store(machine).doubts() if has_store(machine) else ():
+        yield f"{machine.__name__}.{store_path(machine)}: {doubt}"
 
 
 def _changed_values(machine: Any) -> Iterator[str]:

@@ -89,8 +89,17 @@ class Store(Nested, Protocol):
     def create(self, text: str) -> None:
         """Begin with the empty tables of a schema."""
 
-    def obstacles(self, old: str, new: str) -> Sequence[str]:
-        """Return a text for each difference between two schemas that needs a migration."""
+    def objects(self, text: str) -> dict[str, str]:
+        """Return the definition of each object of a schema."""
+
+    def doubts(self) -> list[str]:
+        """Return a warning for each place in the class's schema that will make statements fail."""
+
+    def obstacles(self, old: str, new: str, declared: str) -> Sequence[str]:
+        """Return a text for each difference between `old` and `merged` that a higher version can't make."""
+
+    def merged(self, old: str, new: str, declared: str) -> str:
+        """Return the schema `new`, with what scripts have made on their way from `declared` to `old`."""
 
     def extend(self, old: str, new: str) -> None:
         """
@@ -149,6 +158,9 @@ class Store(Nested, Protocol):
     def repair(self, sql: str) -> int:
         """Run an operator's statement in the open transaction. Return how many rows it has changed."""
 
+    def run_script(self, script: Any) -> int:
+        """Run a `Script` as a transaction. Return how many rows it has changed. :raises DatabaseError:"""
+
     def chunks(self) -> Iterator[bytes]:
         """Return the content as it is now."""
 
@@ -161,11 +173,11 @@ class Store(Nested, Protocol):
     def new_file(self, directory: str | None) -> Any:
         """Return a file for `begin_migration`. Call this before the fork."""
 
-    def begin_migration(self, old: Any, file: Any, alive: Callable[[], None]) -> None:
-        """Begin with a copy of the old content, or with the declared tables if that is None. Allow any change."""
+    def begin_migration(self, old: Any, file: Any, text: str, alive: Callable[[], None]) -> None:
+        """Begin with a copy of the old content, or with the tables of `text` if that is None. Allow any change."""
 
-    def end_migration(self, alive: Callable[[], None]) -> bytes:
-        """Return what `adopt` needs. :raises ValueError: the tables aren't as declared."""
+    def end_migration(self, text: str, alive: Callable[[], None]) -> bytes:
+        """Return what `adopt` needs. :raises ValueError: the tables aren't as `text` declares them."""
 
     def adopt(self, file: Any, description: bytes) -> None:
         """Take over the rows that a migration has written to `file`, even if it ran in a child process."""
@@ -320,7 +332,13 @@ def constants_of(kind: Any, part: Part) -> dict[str, bytes]:
         text, max_bytes, objects = new_store(kind).declared()
     except DatabaseError as error:
         raise TypeError(f"{part.title}: {error}") from None
-    values = {SQL: text, MAX_BYTES: max_bytes, **{f"{SQL} {name}": each for name, each in objects.items()}}
+    # The order of the keys is in the bytes of entries.
+    return {SQL: b"", MAX_BYTES: msgspec.msgpack.encode(max_bytes)} | table_constants(text, objects)
+
+
+def table_constants(text: str, objects: Mapping[str, str]) -> dict[str, bytes]:
+    """Return the items of `Schema.constants` for a schema and its objects."""
+    values = {SQL: text, **{f"{SQL} {name}": each for name, each in objects.items()}}
     return {key: msgspec.msgpack.encode(value) for key, value in values.items()}
 
 

@@ -132,7 +132,11 @@ class Restored(NamedTuple):
 class Restoring:
     """Builds a replica's state from the chunks of a snapshot. `finish` then passes it to `install`."""
 
-    def __init__(self, lineage: Lineage, files: Files | None, install: Callable[[Restored], None]) -> None:
+    def __init__(
+        self, lineage: Lineage, files: Files | None, install: Callable[[Restored], None], with_tables: bool = True
+    ) -> None:
+        """:param with_tables: see `Lineage.running`."""
+        self._with_tables = with_tables
         self._lineage, self._files, self._install = lineage, files, install
         self._head: Head | None = None
         self._kind = lineage.newest
@@ -153,7 +157,7 @@ class Restoring:
     def _begin(self, head: Head) -> None:
         lineage, active = self._lineage, head.in_force
         if active is not None:
-            self._kind = lineage.running(active.schemas)
+            self._kind = lineage.running(active.schemas, self._with_tables)
             if active.level >= Level.V0_3:
                 own = lineage.schemas(self._kind)
                 is_upgrade = any(own[path].is_ahead_of(each) for path, each in active.schemas.items())

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Iterable
 from typing import Any
 
+from txraft.errors import WrongVersion
 from txraft.typed.model.machine import Machine
 from txraft.typed.replica.chunks import Head, heads
 from txraft.typed.versions.migration import lineage_of
@@ -23,11 +25,27 @@ def require_fit(machine: type[Machine], first_chunk: bytes | None, log: Iterable
     :raises WrongVersion: the server can't start with this data. It would give the same message.
     :raises ValueError: the chunk or an entry isn't of a typed machine.
     """
-    active_schemas(machine, first_chunk, log)
+    likely, *others = _possible_schemas(machine, first_chunk, log)
+    for schemas in others:
+        with contextlib.suppress(WrongVersion):
+            lineage_of(machine).running(schemas)
+            return
+    if likely:
+        lineage_of(machine).running(likely)
 
 
 def active_schemas(machine: Any, first_chunk: bytes | None, log: Iterable[tuple[int, bytes]]) -> dict[str, Schema]:
-    """Do what `require_fit` does. Return the schemas that are active after the log, by path; none for a new cluster."""
+    """
+    Return the schemas that are active after the log, by path; none for a new cluster.
+
+    This checks like `require_fit`, except for the tables: the cluster may have a script that this log lacks.
+    """
+    return _possible_schemas(machine, first_chunk, log)[0]
+
+
+def _possible_schemas(
+    machine: Any, first_chunk: bytes | None, log: Iterable[tuple[int, bytes]]
+) -> list[dict[str, Schema]]:
     head = Head(0, 0, 0, None) if first_chunk is None else heads.decode(first_chunk)
     return require_log_fit(lineage_of(machine), head.in_force, head.switches, log)
 

@@ -14,6 +14,7 @@ from typing import Any, Union, cast
 import msgspec
 
 from txraft.core.levels import Level
+from txraft.errors import WrongVersion
 from txraft.typed.calls.methods import (
     Signature,
     call_type,
@@ -41,6 +42,7 @@ from txraft.typed.versions.additions import Added
 from txraft.typed.versions.migration import Lineage
 from txraft.typed.versions.run_migration import copy_as
 from txraft.typed.versions.schemas import PART, ActiveVersion, Schema, Upgrade, follow, upgrades, without_new_revision
+from txraft.typed.versions.scripts import differences
 
 
 class RunningClass:
@@ -60,7 +62,7 @@ class RunningClass:
         if files is not None:
             files.use(store_in(machine))
         self.modules, self.layout = lineage.modules_of(kind), layout_of(kind)
-        self.schemas = lineage.schemas(kind)
+        self.lineage, self.schemas = lineage, lineage.schemas(kind)
         self.versions = {path: schema.version for path, schema in self.schemas.items()}
         self.objects, self.image = parts_in(machine), image_of(kind)
 
@@ -170,6 +172,23 @@ class RunningVersion:
 
     def _constant(self, transactions: Transactions, key: str) -> Any:
         return msgspec.msgpack.decode(self.schemas[transactions.path].constants[key])
+
+    @functools.cached_property
+    def table_refusal(self) -> str:
+        """See `MachineExtras`."""
+        try:
+            if self.transactions is not None:
+                self.running.lineage.running(self.schemas)
+        except WrongVersion as error:
+            return str(error)
+        return ""
+
+    @functools.cached_property
+    def table_differences(self) -> list[str]:
+        """See `MachineExtras`. The additions of a higher version are on their way, so they don't count."""
+        if self.transactions is None or (self.numbers != self.running.versions and not self.table_refusal):
+            return []
+        return differences(self.schemas[self.transactions.path], self.running.schemas[self.transactions.path])
 
     def make_tables(self, before: RunningVersion) -> None:
         """Create or extend the tables, as this version declares them. This server's class may declare later ones."""

@@ -142,16 +142,18 @@ class Lineage:
         prefix = own.removesuffix(newest) if own.endswith(f".{newest}") else ""
         return {name: name.removeprefix(prefix) for name in (code.modules if code else ())} | {own: newest}
 
-    def running(self, active: Mapping[str, Schema]) -> Any:
+    def running(self, active: Mapping[str, Schema], with_tables: bool = True) -> Any:
         """
         Return the class that applies entries while these schemas are active: the oldest with at least their version.
 
+        :param with_tables: False: ignore the tables of a `Database`, since a later script may change them.
         :raises WrongVersion: that class can't take over data with these schemas.
         """
         version = active[""].version
         machine = next((each for each in self._classes if version_of(each) >= version), self.newest)
+        obstacles = _obstacles_of(machine) if with_tables else None
         try:
-            require_all_compatible(self.newest.__name__, self._schemas[machine], active, _obstacles_of(machine))
+            require_all_compatible(self.newest.__name__, self._schemas[machine], active, obstacles)
         except WrongVersion as error:
             following = self.following(machine)
             if following is not None:
@@ -225,7 +227,7 @@ def skipped_migrations(machine: Any, version: int) -> Iterator[str]:
 
 
 def _obstacles_of(machine: Any) -> Obstacles:
-    return lambda old, new: new_store(machine).obstacles(old, new)
+    return lambda *schemas: new_store(machine).obstacles(*schemas)
 
 
 def _schemas_of(machine: Any) -> dict[str, Schema]:

@@ -24,11 +24,11 @@ from twisted.logger import Logger
 from txraft.core.levels import Level
 from txraft.errors import WrongVersion
 from txraft.typed.calls.methods import STOPPING, lines_of, tags_of
-from txraft.typed.calls.prefixes import FLOOR, FROM_LEADER, REPAIR, SWITCH, UPGRADE
+from txraft.typed.calls.prefixes import FLOOR, FROM_LEADER, REPAIR, SCRIPT, SWITCH, UPGRADE
 from txraft.typed.model.machine import Machine, has_store
 from txraft.typed.model.numbering import renumbered
 from txraft.typed.model.parts import full_name, parts_in, set_state, state_of
-from txraft.typed.model.stores import Store, fingerprinted, new_store, store_in, transactions_of
+from txraft.typed.model.stores import Store, fingerprinted, new_store, store_in, store_path, transactions_of
 from txraft.typed.snapshots.digest import METHOD
 from txraft.typed.snapshots.image import PIECE_BYTES, PIECE_ITEMS, Reader, image_of
 from txraft.typed.values.encoding import Codec
@@ -36,6 +36,7 @@ from txraft.typed.values.types import reads
 from txraft.typed.versions.migration import Lineage, Migration, title_of, version_of
 from txraft.typed.versions.run_migration import Alive, copy_as, migrate
 from txraft.typed.versions.schemas import ActiveVersion, Method, Schema, follow, upgrades, without_new_revision
+from txraft.typed.versions.scripts import Script, after_script, after_upgrade, digest_of_tables, script_in, sql_in
 
 if TYPE_CHECKING:
     from txraft.typed.state_machine import TypedStateMachine
@@ -298,14 +299,16 @@ class Attempt:
         old._position = self._position
         with contextlib.ExitStack() as closing:
             rows, store = self._old_rows(old, closing), store_in(successor.machine)
+            # By now, this server's class may declare what a later script has made.
+            text = "" if store is None else sql_in(self._active.parts[store_path(migration.new)])
             if store is not None:
                 closing.callback(store.close)
-                store.begin_migration(rows, self._file, alive)
+                store.begin_migration(rows, self._file, text, alive)
             chunks = migrate(migration, old, successor.machine, alive)
             if (old_store := store_in(old)) is not None and old_store.trouble is not None:
                 # The old database has failed, and the user's method has caught the exception.
                 raise old_store.trouble
-            described = b"" if store is None else store.end_migration(alive)
+            described = b"" if store is None else store.end_migration(text, alive)
             parts = sorted(successor.digest(_now_and_then(alive)).items())
         digest = hashlib.blake2b(msgspec.msgpack.encode(parts), digest_size=16).hexdigest()
         return described, chunks, f"{METHOD}:{digest}"
@@ -445,7 +448,7 @@ def _storable(text: str) -> str:
 
 def _migration_for(lineage: Lineage, running: Any, version: int, begin: Begin) -> Migration:
     """:raises WrongVersion: these classes can't repeat a migration that the log has."""
-    migration = lineage.between(running, lineage.running(begin.schemas))
+    migration = lineage.between(running, lineage.running(begin.schemas, with_tables=False))
     if migration is None:
         raise WrongVersion(
             f"the log of this server migrates {lineage.newest.__name__} from version {version} to "
@@ -497,20 +500,34 @@ def _accepts(new: Method, old: Method, count: int) -> bool:
 
 def require_log_fit(
     lineage: Lineage, active: ActiveVersion | None, switches: Switches, log: Iterable[tuple[int, bytes]]
-) -> dict[str, Schema]:
-    """Return the schemas that are active after the log, by path. See `txraft.typed.replica.offline_checks`."""
-    schemas = active.schemas if active else {}
-    running = lineage.running(schemas) if schemas else lineage.newest
-    for after, begin in changes_of_version(schemas, switches, log):
-        running = _migration_for(lineage, running, schemas[""].version, begin).new if begin else lineage.running(after)
-        schemas = after
-    return schemas
+) -> list[dict[str, Schema]]:
+    """
+    Return the schemas that may be active after the log, by path. This compares no tables.
+
+    Only the rows tell whether a script has failed despite its trial. So there may be several, the most likely first.
+    """
+    possible = [active.schemas if active else {}]
+    running = lineage.running(possible[0], with_tables=False) if active else lineage.newest
+    for after, cause in changes_of_version(possible[0], switches, log):
+        if isinstance(cause, Begin):
+            running, possible = _migration_for(lineage, running, possible[0][""].version, cause).new, [after]
+        elif cause is None:
+            running = lineage.running(after, with_tables=False)
+            stored = possible if has_store(running) else ()
+            possible = [*filter(None, (after_upgrade(each, after, new_store(running)) for each in stored))] or [after]
+        elif has_store(running) and (path := store_path(running)) in after:
+            fitting = [each for each in possible if digest_of_tables(each[path]) == cause.before]
+            for each in fitting[:1]:
+                possible.insert(0, each | {path: after_script(each[path], cause.after, new_store(running))})
+            # A script whose trial saw the result of an earlier one proves that this has succeeded.
+            possible = possible[: possible.index(fitting[0], 1) + 1] if fitting else possible
+    return possible
 
 
 def changes_of_version(
     schemas: dict[str, Schema], switches: Switches, log: Iterable[tuple[int, bytes]]
-) -> Iterator[tuple[dict[str, Schema], Begin | None]]:
-    """Yield the schemas that each change in a log activates, and its `Begin` if it is a migration."""
+) -> Iterator[tuple[dict[str, Schema], Begin | Script | None]]:
+    """Yield the declared schemas after each change in a log, with its entry if it is a migration or a script."""
     pending = (switches.pending.position[0], switches.pending.begin) if switches.pending else None
     for index, data in log:
         versions = {path: each.version for path, each in schemas.items()}
@@ -525,7 +542,10 @@ def changes_of_version(
                 pending = None
             continue
         pending = None
-        if data.startswith(UPGRADE) and not data.startswith((FROM_LEADER, FLOOR, REPAIR)):
+        if data.startswith(SCRIPT):
+            if (script := script_in(data)).before:
+                yield schemas, script
+        elif data.startswith(UPGRADE) and not data.startswith((FROM_LEADER, FLOOR, REPAIR)):
             upgrade = upgrades.decode(data[len(UPGRADE) :])
             if upgrade.applies_to(schemas):
                 schemas = {path: each.schema for path, each in {"": upgrade, **upgrade.parts}.items()}

@@ -31,12 +31,16 @@ from txraft.typed.snapshots.digest import outline_of
 from txraft.typed.values.encoding import Codec, parts_of, why_unencodable
 from txraft.typed.values.records import Classes, classes_in
 from txraft.typed.values.types import Description, describe, reads, show
+from txraft.typed.versions.scripts import has_had_tables, objects_in, scripted_in, sql_in
 
 PART = "part"
 
 MIGRATE = "Undo this, or write a migration: see docs/deploy.md#migrations"
 
-Obstacles = Callable[[str, str], Sequence[str]]
+_BY_SCRIPT = "first change the tables to what the class declares, with `raftctl sql --write --file SCRIPT`"
+_ON_SCRIPTS = "a backup from before a script needs the release of that time; see docs/database.md#change-the-schema"
+
+Obstacles = Callable[[str, str, str], Sequence[str]]
 """See `Store.obstacles`."""
 
 
@@ -240,7 +244,7 @@ def require_compatible(
 
     :param name: the name of the class, for messages. That of a part is followed by the path.
     :param may_differ: whether the class may have changed although its version is the same.
-    :param obstacles: returns the changes of tables that need a migration. None: each change needs one.
+    :param obstacles: returns the changes of tables that need a migration. None: don't compare the tables.
     :param machine_version: for a part, the active version of its machine.
     :raises WrongVersion: it can't. The message says why, and what to do.
     """
@@ -254,7 +258,7 @@ def require_compatible(
     if own.revision < active.revision:
         raise WrongVersion(f"the cluster uses {name} as a later release of txraft has it. Upgrade txraft here")
     may_differ |= own.revision > active.revision
-    of_store = [*_changes_of_store(active.constants, own.constants, obstacles)]
+    of_store = [*_changes_of_tables(active, own, obstacles)]
     changes = [*_changes(active, own), *of_store]
     # If the tables need a migration, don't advise the user to raise the version. That alone wouldn't help.
     may_differ |= not all(is_compatible for _, is_compatible in of_store)
@@ -265,11 +269,13 @@ def require_compatible(
         raise WrongVersion(
             f"{name} has changed, but {whose} is still {version}: {'; '.join(text for text, _ in changes)}. "
             f"Write `version = {version + 1}` in the class {machine}, or undo the change"
+            + (f", or {_BY_SCRIPT}; {_ON_SCRIPTS}" if changes == of_store else "")
         )
     problems = [text for text, is_compatible in changes if not is_compatible]
     if problems:
         what = f"version {new} of {name} can't replace version {old}" if new > old else f"{name} can't change like this"
-        raise WrongVersion(f"{what}: {'; '.join(problems)}. {MIGRATE}")
+        advice = f"Either {_BY_SCRIPT}, or write a migration; {_ON_SCRIPTS}" if of_store else MIGRATE
+        raise WrongVersion(f"{what}: {'; '.join(problems)}. {advice}")
 
 
 def _changes(old: Schema, new: Schema) -> Iterator[tuple[str, bool]]:
@@ -287,23 +293,21 @@ def _changes(old: Schema, new: Schema) -> Iterator[tuple[str, bool]]:
     for name in sorted(old.constants.keys() & new.constants):
         if old.constants[name] != new.constants[name] and not is_of_store(name) and name != REVISION:
             yield _change(*(f"{name} = {_any.decode(each.constants[name])!r}" for each in (old, new))), False
+    limits = [f"max_bytes={_any.decode(it.constants[MAX_BYTES])}" for it in (old, new) if MAX_BYTES in it.constants]
+    if len(limits) == 1:
+        yield _change(*("Database" if SQL in each.constants else None for each in (old, new))), False
+    elif len({*limits}) == 2:
+        yield _change(*limits), True
     if old.wakes != new.wakes:
         yield _change(*("wake()" if each.wakes else None for each in (old, new))), new.wakes
 
 
-def _changes_of_store(
-    old: Mapping[str, bytes], new: Mapping[str, bytes], obstacles: Obstacles | None
-) -> Iterator[tuple[str, bool]]:
-    tables = []
-    for name in sorted(filter(is_of_store, {*old, *new} - {SQL})):
-        was, now = (_any.decode(each[name]) if name in each else None for each in (old, new))
-        if was != now and name == MAX_BYTES:
-            yield _change(f"max_bytes={was}", f"max_bytes={now}"), True
-        elif was != now:
-            tables.append(_change(was, now))
-    problems: Sequence[str] = tables
-    if tables and obstacles is not None and SQL in old and SQL in new:
-        problems = obstacles(_any.decode(old[SQL]), _any.decode(new[SQL]))
+def _changes_of_tables(old: Schema, new: Schema, obstacles: Obstacles | None) -> Iterator[tuple[str, bool]]:
+    if obstacles is None or SQL not in old.constants.keys() & new.constants or has_had_tables(old, new):
+        return
+    was, now = objects_in(old), objects_in(new)
+    tables = [_change(was.get(name), now.get(name)) for name in sorted(was | now) if was.get(name) != now.get(name)]
+    problems = obstacles(sql_in(old), sql_in(new), scripted_in(old).declared)
     yield from ((text, not problems) for text in problems or tables)
 
 
