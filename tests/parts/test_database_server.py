@@ -199,7 +199,7 @@ def test_health_names_a_stale_index_until_a_migration_has_rebuilt_it():
     for table in ("parcels", "partial", "plain"):
         log.call(Weights.write, f"INSERT INTO {table} VALUES ('A')")
     [(code, sentence)] = after_restart()
-    assert (code, "plain" in sentence, "run REINDEX in a @migration" in sentence) == ("stale_index", False, True)
+    assert (code, "plain" in sentence, "run `raftctl sql --write REINDEX`" in sentence) == ("stale_index", False, True)
     assert "table parcels (row 2 missing from index sqlite_autoindex_parcels_1), partial (" in sentence
     copy = TypedStateMachine(Weights)
     copy.restore(log.replica.snapshot())
