@@ -156,3 +156,10 @@ def test_rounds_of_reads_overlap_at_a_distance_and_each_needs_its_own_answer(rou
     assert leader.ready().reads == [(1, 2)]
     answer(leader, "2", 3, round=2)
     assert leader.ready().reads == [(2, 3)]
+
+
+def test_a_backlog_of_slow_commands_does_not_add_up_to_a_longer_excuse():
+    follower = following(unapplied=1)
+    for _ in range(3):
+        follower.was_busy(100)
+    assert ticks_in_role(follower) <= TIMEOUT

@@ -105,3 +105,29 @@ def test_a_server_of_an_earlier_version_need_not_confirm() -> None:
     network.run()
     send_for(network, one, 3 * SILENCE_S)
     assert network.attempts == ["s2"]
+
+
+def test_only_a_refused_connection_to_a_server_without_a_link_counts_as_a_closed_port() -> None:
+    network = Network()
+    one, _ = pair(network)
+    network.link("s1", "s2").cut()
+    network.link("s2", "s1").cut()
+    network.advance(6)
+    del network.listening["s2"]
+    network.link("s1", "s2").cut()
+    network.run()
+    network.advance(0.01)
+    assert one.closed_ports == []
+    network.link("s2", "s1").cut()
+    network.run()
+    assert one.closed_ports == ["s2"]
+
+
+def test_only_an_unfinished_message_is_reported_as_arriving() -> None:
+    network = Network()
+    one, two = pair(network)
+    send_for(network, one, 0.1)
+    assert two.arriving == []
+    network.link("s1", "s2").write(b"\0\0")
+    network.run()
+    assert two.arriving == ["s1"]

@@ -184,8 +184,8 @@ def assert_within(found: list[float], budgets: list[int]) -> None:
 @pytest.mark.parametrize(
     ("method", "asked", "budgets"),
     [
-        ("propose", 0, [125, 73, 73]),
-        ("propose", 1, [153, 151, 73]),
+        ("propose", 0, [150, 102, 102]),
+        ("propose", 1, [165, 154, 102]),
         ("read", 0, [73, 0, 30]),
         ("read", 1, [58, 61, 30]),
     ],

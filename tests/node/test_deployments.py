@@ -441,3 +441,20 @@ def test_each_acknowledged_result_outlasts_deployments_in_both_ways_under_faults
     world.goes_on()
     amounts.clear()
     world.check(last)
+
+
+def test_the_switch_waits_for_a_whole_timeout_although_a_killed_leader_is_replaced_at_once():
+    world = with_a_past()
+    leader = world.cluster.elect().raft.server_id
+    for name in world.ids:
+        if name != leader:
+            world.deploy(name, capped)
+    world.run(5)
+    old, count = world.active(leader), world.cluster.leader_count
+    world.cluster.crash(leader, keep="all")
+    assert world.cluster.run_until(lambda: world.cluster.leader_count > count, 0.1)
+    successor = world.cluster.leader()
+    # A real link is known to be closed.
+    successor._transport.link_status = lambda name: "closed" if name == leader else "connected"
+    assert not world.cluster.run_until(lambda: world.active(successor.raft.server_id) != old, 0.2)
+    assert world.cluster.run_until(lambda: world.active(successor.raft.server_id) != old, 0.3)

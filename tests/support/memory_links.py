@@ -239,6 +239,8 @@ class Server:
             MAX_QUEUE_BYTES,
             random.Random(1),
         )
+        self.arriving, self.closed_ports = [], []
+        self.transport.watch_links(self.arriving.append, self.closed_ports.append)
         self.transport.set_peers([Contact(peer) for peer in peers.split()])
         self.transport.advertise(Addresses(f"{server_id}:client", f"{server_id}:admin"))
         self.transport.start(

@@ -237,8 +237,8 @@ class Config:
         MILLISECONDS,
         "150",
         "A server that hears nothing from a leader for this long campaigns to become leader. The actual timeout is "
-        "random, between min_election_timeout and max_election_timeout. Raise both if the leader changes although no "
-        "server has failed.",
+        "random, between min_election_timeout and max_election_timeout. Both grow by themselves for a distant "
+        "peer. Raise them if the leader changes although no server has failed.",
         section="Elections and heartbeats",
     )
     max_election_timeout: int = key(
@@ -247,8 +247,7 @@ class Config:
     election_rpc_timeout: int = key(
         MILLISECONDS,
         "70",
-        "A candidate repeats a request for a vote after this long without an answer. Raise it if the round trip "
-        "between servers takes longer.",
+        "A candidate repeats a request for a vote after this long without an answer. It grows for a distant peer.",
     )
     heartbeat_rate: int = key(
         MILLISECONDS,
@@ -259,8 +258,7 @@ class Config:
     heartbeat_rpc_timeout: int = key(
         MILLISECONDS,
         "70",
-        "A leader sends entries again after this long without an answer. Raise it if the round trip between servers "
-        "takes longer.",
+        "A leader sends entries again after this long without an answer. It grows for a distant peer.",
     )
     http_server_port: int | None = key(
         PORT_OR_OFF,

@@ -197,7 +197,7 @@ class Follower(Role):
             # With other entries after those, this leader's time could be ahead of them. See `Raft.elapsed_ms`.
             raft.elapsed_ms = message.elapsed_ms
         # The leader only tells of a commit, and has just had an answer.
-        is_notice = not message.entries.runs and message.leader_commit > raft.commit_index and not self._quiet_ticks
+        is_notice = not message.entries.runs and message.leader_commit > raft.commit_index and self._quiet_ticks <= 1
         raft.commit_to(min(message.leader_commit, proved_index))
         # New entries are acknowledged when they are durable. Without new entries the answer leaves now.
         self._must_answer |= not changed and not is_notice

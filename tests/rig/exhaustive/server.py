@@ -295,7 +295,7 @@ def _forget_time(raft: Raft) -> None:
     raft.leaderless_ticks, raft.liveness = 0, Liveness(SETTINGS)
     vars(role).pop("_ticks", None)
     if isinstance(role, Follower):
-        role.silence, role._quiet_ticks = Silence(), min(role._quiet_ticks, 1)
+        role.silence, role._quiet_ticks = Silence(), 2 * bool(role._quiet_ticks)
         role.timeout_ticks, role._is_hurried = raft.election_timeout(), False
     if raft.write_age_ticks is not None:
         raft.write_age_ticks = 0

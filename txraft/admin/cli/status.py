@@ -43,8 +43,9 @@ def add_members_arguments(parser: argparse.ArgumentParser) -> None:
     parser.description = (
         "List the members of the cluster, as the leader knows them. Voters other than the leader are its followers; "
         "learners have no vote. 'match index' is the last entry that a member has on disk, 'lag' the number of entries "
-        "that it lacks, and 'silent s' the seconds since it last answered the leader. 'version' is its release of "
-        "txraft. The last columns have its version of the state machine, and whether it runs the active code."
+        "that it lacks, and 'silent s' the seconds since it last answered the leader. 'rtt ms' is the round trip "
+        "from the leader, without load. 'version' is its release of txraft. The last columns have its version of the "
+        "state machine, and whether it runs the active code."
     )
     connection.add_arguments(parser)
 
