@@ -34,7 +34,7 @@ def refuse(leader, sender: str, prev: int, hint: str, match_index: int = 0) -> N
 
 class TestFollower:
     @pytest.mark.parametrize(
-        ("ticks", "leader_commit", "round_", "answers"), [(0, 2, 0, 0), (1, 2, 0, 1), (0, 1, 0, 1), (0, 2, 1, 1)]
+        ("ticks", "leader_commit", "round_", "answers"), [(0, 2, 0, 0), (2, 2, 0, 1), (0, 1, 0, 1), (0, 2, 1, 1)]
     )
     def test_only_the_notice_of_a_commit_right_after_an_answer_gets_none(self, ticks, leader_commit, round_, answers):
         follower = make_server(term=1)

@@ -283,7 +283,6 @@ class Slowness(SynchronousTestCase):
     def test_a_server_that_never_sends_a_hello_times_out(self) -> None:
         """N04"""
         self.network.link("s1", "s2").cut()
-        self.network.advance(0.04, step=0.01)
         while not self.network.waiting:
             self.network.clock.advance(0.01)
         ends = len(self.network.ends)

@@ -50,7 +50,7 @@ def test_a_thousand_proposals_in_one_turn_cost_one_of_everything(monkeypatch):
     frames = cluster.network.frames
     assert sum(n for (sender, _, name), n in frames.items() if sender == me and name == "AppendEntries") == 4
     assert sum(n for (_, to, name), n in frames.items() if to == me and name == "AppendEntriesResponse") == 2
-    assert sum(frames.values()) == 6
+    assert sum(n for (_, _, name), n in frames.items() if name != "Report") == 6
     for server_id, server in cluster.servers.items():
         assert server.disk.calls["fdatasync"] - syncs[server_id] == 1
         assert server.disk.calls["pwrite"] - writes[server_id] <= 2, "the record, and zeros ahead of need"

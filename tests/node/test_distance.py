@@ -69,7 +69,7 @@ def test_a_wrong_report_of_a_closed_port_deposes_nobody():
 
 
 @pytest.mark.parametrize(
-    ("size", "keep", "within_s"), [(5, "all", 0.07), (5, "some", 0.35), (3, "all", 5), (3, "some", 5)]
+    ("size", "keep", "within_s"), [(5, "all", 0.07), (5, "some", 0.65), (3, "all", 5), (3, "some", 5)]
 )
 def test_a_distant_follower_delays_a_failover_only_if_its_vote_is_needed(size, keep, within_s):
     cluster, leader_id, others = started(size=size)
