@@ -7,7 +7,6 @@ from functools import partial
 from typing import Any, Generic, TypeVar, cast
 
 from twisted.internet.defer import Deferred
-from twisted.internet.endpoints import HostnameEndpoint
 from twisted.internet.interfaces import IStreamClientEndpoint
 from twisted.internet.protocol import Factory, Protocol, connectionDone
 from twisted.internet.task import deferLater
@@ -19,7 +18,7 @@ from txraft.client.driver import Driver, Link, Start, news_of, result_of
 from txraft.client.protocol import CONNECT_S, TIMEOUT_S
 from txraft.client.remote import LoopCaller, part_for
 from txraft.client.signatures import AnyClient, TwistedClient, typed_like
-from txraft.net.tcp import tune, why_lost, why_not_connected, write_now
+from txraft.net.tcp import host_endpoint, tune, why_lost, why_not_connected, write_now
 
 M = TypeVar("M")
 R = TypeVar("R")
@@ -116,7 +115,7 @@ class DeferredClient(Generic[M]):
         self._driver.close(why)
 
     def _connect(self, link: Link, host: str, port: int) -> None:
-        endpoint = self._secure(HostnameEndpoint(self._reactor, host, port, timeout=CONNECT_S))
+        endpoint = self._secure(host_endpoint(self._reactor, host, port, CONNECT_S))
         attempt = endpoint.connect(Factory.forProtocol(lambda: _Connection(link)))
         link.abort = attempt.cancel
         attempt.addErrback(lambda failure: link.lost(why_not_connected(failure.value)))

@@ -10,12 +10,15 @@ import sys
 from collections.abc import Callable
 from typing import Any
 
+from twisted.internet.abstract import isIPAddress, isIPv6Address
+from twisted.internet.endpoints import HostnameEndpoint
 from twisted.internet.error import ConnectError, UnknownHostError
 from twisted.internet.error import TimeoutError as ConnectTimeout
 from twisted.internet.interfaces import (
     IAddress,
     IListeningPort,
     ISSLTransport,
+    IStreamClientEndpoint,
     IStreamServerEndpoint,
     ISystemHandle,
     ITCPTransport,
@@ -158,6 +161,13 @@ def describe_address(address: IAddress | None) -> tuple[str, str]:
     """Return the host and `host:port` of a connection's other end."""
     host, port = getattr(address, "host", None), getattr(address, "port", None)
     return (host, format_address(host, port)) if host and port else (str(address), str(address))
+
+
+def host_endpoint(reactor: Any, host: str, port: int, timeout_s: float) -> IStreamClientEndpoint:
+    """Return the endpoint for a host name or an IP address. It reports a refused connection at once."""
+    # Twisted reports a failure only when it would try the host's next address, which is after 300 ms by default.
+    next_address_s = 0.001 if isIPAddress(host) or isIPv6Address(host) else 0.02
+    return HostnameEndpoint(reactor, host, port, timeout=timeout_s, attemptDelay=next_address_s)
 
 
 def listen_now(endpoint: IStreamServerEndpoint, factory: Factory) -> IListeningPort:

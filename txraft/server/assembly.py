@@ -14,7 +14,6 @@ import attrs
 from twisted.application.internet import TCPServer
 from twisted.application.service import MultiService, Service
 from twisted.internet.defer import Deferred
-from twisted.internet.endpoints import HostnameEndpoint
 from twisted.internet.interfaces import IProtocolFactory, IStreamClientEndpoint
 from twisted.internet.threads import deferToThreadPool
 
@@ -39,6 +38,7 @@ from txraft.net.listening import ReservedPort, unchanged
 from txraft.net.open_files import Peers
 from txraft.net.peers import MIN_HANDSHAKE_S, PeerTransport
 from txraft.net.refused import FILE as REFUSED_FILE
+from txraft.net.tcp import host_endpoint
 from txraft.node import RaftNode
 from txraft.node.belonging import restored_alone
 from txraft.node.forking import Forker
@@ -563,6 +563,6 @@ def client_endpoint(
 
     def endpoint(server_id: str) -> IStreamClientEndpoint:
         host, port = parse_address(server_id, default_port)
-        return HostnameEndpoint(reactor, host, port, timeout=timeout_s)
+        return host_endpoint(reactor, host, port, timeout_s)
 
     return endpoint
