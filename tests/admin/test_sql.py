@@ -13,6 +13,8 @@ from twisted.internet.defer import succeed
 from tests.support.admin_stub import SimulatedServers
 from tests.support.http import Admin
 from tests.support.stored import Shop
+from tests.support.typed_log import Log
+from txraft import migration
 from txraft.admin.cli import connection, raftctl, sql_writing
 from txraft.admin.cli.screen import Screen
 from txraft.core.levels import Level
@@ -244,3 +246,16 @@ def test_beside_release_0_5_only_single_statements_run(site, monkeypatch):
         assert "need txraft 0.6 on all members, and old" in site.raftctl("sql", "--write", *words)[2]
     assert site.raftctl("sql", "--write", "UPDATE orders SET amount = 7;") == (0, "Changed 2 rows.\n", "")
     assert site.amounts() == [[7]] * 3
+
+
+def test_the_schema_stays_while_a_migration_waits(site):
+    class Next(Shop):
+        version = 2
+
+        @migration
+        def convert(self, old: Shop) -> None:
+            pass
+
+    site.admin.operations.sql._machine = Log(Next, Shop).replica
+    answer = site.admin.post("/v1/sql/write", {"sql": "DROP INDEX by_customer"})
+    assert (answer.code, "or a migration" in str(answer.json)) == (400, True)

@@ -130,7 +130,7 @@ def tried(machine: object, script: Script, limit_s: float, is_child: bool = Fals
     original = store_of(machine)
     from txraft.parts.database import store, trial
 
-    limits = (limit_s,) if is_child else (min(limit_s, store.QUERY_S), store.QUERY_WALL_S)
+    limits = (limit_s,) if is_child else (min(limit_s, store.QUERY_S), original.query_wall_s)
     return trial.Trial(original, *limits).run(script)
 
 

@@ -14,6 +14,7 @@ from txraft.parts.database.counters import Counters
 from txraft.parts.database.tokens import quoted, shown, spans, words
 from txraft.typed.versions.scripts import Script
 
+_CLOCK_ROWS = 16
 _SCHEMA_VERBS = {"create", "alter", "drop", "reindex"}
 _ROW_VERBS = {"insert", "replace", "update", "delete", "with", "select", "values"}
 _BEGIN = re.compile(r"begin( deferred| immediate| exclusive)?( transaction)?|start transaction")
@@ -102,8 +103,8 @@ def run(connection: Connection, script: Script, execute: Callable[[str, Any], St
                 where = f"row {number}: " if script.rows else _at(line + within)
                 raise type(error)(f"{where}{error}") from None
             changed += 0 if statement.changes_schema else connection.raw.changes()
-            # SQLite asks only during a long statement.
-            if connection.is_late():
+            # SQLite asks only during a long statement. Reading the clocks costs more than a row.
+            if number % _CLOCK_ROWS == 1 and connection.is_late():
                 raise DatabaseError("the trial was interrupted")
     return changed
 

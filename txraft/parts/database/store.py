@@ -381,7 +381,12 @@ class Store:
 
     def begin_query(self) -> None:
         self._is_query, self._began, self.interrupted = True, None, ""
-        self._wall_s = FORKING_WALL_S if self.directory is not None and hasattr(os, "fork") else QUERY_WALL_S
+        self._wall_s = self.query_wall_s
+
+    @property
+    def query_wall_s(self) -> float:
+        """The real time for which a query or a trial may stop this server."""
+        return FORKING_WALL_S if self.directory is not None and hasattr(os, "fork") else QUERY_WALL_S
 
     def end_query(self) -> None:
         self._is_query = False
