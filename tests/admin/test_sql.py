@@ -44,6 +44,8 @@ class Site:
         self.cluster.run(1)
         self.node, self.other = (node for node in self.cluster.running() if node is not self.leader)
         self.addresses = tuple(f"{node.settings.server_id}:29998" for node in (self.node, self.other))
+        # On a busy host, even a short trial may need a child.
+        self.node.slow_queries._forker = SimpleNamespace(run=lambda job: succeed(job(None)))
         self.admin = Admin(self.cluster, self.node)
         monkeypatch.setattr(connection, "run", self._run)
 
@@ -126,7 +128,6 @@ def test_a_repair_whose_answer_is_lost_is_not_repeated(site):
 def test_a_slow_statement_runs_again_until_its_time_is_up(site, monkeypatch):
     monkeypatch.setattr(store, "QUERY_S", -1)
     slow = site.node.slow_queries
-    slow._forker = SimpleNamespace(run=lambda job: succeed(job(None)))
     counting = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 5000) SELECT {} FROM n"
     assert site.admin.post("/v1/sql", {"sql": counting.format("max(i)")}).json["rows_json"] == "[[5000]]"
     assert "Integer overflow" in site.raftctl("sql", counting.format("sum(i << 42)"))[2]
@@ -207,7 +208,6 @@ def test_a_file_that_is_no_script_is_named(site, tmp_path, capsys):
 
 def test_a_long_trial_runs_in_a_child_until_its_limit(site, monkeypatch):
     monkeypatch.setattr(store, "QUERY_S", -1)
-    site.node.slow_queries._forker = SimpleNamespace(run=lambda job: succeed(job(None)))
     endless = "(WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n) SELECT max(i) FROM n)"
     for more in ("", "; DROP INDEX by_customer"):
         err = site.raftctl("sql", "--write", f"UPDATE orders SET amount = {endless}{more}", "--time-limit", "0.02")[2]

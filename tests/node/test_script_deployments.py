@@ -8,7 +8,7 @@ from twisted.python.failure import Failure
 
 from tests.support.simulated_deployments import World, show_code
 from tests.support.tills import scripted, tabled
-from txraft.admin.operations.sql import Sql
+from txraft.admin.operations.operations import sql_of
 from txraft.admin.problems import BadRequest
 from txraft.errors import WrongVersion
 from txraft.frontend import Host
@@ -30,8 +30,8 @@ def write(world, text, name="s1"):
     async def at_once(work, _):
         return work(60)
 
-    sql, ended = Sql(Host(world.node(name), world.cluster.clock), world.node(name), at_once), []
-    sql._machine = world.cluster.servers[name].machine
+    sql, ended = sql_of(Host(world.node(name), world.cluster.clock), world.node(name)), []
+    sql._machine, sql._in_child = world.cluster.servers[name].machine, at_once
     Deferred.fromCoroutine(sql.write(text)).addBoth(ended.append)
     world.wait(lambda: ended)
     if isinstance(ended[0], Failure):

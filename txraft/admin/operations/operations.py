@@ -28,6 +28,7 @@ from txraft.admin.operations.watching import for_caller
 from txraft.admin.problems import BadRequest
 from txraft.core.change import Change
 from txraft.core.leader import Leader
+from txraft.core.levels import Level
 from txraft.core.log import EntryKind
 from txraft.core.membership import Membership
 from txraft.core.raft import Raft
@@ -77,6 +78,17 @@ def _takes_no_text(text: str) -> NoReturn:
     raise CommandRefused("the state machine takes no commands as text")
 
 
+def sql_of(host: Host, node: RaftNode) -> Sql:
+    """Return the operations on a node's database."""
+    return Sql(
+        host,
+        node.machine,
+        in_child=lambda *work: for_caller(node.slow_queries.run(*work)),
+        old_members=lambda: [] if node.upgrades.all_know(Level.V0_6) else node.upgrades.behind(Level.V0_6),
+        is_rolling=lambda: node.raft is not None and node.deployments.is_rolling(node.raft),
+    )
+
+
 class Operations:
     """What operators can do with one server. Call the methods in the reactor's thread."""
 
@@ -114,7 +126,7 @@ class Operations:
         host = Host(node, node.inspector.server.clock)
         self.application = Application(host, node.machine, forker)
         self.coordination = Coordination(host, node.machine)
-        self.sql = Sql(host, node, lambda *work: for_caller(node.slow_queries.run(*work)))
+        self.sql = sql_of(host, node)
         self.log_search = LogSearch(node, forker)
         self.method_counts = MethodCounts(node.machine)
         self._warnings = warnings

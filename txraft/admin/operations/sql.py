@@ -15,11 +15,9 @@ from twisted.internet.defer import Deferred
 
 from txraft.admin.answers import SqlRows, SqlTable, SqlTables, SqlWritten
 from txraft.admin.problems import BadRequest, CallUnknown
-from txraft.core.levels import Level
 from txraft.errors import DatabaseError, OutcomeUnknown
 from txraft.frontend import Host
 from txraft.interfaces import IMachineWithParts
-from txraft.node import RaftNode
 
 if TYPE_CHECKING:
     from txraft.parts.database.trial import Tried
@@ -37,10 +35,20 @@ class Sql:
     """
 
     def __init__(
-        self, host: Host, node: RaftNode, in_child: Callable[[Callable[[float], bytes], str], Deferred[bytes]]
+        self,
+        host: Host,
+        machine: object,
+        in_child: Callable[[Callable[[float], bytes], str], Deferred[bytes]],
+        old_members: Callable[[], list[str]],
+        is_rolling: Callable[[], bool],
     ) -> None:
-        """:param in_child: see `SlowQueries.run`."""
-        self._host, self._node, self._machine, self._in_child = host, node, node.machine, in_child
+        """
+        :param in_child: see `SlowQueries.run`.
+        :param old_members: returns the members that may have a release without scripts.
+        :param is_rolling: see `Deployments.is_rolling`.
+        """
+        self._host, self._machine, self._in_child = host, machine, in_child
+        self._old_members, self._is_rolling = old_members, is_rolling
 
     async def tables(self) -> SqlTables:
         """Return the tables and views. There are none if the machine has no database."""
@@ -96,13 +104,13 @@ class Sql:
 
         Also fails with `CallUnknown`, and like `Host.propose`.
         """
-        machine, upgrades = await self._current_machine(), self._node.upgrades
+        machine = await self._current_machine()
         from txraft.parts.database import operators
 
         with _refusing():
             script = operators.script_of(machine, sql, rows, first_row)
             # After that read, this server knows the members as well as the leader does.
-            if not upgrades.all_know(Level.V0_6) and (behind := upgrades.behind(Level.V0_6)):
+            if behind := self._old_members():
                 if script.before or script.statements[1:] or rows or dry_run or time_limit_ms != TIME_LIMIT_MS:
                     raise BadRequest(
                         f"scripts need txraft 0.6 on all members, and {', '.join(behind)} may have an earlier release. "
@@ -141,9 +149,8 @@ class Sql:
 
     def _require_calm(self, machine: Any) -> None:
         """Refuse DDL while another class is on its way. That class was checked against the present tables."""
-        raft, switching = self._node.raft, machine.switching
-        is_migrating = switching.offer or switching.pending_index
-        if is_migrating or machine.upgrade is not None or (raft and self._node.deployments.is_rolling(raft)):
+        is_migrating = machine.switching.offer or machine.switching.pending_index
+        if is_migrating or machine.upgrade is not None or self._is_rolling():
             raise BadRequest(
                 "the schema can't change during a deployment or a migration; finish that, or roll it back. "
                 "`raftctl why` says what it waits for"
