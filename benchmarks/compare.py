@@ -50,6 +50,14 @@ def described(name: str, results: list[Result]) -> str:
     return line
 
 
+def ratios_of(ours: list[Result], others: list[Result]) -> list[float]:
+    return [our.rate / other.rate for our, other in zip(ours, others, strict=True)]
+
+
+def summary(ratios: list[float], peer_name: str) -> str:
+    return f"{statistics.median(ratios):.2f} times {peer_name} ({min(ratios):.2f} to {max(ratios):.2f})"
+
+
 def by_turns(turns: list[Turn], count: int) -> list[list[Result]]:
     """Return `count` results of each cluster."""
     results: list[list[Result]] = [[] for _ in turns]
@@ -118,13 +126,14 @@ class StoreRow:
     filling: Load = FILLING
     measure: Callable[[Store, Load], Result] = measure
     length: int = 1
+    network: servers.Network = servers.LOOPBACK
     peer_name = "etcd"
 
     def txraft(self, checkout: pathlib.Path, seconds: float) -> AbstractContextManager[Turn]:
-        return self._turn(Txraft.start(self.size, checkout), seconds)
+        return self._turn(Txraft.start(self.size, checkout, self.network), seconds)
 
     def peer(self, seconds: float) -> AbstractContextManager[Turn]:
-        return self._turn(Etcd.start(self.size), seconds)
+        return self._turn(Etcd.start(self.size, network=self.network), seconds)
 
     @contextlib.contextmanager
     def _turn(self, starting: AbstractContextManager[Store], seconds: float) -> Iterator[Turn]:
@@ -180,31 +189,34 @@ class OrderRow:
     in_flight: int
     form: str = "statement"
     load: str = "order"
+    network: servers.Network = servers.LOOPBACK
     peer_name = "Postgres"
 
     @contextlib.contextmanager
     def txraft(self, checkout: pathlib.Path, seconds: float) -> Iterator[Turn]:
-        with orders.in_txraft(checkout, self.load) as callers:
+        with orders.in_txraft(checkout, self.load, self.network) as callers:
             yield calling(callers, self.in_flight, seconds)
 
     @contextlib.contextmanager
     def peer(self, seconds: float) -> Iterator[Turn]:
-        with orders.in_postgres(self.form, self.load, self.in_flight) as callers:
+        with orders.in_postgres(self.form, self.load, self.in_flight, self.network) as callers:
             yield calling(callers, self.in_flight, seconds)
 
 
+@attrs.frozen
 class FailOver:
     """The time from the kill of a leader to the next successful write, with the same election timeouts."""
 
+    network: servers.Network = servers.LOOPBACK
     name = "fail-over"
     peer_name = "etcd"
 
     def txraft(self, checkout: pathlib.Path, seconds: float) -> AbstractContextManager[Turn]:
-        return contextlib.nullcontext(lambda: self._kill(Txraft.start(3, checkout)))
+        return contextlib.nullcontext(lambda: self._kill(Txraft.start(3, checkout, self.network)))
 
     def peer(self, seconds: float) -> AbstractContextManager[Turn]:
         timeouts = f"--election-timeout={ELECTION_MS}", f"--heartbeat-interval={ELECTION_MS // 10}"
-        return contextlib.nullcontext(lambda: self._kill(Etcd.start(3, *timeouts)))
+        return contextlib.nullcontext(lambda: self._kill(Etcd.start(3, *timeouts, network=self.network)))
 
     def _kill(self, starting: AbstractContextManager[Store]) -> Result:
         with starting as store:
@@ -246,11 +258,15 @@ ROWS: dict[str, Row] = {
     "five-connections": StoreRow("five servers, 64 connections", Load(2000, connections=64), size=5),
     "fail-over": FailOver(),
 }
+DISTANT = {
+    f"{key}-1ms": ROWS[key] for key in ("order", "transaction", "orders", "by-key", "write", "read", "connections")
+}
+"""These rows also run with a round trip of 1 ms between any two hosts, as between the zones of a region."""
+ROWS |= DISTANT
 
 
 def compare(row: Row, options: argparse.Namespace) -> float | None:
     """Measure one row, and print its figures. Return the ratio, or None with `--alone`."""
-    print(row.name, flush=True)
     began = time.monotonic()
     sides = [("txraft", row.txraft(options.checkout, options.seconds))]
     if options.against:
@@ -263,26 +279,27 @@ def compare(row: Row, options: argparse.Namespace) -> float | None:
         print(described(name, own), flush=True)
     if options.alone:
         return None
-    ratios = sorted(our.rate / other.rate for our, other in zip(*results, strict=True))
-    ratio, took_s = statistics.median(ratios), time.monotonic() - began
-    print(f"    {ratio:.2f} times {sides[1][0]} ({ratios[0]:.2f} to {ratios[-1]:.2f}), in {took_s:.0f} s", flush=True)
-    return ratio
+    ratios = ratios_of(*results)
+    print(f"    {summary(ratios, sides[1][0])}, in {time.monotonic() - began:.0f} s", flush=True)
+    return statistics.median(ratios)
 
 
 def draw(ratios: dict[str, float], path: pathlib.Path) -> None:
-    """Draw a bar for each of these rows, in one panel for each peer."""
+    """Draw a bar for each of these rows, in one panel for each peer and distance."""
     import matplotlib.figure
 
     titles = {
-        "PySyncObj": "Typed calls, as a multiple of PySyncObj",
-        "Postgres": "Rows and jobs, as a multiple of Postgres",
-        "etcd": "Key-value store, as a multiple of etcd",
+        ("PySyncObj", False): "Typed calls, as a multiple of PySyncObj",
+        ("Postgres", False): "Rows and jobs, as a multiple of Postgres",
+        ("Postgres", True): "Rows and jobs, with a round trip of 1 ms",
+        ("etcd", False): "Key-value store, as a multiple of etcd",
+        ("etcd", True): "Key-value store, with a round trip of 1 ms",
     }
-    groups = {
-        title: shown
-        for peer, title in titles.items()
-        if (shown := {row.name: ratios[key] for key, row in ROWS.items() if key in ratios and row.peer_name == peer})
-    }
+    groups: dict[str, dict[str, float]] = {}
+    for panel, title in titles.items():
+        for key, row in ROWS.items():
+            if key in ratios and (row.peer_name, key in DISTANT) == panel:
+                groups.setdefault(title, {})[row.name] = ratios[key]
     heights = [len(shown) for shown in groups.values()]
     with matplotlib.rc_context({"svg.fonttype": "none", "svg.hashsalt": "txraft", "font.family": "sans-serif"}):
         figure = matplotlib.figure.Figure(figsize=(7.5, 0.6 * len(groups) + 0.3 * sum(heights)), layout="constrained")
@@ -299,7 +316,7 @@ def draw(ratios: dict[str, float], path: pathlib.Path) -> None:
         figure.savefig(path, metadata={"Date": None, "Creator": None})
 
 
-def _checkout(text: str) -> pathlib.Path:
+def checkout_in(text: str) -> pathlib.Path:
     if not pathlib.Path(text, "txraft").is_dir():
         raise argparse.ArgumentTypeError(f"{text} has no directory txraft")
     return pathlib.Path(text).resolve()
@@ -311,9 +328,9 @@ def _options() -> argparse.Namespace:
     add("row", nargs="*", help=f"any of {', '.join(ROWS)}; default: all")
     add("--turns", type=int, default=7, help="how many pairs to measure for each row; default: 7")
     add("--seconds", type=float, default=1.0, help="about how long each turn takes; default: 1")
-    add("--checkout", type=_checkout, metavar="DIR", default=servers.ROOT, help="measure the txraft in this checkout")
+    add("--checkout", type=checkout_in, metavar="DIR", default=servers.ROOT, help="measure the txraft in this checkout")
     other = parser.add_mutually_exclusive_group()
-    other.add_argument("--against", type=_checkout, metavar="DIR", help="compare with the txraft in this checkout")
+    other.add_argument("--against", type=checkout_in, metavar="DIR", help="compare with the txraft in this checkout")
     other.add_argument("--alone", action="store_true", help="compare with nothing, such as to see the CPU times")
     add("--chart", type=path, metavar="FILE", help="draw the ratios, such as in docs/speed.svg")
     add("--ratios", type=path, metavar="FILE", help="collect the ratios of several runs in this file, for one chart")
@@ -339,7 +356,15 @@ def main() -> None:
         postgres.programs()
     ratios = json.loads(options.ratios.read_text()) if options.ratios and options.ratios.exists() else {}
     for key, row in rows.items():
-        ratios[key] = compare(row, options)
+        if key not in DISTANT:
+            print(row.name, flush=True)
+            ratios[key] = compare(row, options)
+        elif not options.row and (reason := servers.why_not_possible()):
+            print(f"{key} is left out: {reason}", flush=True)
+        else:
+            print(f"{row.name}, with a round trip of 1 ms", flush=True)
+            with servers.distance(1) as hosts:
+                ratios[key] = compare(attrs.evolve(row, network=hosts), options)
         if options.ratios:
             options.ratios.write_text(json.dumps(ratios, indent=1))
         if options.chart:

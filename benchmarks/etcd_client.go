@@ -3,6 +3,8 @@ package main
 
 import (
 	"context"
+	"crypto/tls"
+	"crypto/x509"
 	"encoding/json"
 	"flag"
 	"fmt"
@@ -10,6 +12,7 @@ import (
 	"log"
 	"math/rand"
 	"os"
+	"sort"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -26,6 +29,9 @@ var (
 	inFlight    = flag.Int("in-flight", 1, "requests in flight on each connection")
 	valueBytes  = flag.Int("value-bytes", 100, "size of a value")
 	keys        = flag.Int("keys", 10000, "number of different keys")
+	seconds     = flag.Float64("seconds", 0, "send for this time instead of a number of requests, and count the failures")
+	pauseS      = flag.Float64("pause-s", 0, "the longest random pause before a request")
+	tlsDir      = flag.String("tls-dir", "", "directory with client.pem, client.key and ca.pem")
 )
 
 func must[T any](result T, err error) T {
@@ -35,12 +41,33 @@ func must[T any](result T, err error) T {
 	return result
 }
 
+func encryption() *tls.Config {
+	if *tlsDir == "" {
+		return nil
+	}
+	authorities := x509.NewCertPool()
+	authorities.AppendCertsFromPEM(must(os.ReadFile(*tlsDir + "/ca.pem")))
+	own := must(tls.LoadX509KeyPair(*tlsDir+"/client.pem", *tlsDir+"/client.key"))
+	return &tls.Config{RootCAs: authorities, Certificates: []tls.Certificate{own}}
+}
+
+func ask(client *clientv3.Client, value string) (latency float64, err error) {
+	key := fmt.Sprintf("key:%012d", rand.Intn(*keys))
+	asked := time.Now()
+	if *kind == "read" {
+		_, err = client.Get(context.Background(), key)
+	} else {
+		_, err = client.Put(context.Background(), key, value)
+	}
+	return time.Since(asked).Seconds(), err
+}
+
 func main() {
 	flag.Parse()
 	ctx := context.Background()
 	clients := make([]*clientv3.Client, *connections)
 	for i := range clients {
-		clients[i] = must(clientv3.New(clientv3.Config{Endpoints: []string{*server}}))
+		clients[i] = must(clientv3.New(clientv3.Config{Endpoints: []string{*server}, TLS: encryption()}))
 		must(clients[i].Get(ctx, "connect"))
 	}
 	if *kind == "backup" {
@@ -48,26 +75,31 @@ func main() {
 		return
 	}
 	value := strings.Repeat("v", *valueBytes)
-	latencies := make([]float64, *operations)
+	latencies, failures := make([]float64, 0, *operations), []string{}
 	var sent atomic.Int64
+	var noting sync.Mutex
 	var running sync.WaitGroup
 	began := time.Now()
 	for i := 0; i < *connections**inFlight; i++ {
 		running.Add(1)
 		go func(client *clientv3.Client) {
 			defer running.Done()
-			for number := sent.Add(1) - 1; number < int64(*operations); number = sent.Add(1) - 1 {
-				key := fmt.Sprintf("key:%012d", rand.Intn(*keys))
-				asked := time.Now()
-				if *kind == "read" {
-					must(client.Get(ctx, key))
+			for sent.Add(1) <= int64(*operations) || time.Since(began).Seconds() < *seconds {
+				time.Sleep(time.Duration(rand.Float64() * *pauseS * float64(time.Second)))
+				latency, err := ask(client, value)
+				noting.Lock()
+				if err != nil && *seconds > 0 {
+					failures = append(failures, err.Error())
 				} else {
-					must(client.Put(ctx, key, value))
+					latencies = append(latencies, must(latency, err))
 				}
-				latencies[number] = time.Since(asked).Seconds()
+				noting.Unlock()
 			}
 		}(clients[i%*connections])
 	}
 	running.Wait()
-	json.NewEncoder(os.Stdout).Encode(map[string]any{"seconds": time.Since(began).Seconds(), "latencies": latencies})
+	took := time.Since(began).Seconds()
+	sort.Float64s(latencies)
+	result := map[string]any{"operations": len(latencies), "seconds": took, "latencies": latencies, "failures": failures}
+	json.NewEncoder(os.Stdout).Encode(result)
 }

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import concurrent.futures
 import random
 import select
 import socket
@@ -14,6 +15,8 @@ import attrs
 import hiredis
 
 VALUE = b"v" * 100
+REPLY_S = 30
+"""After this time, `for_a_time` counts a request as failed."""
 
 
 @attrs.frozen
@@ -22,12 +25,14 @@ class Result:
     `latencies` are in seconds, and sorted. `seconds` is the total time.
 
     `cpu_s` has the CPU time of each process, if that was measured. The first is the caller's, or else the leader's.
+    `failures` has the error of each request that failed. Those don't count as operations.
     """
 
     operations: int
     seconds: float
     latencies: Sequence[float]
     cpu_s: Sequence[float] = ()
+    failures: Sequence[str] = ()
 
     @property
     def rate(self) -> float:
@@ -44,6 +49,7 @@ def joined(results: Sequence[Result]) -> Result:
         sum(result.seconds for result in results),
         sorted(latency for result in results for latency in result.latencies),
         [sum(times) for times in zip(*(result.cpu_s for result in results), strict=True)],
+        [failure for result in results for failure in result.failures],
     )
 
 
@@ -58,8 +64,8 @@ def get_request(number: int) -> bytes:
 class _Connection:
     """One connection, with up to `in_flight` requests at a time."""
 
-    def __init__(self, port: int, in_flight: int, encryption: ssl.SSLContext | None) -> None:
-        plain = socket.create_connection(("127.0.0.1", port))
+    def __init__(self, host: str, port: int, in_flight: int, encryption: ssl.SSLContext | None) -> None:
+        plain = socket.create_connection((host, port))
         plain.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         self.socket = plain if encryption is None else encryption.wrap_socket(plain)
         self.in_flight = in_flight
@@ -82,10 +88,17 @@ class _Connection:
         self._reader.feed(data)
         now, latencies = time.perf_counter(), []
         while (answer := self._reader.gets()) is not False:
+            latencies.append(now - self._sent.popleft())
             if isinstance(answer, Exception):
                 raise answer
-            latencies.append(now - self._sent.popleft())
         return latencies
+
+    def ask(self, request: bytes) -> float:
+        """Send one request, and wait for its reply. Return its latency."""
+        self.send([request])
+        while not (latencies := self.receive()):
+            pass
+        return latencies[0]
 
 
 def closed_loop(
@@ -96,6 +109,7 @@ def closed_loop(
     in_flight: int,
     keys: int = 10_000,
     encryption: ssl.SSLContext | None = None,
+    host: str = "127.0.0.1",
 ) -> Result:
     """Send `operations` requests for random keys. Each reply is followed by a new request."""
     rng = random.Random(1)
@@ -103,7 +117,7 @@ def closed_loop(
     poll = select.epoll()
     by_fd = {}
     for _ in range(connections):
-        connection = _Connection(port, in_flight, encryption)
+        connection = _Connection(host, port, in_flight, encryption)
         by_fd[connection.socket.fileno()] = connection
         poll.register(connection.socket, select.EPOLLIN)
     latencies: list[float] = []
@@ -124,3 +138,42 @@ def closed_loop(
     for connection in by_fd.values():
         connection.socket.close()
     return Result(operations, seconds, sorted(latencies))
+
+
+def for_a_time(
+    host: str,
+    port: int,
+    request: Callable[[int], bytes],
+    seconds: float,
+    connections: int,
+    keys: int,
+    pause_s: float,
+    encryption: ssl.SSLContext | None,
+) -> Result:
+    """
+    Send one request after the other on each connection, with random pauses of up to `pause_s`. Count the failures.
+
+    Each connection has a thread, since a large request on a slow link blocks its sender.
+    """
+    latencies: list[float] = []
+    failures: list[str] = []
+
+    def one_by_one(seed: int, connection: _Connection) -> None:
+        rng = random.Random(seed)
+        with connection.socket:
+            connection.socket.settimeout(REPLY_S)
+            while time.perf_counter() < began + seconds:
+                time.sleep(rng.uniform(0, pause_s))
+                try:
+                    latencies.append(connection.ask(request(rng.randrange(keys))))
+                except hiredis.ReplyError as error:
+                    failures.append(str(error))
+                except OSError as error:
+                    failures.append(str(error))
+                    return
+
+    opened = [_Connection(host, port, 1, encryption) for _ in range(connections)]
+    began = time.perf_counter()
+    with concurrent.futures.ThreadPoolExecutor(connections) as pool:
+        list(pool.map(one_by_one, range(connections), opened))
+    return Result(len(latencies), time.perf_counter() - began, sorted(latencies), failures=failures)

@@ -76,17 +76,18 @@ class InTransaction(InOneStatement):
 
 
 @contextlib.contextmanager
-def in_txraft(checkout: pathlib.Path, load: str) -> Iterator[callers.Callers]:
+def in_txraft(checkout: pathlib.Path, load: str, network: servers.Network) -> Iterator[callers.Callers]:
     """Start three servers, and a client in a fourth process. `load` is "order" or "read"."""
-    with servers.cluster(settings="state_machine=shop:Shop", port_key="client_port", checkout=checkout) as cluster:
-        addresses = ",".join(f"127.0.0.1:{server.port}" for server in cluster)
+    settings = "state_machine=shop:Shop"
+    with servers.cluster(settings=settings, port_key="client_port", checkout=checkout, network=network) as cluster:
+        addresses = ",".join(f"{server.host}:{server.port}" for server in cluster)
         yield from _calling(["txraft", addresses, load, "1"], [server.process for server in cluster], checkout)
 
 
 @contextlib.contextmanager
-def in_postgres(form: str, load: str, in_flight: int) -> Iterator[callers.Callers]:
+def in_postgres(form: str, load: str, in_flight: int, network: servers.Network) -> Iterator[callers.Callers]:
     """Do the same with Postgres. `form` is "statement" or "transaction"."""
-    with postgres.cluster() as cluster:
+    with postgres.cluster(network) as cluster:
         yield from _calling([form, cluster.url, load, str(in_flight)], cluster.processes, servers.ROOT)
 
 

@@ -19,7 +19,6 @@ import servers
 INSTALLED = pathlib.Path("/usr/lib/postgresql")
 USER = "postgres"
 SETTINGS = """
-listen_addresses = '127.0.0.1'
 unix_socket_directories = ''
 synchronous_standby_names = 'ANY 1 (*)'
 """
@@ -66,8 +65,8 @@ def _wait_for(directory: pathlib.Path, url: str, condition: str) -> None:
 
 
 @contextlib.contextmanager
-def _running(directory: pathlib.Path, port: int) -> Iterator[subprocess.Popen[bytes]]:
-    command = [str(programs() / "postgres"), "-D", str(port), "-p", str(port)]
+def _running(directory: pathlib.Path, host: str, port: int) -> Iterator[subprocess.Popen[bytes]]:
+    command = [str(programs() / "postgres"), "-D", str(port), "-h", host, "-p", str(port)]
     with (
         open(directory / "output", "ab") as output,
         subprocess.Popen(command, cwd=directory, stdout=output, stderr=output, **_account()) as process,
@@ -80,11 +79,11 @@ def _running(directory: pathlib.Path, port: int) -> Iterator[subprocess.Popen[by
 
 
 @contextlib.contextmanager
-def cluster() -> Iterator[Cluster]:
+def cluster(network: servers.Network) -> Iterator[Cluster]:
     """Start a new cluster, and wait until both standbys count."""
     primary, *standbys = servers.free_ports(3)
     password = secrets.token_hex()
-    url = f"postgresql://{USER}:{password}@127.0.0.1:{primary}/postgres?sslmode=disable"
+    url = f"postgresql://{USER}:{password}@{network.address(1)}:{primary}/postgres?sslmode=disable"
     with servers.scratch_directory() as name, contextlib.ExitStack() as stack:
         directory = pathlib.Path(name).absolute()
         (directory / "password").write_text(password)
@@ -98,10 +97,13 @@ def cluster() -> Iterator[Cluster]:
         _run(directory, "initdb", *options, str(primary))
         with open(directory / str(primary) / "postgresql.conf", "a") as file:
             file.write(SETTINGS)
-        processes = [stack.enter_context(_running(directory, primary))]
+        (directory / str(primary) / "pg_hba.conf").write_text("host all,replication all samenet scram-sha-256\n")
+        with network.inside(1):
+            processes = [stack.enter_context(_running(directory, network.address(1), primary))]
         _wait_for(directory, url, "true")
-        for port in standbys:
+        for number, port in enumerate(standbys, 2):
             _run(directory, "pg_basebackup", "-d", url, "-D", str(port), "--write-recovery-conf", "--checkpoint=fast")
-            processes.append(stack.enter_context(_running(directory, port)))
+            with network.inside(number):
+                processes.append(stack.enter_context(_running(directory, network.address(number), port)))
         _wait_for(directory, url, "count(*) = 2 FROM pg_stat_replication WHERE sync_state = 'quorum'")
         yield Cluster(url, processes)

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import contextlib
+import itertools
 import os
 import pathlib
 import random
+import re
 import signal
 import socket
 import ssl
@@ -22,10 +24,38 @@ import psutil
 from txraft.admin.cli.certs import write_certificates
 from txraft.net.client_tls import make_context
 
+sys.path.append(str(pathlib.Path(__file__).parents[1]))
+from tests.support.hosts import Hosts, why_not_possible
+
 ROOT = pathlib.Path(__file__).parents[1]
 BANK = ROOT / "examples" / "bank"
 TWISTD = (sys.executable, "-c", "import sys; from twisted.scripts.twistd import run; sys.exit(run())")
 DEADLINE_S = 60.0
+_PORTS = itertools.cycle(random.sample(range(10_000, 20_000), 10_000))
+"""Clusters get different ports, because a probe here can't tell whether a port is free on another host."""
+
+
+class Loopback:
+    """Stands for `Hosts` if all servers run on this host."""
+
+    def address(self, number: int) -> str:
+        return "127.0.0.1"
+
+    def inside(self, number: int) -> contextlib.AbstractContextManager[None]:
+        return contextlib.nullcontext()
+
+
+Network = Hosts | Loopback
+LOOPBACK = Loopback()
+
+
+@contextlib.contextmanager
+def distance(round_trip_ms: float, mbit: float = 0, loss: float = 0, congestion: str | None = None) -> Iterator[Hosts]:
+    """Yield hosts for three servers. Meanwhile, this thread and the clients that it starts are on a fourth host."""
+    if reason := why_not_possible(congestion):
+        raise SystemExit(reason)
+    with Hosts(4, round_trip_ms, mbit, loss, congestion) as hosts, hosts.inside(4):
+        yield hosts
 
 
 @attrs.define
@@ -40,10 +70,11 @@ class Server:
     metrics_port: int = 0
     admin_port: int = 0
     api_port: int = 0
+    host: str = "127.0.0.1"
 
     def connected(self) -> socket.socket:
         """Return a new connection to the port for clients."""
-        connection = socket.create_connection(("127.0.0.1", self.port), timeout=5)
+        connection = socket.create_connection((self.host, self.port), timeout=5)
         return connection if self.encryption is None else self.encryption.wrap_socket(connection)
 
     def ask(self, line: bytes) -> bytes:
@@ -58,14 +89,16 @@ class Server:
     @property
     def is_leader(self) -> bool:
         """Whether it leads. `ask` works on every server."""
-        if self.process.poll() is not None:
-            return False
+        return self.process.poll() is None and self.replication().get("raft_role") == "leader"
+
+    def replication(self) -> dict[str, str]:
+        """Return the fields of INFO REPLICATION, or none if there is no reply."""
         try:
             with self.connected() as connection:
                 connection.sendall(b"info replication\r\nquit\r\n")
-                return b"raft_role:leader" in connection.makefile("rb").read()
+                return dict(re.findall(r"(\w+):(\w+)", connection.makefile("rb").read().decode()))
         except OSError:
-            return False
+            return {}
 
     @property
     def cpu_s(self) -> float:
@@ -112,7 +145,7 @@ def free_ports(count: int) -> list[int]:
     """Return ports below those that the system gives to outgoing connections, which could take them first."""
     ports: set[int] = set()
     while len(ports) < count:
-        port = random.randrange(10_000, 20_000)
+        port = next(_PORTS)
         with contextlib.suppress(OSError), socket.create_server(("127.0.0.1", port)):
             ports.add(port)
     return [*ports]
@@ -129,6 +162,7 @@ def cluster(
     has_admin: bool = False,
     has_api: bool = False,
     checkout: pathlib.Path = ROOT,
+    network: Network = LOOPBACK,
 ) -> Iterator[list[Server]]:
     """
     Start a new cluster, with the kv machine unless `settings` name another one.
@@ -141,28 +175,32 @@ def cluster(
     :param has_admin: whether each server has an admin port.
     :param has_api: whether each server has an `api_port`.
     :param checkout: the txraft that the servers run.
+    :param network: the servers run on its first hosts.
     """
     ports = free_ports(5 * size)
-    rpc_ports = ports[1::5]
-    members = ",".join(f"127.0.0.1:{port}" for port in rpc_ports)
-    lines = [f"servers={members}", "interface=127.0.0.1", settings]
+    members = [f"{network.address(number)}:{port}" for number, port in enumerate(ports[1::5], 1)]
+    lines = [f"servers={','.join(members)}", settings]
+    lines += [] if encrypts or network is LOOPBACK else ["accept_no_tls=yes"]
     servers: list[Server] = []
     with scratch_directory() as name:
         certs = pathlib.Path(name).absolute() / "certs"
         if encrypts:
-            write_certificates(str(certs), [f"127.0.0.1:{port}" for port in rpc_ports], ["client"])
+            write_certificates(str(certs), members, ["client"])
         try:
-            for first in range(0, len(ports), 5):
+            for number, first in enumerate(range(0, len(ports), 5), 1):
+                host = network.address(number)
                 client_port, rpc_port, metrics_port, admin_port, api_port = ports[first : first + 5]
-                own_lines = [f"{port_key}={client_port}", f"rpc_port={rpc_port}", *lines]
-                own_lines += [f"tls_dir={certs / f'127.0.0.1:{rpc_port}'}"] if encrypts else []
+                own_lines = [f"{port_key}={client_port}", f"rpc_port={rpc_port}", f"interface={host}", *lines]
+                own_lines += [f"kv_interface={host}"] if port_key == "kv_port" and network is not LOOPBACK else []
+                own_lines += [f"tls_dir={certs / f'{host}:{rpc_port}'}"] if encrypts else []
                 own_lines += [f"metrics_port={metrics_port}"] if has_metrics else []
                 own_lines += [f"api_port={api_port}"] if has_api else []
                 own_lines += [f"http_server_port={admin_port if has_admin else 'off'}"]
                 directory = pathlib.Path(name).absolute() / str(client_port)
                 directory.mkdir()
                 (directory / "raft.conf").write_text("\n".join(own_lines) + "\n")
-                servers.append(Server(client_port, directory, launch(directory, prelude, checkout)))
+                with network.inside(number):
+                    servers.append(Server(client_port, directory, launch(directory, prelude, checkout), host=host))
                 servers[-1].metrics_port, servers[-1].admin_port = metrics_port, admin_port
                 servers[-1].api_port = api_port
                 servers[-1].encryption = make_context(str(certs / "client") if encrypts else None)

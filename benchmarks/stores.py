@@ -1,4 +1,4 @@
-"""A cluster of txraft's key-value store and one of etcd, behind the same methods. `compare.py` measures them."""
+"""A cluster of txraft's key-value store and one of etcd, behind the same methods."""
 
 from __future__ import annotations
 
@@ -8,16 +8,22 @@ import json
 import os
 import pathlib
 import shutil
+import ssl
 import subprocess
 import time
 import urllib.request
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any
 
 import attrs
 import servers
-from load import Result, closed_loop, get_request, set_request
+from load import Result, closed_loop, for_a_time, get_request, set_request
+from servers import LOOPBACK, Network
+
+from txraft.admin.cli.certs import write_certificates
 
 GO_PATH = "/usr/share/gocode"
+TLS_FILES = {"cert": "server.pem", "key": "server.key", "trusted-ca": "ca.pem"}
 ELECTION_MS = 150
 """txraft's shortest election timeout. Both stores draw theirs between this and twice as much."""
 
@@ -36,13 +42,27 @@ class Load:
 
 
 @attrs.frozen
+class TimedLoad:
+    """Requests to the leader, which may fail. Each connection sends one at a time, after a pause of up to `pause_s`."""
+
+    seconds: float
+    kind: str = "write"
+    connections: int = 1
+    value_bytes: int = 100
+    keys: int = 10
+    pause_s: float = 0
+
+
+@attrs.frozen
 class Txraft:
     servers: Sequence[servers.Server]
 
     @classmethod
     @contextlib.contextmanager
-    def start(cls, size: int, checkout: pathlib.Path = servers.ROOT) -> Iterator[Txraft]:
-        with servers.cluster(size, has_admin=True, checkout=checkout) as started:
+    def start(
+        cls, size: int, checkout: pathlib.Path = servers.ROOT, network: Network = LOOPBACK, encrypts: bool = False
+    ) -> Iterator[Txraft]:
+        with servers.cluster(size, has_admin=True, checkout=checkout, network=network, encrypts=encrypts) as started:
             yield cls(started)
 
     def roles(self) -> list[servers.Server]:
@@ -51,13 +71,21 @@ class Txraft:
         return [leader, *(server for server in self.servers if server is not leader)]
 
     def measure(self, load: Load) -> Result:
-        request = get_request if load.kind == "read" else functools.partial(set_request, value=b"v" * load.value_bytes)
-        port = self.roles()[load.at_follower].port
-        return closed_loop(port, request, load.operations, load.connections, load.in_flight, load.keys)
+        server = self.roles()[load.at_follower]
+        amounts = load.operations, load.connections, load.in_flight, load.keys
+        return closed_loop(server.port, _request(load), *amounts, server.encryption, server.host)
+
+    def measure_for_a_time(self, load: TimedLoad) -> Result:
+        leader = self.roles()[0]
+        amounts = load.seconds, load.connections, load.keys, load.pause_s
+        return for_a_time(leader.host, leader.port, _request(load), *amounts, leader.encryption)
+
+    def term(self) -> int:
+        return int(self.roles()[0].replication()["raft_term"])
 
     def back_up(self, server: servers.Server) -> None:
         """Let the server take a snapshot, and download it."""
-        _post(server.admin_port, "/v1/backup", {}, servers.DEADLINE_S)
+        _post(attrs.evolve(server, port=server.admin_port), "/v1/backup", {}, servers.DEADLINE_S)
 
     def accepts_a_write(self, server: servers.Server) -> bool:
         return server.ask(b"set after kill").startswith(b"OK")
@@ -69,19 +97,24 @@ class Etcd:
 
     @classmethod
     @contextlib.contextmanager
-    def start(cls, size: int, *options: str) -> Iterator[Etcd]:
-        ports = servers.free_ports(2 * size)
-        peers = {port: f"http://127.0.0.1:{peer}" for port, peer in zip(ports[:size], ports[size:], strict=True)}
-        members = ",".join(f"{port}={peer}" for port, peer in peers.items())
+    def start(cls, size: int, *options: str, network: Network = LOOPBACK, encrypts: bool = False) -> Iterator[Etcd]:
+        ports, scheme = servers.free_ports(2 * size), "https" if encrypts else "http"
+        peers = {number: f"{network.address(number)}:{port}" for number, port in enumerate(ports[size:], 1)}
+        members = ",".join(f"{number}={scheme}://{peer}" for number, peer in peers.items())
         with servers.scratch_directory() as name, contextlib.ExitStack() as stack:
-            started = []
-            for port, peer in peers.items():
-                command = ["etcd", f"--name={port}", f"--initial-cluster={members}", *options]
-                command += [f"--{flag}-peer-urls={peer}" for flag in ("listen", "initial-advertise")]
-                command += [f"--{flag}-client-urls=http://127.0.0.1:{port}" for flag in ("listen", "advertise")]
-                process = stack.enter_context(subprocess.Popen(command, cwd=name, stderr=subprocess.DEVNULL))
+            started, directory = [], pathlib.Path(name).absolute()
+            encryption = _certify(directory, [*peers.values()]) if encrypts else None
+            for number, peer in peers.items():
+                host, port = network.address(number), ports[number - 1]
+                command = ["etcd", f"--name={number}", f"--initial-cluster={members}", *options]
+                command += [f"--{flag}-peer-urls={scheme}://{peer}" for flag in ("listen", "initial-advertise")]
+                command += [f"--{flag}-client-urls={scheme}://{host}:{port}" for flag in ("listen", "advertise")]
+                for side in ("", "peer-") if encrypts else ():
+                    command += [f"--{side}{flag}-file={peer}/{file}" for flag, file in TLS_FILES.items()]
+                with network.inside(number):
+                    process = stack.enter_context(subprocess.Popen(command, cwd=name, stderr=subprocess.DEVNULL))
                 stack.callback(process.kill)
-                started.append(servers.Server(port, pathlib.Path(name), process))
+                started.append(servers.Server(port, directory, process, encryption, host=host))
             yield cls(started)
 
     def roles(self) -> list[servers.Server]:
@@ -90,7 +123,7 @@ class Etcd:
         while time.monotonic() < deadline:
             for server in self.servers:
                 with contextlib.suppress(OSError):
-                    status = json.loads(_post(server.port, "/v3/maintenance/status", {}, 1))
+                    status = _etcd_status(server)
                     if status.get("leader") == status["header"]["member_id"]:
                         return [server, *(other for other in self.servers if other is not server)]
             time.sleep(0.02)
@@ -98,8 +131,13 @@ class Etcd:
 
     def measure(self, load: Load) -> Result:
         options = attrs.asdict(load, filter=attrs.filters.exclude("at_follower"))
-        facts = json.loads(_ask_etcd(self.roles()[load.at_follower], **options))
-        return Result(load.operations, facts["seconds"], sorted(facts["latencies"]))
+        return Result(**json.loads(_ask_etcd(self.roles()[load.at_follower], **options)))
+
+    def measure_for_a_time(self, load: TimedLoad) -> Result:
+        return Result(**json.loads(_ask_etcd(self.roles()[0], **attrs.asdict(load))))
+
+    def term(self) -> int:
+        return int(_etcd_status(self.roles()[0])["raftTerm"])
 
     def back_up(self, server: servers.Server) -> None:
         """Let the server take a snapshot, and download it."""
@@ -108,22 +146,39 @@ class Etcd:
     def accepts_a_write(self, server: servers.Server) -> bool:
         """Try briefly: etcd doesn't repeat a write that it has passed on to a dead leader."""
         try:
-            return bool(_post(server.port, "/v3/kv/put", {"key": "a2V5", "value": ""}, 0.01))
+            return bool(_post(server, "/v3/kv/put", {"key": "a2V5", "value": ""}, 0.01))
         except OSError:
             return False
 
 
-def _post(port: int, path: str, body: object, timeout_s: float) -> bytes:
-    request = urllib.request.Request(
-        f"http://127.0.0.1:{port}{path}", json.dumps(body).encode(), {"Content-Type": "application/json"}
-    )
-    with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(request, timeout=timeout_s) as response:
+def _request(load: Load | TimedLoad) -> Callable[[int], bytes]:
+    return get_request if load.kind == "read" else functools.partial(set_request, value=b"v" * load.value_bytes)
+
+
+def _certify(directory: pathlib.Path, peers: list[str]) -> ssl.SSLContext:
+    """Write certificates for etcd, and return a client's context. txraft's own needs TLS 1.3, which etcd 3.4 lacks."""
+    write_certificates(str(directory), peers, ["client"])
+    context = ssl.create_default_context(cafile=directory / "ca.pem")
+    context.load_cert_chain(directory / "client" / "client.pem", directory / "client" / "client.key")
+    return context
+
+
+def _etcd_status(server: servers.Server) -> Any:
+    return json.loads(_post(server, "/v3/maintenance/status", {}, 5))
+
+
+def _post(server: servers.Server, path: str, body: object, timeout_s: float) -> bytes:
+    url = f"{'https' if server.encryption else 'http'}://{server.host}:{server.port}{path}"
+    request = urllib.request.Request(url, json.dumps(body).encode(), {"Content-Type": "application/json"})
+    handlers = urllib.request.ProxyHandler({}), urllib.request.HTTPSHandler(context=server.encryption)
+    with urllib.request.build_opener(*handlers).open(request, timeout=timeout_s) as response:
         return bytes(response.read())
 
 
 def _ask_etcd(server: servers.Server, **options: object) -> bytes:
     flags = [f"-{name.replace('_', '-')}={value}" for name, value in options.items()]
-    client = subprocess.run([etcd_client(), f"-server=127.0.0.1:{server.port}", *flags], capture_output=True)
+    flags += [f"-tls-dir={server.directory / 'client'}"] if server.encryption else []
+    client = subprocess.run([etcd_client(), f"-server={server.host}:{server.port}", *flags], capture_output=True)
     if client.returncode:
         raise RuntimeError(f"etcd's client has failed: {client.stderr.decode(errors='replace')}")
     return client.stdout
