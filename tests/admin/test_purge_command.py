@@ -14,6 +14,7 @@ from txraft.admin.cli.connection import Target, carry_out
 from txraft.admin.cli.purge import purge
 from txraft.admin.cli.screen import Screen
 from txraft.admin.problems import BadRequest
+from txraft.core.change import Change
 from txraft.errors import SnapshotRefused
 from txraft.node.node import RaftNode
 from txraft.testing.world.cluster import Cluster
@@ -29,17 +30,17 @@ def children_never_die(monkeypatch):
 class Operator:
     """Has a cluster with a snapshot on each server, and entries after it."""
 
-    def __init__(self, seed=0):
+    def __init__(self, seed=0, passive=0):
         timing = {"heartbeat_rate": 400, "min_election_timeout": 800, "max_election_timeout": 1600}
-        self.cluster = cluster = Cluster(seed, 3, log_keep_entries=1000, **timing)
+        self.cluster = cluster = Cluster(seed, 3, passive=passive, log_keep_entries=1000, **timing)
         cluster.record.compares, cluster.record.skews = True, {}
         cluster.start()
         self.servers, self.leader = SimulatedServers(cluster), cluster.elect()
         self.leader_id = self.leader.settings.server_id
-        self.followers = [each for each in cluster.ids if each != self.leader_id]
+        self.followers = [each for each in cluster.founders if each != self.leader_id]
         self.wait(self.leader.propose_many([SECRET] * 5))
         cluster.run(1)
-        for node in cluster.running():
+        for node in map(cluster.node, cluster.founders):
             self.wait(node.take_snapshot())
         self.wait(self.leader.propose(SECRET))
 
@@ -74,6 +75,18 @@ def test_each_member_keeps_only_a_new_snapshot_and_the_leader_comes_last():
     assert (operator.purged(), operator.purge(), operator.purged()) == ([], 0, ["s1", "s2", "s3"])
     said = [line.partition(". ")[0] for line in operator.out.getvalue().splitlines()]
     assert said == [f"{each}: purged" for each in [*operator.followers, operator.leader_id]]
+
+
+def test_a_server_that_is_added_meanwhile_is_purged_too():
+    operator = Operator(passive=1)
+    purger, added = operator.leader.purger, Deferred()
+    purger._lock.run(lambda: added)
+    purging = operator.begin()
+    assert operator.cluster.run_until(lambda: operator.purged() == operator.followers, 60)
+    operator.wait(operator.leader.change_membership(Change(("s4",))))
+    assert not operator.is_purged("s4")
+    added.callback(None)
+    assert (operator.wait(purging), operator.purged()) == (0, ["s1", "s2", "s3", "s4"])
 
 
 def test_a_named_server_is_the_only_one():

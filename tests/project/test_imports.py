@@ -81,7 +81,9 @@ RULES = {
     "storage typed",
     "server.kept_source": "admin.operations.entries config.keys config.plugins core.log errors user_code interfaces "
     "sessions.comparisons node reason_codes seams server.machine_files server.plan "
-    "storage.files storage.writer typed util",
+    "storage.files storage.history storage.writer typed util",
+    "server.history": "admin.operations.entries config.keys core errors machine_extras node server.kept_source "
+    "server.plan sessions storage user_code util",
     "server.collector": "core.leader core.raft node util",
     "server.new_version": "config core.log errors server.plan storage typed",
     "server.tap": "__version__ config errors net.open_files server storage.writer util",

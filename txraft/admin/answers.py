@@ -17,6 +17,7 @@ from txraft.node.diagnosis.status import CatchingUp, MachineStatus, MemberStatus
 from txraft.node.dry_run import Constitution
 from txraft.node.replicas.status import ComparisonStatus
 from txraft.node.snapshots.transfer import TransferStatus
+from txraft.storage.history import Reach
 
 MAX_SHOWN = 500
 """The most characters that are shown of a job's payload."""
@@ -52,6 +53,7 @@ class Status(NodeStatus):
     members: tuple[Member, ...]
     incarnation: int
     uptime_s: float
+    history: Reach | None
     refused_names: Annotated[list[str], about("The names in refused.txt.")]
     verdict: Verdict
     hand_over_to: Annotated[str | None, about("The name of `transfer_to` in release 0.1.")]
@@ -61,6 +63,7 @@ class Members(TypedDict):
     leader_id: str | None
     members: list[Member]
     machine: MachineStatus
+    membership_index: Annotated[Index, about("the entry that names these members")]
 
 
 class Changed(TypedDict):
@@ -149,6 +152,29 @@ class Snapshot(TypedDict):
     seconds: Seconds
     stall_s: Seconds  # The longest time for which the server did nothing else.
     set_aside: NotRequired[Annotated[list[str], about("after a purge: directories with a state from before a rebuild")]]
+
+
+class Moment(TypedDict):
+    index: Index
+    time_ms: Index
+
+
+class LeftOut(Moment):
+    calls: Annotated[list[str], about("its first calls, as text")]
+    count: Annotated[Index, about("the number of its calls")]
+
+
+class Prepared(TypedDict):
+    state: Literal["running", "ready", "refused"]
+    entry: NotRequired[Annotated[LeftOut, about("the first entry that the backup lacks")]]
+    step: NotRequired[Annotated[str, about("running: what the server is doing")]]
+    index: NotRequired[Annotated[Index, about("running: the entry that this step has reached")]]
+    first_index: NotRequired[Annotated[Index, about("the replay begins after this entry")]]
+    last_index: NotRequired[Annotated[Index, about("the replay ends at this entry")]]
+    verified_index: NotRequired[Annotated[Index, about("ready: the entry with an equal digest; 0: not verified")]]
+    problem: NotRequired[Annotated[str, about("why it is refused, or not verified")]]
+    nearest: NotRequired[Annotated[Moment, about("refused: an index to ask for instead, and the time of that state")]]
+    is_unverified: NotRequired[Annotated[bool, about("refused: unverified=true may help")]]
 
 
 class Compared(TypedDict):

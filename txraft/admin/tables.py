@@ -7,6 +7,7 @@ The text may come from another server and goes to a terminal, so characters that
 from __future__ import annotations
 
 import datetime
+import time
 from collections.abc import Iterable, Sequence
 from typing import Any
 
@@ -179,6 +180,8 @@ def status(found: Answer) -> list[str]:
     # Servers of earlier releases don't compare.
     if "comparison" in found:
         pairs.insert(-1, ("replicas", comparison(found["comparison"])))
+    if found.get("history"):
+        pairs.insert(-1, ("history", _reach(found["history"])))
     if found.get("machine", {}).get("name"):
         pairs.insert(2, ("machine", active(found["machine"])))
     if found.get("refused_names"):
@@ -190,6 +193,12 @@ def status(found: Answer) -> list[str]:
     # A server of an earlier release has no verdict.
     health = verdict(found["verdict"]) if "verdict" in found else why(found["waiting_for"])
     return [*health, "", *facts(pairs), "", *members(found["members"], found.get("machine"))]
+
+
+def _reach(reach: Answer) -> str:
+    age = duration(max(0.0, time.time() - reach["time_ms"] / 1000))
+    gaps = f", with gaps before entry {reach['whole_index']:,}" if reach["whole_index"] > reach["first_index"] else ""
+    return f"back to entry {reach['first_index']:,}, {age} ago{gaps}; {size(reach['bytes'])} of old files"
 
 
 def verdict(found: Answer) -> list[str]:

@@ -9,6 +9,7 @@ from txraft.config.keys import Config
 from txraft.core.machine_id import is_other_machine, machine_name
 from txraft.errors import ConfigError, StorageError
 from txraft.storage.files import FileSystem, Syncs
+from txraft.storage.history import History
 from txraft.storage.snapshots import SnapshotStore
 from txraft.storage.state_file import StateFile
 from txraft.storage.stopped import ReadOnlyFiles
@@ -17,13 +18,19 @@ from txraft.storage.writer import IWriter
 
 
 def make_store(
-    config: Config, writer: IWriter, snapshot_writer: IWriter, machine: str = "", files: FileSystem | None = None
+    config: Config,
+    writer: IWriter,
+    snapshot_writer: IWriter,
+    machine: str = "",
+    files: FileSystem | None = None,
+    history: History | None = None,
 ) -> LogStore:
     """
     Return the store in `data_dir`. It isn't open yet.
 
     :param machine: the id of the configured state machine, see `txraft.core.machine_id`.
     :param files: None for those of this process's user.
+    :param history: takes the old files. None: they are deleted.
     """
     files = files or FileSystem()
     return LogStore(
@@ -38,7 +45,9 @@ def make_store(
         writer=writer,
         new_incarnation=lambda: secrets.randbits(63) + 1,
         monotonic=time.monotonic,
-        snapshots=SnapshotStore(files, config.snapshot_dir, config.snapshot_keep, config.fsync, snapshot_writer),
+        snapshots=SnapshotStore(
+            files, config.snapshot_dir, config.snapshot_keep, config.fsync, snapshot_writer, history
+        ),
         machine=machine,
     )
 

@@ -226,6 +226,18 @@ class Config:
         "While a server receives a snapshot, the leader keeps the log that this server needs next, up to this size. "
         "Raise it if a slow server needs one snapshot after another.",
     )
+    history_age: int = key(
+        milliseconds(3650 * 86_400_000, minimum=0),
+        "3d",
+        "How far back `raftctl backup --before` and `raftctl log` should reach. The server keeps old files of the log "
+        "and old snapshots for that, so deleted data stays on its disk for at least as long. 0 keeps none.",
+    )
+    history_bytes: int | None = key(
+        size(0, 1 << 50),
+        None,
+        "The limit for those old files. The default is the larger of 1 GiB and four snapshots, but at most a tenth of "
+        "the disk. The server also deletes them before the disk gets full.",
+    )
     gc_freeze: bool | None = key(
         YES_NO,
         None,

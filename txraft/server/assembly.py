@@ -46,6 +46,7 @@ from txraft.node.reason import Reason
 from txraft.node.settings import NodeSettings
 from txraft.server.collector import COUNTING_S, Collector
 from txraft.server.full_ports import FullPorts
+from txraft.server.history.service import HistoryService, make_history
 from txraft.server.machine_files import HoldingForker, IndexCheck, MachineFiles, files_of
 from txraft.server.plain_ports import PlainPorts
 from txraft.server.plan import Plan
@@ -57,10 +58,8 @@ from txraft.server.service import (
     Greeting,
     Part,
 )
-from txraft.storage.files import FileSystem
-from txraft.storage.history_reader import Past
+from txraft.storage.history import History
 from txraft.storage.outcome_file import OutcomeFile
-from txraft.storage.stopped import Paths
 from txraft.storage.writer import WriterThread
 from txraft.user_code.fingerprint import code_of
 
@@ -106,7 +105,7 @@ def make_server(plan: Plan, reactor: Any, max_wait_s: float = 0.0) -> Server:
 
     :raises CannotStart: a key of the state machine is wrong, or a file with secrets. The message names the line.
     """
-    config, plugin, plain = plan.config, plan.plugin, PlainPorts(plan.config)
+    config, plugin, plain, history = plan.config, plan.plugin, PlainPorts(plan.config), make_history(plan.config)
 
     def warnings() -> list[str]:
         return [*(tls or plain).warnings(), *renewal.warnings()]
@@ -119,12 +118,9 @@ def make_server(plan: Plan, reactor: Any, max_wait_s: float = 0.0) -> Server:
         secure_rpc, secure_http = (tls.listener, tls.client_listener) if tls is not None else (unchanged, unchanged)
         rpc_port = ReservedPort(reactor, config.rpc_bind_ip, config.rpc_port, secure_rpc, Peers.SERVERS)
         transport = make_transport(config, rpc_port, reactor, tls)
-        node = make_node(config, machine, transport, reactor, id_of(plugin), max_wait_s)
+        node = make_node(config, machine, transport, reactor, id_of(plugin), max_wait_s, history)
         front_end, front_end_key, listens_on = make_front_end(plugin, node, machine, config, reactor, plain)
         operations = make_operations(plan, node, transport, tls, warnings, reactor)
-        operations.past = Past(
-            FileSystem(), Paths(config.data_dir, config.log_file, config.core_map_file, config.snapshot_dir)
-        )
         http_port, http = make_http(config, operations, reactor, secure_http, plain)
         manholes = make_manholes(config, operations, reactor)
     except ConfigError as error:
@@ -139,7 +135,7 @@ def make_server(plan: Plan, reactor: Any, max_wait_s: float = 0.0) -> Server:
         (http_port, "http_server_port"),
         *((port, key) for port, _, key in manholes),
         *((service, "metrics_port") for service in make_metrics(config, operations, reactor)),
-        *((service, "data_dir") for service in _node_services(plan, machine, node, reactor)),
+        *((service, "data_dir") for service in _node_services(plan, machine, operations, history, reactor)),
         (DeathWatch(node, config.data_dir), "data_dir"),
         (Monitor(operations.health, operations.history, reactor), "data_dir"),
         (FileCheck(reactor, node), "data_dir"),
@@ -155,9 +151,13 @@ def make_server(plan: Plan, reactor: Any, max_wait_s: float = 0.0) -> Server:
     return Server(node, transport, http, tls, parts, warnings, renewal.effects, _hosts(config, plugin.name, front_end))
 
 
-def _node_services(plan: Plan, machine: IStateMachine, node: RaftNode, reactor: Any) -> list[Service]:
-    """Return the node, with the services for its machine's files and source."""
-    files = files_of(machine)
+def _node_services(
+    plan: Plan, machine: IStateMachine, operations: Operations, history: History, reactor: Any
+) -> list[Service]:
+    """Return the node, with the services for its history, and for its machine's files and source."""
+    files, node = files_of(machine), operations.node
+    earlier = HistoryService(reactor, plan, node, history)
+    operations.past, operations.earlier, node.purger.end_replays = history.past, earlier, earlier.purge
     service: Any = node
     if files:
         service = MachineFiles(files, plan.config.data_dir, node, reactor)
@@ -165,13 +165,13 @@ def _node_services(plan: Plan, machine: IStateMachine, node: RaftNode, reactor: 
         (check := IndexCheck(reactor, files, forker)).setServiceParent(service)
         node.checks.append(check.reasons)
     if not (extras_of(machine).code or code_of(type(machine))):
-        return [service]
+        return [service, earlier]
     # Imported only if needed: txraft's own machines have no source to keep.
     from txraft.server.kept_source.service import around_node
 
     node.evidence.store = OutcomeFile(plan.config.data_dir)
-    before, after = around_node(plan, machine, node, reactor)
-    return [*before, service, *after]
+    before, after = around_node(plan, machine, node, reactor, history)
+    return [*before, service, *after, earlier]
 
 
 def _build(plan: Plan) -> IStateMachine:
@@ -503,6 +503,7 @@ def make_node(
     reactor: Any,
     machine_id: str,
     max_wait_s: float = 0.0,
+    history: History | None = None,
 ) -> RaftNode:
     """Return the node, not started yet."""
     log_writer, snapshot_writer = (
@@ -513,7 +514,7 @@ def make_node(
     forker = Forker(reactor, silence_s) if files is None else HoldingForker(reactor, silence_s, files)
     node = RaftNode(
         settings=node_settings(config),
-        log_store=make_store(config, log_writer, snapshot_writer, machine_id),
+        log_store=make_store(config, log_writer, snapshot_writer, machine_id, history=history),
         transport=transport,
         machine=machine,
         clock=reactor,

@@ -17,7 +17,7 @@ from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing
 from functools import partial
-from itertools import accumulate
+from itertools import accumulate, pairwise
 from typing import Any, TypeVar
 
 import attrs
@@ -115,7 +115,7 @@ class Inventory:
         if not segments or segments[0].index > after + 1:
             return None
         size = 0
-        for before, each in zip(segments, segments[1:], strict=False):
+        for before, each in pairwise(segments):
             if each.header.sequence != before.header.sequence + 1:
                 return None
             if each.index > last_index + 1:

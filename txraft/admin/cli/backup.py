@@ -20,9 +20,11 @@ from typing import Any
 
 from txraft.admin import tables
 from txraft.admin.cli import connection
+from txraft.admin.cli.backup_before import download_before
 from txraft.admin.cli.backup_stream import BackupStream, open_stream, screen_beside
 from txraft.admin.cli.connection import server_id
-from txraft.admin.cli.mistakes import checking_usage
+from txraft.admin.cli.mistakes import WrongUsage, checking_usage
+from txraft.admin.cli.moments import Moment, moment
 from txraft.admin.cli.owners import files_of_server
 from txraft.admin.cli.purge import purge
 from txraft.admin.cli.screen import ProgressBar, Screen
@@ -59,7 +61,7 @@ def add_snapshot_arguments(parser: argparse.ArgumentParser) -> None:
         "--purge",
         action="store_true",
         help="remove deleted data from the disks: each member, or only SERVER, takes and verifies a snapshot, and then "
-        "deletes its older snapshots and log",
+        "deletes its older snapshots, its log and its history",
     )
     connection.add_arguments(parser)
 
@@ -78,6 +80,18 @@ def add_backup_arguments(parser: argparse.ArgumentParser) -> None:
     )
     _add_member(parser)
     parser.add_argument("--force", action="store_true", help="replace FILE if it exists, after a complete download")
+    parser.add_argument(
+        "--before",
+        type=moment,
+        metavar="INDEX|TIME",
+        help="save an earlier state: that before this entry of `raftctl log`, or before a time such as 10min, 14:30 or "
+        "2030-01-01T12:00:00Z. Without SERVER, each member is asked in turn",
+    )
+    parser.add_argument(
+        "--unverified",
+        action="store_true",
+        help="with --before: keep the backup even if the replay doesn't repeat the cluster's digests",
+    )
     connection.add_arguments(parser)
 
 
@@ -140,10 +154,13 @@ async def take_snapshot(client: AdminClient, screen: Screen, member: str | None)
 
 
 def backup(options: argparse.Namespace) -> int:
+    if options.unverified and options.before is None:
+        raise WrongUsage("--unverified is only for --before; add that, or leave it out")
     stream = open_stream(options.file, options.force)
 
     async def work(client: AdminClient, screen: Screen) -> int:
-        return await save(client, screen, options.file, options.member, options.force, FileSystem(), stream)
+        earlier = options.before, options.unverified
+        return await save(client, screen, options.file, options.member, options.force, FileSystem(), stream, *earlier)
 
     if stream is None:
         return connection.run(options, work)
@@ -159,6 +176,8 @@ async def save(
     is_forced: bool,
     files: IFileSystem,
     stream: io.FileIO | None = None,
+    before: Moment | None = None,
+    unverified: bool = False,
 ) -> int:
     """
     Save a backup from `member`, or from the leader if that is None. Return the exit status.
@@ -166,13 +185,18 @@ async def save(
     Afterwards, `path` is either a complete, checked and durable backup, or unchanged.
 
     :param stream: takes the backup instead, if `path` is no ordinary file. See `open_stream`.
+    :param before: save the state before this moment. See `download_before`.
     :raises NotSaved: the file can't be written, or the download is damaged.
     """
     name = "stdout" if path == "-" else path
+    problem = ""
     try:
         file = BackupFile(screen, path, is_forced, files) if stream is None else BackupStream(screen, name, stream)
         with contextlib.closing(file):
-            await client.backup(file, member)
+            if before is None:
+                await client.backup(file, member)
+            else:
+                problem = (await download_before(client, screen, file, member, before, unverified))["problem"]
             saved = file.commit()
     except StorageError as error:
         raise NotSaved(str(error)) from error
@@ -186,8 +210,11 @@ async def save(
         "state_machine": meta.machine,
         "digest": saved.digest.hex(),
     }
+    if before is not None:
+        answer |= {"is_verified": not problem, "problem": problem}
+    verdict = f"not verified: {problem}" if problem else "verified"
     what = f"everything up to entry {meta.last_index:,} of cluster {meta.cluster_id}"
-    screen.answer(answer, [tables.printable(f"{name} has {what}: {tables.size(saved.size)}, verified.")])
+    screen.answer(answer, [tables.printable(f"{name} has {what}: {tables.size(saved.size)}, {verdict}.")])
     return 0
 
 

@@ -77,7 +77,10 @@ class ProgressLine:
 
     def show(self, progress: Answer) -> None:
         """Show an answer of `/v1/progress`."""
-        text = tables.progress(progress)
+        self.show_text(tables.progress(progress))
+
+    def show_text(self, text: str) -> None:
+        """Show any other progress."""
         if not text or text == self._shown:
             return
         if self._is_terminal:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import contextlib
 import math
+import secrets
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from urllib.parse import urlencode
 
@@ -402,6 +403,47 @@ class AdminClient:
             self._note(f"{self.last_asked} makes the backup, with everything up to entry {index:,}.")
         await self._held_open(self.last_asked, "/v1/backup", {"at_least": index}, download)
 
+    def backup_before(
+        self, download: Download, wanted: Answer, server: str | None, show: Callable[[Answer], None]
+    ) -> Deferred[list[Answer]]:
+        """
+        Download an earlier state from the first member that has it. See `Operations.prepare_backup` for `wanted`.
+
+        Fires with the last answer of each member that was asked. `show` gets all answers, each with a `server_id`.
+        """
+        return Deferred.fromCoroutine(self._backup_before(download, wanted | {"id": secrets.token_hex()}, server, show))
+
+    async def _backup_before(
+        self, download: Download, body: Answer, server: str | None, show: Callable[[Answer], None]
+    ) -> list[Answer]:
+        members, answers = _named(await self._members(), server), []
+        asked = self.last_asked
+        # The leader comes first. It can add a digest to the log, which the others then have, too.
+        for member in sorted(members, key=lambda each: not each["is_leader"]):
+            address = asked if member["link"] == "this server" else read_address(member["admin_address"])
+            while True:
+                show(answer := await self._prepare_backup(address, body) | {"server_id": member["server_id"]})
+                if answer["state"] != "running":
+                    break
+                await deferLater(self._asker.clock, PAUSE_S)
+            answers.append(answer)
+            if address is not None and answer["state"] == "ready":
+                await self._held_open(address, "/v1/backup", {"prepared": body["id"]}, download)
+                break
+        return answers
+
+    async def _prepare_backup(self, address: str | None, body: Answer) -> Answer:
+        if address is None:
+            return {"state": "refused", "problem": "it is down, or its admin port is closed to this host"}
+        try:
+            return await self._asker.ask(address, "POST", "/v1/backup/prepare", body, self._timeout_s)
+        except TxraftError as error:
+            problem = problem_in(error)
+            if problem.code in ("forbidden", "unauthorized", "bad_request"):
+                raise
+            is_old = problem.code == "not_found"
+            return {"state": "refused", "problem": "it runs a release before 0.6" if is_old else problem.message}
+
     async def _snapshot(self, server: str | None) -> Answer:
         return await self._held_open(await self._admin_port_of(server), "/v1/snapshot", {})
 
@@ -414,12 +456,17 @@ class AdminClient:
         return Deferred.fromCoroutine(self._purge(server))
 
     async def _purge(self, server: str | None) -> list[Answer]:
-        members = (await self._members())["members"]
-        asked = self.last_asked
-        if server is not None:
-            members = [_member(members, server, next((each for each in members if each["is_leader"]), None))]
-        # One at a time, so that the others serve at full speed. The leader keeps its log until the followers have it.
-        return [await self._purge_one(each, asked) for each in sorted(members, key=lambda each: each["is_leader"])]
+        results, cluster = {}, await self._members()
+        while True:
+            asked, before = self.last_asked, _membership_of(cluster)
+            # One at a time, so that the others serve at full speed. The leader keeps its log until they have it.
+            for each in sorted(_named(cluster, server), key=lambda each: each["is_leader"]):
+                results[each["server_id"]] = await self._purge_one(each, asked)
+            is_over = server is not None or any(each["problem"] for each in results.values())
+            # A server that was added meanwhile may have got the old log, also under the id of a purged one.
+            if is_over or _membership_of(cluster := await self._members()) == before:
+                return [*results.values()]
+            self._note("The members have changed meanwhile, so they are purged again.")
 
     async def _purge_one(self, member: Answer, asked: str) -> Answer:
         """:param asked: the admin port that has listed this member."""
@@ -578,6 +625,18 @@ class AdminClient:
                 # A download into a slow pipe may have kept this process from reading the answer in time.
                 if download is None or download.received == received:
                     return
+
+
+def _membership_of(cluster: Answer) -> object:
+    """Return what changes with the members. A server of release 0.5 doesn't name the index."""
+    return cluster.get("membership_index"), {each["server_id"] for each in cluster["members"]}
+
+
+def _named(cluster: Answer, server: str | None) -> list[Answer]:
+    """Return this member, or all for None."""
+    members: list[Answer] = cluster["members"]
+    leader = next((each for each in members if each["is_leader"]), None)
+    return members if server is None else [_member(members, server, leader)]
 
 
 def _member(members: Sequence[Answer], server: str, leader: Answer | None) -> Answer:

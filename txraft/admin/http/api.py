@@ -68,8 +68,11 @@ class Route:
 
 def _members(operations: Operations, _: dict[str, Any]) -> object:
     status = operations.node.status()
-    members = operations.members_in(status)
-    return as_answer(answers.Members(leader_id=status.leader_id, members=members, machine=status.machine))
+    members, raft = operations.members_in(status), operations.node.raft
+    index = raft.memberships.current_index if raft is not None else 0
+    return as_answer(
+        answers.Members(leader_id=status.leader_id, members=members, machine=status.machine, membership_index=index)
+    )
 
 
 def _why(operations: Operations, _: dict[str, Any]) -> object:
@@ -258,6 +261,15 @@ ROUTES = (
         lambda ops, body: ops.backup(**body),
         schema.Backup,
         respond=_file,
+    ),
+    Route(
+        "/v1/backup/prepare",
+        "prepare_backup",
+        "Make a backup of an earlier state from this server's history. Repeat the request each second while its state "
+        "is running. When it is ready, send the id to /v1/backup as prepared.",
+        answers.Prepared,
+        lambda ops, body: ops.prepare_backup(**body),
+        schema.PrepareBackup,
     ),
     Route(
         "/v1/users",

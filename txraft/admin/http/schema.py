@@ -93,6 +93,14 @@ class Rebuild(Fields):
 
 class Backup(Fields):
     at_least: Index | UnsetType = UNSET
+    prepared: Annotated[Name, about("the id of a backup that /v1/backup/prepare has made")] | UnsetType = UNSET
+
+
+class PrepareBackup(Fields):
+    id: Claim
+    index: Annotated[Number, about("the first entry to leave out")] | UnsetType = UNSET
+    time_ms: Annotated[Number, about("instead: the first entry at or after this time")] | UnsetType = UNSET
+    unverified: Annotated[bool, about("keep the backup even if the replay differs from a digest")] = False
 
 
 class TakeSnapshot(Fields):

@@ -66,7 +66,7 @@ PIECE_BYTES = 1 << 18
 STALL_S = 60
 """The server cuts a download if the client reads nothing for this long, because the file can't be deleted meanwhile."""
 
-_FREQUENT = ("/v1/locks/acquire", "/v1/locks/renew", "/v1/log/search", "/v1/methods", "/v1/watch")
+_FREQUENT = ("/v1/backup/prepare", "/v1/locks/acquire", "/v1/locks/renew", "/v1/log/search", "/v1/methods", "/v1/watch")
 """These are logged only if they fail. Each holder of a lock, each waiter and each watch asks every few seconds."""
 
 _log = Logger()

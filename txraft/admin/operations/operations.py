@@ -11,7 +11,7 @@ import copy
 import functools
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, NoReturn
+from typing import TYPE_CHECKING, Any, NoReturn, Protocol
 
 import attrs
 from twisted.internet.defer import Deferred, gatherResults, maybeDeferred, succeed
@@ -46,6 +46,7 @@ from txraft.node.snapshots.keeper import HeldSnapshot
 from txraft.seams import REFUSED, Snapshot
 from txraft.sessions.passwords import PasswordHash, check_user
 from txraft.sessions.users import DEFAULT, ChangeKind, User, UserChange
+from txraft.storage.history import Reach
 from txraft.storage.history_reader import Past
 
 if TYPE_CHECKING:
@@ -89,6 +90,19 @@ def sql_of(host: Host, node: RaftNode) -> Sql:
     )
 
 
+class EarlierStates(Protocol):
+    """Makes backups from a server's history, one at a time."""
+
+    @property
+    def reach(self) -> Reach | None: ...
+
+    def prepare(self, id: str, index: int | None, time_ms: int | None, unverified: bool) -> Answer:
+        """See `Operations.prepare_backup`."""
+
+    def take(self, id: str) -> HeldSnapshot:
+        """Return a backup that is ready, once. :raises SnapshotRefused: there is none with this id."""
+
+
 class Operations:
     """What operators can do with one server. Call the methods in the reactor's thread."""
 
@@ -121,6 +135,7 @@ class Operations:
         self.history = History()
         self.past: Past | None = None
         """Reads the log and the history on this server's disk. None if the server has a store of its own."""
+        self.earlier: EarlierStates | None = None
         self._certificate_end_s = certificate_end_s
         # These reach the machine like the ports for clients do.
         host = Host(node, node.inspector.server.clock)
@@ -172,6 +187,7 @@ class Operations:
             "members": self.members(),
             "incarnation": self.node.identity.incarnation,
             "uptime_s": uptime_s,
+            "history": attrs.asdict(reach) if (reach := self.earlier and self.earlier.reach) else None,
             "refused_names": sorted(self._refused_names()),
             "hand_over_to": status["transfer_to"],
             "verdict": attrs.asdict(self._look().verdict),
@@ -348,13 +364,29 @@ class Operations:
         confirmed = self.node.read_many((), forward=False)
         return confirmed.addCallback(lambda _: as_answer(answers.ReadIndex(index=self._raft().applied_index)))
 
-    def backup(self, at_least: int | None = None) -> Deferred[HeldSnapshot]:
+    def prepare_backup(
+        self, id: str, index: int | None = None, time_ms: int | None = None, unverified: bool = False
+    ) -> Answer:
+        """Begin a backup of the state before an entry or a time, unless `id` has begun. Return `answers.Prepared`."""
+        if (index is None) == (time_ms is None):
+            raise BadRequest("expected either index or time_ms")
+        return self._earlier().prepare(id, index, time_ms, unverified)
+
+    def _earlier(self) -> EarlierStates:
+        if self.earlier is None:
+            raise SnapshotRefused("this server has a log store of its own, which keeps no history")
+        return self.earlier
+
+    def backup(self, at_least: int | None = None, prepared: str | None = None) -> Deferred[HeldSnapshot]:
         """
         Take a snapshot, and keep its file until the caller has read it.
 
         :param at_least: the snapshot must include the entry with this index. None means every write that was
             acknowledged before the call. Only the leader knows these, so the call then fails like `read_index`.
+        :param prepared: instead, return the backup that `prepare_backup` has made with this id.
         """
+        if prepared is not None:
+            return maybeDeferred(lambda: self._earlier().take(prepared))
         index = self.read_index() if at_least is None else succeed({"index": at_least})
         held: Deferred[Any] = index.addCallback(lambda found: self.node.snapshots.hold(found["index"]))
         return held.addErrback(_no_snapshot)

@@ -25,7 +25,7 @@ from txraft.seams import ISnapshotStore, Snapshot
 from txraft.sessions.comparisons import Activate, Report, differing_parts
 from txraft.user_code.fingerprint import code_of
 
-_CAUSES = "A command may depend on the environment, a file, a clock, or a module that the class doesn't import"
+CAUSES = "A command may depend on the environment, a file, a clock, or a module that the class doesn't import"
 
 
 @attrs.frozen
@@ -112,6 +112,25 @@ def replay(
     :raises WrongVersion: the result isn't known to be what the active code has made.
     :raises FatalError: see `State.apply`.
     """
+    state = first_state(machine, order, sessions, chunks, alive)
+    for run in _cut(runs, state.outcomes):
+        state.apply(run)
+        alive()
+        if state.unconfirmed is Unconfirmed.LIBRARIES:
+            raise WrongVersion(f"other libraries were installed at entry {state.unconfirmed_index}")
+        if order.expected is not None and run.first_index <= order.expected.index <= run.last_index:
+            _require_digest(state, order.expected, alive)
+        if state.outcomes.stops[:1] == [run.last_index]:
+            _require_outcomes(state, order)
+    if state.unconfirmed_index:
+        raise WrongVersion(f"the copy isn't the code that was active at entry {state.unconfirmed_index}")
+    return state
+
+
+def first_state(
+    machine: IStateMachine, order: Replay, sessions: Iterable[bytes], chunks: Iterable[bytes], alive: Callable[[], None]
+) -> State:
+    """Return the state before an order's entries. See `replay`."""
     state = State(machine, code=code_of(type(machine)))
     # The server has chosen the copy by its further files.
     state.ignored = [Unconfirmed.FILES, *[Unconfirmed.LIBRARIES] * order.ignores_libraries]
@@ -125,17 +144,6 @@ def replay(
                 add(chunk)
                 alive()
         restoring.finish()
-    for run in _cut(runs, state.outcomes):
-        state.apply(run)
-        alive()
-        if state.unconfirmed is Unconfirmed.LIBRARIES:
-            raise WrongVersion(f"other libraries were installed at entry {state.unconfirmed_index}")
-        if order.expected is not None and run.first_index <= order.expected.index <= run.last_index:
-            _require_digest(state, order.expected, alive)
-        if state.outcomes.stops[:1] == [run.last_index]:
-            _require_outcomes(state, order)
-    if state.unconfirmed_index:
-        raise WrongVersion(f"the copy isn't the code that was active at entry {state.unconfirmed_index}")
     return state
 
 
@@ -153,14 +161,17 @@ def _require_outcomes(state: State, order: Replay) -> None:
     if found is None or (order.expected is not None and found.last_index <= order.expected.index):
         return
     if found.is_of_exceptions or not order.ignores_results:
-        raise (OtherExceptions if found.is_of_exceptions else OtherResults)(f"{found}. {_CAUSES}")
+        raise (OtherExceptions if found.is_of_exceptions else OtherResults)(f"{found}. {CAUSES}")
+
+
+def report_on(state: State, alive: Callable[[], None]) -> Report:
+    """Return the digest of a state, for `differing_parts`. Its method is empty if the machine has no digests."""
+    digester = Digester(state, None)
+    if digester.machine is None:
+        return Report(0, "", 0)
+    return Report(0, "", 0, method=str(digester.machine.digest_method), digests=digester.compute(alive).parts)
 
 
 def _require_digest(state: State, expected: Report, alive: Callable[[], None]) -> None:
-    digester = Digester(state, None)
-    if digester.machine is None:
-        return
-    method, digest = str(digester.machine.digest_method), digester.compute(alive)
-    found = Report(expected.index, expected.server_id, expected.directory, method=method, digests=digest.parts)
-    if parts := differing_parts(found, [expected]):
-        raise WrongVersion(f"it gives another state than it gave the first time, in {', '.join(parts)}. {_CAUSES}")
+    if parts := differing_parts(report_on(state, alive), [expected]):
+        raise WrongVersion(f"it gives another state than it gave the first time, in {', '.join(parts)}. {CAUSES}")

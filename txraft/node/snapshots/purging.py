@@ -5,6 +5,7 @@ Removes the past from a server, so that deleted data is in none of its files: `r
 2. When all entries of the older files are applied, the server takes a new snapshot.
 3. It forgets these entries in memory, so that it can't send them to another server.
 4. It verifies the snapshot once more, and deletes the older snapshots, and then the older files of the log.
+5. It deletes its history, and ends the children that make a backup from it.
 
 So entries that arrive meanwhile are never moved, and a crash in the middle is as harmless as one in a compaction.
 """
@@ -16,7 +17,7 @@ from collections.abc import Callable
 from typing import Any
 
 import attrs
-from twisted.internet.defer import Deferred, DeferredLock
+from twisted.internet.defer import Deferred, DeferredLock, succeed
 from twisted.internet.task import deferLater
 
 from txraft.core.raft import Raft
@@ -38,7 +39,11 @@ class Purged:
 
 
 class Purger:
-    """Purges one server. A second request waits for the first."""
+    """
+    Purges one server. A second request waits for the first.
+
+    :ivar end_replays: ends the children that read the history, and fires when their files are gone.
+    """
 
     def __init__(
         self, server: LocalServer, keeper: SnapshotKeeper, store: ILogStore, catch_up: Callable[[], Deferred[Any]]
@@ -46,6 +51,7 @@ class Purger:
         """:param catch_up: see `RaftNode.catch_up`."""
         self._server, self._keeper, self._catch_up = server, keeper, catch_up
         self._store: Any = IPurgeableStore(store, None)
+        self.end_replays: Callable[[], Deferred[None]] = lambda: succeed(None)
         self._lock = DeferredLock()
 
     def purge(self) -> Deferred[Purged]:
@@ -71,7 +77,10 @@ class Purger:
         snapshot = await self._new_snapshot()
         await self._forget(old_index)
         self._trusted_raft()
-        return Purged(snapshot, await self._store.purge(snapshot))
+        set_aside = await self._store.purge(snapshot)
+        # Only now, or another child could still begin with the old files.
+        await self.end_replays()
+        return Purged(snapshot, set_aside)
 
     def _trusted_raft(self) -> Raft:
         """:raises SnapshotRefused: this server's state may be wrong, so its past may be needed."""

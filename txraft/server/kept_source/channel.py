@@ -4,6 +4,9 @@ side has more than one piece in memory.
 
 The server begins with `JOB`. It answers each `NEXT` with `SESSIONS`, `CHUNK` or `RUNS`, or with `END` after the last
 piece of each of the three. The child sends the new snapshot as `SESSIONS` and `CHUNK`, and then `END`.
+
+A *directed* child gets the snapshot in the same way. Then each answer to `NEXT` says what to do: apply `RUNS`, send a
+`DIGEST`, or `SAVE` the state as `SESSIONS` and `CHUNK`. See `txraft.server.history`.
 """
 
 from __future__ import annotations
@@ -18,6 +21,7 @@ import msgspec
 from txraft.core.log import EntryKind, EntryRun
 from txraft.node.deployments.kept_code import Replay
 from txraft.sessions.comparisons import Activate
+from txraft.user_code.references import Reference
 
 PIECE_BYTES = 256 << 10
 STEP = 16
@@ -47,6 +51,8 @@ class Kind(enum.IntEnum):
     END = 6
     ALIVE = 7
     FAILED = 8
+    DIGEST = 9
+    SAVE = 10
 
 
 class Job(msgspec.Struct):
@@ -54,10 +60,13 @@ class Job(msgspec.Struct):
     What a child has to do.
 
     :ivar order: the replay; None: only make the machine, to test the copy.
+    :ivar installed: one of txraft's own machines, which runs instead of a copy.
     """
 
     code: Activate
     order: Replay | None
+    is_directed: bool = False
+    installed: Reference | None = None
 
 
 def send(connection: socket.socket, kind: Kind, data: bytes = b"") -> None:

@@ -19,7 +19,8 @@ from txraft.config.plugins import plugin_of
 from txraft.core.log import EntryRun
 from txraft.errors import ChildFailed, TxraftError
 from txraft.interfaces import ISnapshotImage, IStateMachine, IStreamedSnapshot
-from txraft.node.deployments.kept_code import Replay, replay
+from txraft.node.deployments.kept_code import Replay, first_state, replay, report_on
+from txraft.node.state import State
 from txraft.server.kept_source import channel, copies
 from txraft.server.kept_source.channel import Job, Kind
 from txraft.server.kept_source.collecting import codes_of
@@ -40,22 +41,27 @@ _MAX_REASON_CHARACTERS = 1000
 
 def main() -> NoReturn:
     """Do the server's job, and exit."""
-    descriptor, parent, copy, scratch = sys.argv[1:5]
-    del sys.argv[1:]
-    _die_with(int(parent))
-    # Signals for the server may reach its child, too. The server decides what becomes of the child.
-    for number in (signal.SIGHUP, signal.SIGUSR1, signal.SIGINT, signal.SIGTERM):
-        signal.signal(number, signal.SIG_IGN)
+    child = _Child(*join_parent())
     # Discard stderr like stdout. The server doesn't read that pipe meanwhile, so the user's code could fill it.
     os.dup2(sys.stdout.fileno(), sys.stderr.fileno())
-    os.set_inheritable(int(descriptor), False)
-    child = _Child(socket.socket(fileno=int(descriptor)), copy, scratch)
     try:
         child.work()
     except BaseException as error:
         child.give_up(child.explain(error), type(error).__name__)
     # Exit at once: the user's threads and `atexit` functions must not keep the process alive.
     os._exit(0)
+
+
+def join_parent() -> tuple[socket.socket, str, str]:
+    """Tie this process to its parent. Return the connection to it, the path of the copy, and the scratch directory."""
+    descriptor, parent, copy, scratch = sys.argv[1:5]
+    del sys.argv[1:]
+    _die_with(int(parent))
+    # Signals for the server may reach its child, too. The server decides what becomes of the child.
+    for number in (signal.SIGHUP, signal.SIGUSR1, signal.SIGINT, signal.SIGTERM):
+        signal.signal(number, signal.SIG_IGN)
+    os.set_inheritable(int(descriptor), False)
+    return socket.socket(fileno=int(descriptor)), copy, scratch
 
 
 def _die_with(parent: int) -> None:
@@ -86,17 +92,25 @@ class _Child:
 
     def work(self) -> None:
         job = msgspec.msgpack.decode(channel.receive(self._connection)[1], type=Job)
+        os.mkdir(self._scratch, 0o700)
+        self._position = os.open(os.path.join(self._scratch, channel.POSITION), os.O_WRONLY | os.O_CREAT, 0o600)
+        machine = self._import(job)
+        if job.order is not None:
+            self._begin("it read the snapshot")
+            (self._follow if job.is_directed else self._replay)(machine, job.order)
+        self._send(Kind.END)
+
+    def _import(self, job: Job) -> IStateMachine:
+        if job.installed is not None:
+            self._begin("it was imported")
+            return plugin_of(resolve(job.installed), job.installed.attribute).build({})
         self._begin("it was checked")
         manifest, files, shadow = self._unpack(job.code.fingerprint)
-        self._position = os.open(os.path.join(self._scratch, channel.POSITION), os.O_WRONLY | os.O_CREAT, 0o600)
         self._begin("it was imported")
         shadow.has_stand_ins = job.order is not None and job.order.ignores_libraries
         files.install()
         shadow.install()
-        machine = self._make(manifest, job.code.fingerprint)
-        if job.order is not None:
-            self._replay(machine, job.order)
-        self._send(Kind.END)
+        return self._make(manifest, job.code.fingerprint)
 
     def _unpack(self, fingerprint: str) -> tuple[Manifest, OldFiles, Shadow]:
         """Check that the copy's files have this fingerprint, and unpack them. None of their code has run yet."""
@@ -110,7 +124,6 @@ class _Child:
             self._alive()
         if fingerprint not in manifest.codes:
             raise ChildFailed("it has been replaced by a copy of other code")
-        os.mkdir(self._scratch, 0o700)
         places = Places(modules, os.getcwd(), self._data_dir)
         files = OldFiles(self._scratch, self._data_dir, places, manifest.surroundings, self.give_up)
         for path, key in ({path: path for path in manifest.data} | {each.path: each.name for each in modules}).items():
@@ -139,26 +152,43 @@ class _Child:
         return machine
 
     def _replay(self, machine: Any, order: Replay) -> None:
-        self._begin("it read the snapshot")
-        sessions, chunks = self._pieces(), self._pieces()
-        state = replay(machine, order, sessions, chunks, self._runs(), self._alive)
+        sessions, chunks, runs = self._pieces(), self._pieces(), self._runs(self._pieces())
+        self._save(replay(machine, order, sessions, chunks, runs, self._alive))
+
+    def _follow(self, machine: Any, order: Replay) -> None:
+        state = first_state(machine, order, self._pieces(), self._pieces(), self._alive)
+        for kind, data in self._frames():
+            if kind is Kind.RUNS:
+                for run in self._runs([data]):
+                    state.apply(run)
+                    self._alive()
+            elif kind is Kind.DIGEST:
+                self._begin("it computed a digest")
+                self._send(Kind.DIGEST, msgspec.msgpack.encode(report_on(state, self._alive)))
+            else:
+                self._save(state)
+
+    def _save(self, state: State) -> None:
         self._begin("it wrote the snapshot")
         for chunk in state.sessions.chunks():
             self._send(Kind.SESSIONS, chunk)
-        for chunk in _chunks_of(machine):
+        for chunk in _chunks_of(state.machine):
             self._send(Kind.CHUNK, chunk)
 
     def _pieces(self) -> Iterator[bytes]:
+        return (data for _, data in self._frames())
+
+    def _frames(self) -> Iterator[tuple[Kind, bytes]]:
         while True:
             self._send(Kind.NEXT)
             kind, data = channel.receive(self._connection)
             if kind is Kind.END:
                 return
-            yield data
+            yield kind, data
 
-    def _runs(self) -> Iterator[EntryRun]:
+    def _runs(self, pieces: Iterable[bytes]) -> Iterator[EntryRun]:
         """Yield each entry alone, so that the server can name the one at which this process fails."""
-        for piece in self._pieces():
+        for piece in pieces:
             self._begin("it replayed the log")
             for run in channel.decode_runs(piece):
                 for index, data in enumerate(run.commands, run.first_index):

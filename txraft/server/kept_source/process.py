@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import contextlib
 import os
-import secrets
 import shutil
 import signal
 import socket
@@ -24,8 +23,7 @@ from twisted.internet.defer import Deferred
 from txraft.errors import ChildFailed, MachineError
 from txraft.node.deployments.kept_code import FailedAtEntry
 from txraft.server.kept_source import channel
-from txraft.server.kept_source.channel import Job, Kind
-from txraft.server.kept_source.copies import SCRATCH
+from txraft.server.kept_source.channel import Kind
 from txraft.storage.writer import WriterThread
 from txraft.user_code.survey import python
 
@@ -33,58 +31,75 @@ STARTING_S = 30.0
 """How long Python may take to start and to import txraft. It can't report meanwhile."""
 
 _EXIT_S = 1.0
-_PROGRAM = "import sys; sys.path[:] = sys.argv[5:]; from txraft.server.kept_source.child import main; main()"
+_PROGRAM = "import sys; sys.path[:] = sys.argv[5:]; from {} import main; main()"
 
 
 class Process:
-    """
-    One child. Call `start`, and always `close`. The other Deferreds fail with `ChildFailed`.
+    """A `Child` for the reactor. Call `start`, and always `close`. The other Deferreds fail with `ChildFailed`."""
 
-    :param copy: the path of the copy.
+    def __init__(self, reactor: Any, child: Child) -> None:
+        self._thread, self._child = WriterThread(reactor, "txraft-kept-source"), child
+
+    def start(self, job: msgspec.Struct) -> Deferred[None]:
+        """Start the child, and give it its job."""
+        return self._thread.run(self._child.start, job)
+
+    def send(self, kind: Kind, data: bytes | None) -> Deferred[None]:
+        """Answer `NEXT`. None: that was all of this kind."""
+        return self._thread.run(self._child.send, kind, data)
+
+    def send_next(self, kind: Kind, pieces: Iterator[bytes]) -> Deferred[None]:
+        """Like `send`, but take the next of `pieces` in the thread."""
+        return self._thread.run(lambda: self._child.send(kind, next(pieces, None)))
+
+    def receive(self) -> Deferred[tuple[Kind, bytes]]:
+        """Fire with the next frame that is more than a sign of life."""
+        return self._thread.run(self._child.receive)
+
+    def close(self) -> Deferred[None]:
+        """Kill the child, and fire when it and its files are gone. Never fails."""
+        self._child.interrupt()
+        self._thread.run(self._child.close).addErrback(lambda _: None)
+        return self._thread.stop()
+
+
+class Child:
+    """
+    One child. Its methods block, and do what those of `Process` do.
+
+    :param copy: the path of the copy; empty if it needs none.
+    :param scratch: a directory that the child creates, and that `close` deletes.
     :param search_path: the child's `sys.path`.
-    :param silence_s: how long the child may show no progress.
+    :param silence_s: how long the child may show no progress. None: for ever.
+    :param program: the module whose `main` it runs.
     """
 
-    def __init__(self, reactor: Any, copy: str, search_path: list[str], silence_s: float) -> None:
-        self._thread = WriterThread(reactor, "txraft-kept-source")
+    def __init__(
+        self,
+        copy: str,
+        scratch: str,
+        search_path: list[str],
+        silence_s: float | None,
+        program: str = f"{__package__}.child",
+    ) -> None:
         self._copy, self._search_path, self._silence_s = copy, search_path, silence_s
-        self._scratch = os.path.join(os.path.dirname(copy), f"{SCRATCH}{secrets.token_hex(8)}")
+        self._scratch, self._program = scratch, _PROGRAM.format(program)
         self._socket: socket.socket | None = None
         self._child: subprocess.Popen[bytes] | None = None
         self._doing = "Python was starting"
         self._is_closed = False
         self._closing = threading.Lock()
 
-    def start(self, job: Job) -> Deferred[None]:
-        """Start the child, and give it its job."""
-        return self._thread.run(self._start, job)
-
-    def send(self, kind: Kind, data: bytes | None) -> Deferred[None]:
-        """Answer `NEXT`. None: that was all of this kind."""
-        return self._thread.run(self._send, kind, data)
-
-    def send_next(self, kind: Kind, pieces: Iterator[bytes]) -> Deferred[None]:
-        """Like `send`, but take the next of `pieces` in the thread."""
-        return self._thread.run(lambda: self._send(kind, next(pieces, None)))
-
-    def receive(self) -> Deferred[tuple[Kind, bytes]]:
-        """Fire with the next frame that is more than a sign of life."""
-        return self._thread.run(self._receive)
-
-    def close(self) -> Deferred[None]:
-        """Kill the child, and fire when it and its files are gone. Never fails."""
+    def interrupt(self) -> None:
+        """Let the other methods fail. Any thread may call this."""
         with self._closing:
             self._is_closed = True
             if self._socket is not None:
                 # This ends the thread's wait.
                 with contextlib.suppress(OSError):
                     self._socket.shutdown(socket.SHUT_RDWR)
-        self._thread.run(self._clean_up).addErrback(lambda _: None)
-        return self._thread.stop()
 
-    # -- in the thread
-
-    def _start(self, job: Job) -> None:
+    def start(self, job: msgspec.Struct) -> None:
         try:
             with self._closing:
                 if self._is_closed:
@@ -94,7 +109,7 @@ class Process:
                 other.setblocking(True)
                 arguments = [str(other.fileno()), str(os.getpid()), self._copy, self._scratch, *self._search_path]
                 self._child = subprocess.Popen(
-                    [*python(), "-c", _PROGRAM, *arguments],
+                    [*python(), "-c", self._program, *arguments],
                     stdin=subprocess.DEVNULL,
                     stdout=subprocess.DEVNULL,
                     stderr=subprocess.PIPE,
@@ -103,14 +118,14 @@ class Process:
                 )
         except OSError as error:
             raise ChildFailed(f"Python can't be started: {error}") from None
-        self._socket.settimeout(max(STARTING_S, self._silence_s))
-        self._send(Kind.JOB, msgspec.msgpack.encode(job))
+        self._socket.settimeout(self._silence_s and max(STARTING_S, self._silence_s))
+        self.send(Kind.JOB, msgspec.msgpack.encode(job))
 
-    def _send(self, kind: Kind, data: bytes | None) -> None:
+    def send(self, kind: Kind, data: bytes | None) -> None:
         with self._talking() as connection:
             channel.send(connection, Kind.END if data is None else kind, data or b"")
 
-    def _receive(self) -> tuple[Kind, bytes]:
+    def receive(self) -> tuple[Kind, bytes]:
         with self._talking() as connection:
             while (frame := channel.receive(connection))[0] is Kind.ALIVE:
                 self._doing = frame[1].decode()
@@ -153,7 +168,7 @@ class Process:
         said = (self._child.stderr.read() or b"").decode(errors="replace").strip().splitlines()
         return ": ".join([f"its process ended with exit status {status} while {self._doing}", *said[-1:]])
 
-    def _clean_up(self) -> None:
+    def close(self) -> None:
         if self._socket is not None:
             self._socket.close()
         if self._child is not None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import os
+import secrets
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from typing import Any, TypeVar
 
@@ -27,10 +28,11 @@ from txraft.server.kept_source.channel import Job, Kind
 from txraft.server.kept_source.collecting import codes_of, collect
 from txraft.server.kept_source.copies import Copy, Folder, Sources
 from txraft.server.kept_source.late_imports import LateImports
-from txraft.server.kept_source.process import Process
+from txraft.server.kept_source.process import Child, Process
 from txraft.server.plan import Plan
 from txraft.sessions.comparisons import Activate
 from txraft.storage.files import FileSystem, Syncs
+from txraft.storage.history import History
 from txraft.storage.writer import WriterThread
 from txraft.user_code.survey import search_path
 from txraft.util.clock import Periodic
@@ -43,13 +45,16 @@ CHECK_S = 5.0
 _log = Logger()
 
 
-def around_node(plan: Plan, machine: IStateMachine, node: RaftNode, reactor: Any) -> tuple[list[Service], ...]:
+def around_node(
+    plan: Plan, machine: IStateMachine, node: RaftNode, reactor: Any, history: History
+) -> tuple[list[Service], ...]:
     """Set `node.kept_code` if the machine has source. Return the services to start before the node, and after it."""
     if not (codes := codes_of(plan.plugin, machine)):
         return [], []
     manifest, source = collect(plan.plugin, codes, plan.config.machine_options)
     data = copies.pack(manifest, (source.modules | source.spare).values(), source.files)
     kept = KeptSource(reactor, plan.config, data, manifest.sources, lambda: node.failure is None)
+    kept.retire = lambda path: history.keep_copy(path, node.snapshots.newest_index)
     node.kept_code = kept
     warnings = [Reason(reason_codes.COPY_INCOMPLETE, f"{each}.", grace_s=math.inf) for each in source.warnings]
     if source.failure:
@@ -72,6 +77,7 @@ class KeptSource(MultiService):
     :param data: this start's copy, which has these `sources`.
     :param may_write: returns False if the node has failed, and may have given up its lock.
     :ivar warnings: about this start's copy, for the log.
+    :ivar retire: gets the path of a copy that no start needs, in a thread. Returns whether it has moved the file away.
     """
 
     def __init__(
@@ -79,6 +85,7 @@ class KeptSource(MultiService):
     ) -> None:
         super().__init__()
         self.warnings: list[Reason] = []
+        self.retire: Callable[[str], bool] = lambda path: False
         self._reactor, self._data, self._sources, self._may_write = reactor, data, sources, may_write
         self._folder = Folder(config.data_dir, Syncs(FileSystem(), config.fsync))
         self._silence_s = config.snapshot_child_timeout / 1000
@@ -163,9 +170,10 @@ class KeptSource(MultiService):
         if doomed := [copy for copy in copies.superfluous(self._known(), codes) if copy != self._own]:
             self._forget(doomed)
             # Forget them again after the deletion, since a check that is under way may still report them.
-            self._disk.run(self._folder.delete, [copy.path for copy in doomed]).addCallback(
-                lambda _: self._forget(doomed)
-            )
+            self._disk.run(self._remove, doomed).addCallback(lambda _: self._forget(doomed))
+
+    def _remove(self, doomed: list[Copy]) -> None:
+        self._folder.delete(copy.path for copy in doomed if not self.retire(copy.path))
 
     def _forget(self, doomed: list[Copy]) -> None:
         self._copies = [copy for copy in self._known() if copy not in doomed]
@@ -198,7 +206,8 @@ class KeptSource(MultiService):
         failures: list[ChildFailed] = []
         fingerprint = job.code.fingerprint
         for copy in [copy for copy in self._known() if copy.has(job.code)]:
-            process = Process(self._reactor, copy.path, self._search_path, self._silence_s)
+            scratch = os.path.join(self._folder.path, f"{copies.SCRATCH}{secrets.token_hex(8)}")
+            process = Process(self._reactor, Child(copy.path, scratch, self._search_path, self._silence_s))
             try:
                 await process.start(job)
                 return await talk(process)

@@ -1,0 +1,219 @@
+"""Backups of earlier states in simulated clusters: each must be the state that the servers had at that entry."""
+
+import copy
+from contextlib import closing
+
+import pytest
+
+from tests.support.seeds import seeds
+from tests.support.simulated_deployments import World, show_code
+from tests.support.tills import capped, first, host, priced, renamed
+from txraft.core.log import EntryKind
+from txraft.errors import ChildFailed, WrongVersion
+from txraft.node.deployments.kept_code import Replay, first_state, report_on
+from txraft.node.state import State
+from txraft.server.history.replaying import BACKUP, Replayer
+from txraft.server.history.route import Order, Refused, Route, code_in
+from txraft.sessions.comparisons import Activate, Rebuild, encode
+from txraft.storage.files import Syncs
+from txraft.storage.history import History
+from txraft.storage.history_reader import Past
+from txraft.storage.snapshot_file import SnapshotFileWriter
+from txraft.storage.snapshots import SnapshotStore
+from txraft.storage.stopped import Paths
+from txraft.typed.state_machine import TypedStateMachine
+from txraft.user_code.fingerprint import code_of
+
+PATHS = Paths("/data", "/data/raft.log", "/data/raft.state", "/data/snapshots")
+OF_WITNESS = 2
+"""The simulator puts so many chunks before those of the machine."""
+
+
+def history_on(disk):
+    return History(Past(disk, PATHS, code_in), 1, None, lambda: 0)
+
+
+def values_of(machine):
+    return {name: copy.copy(getattr(machine, name, None)) for name in ("total", "takings", "receipts", "closes")}
+
+
+@pytest.fixture(autouse=True)
+def recorded(monkeypatch):
+    """Gives each server a history. Returns the values that a server which may answer had, by index."""
+    found, apply = {}, State.apply
+
+    def store(disk, *more, **named):
+        return SnapshotStore(disk, *more, **named, history=history_on(disk))
+
+    def record(state, run, is_late=None):
+        results = apply(state, run, is_late)
+        if state.is_trusted and not state.ignored and state.activations:
+            index = run.first_index + len(results) - 1 if results else run.last_index
+            found[index] = values_of(state.machine._machine.machine)
+        return results
+
+    show_code(monkeypatch)
+    monkeypatch.setattr("txraft.testing.world.server.DEATHS", 0)
+    monkeypatch.setattr("txraft.testing.world.cluster.SnapshotStore", store)
+    monkeypatch.setattr(State, "apply", record)
+    return found
+
+
+class Replica:
+    """Does in this process what a child does."""
+
+    def __init__(self, module):
+        self.machine = machine = TypedStateMachine(module.Till)
+        digest = machine.digest
+        machine.digest, machine.digest_method = lambda progress: {**digest(progress), "skew": b""}, "simulated"
+
+    def restore(self, reader):
+        order = Replay(None, reader and reader.outline(), None, ignores_libraries=True)
+        sessions, chunks = ([*reader.sessions()], [*iter(reader.next_chunk, None)]) if reader else ([], [])
+        self.state = first_state(self.machine, order, sessions, chunks[OF_WITNESS:], lambda: None)
+
+    def apply(self, runs):
+        try:
+            for run in runs:
+                self.state.apply(run)
+        except WrongVersion as error:
+            raise ChildFailed(str(error)) from None
+
+    def digest(self):
+        return report_on(self.state, lambda: None)
+
+    def save(self, writer):
+        for chunk in self.state.sessions.chunks():
+            writer.write_sessions(chunk)
+        for chunk in [*[b""] * OF_WITNESS, *self.machine.chunks()]:
+            writer.write(chunk)
+
+    def close(self):
+        pass
+
+
+def copies(code, following):
+    by_code = {first: [first, renamed], capped: [capped], renamed: [renamed], priced: [priced]}
+    return [
+        Replica(each) for key in by_code if code_of(key.Till).fingerprint == code.fingerprint for each in by_code[key]
+    ]
+
+
+def backup(world, name, index, time_ms=None, unverified=False, replicas=copies):
+    """Return the values in the backup, and why it isn't verified."""
+    node, disk = world.node(name), world.cluster.servers[name].disk
+    meta, past = node.snapshots.describe(), history_on(disk).past
+    order = Order(index, time_ms, unverified, name, (meta.last_index, meta.last_term), meta, Activate("", {}, 0))
+
+    def create(path, meta):
+        return SnapshotFileWriter(disk, Syncs(disk, False), path, meta)
+
+    replayer = Replayer(past, order, Route(past, order, int), replicas, "/data", create, lambda *_: None)
+    replayer.run()
+    with closing(past.open([f"/data/{BACKUP}"])) as reader:
+        (replica := Replica(world.codes[name])).restore(reader)
+        assert reader.outline().meta.members() and replica.state.origin == replayer.route.index - 1
+    return values_of(replica.machine.machine), replayer.problem
+
+
+@pytest.mark.parametrize("seed", seeds(2, 40))
+def test_after_faults_and_deployments_the_backup_before_an_entry_is_the_state_that_was_there(seed, recorded):
+    world, amounts = World(seed, snapshot_log_bytes=4096, log_keep_entries=0), [1, 7, 5000]
+    world.keep_selling(amounts, pause_s=0.5)
+    for code in (capped, first, renamed):
+        world.kill(victim := world.rng.choice(world.ids))
+        world.run(world.rng.uniform(0, 3))
+        world.start(victim)
+        world.goes_on(60)
+        world.rng.choice([world.kill, world.stop])(*world.ids)
+        for name in world.ids:
+            world.start(name, code)
+        world.wait(lambda code=code: world.all_serve(code))
+        world.goes_on(60)
+        history_on(world.cluster.servers[victim].disk).prune()
+    amounts.clear()
+    world.run(15)
+    # The first server must cross all switches.
+    disk = world.cluster.servers["s1"].disk
+    for path in filter(lambda path: path.endswith(".snapshot"), history_on(disk).past.retired()):
+        disk.unlink(path)
+    last_index = max(index for index in recorded if recorded[index] != recorded[max(recorded)])
+    for index in world.rng.sample([each for each in sorted(recorded) if each <= last_index], 20):
+        found = []
+        for name in world.ids:
+            try:
+                found.append(backup(world, name, index + 1))
+            except Refused as refusal:
+                assert "history" in str(refusal), index
+        assert found and found == [(recorded[index], "")] * len(found), index
+
+
+def sold(*amounts):
+    """Return a world with a check after each sale, and the index before each sale."""
+    world, indexes = World(code=priced), []
+    for amount in amounts:
+        indexes.append(world.node("s1").raft.log.last_index + 1)
+        world.sell(amount)
+        world.run(5)
+    return world, indexes
+
+
+def test_a_changed_environment_is_refused_with_the_last_check_that_matched(monkeypatch):
+    world, indexes = sold(1, 50, 2)
+    monkeypatch.setattr(host, "SEEN", {"limit": 10})
+    # The session and the sale are in the backup, and the check comes after it.
+    with pytest.raises(Refused, match="differs from the cluster's state in receipts, total") as refused:
+        backup(world, "s1", indexes[1] + 2)
+    values, problem = backup(world, "s1", refused.value.nearest.index)
+    assert (values["total"], problem) == (1, "")
+    assert "differs" in backup(world, "s1", indexes[1] + 2, unverified=True)[1]
+
+
+def test_a_time_means_the_first_entry_at_or_after_it():
+    world, indexes = sold(1, 50, 2)
+    time_ms = world.node("s1").raft.log.time_ms(indexes[1] + 1)
+    assert [backup(world, "s1", None, each)[0]["total"] for each in (time_ms, time_ms + 1)] == [1, 51]
+    for each in (0, 2 * time_ms):
+        with pytest.raises(Refused, match="that time"):
+            backup(world, "s1", None, each)
+
+
+def test_without_a_copy_there_are_only_the_snapshots():
+    world, _ = sold(1)
+    world.node("s1").take_snapshot()
+    world.sell(2), world.run(5)
+    with pytest.raises(Refused, match="no copy") as refused:
+        backup(world, "s1", world.node("s1").raft.applied_index, replicas=lambda *_: [])
+    assert backup(world, "s1", refused.value.nearest.index, replicas=lambda *_: [])[0]["total"] == 1
+
+
+@pytest.mark.parametrize("why", ["gap", "rebuilt"])
+def test_a_replay_crosses_no_gap_and_no_rebuild(why, monkeypatch):
+    (world, indexes), runs = sold(1, 50, 2), Past.runs
+
+    def changed(*arguments):
+        for run in runs(*arguments):
+            if run.first_index != indexes[1]:
+                yield run
+            elif why == "rebuilt":
+                yield run.having(run.first_index, [encode(Rebuild({"s1": 0}))], EntryKind.CHECK)
+
+    monkeypatch.setattr(Past, "runs", changed)
+    with pytest.raises(Refused, match=why) as refused:
+        backup(world, "s1", indexes[2], unverified=True)
+    assert refused.value.nearest.index == indexes[1]
+
+
+def test_an_activation_may_cover_earlier_entries(monkeypatch):
+    world, runs = World(), Past.runs
+    index = world.node("s1").raft.log.last_index + 1
+    world.sell(5000), world.run(5)
+    claim = encode(Activate(code_of(capped.Till).fingerprint, {}, index))
+
+    def changed(*arguments):
+        for run in runs(*arguments):
+            is_claim = run.kind is EntryKind.CHECK and run.first_index > index
+            yield run.having(run.first_index, [claim] * len(run.commands)) if is_claim else run
+
+    monkeypatch.setattr(Past, "runs", changed)
+    assert backup(world, "s1", index + 2)[0]["total"] == 1000

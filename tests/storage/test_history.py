@@ -1,0 +1,134 @@
+"""What the history keeps, and which entries its reader trusts."""
+
+import random
+
+from tests.support.storage_cases import DATA_DIR, LOG, SNAPSHOTS, STATE, entries, run
+from txraft.core.snapshot import SnapshotMeta
+from txraft.errors import StorageError
+from txraft.storage.history import GIB, History
+from txraft.storage.history_reader import Past
+from txraft.storage.snapshots import SnapshotStore
+from txraft.storage.stopped import Paths
+from txraft.storage.store import LogStore
+from txraft.storage.writer import InlineWriter
+from txraft.testing.world.disk import FakeDisk
+
+LARGE = b"x" * 1200
+"""Such an entry fills a segment."""
+
+
+class Server:
+    def __init__(self, age_ms=1000, max_bytes=None, disk=None):
+        self.disk, self.now_ms, self.index = disk or FakeDisk(random.Random(0)), 0, 0
+        self.past = Past(self.disk, Paths(DATA_DIR, LOG, STATE, SNAPSHOTS), b"".join)
+        self.history = History(self.past, age_ms, max_bytes, lambda: self.now_ms)
+        snapshots = SnapshotStore(self.disk, SNAPSHOTS, 1, True, InlineWriter(), self.history)
+        places = DATA_DIR, LOG, STATE, "s1", "c"
+        self.store = LogStore(*places, 2048, True, self.disk, InlineWriter(), lambda: 7, float, snapshots)
+        self.store.open()
+
+    def restarted(self):
+        self.store.close()
+        return Server(disk=self.disk)
+
+    def grow(self, codes="aaaa", state=b""):
+        """For each code, write three entries and a snapshot. An entry's time is its index."""
+        for code in codes:
+            for _ in range(3):
+                self.index += 1
+                self.store.write(None, [run(self.index, [LARGE], time_ms=self.index)], self.index - 1)
+            writer = self.store.snapshots.begin(SnapshotMeta("c", self.index, 1, self.index, b"", 0))
+            writer.write_sessions(code.encode()), writer.write(state), writer.commit()
+            self.store.compact(self.index + 1)
+        return self
+
+    def starts(self):
+        self.history.prune()
+        return [each.index for each in self.past.look().starts]
+
+    def indexes(self, **wanted):
+        return [index for index, _, _ in entries(self.past.runs((self.index, 1), **wanted))]
+
+
+def test_compacted_entries_are_found_by_index_and_by_time():
+    server = Server().grow()
+    assert (server.starts(), server.indexes()) == ([0, 3, 6, 9, 12], [*range(1, 13)])
+    assert server.indexes(first_index=5) == server.indexes(since_ms=5) == [*range(5, 13)]
+
+
+def test_entries_that_were_never_committed_are_left_out():
+    server = Server()
+    server.store.write(None, [run(1, "abc")], 1)
+    server.store.write(None, [run(2, "BC", term=2)], 2)
+    server.store.reset(SnapshotMeta("c", 3, 3, 0, b"", 0))
+    server.store.write(None, [run(4, "de", term=3)], 3)
+    assert entries(server.past.runs((4, 3))) == [(1, 1, b"a"), (2, 2, b"B"), (4, 3, b"d")]
+
+
+def test_a_committed_entry_that_a_recovery_has_replaced_is_left_out():
+    server = Server()
+    server.store.write(None, [run(1, "abc")], 3)
+    server = server.restarted()
+    server.store.write(None, [run(2, "-c")])
+    assert [data for _, _, data in entries(server.past.runs((3, 1)))] == [b"a", b"-", b"c"]
+
+
+def test_a_lost_segment_costs_the_unproven_entry_before_it_too():
+    server = Server().grow()
+    server.disk.unlink(server.past.look().segments[4].paths[0])
+    server.history.prune()
+    assert (server.indexes(), server.history.reach.whole_index) == ([1, 2, 3, *range(6, 13)], 7)
+
+
+def test_a_start_makes_the_same_calls_with_any_history():
+    def calls(server):
+        before = server.disk.calls.copy()
+        return server.restarted().disk.calls - before
+
+    assert calls(Server().grow("a" * 20)) == calls(Server().grow())
+
+
+def test_the_last_snapshot_before_the_age_stays_unless_nothing_is_kept():
+    server = Server().grow()
+    server.now_ms = 1007
+    assert (server.starts(), server.indexes()[0]) == ([6, 9, 12], 7)
+    assert Server(age_ms=0).grow().past.retired() == []
+
+
+def test_the_oldest_files_go_at_the_limit_but_not_during_a_replay():
+    server = Server(max_bytes=12_000).grow()
+    server.history.is_held = True
+    assert server.starts()[0] == 0
+    server.history.is_held = False
+    assert (server.starts(), server.history.reach.bytes <= 12_000) == ([6, 9, 12], True)
+
+
+def test_the_history_goes_before_the_disk_is_full():
+    server = Server().grow()
+    server.disk.free = GIB
+    assert (server.starts(), server.past.retired()) == ([12], [])
+
+
+def test_large_snapshots_stay_only_around_a_switch_of_the_code():
+    assert Server().grow("aaaabbbb", state=LARGE * 100).starts() == [0, 3, 12, 15, 24]
+
+
+def test_a_purge_deletes_the_history_or_fails(monkeypatch):
+    server, failures = Server().grow(), []
+    server.store.cut()
+
+    def refuse(path):
+        raise StorageError(path)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(server.disk, "unlink", refuse)
+        server.store.purge(server.store.snapshots.kept()[0]).addErrback(failures.append)
+    assert "history" in failures[0].getErrorMessage()
+    server.store.purge(server.store.snapshots.kept()[0])
+    assert [path for path in server.disk.file_names() if LARGE in server.disk.read_file(path)] == []
+
+
+def test_a_rebuild_deletes_the_history():
+    server = Server().grow()
+    server.store.snapshots.set_aside("before-rebuild-13", 13)
+    assert server.past.retired() == []

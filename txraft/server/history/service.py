@@ -1,0 +1,269 @@
+"""
+The server's part: it prunes the history, and starts a director when an operator asks for an earlier state.
+
+The operator's client repeats its request until the backup is ready. So the work ends soon after that client has left.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import shutil
+import sys
+import time
+from typing import Any
+
+import attrs
+import msgspec
+from twisted.application.service import MultiService
+from twisted.internet.defer import CancelledError, Deferred, DeferredLock
+from twisted.internet.defer import TimeoutError as DeferredTimeout
+from twisted.internet.task import deferLater
+from twisted.logger import Logger
+from twisted.python.failure import Failure
+
+from txraft.admin.operations.entries import describe, spelling_of
+from txraft.config.keys import Config
+from txraft.core.log import EntryRun
+from txraft.errors import SnapshotRefused, Stopped, StorageError, TxraftError
+from txraft.machine_extras import extras_of
+from txraft.node import RaftNode
+from txraft.node.snapshots.keeper import HeldSnapshot
+from txraft.server.history.replaying import BACKUP
+from txraft.server.history.route import Order, code_in
+from txraft.server.plan import Plan
+from txraft.sessions.comparisons import Activate
+from txraft.storage.files import FileSystem
+from txraft.storage.history import History, Reach
+from txraft.storage.history_reader import FOLDER, Past
+from txraft.storage.snapshots import SnapshotReader
+from txraft.storage.stopped import Paths
+from txraft.storage.writer import WriterThread
+from txraft.user_code.fingerprint import code_of
+from txraft.user_code.references import Reference, reference_to
+from txraft.util.clock import Periodic
+
+TICK_S = 0.5
+PRUNE_S = 5.0
+"""How often to prune if no file has come. Time passes, and other programs use the disk."""
+
+YIELD_S = 5.0
+"""A backup whose client has been silent for so long gives way to another one."""
+ABANDONED_S = 30.0
+
+CATCH_UP_S = 5.0
+MIN_SILENCE_S = 600.0
+"""A migration shows no progress in a replay. The operator watches, and can interrupt a child that hangs."""
+
+_MAX_CALLS = 3
+_MAX_CHARACTERS = 200
+
+_log = Logger()
+
+
+class Task(msgspec.Struct):
+    """
+    What a director has to do.
+
+    :ivar installed: see `Job`.
+    :ivar needed_bytes: the space to leave free, by directory.
+    :ivar silence_s: how long a child may show no progress.
+    """
+
+    order: Order
+    paths: Paths
+    installed: Reference | None
+    needed_bytes: dict[str, int]
+    silence_s: float
+    fsync: bool
+
+
+def make_history(config: Config) -> History:
+    """Return the history of the server with this configuration."""
+    paths = Paths(config.data_dir, config.log_file, config.core_map_file, config.snapshot_dir)
+    past = Past(FileSystem(), paths, code_in)
+    return History(past, config.history_age, config.history_bytes, lambda: time.time_ns() // 1_000_000)
+
+
+@attrs.define
+class _Backup:
+    """A backup that is being made, or that waits for its download."""
+
+    id: str
+    asked_at: float
+    answer: dict[str, Any] = attrs.Factory(lambda: {"state": "running", "step": "starting"})
+    entry: dict[str, Any] | None = None
+    work: Deferred[None] | None = None
+    held: HeldSnapshot | None = None
+
+
+class HistoryService(MultiService):
+    """See `txraft.admin.operations.operations.EarlierStates`. It starts after the node, which locks the data."""
+
+    def __init__(self, reactor: Any, plan: Plan, node: RaftNode, history: History) -> None:
+        super().__init__()
+        self._reactor, self._plan, self._node, self._history = reactor, plan, node, history
+        # twistd may change the directory later.
+        self._search_path = [os.path.abspath(each) for each in sys.path if isinstance(each, str)]
+        self._scratch = os.path.abspath(os.path.join(plan.config.snapshot_dir, FOLDER, "txraft-scratch"))
+        self._disk = WriterThread(reactor, "txraft-history")
+        self._prune_at: float | None = 0.0
+        """None while the history is being pruned."""
+        self._problem = ""
+        self._backup: _Backup | None = None
+        self._directing = DeferredLock()
+        Periodic(reactor, TICK_S, self._tick).setServiceParent(self)
+
+    def stopService(self) -> Deferred[Any]:
+        """End the children, and wait for them."""
+        super().stopService()
+        self._end("the server is stopping")
+        return self._directing.run(self._disk.stop)
+
+    @property
+    def reach(self) -> Reach | None:
+        return self._history.reach
+
+    # -- pruning
+
+    def _tick(self) -> None:
+        now = self._reactor.seconds()
+        if self._backup is not None and now >= self._backup.asked_at + ABANDONED_S:
+            self._end("its client has left")
+            self._backup = None
+        if self._prune_at is None or self._node.failure is not None:
+            return
+        if not self._prune_at and not self._directing.locked:
+            # A crash may have left it.
+            self._disk.run(shutil.rmtree, self._scratch, True)
+        if self._history.is_due or now >= self._prune_at:
+            self._prune_at = None
+            self._disk.run(self._history.prune).addBoth(self._pruned)
+
+    def _pruned(self, failure: Failure | None) -> None:
+        problem = failure.getErrorMessage() if failure else ""
+        if problem and not self._problem:
+            _log.warn("the history can't be pruned: {problem}", problem=problem)
+        self._prune_at, self._problem = self._reactor.seconds() + PRUNE_S, problem
+
+    def purge(self) -> Deferred[None]:
+        """End the backup that is being made, and delete its files. Fails with `StorageError`."""
+        self._end("a purge has deleted its history")
+        return self._directing.run(self._disk.run, self._remove_scratch)
+
+    def _remove_scratch(self) -> None:
+        shutil.rmtree(self._scratch, ignore_errors=True)
+        if os.path.lexists(self._scratch):
+            raise StorageError(f"{self._scratch} can't be deleted; delete it yourself")
+
+    # -- backups
+
+    def prepare(self, id: str, index: int | None, time_ms: int | None, unverified: bool) -> dict[str, Any]:
+        if not self.running:
+            raise Stopped("this server is not running")
+        backup, now = self._backup, self._reactor.seconds()
+        if backup is None or backup.id != id:
+            if backup is not None and backup.answer["state"] != "refused" and now < backup.asked_at + YIELD_S:
+                return {"state": "running", "step": "waiting for another backup"}
+            self._end("its client has left")
+            backup = self._backup = _Backup(id, now)
+            backup.work = Deferred.fromCoroutine(self._make(backup, index, time_ms, unverified))
+        backup.asked_at = now
+        return backup.answer | ({"entry": backup.entry} if backup.entry else {})
+
+    def take(self, id: str) -> HeldSnapshot:
+        if self._backup is None or self._backup.id != id or self._backup.held is None:
+            raise SnapshotRefused("this server has no such backup, or has dropped it; ask for it again")
+        held, self._backup = self._backup.held, None
+        return held
+
+    def _end(self, why: str) -> None:
+        if (backup := self._backup) is not None and backup.work is not None:
+            backup.work.cancel()
+            if backup.held is not None:
+                backup.held.reader.close()
+            backup.answer, backup.held = {"state": "refused", "problem": why}, None
+
+    async def _make(self, backup: _Backup, index: int | None, time_ms: int | None, unverified: bool) -> None:
+        try:
+            await self._catch_up(backup, index, time_ms)
+            await self._direct(backup, self._order(index, time_ms, unverified))
+        except Exception as error:
+            if not isinstance(error, TxraftError | CancelledError):
+                _log.failure("the backup of an earlier state has failed")
+            backup.answer = {"state": "refused", "problem": str(error)}
+
+    async def _catch_up(self, backup: _Backup, index: int | None, time_ms: int | None) -> None:
+        """Get the wanted entry and a later digest onto this disk. Without a cluster, the history still serves."""
+        node = self._node
+        with contextlib.suppress(TxraftError, DeferredTimeout):
+            await node.catch_up().addTimeout(CATCH_UP_S, self._reactor)
+            found = node.sessions.comparisons.last
+            rounds = [each.at for each in (found.previous, found.current) if each and each.compared] if found else []
+            if not any(at.index >= (index or 0) - 1 and at.time_ms >= (time_ms or 0) for at in rounds):
+                backup.answer = {"state": "running", "step": "comparing the replicas"}
+                await node.replicas.check()
+        if (raft := node.raft) is not None:
+            commit_index, give_up_at = raft.commit_index, self._reactor.seconds() + CATCH_UP_S
+            while raft.log.durable_index < commit_index and self._reactor.seconds() < give_up_at:
+                await deferLater(self._reactor, node.settings.tick_s)
+
+    def _order(self, index: int | None, time_ms: int | None, unverified: bool) -> Order:
+        node, raft = self._node, self._node.raft
+        if raft is None or not (head := min(raft.commit_index, raft.log.durable_index)):
+            raise SnapshotRefused("it has no committed entries")
+        if node.replicas.is_quarantined:
+            raise SnapshotRefused("it is quarantined, since its state differs from the others'")
+        own = extras_of(node.machine).code or code_of(type(node.machine))
+        code = Activate(own.fingerprint, {}, 0, further=own.further) if own else None
+        meta = node.snapshots.describe(max(head, raft.log.base_index))
+        return Order(index, time_ms, unverified, raft.server_id, (meta.last_index, meta.last_term), meta, code)
+
+    def _installed(self) -> Reference | None:
+        """Return how to import the machine if it is txraft's own. Each release replays old entries alike."""
+        kind = extras_of(self._node.machine).running_class
+        if not (kind or type(self._node.machine)).__module__.startswith("txraft."):
+            return None
+        return reference_to(kind or self._plan.plugin)
+
+    async def _direct(self, backup: _Backup, order: Order) -> None:
+        # Imported only now, since the key-value store needs these modules for nothing else.
+        from txraft.server.kept_source.channel import Kind, decode_runs
+        from txraft.server.kept_source.process import Child, Process
+
+        await self._directing.acquire()
+        process = Process(self._reactor, Child("", self._scratch, self._search_path, None, f"{__package__}.director"))
+        self._history.is_held = True
+        try:
+            await process.start(await self._disk.run(self._task, order, self._installed()))
+            while (frame := await process.receive())[0] is not Kind.END:
+                if frame[0] is Kind.RUNS:
+                    backup.entry = self._shown(decode_runs(frame[1])[0])
+                else:
+                    backup.answer = msgspec.msgpack.decode(frame[1])
+            answer = msgspec.msgpack.decode(frame[1])
+            if answer["state"] == "ready":
+                # From now on the file has no name, so nothing is left of it after a crash.
+                reader = self._history.past.open([os.path.join(self._scratch, BACKUP)])
+                backup.held = HeldSnapshot(reader.outline(), SnapshotReader(reader, self._disk))
+            backup.answer = answer
+        finally:
+            process.close().addCallback(self._directed)
+
+    def _shown(self, entry: EntryRun) -> dict[str, Any]:
+        calls = describe(entry.kind, entry.commands[0], spelling_of(self._node.machine))
+        shown = [each[:_MAX_CHARACTERS] + "..." * (len(each) > _MAX_CHARACTERS) for each in calls[:_MAX_CALLS]]
+        return {"index": entry.first_index, "time_ms": entry.time_ms, "calls": shown, "count": len(calls)}
+
+    def _task(self, order: Order, installed: Reference | None) -> Task:
+        self._remove_scratch()
+        config, paths = self._plan.config, Paths(*map(os.path.abspath, attrs.astuple(self._history.past.paths)))
+        # A child keeps the working copy of a database in the data directory.
+        used = [paths.snapshot_dir, *[paths.data_dir] * (extras_of(self._node.machine).txraft_files is not None)]
+        needed = {each: self._history.needed_bytes(each) for each in used}
+        silence_s = max(MIN_SILENCE_S, config.snapshot_child_timeout / 1000)
+        return Task(order, paths, installed, needed, silence_s, config.fsync)
+
+    def _directed(self, _: None) -> None:
+        self._history.is_held = False
+        self._directing.release()
