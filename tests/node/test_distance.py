@@ -92,10 +92,11 @@ def test_timeouts_follow_a_distance_that_changes():
     assert all(node.raft.liveness.are_all_near for node in cluster.running())
 
 
-def test_busy_servers_on_a_quick_network_keep_their_timeouts():
-    cluster, leader_id, _ = started()
+@pytest.mark.parametrize(("apply_s", "restarts"), [(0.035, False), (0.3, True)])
+def test_busy_servers_on_a_quick_network_keep_their_timeouts(apply_s, restarts):
+    cluster, leader_id, others = started()
     for server in cluster.servers.values():
-        server.apply_seconds = 0.06
+        server.apply_seconds = apply_s
     leader = cluster.node(leader_id)
 
     def go_on(_=None):
@@ -103,6 +104,10 @@ def test_busy_servers_on_a_quick_network_keep_their_timeouts():
 
     for number in range(4):
         cluster.servers[leader_id].clock.callLater(0.07 * number, go_on)
+    if restarts:
+        cluster.crash(others[0])
+        cluster.run(1)
+        cluster.start(others[0])
     assert not cluster.run_until(lambda: not all(node.raft.liveness.are_all_near for node in cluster.running()), 8)
 
 

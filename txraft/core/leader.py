@@ -176,7 +176,9 @@ class Leader(Role):
         self.send_heartbeat()
 
     def arriving(self, sender: str) -> None:
-        if (progress := self.progress.get(sender)) is not None and progress.has_answered:
+        """Count the bytes only if an answer is overdue. A peer whose disk hangs may send long messages, too."""
+        progress = self.progress.get(sender)
+        if progress and progress.has_answered and progress.silence.ticks > self.raft.settings.heartbeat_ticks:
             progress.delayed()
 
     def _check_quorum(self) -> None:

@@ -220,8 +220,8 @@ class DialledLink(Link):
 
     def __init__(self, peer: Peer) -> None:
         super().__init__(peer.reactor)
-        # Rounded, since these times appear in log lines.
-        distance_s = round(CONNECT_FACTOR * (peer.reactor.seconds() - peer.dialled_at), 1)
+        # Capped, since this process may have paused. Rounded for the log.
+        distance_s = round(CONNECT_FACTOR * min(peer.reactor.seconds() - peer.dialled_at, SILENCE_S), 1)
         self.handshake_s, self._silence_s = peer.handshake_s + distance_s, SILENCE_S + distance_s
         self._peer = peer
         self._frames: list[bytes] = []

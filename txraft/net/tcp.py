@@ -10,8 +10,8 @@ import sys
 from collections.abc import Callable
 from typing import Any
 
-from twisted.internet.abstract import isIPAddress, isIPv6Address
-from twisted.internet.endpoints import HostnameEndpoint
+from twisted.internet.abstract import isIPAddress
+from twisted.internet.endpoints import HostnameEndpoint, TCP4ClientEndpoint
 from twisted.internet.error import ConnectError, UnknownHostError
 from twisted.internet.error import TimeoutError as ConnectTimeout
 from twisted.internet.interfaces import (
@@ -165,9 +165,10 @@ def describe_address(address: IAddress | None) -> tuple[str, str]:
 
 def host_endpoint(reactor: Any, host: str, port: int, timeout_s: float) -> IStreamClientEndpoint:
     """Return the endpoint for a host name or an IP address. It reports a refused connection at once."""
+    if isIPAddress(host):
+        return TCP4ClientEndpoint(reactor, host, port, timeout=timeout_s)
     # Twisted reports a failure only when it would try the host's next address, which is after 300 ms by default.
-    next_address_s = 0.001 if isIPAddress(host) or isIPv6Address(host) else 0.02
-    return HostnameEndpoint(reactor, host, port, timeout=timeout_s, attemptDelay=next_address_s)
+    return HostnameEndpoint(reactor, host, port, timeout=timeout_s, attemptDelay=0.02)
 
 
 def listen_now(endpoint: IStreamServerEndpoint, factory: Factory) -> IListeningPort:

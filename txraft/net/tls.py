@@ -52,9 +52,10 @@ PLAIN_S = 2.0
 WARN_BEFORE = datetime.timedelta(days=30)
 """A server warns this long before its certificate expires, or later for a short-lived one of another tool."""
 
-_RECORD_BYTES = 1 << 14
 _PACKET_BYTES = 1200
 """A read of at least a full packet is probably a part of a long message."""
+
+_RECORD_BYTES = 1 << 14
 """TLS puts at most this much data into one record."""
 
 MAX_WAITING = 64

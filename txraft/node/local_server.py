@@ -9,6 +9,7 @@ from math import inf
 from twisted.internet.interfaces import IReactorTime
 from twisted.python.failure import Failure
 
+from txraft.core.follower import Follower
 from txraft.core.leader import Leader
 from txraft.core.levels import Level
 from txraft.core.raft import Raft
@@ -46,7 +47,8 @@ class LocalServer:
     :ivar holds_commands: whether this server, as a leader, must append no command yet: its code may not be active.
     :ivar may_owe_floor: whether it must first raise the counters of a restored state. See `txraft.node.token_floor`.
     :ivar found_level: the state shows that the cluster uses this level. See `txraft.node.upgrades`.
-    :ivar slow_command: when the last one began here, and until when the other servers may be busy with it.
+    :ivar was_busy_at: when the last slow command has ended here.
+    :ivar patient_until: until then, other servers may be busy with a command that was slow here.
     """
 
     def __init__(
@@ -68,7 +70,7 @@ class LocalServer:
         self.is_quarantined = self.is_replaying = self.is_flush_armed = False
         self.is_on_standby = self.is_unconfirmed = self.holds_commands = self.may_owe_floor = False
         self.found_level = Level.V0_1
-        self.slow_command = -inf, -inf
+        self.was_busy_at = self.patient_until = self._slow_began = -inf
         self._time_holds: dict[object, bool] = {}
 
     @property
@@ -102,7 +104,23 @@ class LocalServer:
         ticks = int((now - began) / tick_s)
         if ticks >= TICKS_PER_HEARTBEAT // 2:
             raft.was_busy(ticks)
-            self.slow_command = began, now + raft.liveness.patience_ticks(ticks) * tick_s
+            self.was_busy_at, until = now, now + raft.liveness.patience_ticks(ticks) * tick_s
+            if until > self.patient_until:
+                self._slow_began, self.patient_until = began, until
+
+    def request_time(self, raft: Raft) -> float:
+        """
+        Return the time to compare the deadlines of forwarded requests with: usually now.
+
+        Requests outlast one slow command. So this time stands still until the leader has applied that command, too,
+        and has had an election timeout to answer.
+        """
+        role, now = raft.role, self.clock.seconds()
+        if now >= self.patient_until:
+            return now
+        if not isinstance(role, Leader) and not (isinstance(role, Follower) and raft.liveness.excuses(role.silence)):
+            self.patient_until = min(self.patient_until, now + raft.liveness.longest_timeout_s())
+        return self._slow_began
 
     def note_queries(self, began: float) -> None:
         """

@@ -96,7 +96,8 @@ class RoundTrips:
 
     def receive(self, sender: str, payload: bytes) -> bool:
         """Take the payload of a `Report` if it is a ping or its answer, and return whether it is."""
-        if payload.startswith(PING):
+        # A ping that may have waited for a slow command gets no answer.
+        if payload.startswith(PING) and self._clock.seconds() > self._server.was_busy_at + self._server.settings.tick_s:
             broadcast(self._server, PONG + payload[1:], [sender])
         elif payload.startswith(PONG):
             self._answered(sender, payload[1:])
@@ -107,6 +108,8 @@ class RoundTrips:
         if raft is None or peer is None or peer.sent is None or peer.sent[0] != mark:
             return
         (_, sent_at, work), known = peer.sent, raft.liveness.round_trips_us
+        if self._server.was_busy_at > sent_at:
+            return
         before_s = known.get(server_id, math.inf) / 1e6
         round_trip_s = peer.estimate(before_s, now - sent_at, work is not None and work == _work(raft), now)
         raft.liveness.measured(server_id, round(round_trip_s * 1e6))

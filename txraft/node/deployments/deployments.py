@@ -120,10 +120,12 @@ class Deployments:
         server, state, role = self._server, self._state, raft.role
         others, members, level = self.standings.others(raft), raft.membership.members, 0
         if isinstance(role, Leader):
-            # A switch can't be undone. So a leader that seems to have crashed gets a whole timeout to be heard again.
-            lost = raft.liveness.lost_leader
+            # A switch can't be undone. So even after a quick failover, each member gets a whole timeout to be heard.
+            awaited = [each for each, peer in role.progress.items() if not (peer.has_answered or role.is_silent(each))]
             up = [
-                each for each in role.progress if each in members and (each == lost or not server.is_down(role, each))
+                each
+                for each in role.progress
+                if each in members and (each in awaited or not server.is_down(role, each))
             ]
             level = next(filter(self._upgrades.all_know, (Level.V0_6, Level.V0_5, Level.V0_4)), 0)
         else:

@@ -309,9 +309,7 @@ class Forwarder:
         """
         if self._server.phase is not Phase.RUNNING and raft.leader_id is None:
             return inf
-        # Requests outlast the slow command that has used up their time, since the leader may still be applying it.
-        (began, ends), now = self._server.slow_command, self._clock.seconds()
-        return began if now < ends else now
+        return self._server.request_time(raft)
 
     def receive(self, raft: Raft, sender: str, message: ClientMessage) -> None:
         """Handle a message from another server."""

@@ -166,7 +166,8 @@ class StaleReads:
         self._server.note_queries(began)
 
     def _deliver(self, request: bytes, max_age_ms: int, waiter: Waiter) -> None:
-        if max_age_ms < self._age_ms <= self._server.settings.max_election_timeout:
+        raft = self._server.raft
+        if raft is not None and max_age_ms < self._age_ms <= 1000 * raft.liveness.longest_timeout_s():
             # `max_age_ms` is so small that even a healthy server misses it, so the other servers may refuse, too. The
             # client would try them in turn until its timeout, and delay all its other calls. Do an ordinary read
             # instead, which meets any bound.
