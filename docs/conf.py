@@ -48,7 +48,7 @@ NAVIGATION = {
         "users",
         "raftcore",
     ],
-    "Keep it running": ["monitoring", "backup", "members", "upgrade", "leader", "snapshots", "erase"],
+    "Keep it running": ["monitoring", "backup", "undo", "members", "upgrade", "leader", "snapshots", "erase"],
     "Repair it": ["troubleshoot", "lost-servers", "replicas", "identity", "manhole"],
     "Reference": ["api", "raftctl", "keys", "redis", "json", "admin", "formats", "speed"],
 }

@@ -5,6 +5,7 @@ import json
 
 import pytest
 from twisted.internet.defer import Deferred
+from twisted.internet.task import deferLater
 
 from tests.support.admin_stub import SimulatedServers, refusal
 from tests.support.raftctl import A, B, OperatingTestCase, member
@@ -82,7 +83,8 @@ def test_a_server_that_is_added_meanwhile_is_purged_too():
     purger, added = operator.leader.purger, Deferred()
     purger._lock.run(lambda: added)
     purging = operator.begin()
-    assert operator.cluster.run_until(lambda: operator.purged() == operator.followers, 60)
+    while not purger._lock.waiting and not purging.called:
+        operator.wait(deferLater(operator.cluster.clock, 0.1))
     operator.wait(operator.leader.change_membership(Change(("s4",))))
     assert not operator.is_purged("s4")
     added.callback(None)

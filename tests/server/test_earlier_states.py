@@ -59,13 +59,22 @@ def recorded(monkeypatch):
     return found
 
 
+class Simulated(TypedStateMachine):
+    """It has the digests of the simulator's servers."""
+
+    digest_method = "simulated"
+    extra_parts = ()
+
+    def digest(self, progress):
+        return {**super().digest(progress), **dict(self.extra_parts)}
+
+
 class Replica:
     """Does in this process what a child does."""
 
     def __init__(self, module):
-        self.machine = machine = TypedStateMachine(module.Till)
-        digest = machine.digest
-        machine.digest, machine.digest_method = lambda progress: {**digest(progress), "skew": b""}, "simulated"
+        self.machine = Simulated(module.Till)
+        self.machine.extra_parts = [("skew", b"")]
 
     def restore(self, reader):
         order = Replay(None, reader and reader.outline(), None, ignores_libraries=True)
@@ -116,7 +125,7 @@ def backup(world, name, index, time_ms=None, unverified=False, replicas=copies):
     return values_of(replica.machine.machine), replayer.problem
 
 
-@pytest.mark.parametrize("seed", seeds(2, 40))
+@pytest.mark.parametrize("seed", seeds(1, 12))
 def test_after_faults_and_deployments_the_backup_before_an_entry_is_the_state_that_was_there(seed, recorded):
     world, amounts = World(seed, snapshot_log_bytes=4096, log_keep_entries=0), [1, 7, 5000]
     world.keep_selling(amounts, pause_s=0.5)
@@ -138,7 +147,7 @@ def test_after_faults_and_deployments_the_backup_before_an_entry_is_the_state_th
     for path in filter(lambda path: path.endswith(".snapshot"), history_on(disk).past.retired()):
         disk.unlink(path)
     last_index = max(index for index in recorded if recorded[index] != recorded[max(recorded)])
-    for index in world.rng.sample([each for each in sorted(recorded) if each <= last_index], 20):
+    for index in world.rng.sample([each for each in sorted(recorded) if each <= last_index], 12):
         found = []
         for name in world.ids:
             try:

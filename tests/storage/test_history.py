@@ -1,4 +1,4 @@
-"""What the history keeps, and which entries its reader trusts."""
+"""What the history keeps, and which entries its reader trusts. D23"""
 
 import random
 

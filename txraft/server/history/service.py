@@ -11,6 +11,7 @@ import os
 import shutil
 import sys
 import time
+from collections.abc import Callable
 from typing import Any
 
 import attrs
@@ -195,18 +196,29 @@ class HistoryService(MultiService):
 
     async def _catch_up(self, backup: _Backup, index: int | None, time_ms: int | None) -> None:
         """Get the wanted entry and a later digest onto this disk. Without a cluster, the history still serves."""
-        node = self._node
+        node, table = self._node, self._node.sessions.comparisons
+
+        def has_digest() -> bool:
+            rounds = (table.last.previous, table.last.current) if table.last else ()
+            checks = [each.at for each in rounds if each and each.compared]
+            return any(at.index >= (index or 0) - 1 and at.time_ms >= (time_ms or 0) for at in checks)
+
         with contextlib.suppress(TxraftError, DeferredTimeout):
             await node.catch_up().addTimeout(CATCH_UP_S, self._reactor)
-            found = node.sessions.comparisons.last
-            rounds = [each.at for each in (found.previous, found.current) if each and each.compared] if found else []
-            if not any(at.index >= (index or 0) - 1 and at.time_ms >= (time_ms or 0) for at in rounds):
+            if not has_digest():
                 backup.answer = {"state": "running", "step": "comparing the replicas"}
                 await node.replicas.check()
+        # A follower or a single server can't ask for a check, but a regular one may be near.
+        if table.code is not None or table.last is not None:
+            await self._wait_briefly(has_digest)
         if (raft := node.raft) is not None:
-            commit_index, give_up_at = raft.commit_index, self._reactor.seconds() + CATCH_UP_S
-            while raft.log.durable_index < commit_index and self._reactor.seconds() < give_up_at:
-                await deferLater(self._reactor, node.settings.tick_s)
+            commit_index = raft.commit_index
+            await self._wait_briefly(lambda: raft.log.durable_index >= commit_index)
+
+    async def _wait_briefly(self, condition: Callable[[], bool]) -> None:
+        give_up_at = self._reactor.seconds() + CATCH_UP_S
+        while not condition() and self._reactor.seconds() < give_up_at:
+            await deferLater(self._reactor, self._node.settings.tick_s)
 
     def _order(self, index: int | None, time_ms: int | None, unverified: bool) -> Order:
         node, raft = self._node, self._node.raft
