@@ -163,3 +163,16 @@ def test_a_backlog_of_slow_commands_does_not_add_up_to_a_longer_excuse():
     for _ in range(3):
         follower.was_busy(100)
     assert ticks_in_role(follower) <= TIMEOUT
+
+
+def test_followers_whose_pre_votes_cross_after_a_crash_do_not_split_the_vote():
+    servers = {each: following(each) for each in "23"}
+    for server in servers.values():
+        server.port_closed("1")
+        tick(server, 3)
+    for _ in range(4):
+        for sender, messages in [(each, flush(server)) for each, server in servers.items()]:
+            for receiver, message in messages:
+                if receiver in servers:
+                    servers[receiver].step(sender, message)
+    assert [(server.role.name, server.term) for server in servers.values()] == [("leader", 3), ("follower", 3)]

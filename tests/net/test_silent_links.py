@@ -131,3 +131,16 @@ def test_only_an_unfinished_message_is_reported_as_arriving() -> None:
     network.link("s1", "s2").write(b"\0\0")
     network.run()
     assert two.arriving == ["s1"]
+
+
+def test_a_link_waits_longer_for_a_confirmation_while_a_long_message_of_the_peer_arrives() -> None:
+    network = Network()
+    one, _ = pair(network)
+    link, back = network.link("s1", "s2"), network.link("s2", "s1")
+    link.stalled = True
+    back.write((500).to_bytes(4) + bytes(4))
+    for tenths in range(100):
+        assert tenths > 70 or not link.gone
+        back.write(b"x")
+        send_for(network, one, 0.1)
+    assert link.gone

@@ -122,6 +122,13 @@ class PreCandidate(_Campaign):
     def won(self) -> None:
         self.raft.become_candidate()
 
+    def on_pre_vote(self, sender: str, message: PreVote) -> None:
+        """Answer. After a leader's crash, give way to a server whose turn was earlier, or the vote would split."""
+        raft = self.raft
+        super().on_pre_vote(sender, message)
+        if raft.liveness.goes_first(sender, raft.server_id) and self._pre_vote_refusal(sender, message) is None:
+            raft.become_follower(raft.term, None)
+
     def on_pre_vote_response(self, sender: str, message: PreVoteResponse) -> None:
         if message.round != self.raft.pre_vote_round:
             return
@@ -150,7 +157,7 @@ class PreCandidate(_Campaign):
         super().tick()
 
     HANDLERS = {
-        PreVote: Role.on_pre_vote,
+        PreVote: on_pre_vote,
         PreVoteResponse: on_pre_vote_response,
         RequestVote: Role.on_request_vote,
         RequestVoteResponse: Role.ignore,

@@ -158,5 +158,9 @@ class Liveness:
         :param voters: those that were up, by the leader's last message.
         """
         self.lost_leader, self._lost_ticks = leader_id, 0
-        earlier = sum(voter < server_id and voter != leader_id for voter in voters)
+        earlier = sum(self.goes_first(voter, server_id) for voter in voters)
         return min(STAGGER_TICKS * earlier, self._settings.max_election_ticks)
+
+    def goes_first(self, one_id: str, other_id: str) -> bool:
+        """Return whether a leader has just crashed, and the first server's turn to replace it is the earlier one."""
+        return self.lost_leader not in (None, one_id) and one_id < other_id

@@ -31,8 +31,11 @@ connection open whose far end is gone.
 SILENCE_CHECKS = 4
 """`SILENCE_S` has this many parts. A pause of this process counts as one, so that it reads what has arrived first."""
 
+CROWDED_FACTOR = 8
+"""A link waits this many times as long while the peer's long messages fill its line, which then drops confirmations."""
+
 CONNECT_FACTOR = 2
-"""For a distant peer, that time and the handshake's timeout grow by this many times what TCP needed to connect."""
+"""For a distant peer, `SILENCE_S` and the handshake's timeout grow by this many times what TCP needed to connect."""
 
 QUICK_RETRIES_S = (0.0, 0.005, 0.015)
 """
@@ -71,6 +74,7 @@ class Peer(Dialler["DialledLink"]):
     :ivar diagnosis: the same for programs.
     :ivar when_answered: called after each attempt, whether it succeeded or failed.
     :ivar is_refused: whether the host has refused the last attempt. `when_refused` is called each time.
+    :ivar is_sending_much: whether a long message of the server has been arriving since the link last checked.
     :ivar dropped_messages: messages that were too large, or found the queue full. Those sent while the link is down
         don't count.
     """
@@ -97,7 +101,7 @@ class Peer(Dialler["DialledLink"]):
         self.status, self.diagnosis = CONNECTING, LinkDiagnosis(LinkState.CONNECTING)
         self.when_answered: Callable[[], None] = lambda: None
         self.when_refused: Callable[[], None] = lambda: None
-        self.is_refused = False
+        self.is_refused = self.is_sending_much = False
         self.dialled_at, self._may_hurry = 0.0, True
         self._quick_retries: list[float] = []
         self.dropped_messages = 0
@@ -228,7 +232,7 @@ class DialledLink(Link):
         self._pending_bytes = 0
         self._paused = False
         # Checks since something was sent that the peer hasn't confirmed; None if it has confirmed all.
-        self._silent_checks: int | None = None
+        self._silent_checks: float | None = None
         self._check: IDelayedCall | None = None
 
     def opened(self) -> None:
@@ -256,10 +260,10 @@ class DialledLink(Link):
             self._check = self.reactor.callLater(self._silence_s / SILENCE_CHECKS, self._check_silence)
 
     def _check_silence(self) -> None:
-        self._check = None
+        self._check, is_crowded, self._peer.is_sending_much = None, self._peer.is_sending_much, False
         if self._silent_checks is None or not self.is_up:
             return
-        self._silent_checks += 1
+        self._silent_checks += 1 / CROWDED_FACTOR if is_crowded else 1
         if self._silent_checks > SILENCE_CHECKS:
             self.end_state = LinkState.SILENT
             self.cut(f"no answer for {self._silence_s:g} s")

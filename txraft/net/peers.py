@@ -112,7 +112,7 @@ class PeerTransport:
             accept,
             when_connected=self._dial_back,
             when_disconnected=self._disconnected,
-            arriving=self._arriving,
+            arriving=self._note_arriving,
         )
         self._port = listen_now(self._listen_endpoint, acceptor)
         self._acceptor = acceptor
@@ -277,6 +277,11 @@ class PeerTransport:
         )
         peer.when_refused = lambda: self._check_port(server_id)
         peer.dial()
+
+    def _note_arriving(self, server_id: str) -> None:
+        if server_id in self._peers:
+            self._peers[server_id].is_sending_much = True
+        self._arriving(server_id)
 
     def _disconnected(self, server_id: str) -> None:
         self._check_port(server_id)
