@@ -63,6 +63,15 @@ class MachineExtras:
         return ""
 
     @property
+    def has_failed_script(self) -> bool:
+        """Whether an entry that `changes_tables` has failed since the last restore."""
+        return False
+
+    def changes_tables(self, entry: bytes) -> bool:
+        """Return whether an entry is a script that changes the SQL schema."""
+        return False
+
+    @property
     def table_differences(self) -> Sequence[str]:
         """A text for each SQL object that the class declares otherwise than the database has it."""
         return ()

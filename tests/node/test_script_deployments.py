@@ -1,5 +1,6 @@
 """A script changes the tables of a simulated cluster, and classes come and go."""
 
+import contextlib
 import math
 
 import pytest
@@ -13,6 +14,7 @@ from txraft.admin.problems import BadRequest
 from txraft.errors import WrongVersion
 from txraft.frontend import Host
 from txraft.testing.world import server as simulated
+from txraft.typed.model.stores import fingerprinted
 
 SCRIPT = "ALTER TABLE sales ADD note CHECK (note != 0)"
 
@@ -72,19 +74,6 @@ def test_a_server_that_has_missed_the_script_catches_up_with_the_new_class(world
     assert world.node(name).failure is None
 
 
-def test_a_class_whose_script_is_missing_never_becomes_active(world):
-    world.stop(*world.ids)
-    for name in world.ids:
-        world.start(name, scripted)
-    with pytest.raises(WrongVersion, match="raftctl sql --write --file"):
-        world.run(10)
-        raise next(node.failure for node in world.cluster.running() if node.failure)
-    world.kill(*world.up())
-    for name in world.ids:
-        world.start(name, tabled)
-    assert world.sell(1) == 21
-
-
 def test_only_rows_can_change_during_a_rollout(world):
     write(world, SCRIPT)
     world.deploy("s3", scripted)
@@ -93,3 +82,58 @@ def test_only_rows_can_change_during_a_rollout(world):
             write(world, "CREATE TABLE more (a)", name)
     write(world, "DELETE FROM sales; INSERT INTO sales (amount) VALUES (5)")
     assert world.sell(1) == 6
+
+
+def refused(world, seconds=20):
+    """Return the servers that stop for their tables within this time."""
+    nodes, end_s = {name: world.node(name) for name in world.up()}, world.cluster.clock.seconds() + seconds
+    while world.cluster.clock.seconds() < end_s:
+        with contextlib.suppress(WrongVersion):
+            world.run(0.1)
+    return [name for name, node in nodes.items() if "raftctl sql --write --file" in str(node.failure)]
+
+
+@pytest.mark.parametrize("end", [World.stop, World.kill])
+def test_a_class_whose_script_is_missing_never_becomes_active(world, end):
+    end(world, *world.ids)
+    for name in world.ids:
+        world.start(name, scripted)
+    # Without a snapshot and a leader, the last server knows no tables.
+    left = {*world.ids} - {*refused(world)}
+    assert [world.node(name).raft.applied_index for name in left] in ([], [0])
+    world.kill(*world.up())
+    for name in world.ids:
+        world.start(name, tabled)
+    assert (world.sell(1), world.alarms()) == (21, [])
+
+
+@pytest.mark.parametrize("has_script", [False, True])
+def test_the_new_class_waits_for_a_leader_only_with_a_script_in_its_log(world, has_script):
+    world.deploy("s1", tabled)
+    write(world, SCRIPT if has_script else "DELETE FROM sales")
+    world.kill(*world.ids)
+    world.start("s1", scripted)
+    assert refused(world) == ([] if has_script else ["s1"])
+
+
+def test_a_script_that_fails_only_in_the_replay_of_the_new_class_stops_nobody(world):
+    # The new class can't repeat the sale, so its count is 0.
+    write(world, f"{SCRIPT}; INSERT INTO sales SELECT 99, 5, count(*) FROM sales")
+    world.kill(*world.ids)
+    for name in world.ids:
+        world.start(name, scripted)
+    assert refused(world) == []
+    assert (world.sell(1), world.alarms()) == (26, [])
+
+
+def test_a_failed_script_lets_no_class_become_active_without_its_tables(world):
+    write(world, f"{SCRIPT}; INSERT INTO sales SELECT 99, 5, count(*) FROM sales")
+    world.kill(*world.ids)
+    for name in world.ids:
+        world.kept[name].copies.clear()
+        world.start(name, scripted, accept_changed_code=fingerprinted(scripted.Till).fingerprint)
+    assert refused(world, 40) == [*world.ids]
+    world.kill(*world.up())
+    for name in world.ids:
+        world.start(name, tabled)
+    assert (world.sell(1), world.alarms()) == (26, [])

@@ -1,5 +1,7 @@
 """An operator's scripts: their transaction, and which classes and versions may follow them."""
 
+import inspect
+
 import pytest
 
 from tests.support.typed_log import Log
@@ -258,3 +260,24 @@ def test_the_start_warns_of_a_schema_exactly_if_its_inserts_fail(rest, fails):
         assert fails
     else:
         assert not fails
+
+
+def test_a_class_without_source_needs_a_snapshot_after_its_script():
+    def restored(schema, chunks):
+        source = f"class Hotel(Machine):\n    db: Database = Database({schema!r}, max_bytes=1 << 20)\n"
+        source += inspect.getsource(Base).partition("\n")[2]
+        exec(source, names := {"__name__": "typed_in", "Machine": Machine, "command": command, "Database": Database})
+        replica = TypedStateMachine(names["Hotel"])
+        assert replica.code is None
+        replica.defer_table_check()
+        replica.restore(chunks)
+        return replica
+
+    log = booked()
+    before = log.replica.snapshot()
+    run(log, UNIQUE)
+    with pytest.raises(WrongVersion, match="one_name"):
+        restored(OLD + UNIQUE, before)
+    old = restored(OLD, before)
+    old.apply(len(log.entries), log.entries[-1:], 1000)
+    assert restored(OLD + UNIQUE, old.snapshot()).digest(lambda count: None) == digest(log)

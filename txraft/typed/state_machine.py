@@ -110,7 +110,7 @@ class TypedStateMachine(MachineExtras):
         self.counts: dict[str, Count] = {}
         self._bug_log = BugLog()
         self._sums = OutcomeSums()
-        self._compares_tables = True
+        self._compares_tables, self._has_failed_script = True, False
         self._name = machine.__name__
         if not layout_of(machine).methods:
             raise TypeError(f"{machine.__name__} has neither a @command nor a @query")
@@ -291,6 +291,7 @@ class TypedStateMachine(MachineExtras):
                 raise DatabaseError("the schema has changed since the script's trial; look at it, and try again")
             changed = stored.store.run_script(script)
         except DatabaseError as error:
+            self._has_failed_script |= bool(script.before)
             return encode_error(error.with_traceback(None))
         if script.before:
             schema = after_script(active.parts[stored.path], script.after, stored.store)
@@ -477,6 +478,13 @@ class TypedStateMachine(MachineExtras):
         return self._version.table_refusal
 
     @property
+    def has_failed_script(self) -> bool:
+        return self._has_failed_script
+
+    def changes_tables(self, entry: bytes) -> bool:
+        return entry.startswith(SCRIPT) and bool(script_in(entry).before)
+
+    @property
     def table_differences(self) -> Sequence[str]:
         return self._version.table_differences
 
@@ -645,7 +653,7 @@ class TypedStateMachine(MachineExtras):
         if self.transactions is not None:
             self.transactions.store.mend_indexes()
         self.switching.restore(head.switches)
-        self.floor = head.floor
+        self.floor, self._has_failed_script = head.floor, False
         is_later = any(running.versions[path] > version for path, version in self.versions().items())
         self.txraft_additions.lacked_fields = is_later and restored.has_added_fields
 

@@ -9,17 +9,17 @@ from msgspec import UNSET
 from twisted.logger import Logger
 
 from txraft.core.change import Change
-from txraft.core.follower import Follower
 from txraft.core.leader import Leader
 from txraft.core.levels import Level
 from txraft.core.log import EntryKind
 from txraft.core.raft import Raft
-from txraft.errors import ChangeRefused, Quarantined, Refusal, WrongVersion
+from txraft.errors import ChangeRefused, Quarantined, Refusal
 from txraft.node.deployments import rules, texts
 from txraft.node.deployments.evidence import Evidence
 from txraft.node.deployments.replays import Replays
 from txraft.node.deployments.rules import MAY, Facts, Leaving, Standing, Step
 from txraft.node.deployments.standings import Standings
+from txraft.node.deployments.table_check import TableCheck
 from txraft.node.local_server import LocalServer
 from txraft.node.replicas.comparison import Replicas
 from txraft.node.replicas.confirmation import Confirmation, Result
@@ -64,7 +64,7 @@ class Deployments:
         self._served_index = self._accepted_index = self._wanted_index = 0
         self._waited_s = self._leaves_at = self._look_at = 0.0
         self._served_under: Activate | None = None
-        self._evidence = evidence
+        self._evidence, self._table_check = evidence, TableCheck(state)
         self._is_joining, self._equal_s = False, 0.0
         """See `rules.has_host_files`."""
         self._is_new = False
@@ -238,9 +238,7 @@ class Deployments:
 
     def _follow(self, raft: Raft, facts: Facts) -> None:
         server, state, leader = self._server, self._state, raft.role if isinstance(raft.role, Leader) else None
-        if state.extras.table_refusal and _has_caught_up(raft):
-            # No script is left that could make the tables fit.
-            raise WrongVersion(state.extras.table_refusal)
+        self._table_check.require_fit(raft, facts)
         if not state.unconfirmed:
             self._replays.forget()
         if state.is_trusted:
@@ -369,6 +367,7 @@ class Deployments:
         if not self.is_enabled or self._clock.seconds() < self._look_at:
             return
         state, active = self._state, self._table.code
+        self._table_check.tick(raft, self._server.settings.tick_s)
         self._note_comparison()
         self._replays.tick(raft, _is_current(raft) and not self._server.is_replaying)
         if state.is_confirmed_by(self._snapshots.newest_index):
@@ -477,10 +476,3 @@ def _level_of(active: Activate) -> Level:
 def _is_current(raft: Raft) -> bool:
     """See `Facts`."""
     return raft.leader_id is not None and raft.is_restored and raft.log.term(raft.applied_index) == raft.term
-
-
-def _has_caught_up(raft: Raft) -> bool:
-    """Return whether this server leads and is current, or has applied all that its leader has committed."""
-    return _is_current(raft) and (
-        not isinstance(raft.role, Follower) or 0 < raft.role.leader_commit <= raft.applied_index
-    )

@@ -37,7 +37,7 @@ PART = "part"
 
 MIGRATE = "Undo this, or write a migration: see docs/deploy.md#migrations"
 
-_BY_SCRIPT = "first change the tables to what the class declares, with `raftctl sql --write --file SCRIPT`"
+_BY_SCRIPT = "first change the tables with `raftctl sql --write --file SCRIPT`, while the old class runs"
 _ON_SCRIPTS = "a backup from before a script needs the release of that time; see docs/database.md#change-the-schema"
 
 Obstacles = Callable[[str, str, str], Sequence[str]]
