@@ -1,5 +1,6 @@
 """`raftctl sql` and its routes, on simulated servers. tests/process/test_hotel.py has `raftctl export`."""
 
+import base64
 import contextlib
 import io
 import json
@@ -7,6 +8,7 @@ import sqlite3
 import sys
 from types import SimpleNamespace
 
+import msgspec
 import pytest
 from twisted.internet.defer import succeed
 
@@ -49,7 +51,7 @@ class Site:
         self.admin = Admin(self.cluster, self.node)
         monkeypatch.setattr(connection, "run", self._run)
 
-    def _run(self, options, work):
+    def _run(self, options, work, screen=None):
         screen, target = Screen(self.out, self.err, options.json), connection.Target(self.addresses)
         return connection.carry_out(work, target, screen, self.servers, self.cluster.clock, 10)
 
@@ -162,7 +164,7 @@ def test_mistakes_are_named_and_reach_no_log(site):
 
 def test_a_machine_without_a_database_says_so(monkeypatch):
     site = Site(monkeypatch, Coordinator)
-    assert site.admin.post("/v1/sql/tables", {}).json == {"part": None, "tables": []}
+    assert site.admin.post("/v1/sql/tables", {}).json == {"part": None, "tables": [], "max_command_bytes": 1 << 20}
     for words in (["SELECT 1"], ["--write", "DELETE FROM a"]):
         status, _, err = site.raftctl("sql", *words)
         assert (status, "has no Database" in err) == (1, True)
@@ -190,6 +192,14 @@ def test_a_script_is_tried_from_a_file_and_runs_from_standard_input(site, tmp_pa
     monkeypatch.setattr(sys, "stdin", SimpleNamespace(buffer=io.BytesIO(data)))
     assert site.raftctl("sql", "--write", "--file", "-")[1] == f"Changed the schema and 2 rows at entry {index}.\n"
     assert site.amounts() == [[4]] * 3
+
+
+def test_a_script_names_what_it_drops(site):
+    site.raftctl("sql", "--write", "CREATE TABLE a (b, c); CREATE INDEX d ON a (b); CREATE TABLE e (f)")
+    script = "DROP TABLE e; CREATE TABLE new AS SELECT b FROM a; DROP TABLE a; ALTER TABLE new RENAME TO A"
+    for flags, verb in [(["--dry-run"], "Would drop or rename"), ([], "Dropped or renamed")]:
+        lines = site.raftctl("sql", "--write", script, *flags)[1].splitlines()
+        assert lines[1:] == [f"{verb} the {name}." for name in ("index d", "table e", "column a.c")]
 
 
 def test_a_file_that_is_no_script_is_named(site, tmp_path, capsys):
@@ -229,15 +239,53 @@ def test_rows_come_back_in_batches_that_stop_at_the_first_conflict(site, tmp_pat
         str(tmp_path / "good"),
         "--select",
     ]
-    for select, why in [("SELECT a, b, zeroblob(70000 * (a = 6)) FROM t", "ow 5 of"), ("SELECT d FROM t", "no such")]:
-        assert (site.begin(*words, select), why in capsys.readouterr().err) == (1, True)
+    assert (site.begin(*words, "SELECT d FROM t"), "no such" in capsys.readouterr().err) == (1, True)
+    status, _, err = site.raftctl(*words, "SELECT a, b, zeroblob((a = 6) << 20) FROM t")
+    assert status == 1 and "Row 5 of" in err and "max_command_bytes" in err
     assert "Would change 3 rows" in site.raftctl(*words, "SELECT * FROM t LIMIT 3", "--dry-run")[1]
     status, _, err = site.raftctl(*words, "SELECT * FROM t")
-    assert status == 1 and "The first 2 of 5 rows" in err and "Row 4: UNIQUE" in err
+    assert status == 1 and "The first 2 of 5 rows" in err and "Row 4: UNIQUE" in err and "may be" not in err
     assert site.amounts() == [[20, 1, 2**63 - 1]] * 3
     assert site.leader.machine.machine.db.execute("SELECT id, amount, note FROM orders WHERE id > 2") == rows[:2]
     for bad in ("?", "kA==", "kZGQ"):
         assert site.admin.post("/v1/sql/write", {"sql": "DELETE FROM orders WHERE ?", "rows": bad}).code == 400
+
+
+def test_rows_whose_answer_is_lost_are_named(site, tmp_path, monkeypatch):
+    monkeypatch.setattr(sql_writing, "BATCH_ROWS", 2)
+    with contextlib.closing(sqlite3.connect(tmp_path / "good")) as good:
+        good.execute("CREATE TABLE t AS VALUES (1), (2), (4)")
+    words = ["sql", "--write", "UPDATE orders SET amount = amount + ?", "--from", str(tmp_path / "good"), "--select"]
+    site.servers.lose_answer_of = "/v1/sql/write"
+    status, _, err = site.raftctl(*words, "SELECT * FROM t")
+    assert status == 1 and "Rows 1 to 2 may be written" in err and "`LIMIT -1 OFFSET 2` if they are." in err
+    site.raftctl(*words, "SELECT * FROM t LIMIT -1 OFFSET 2")
+    assert site.amounts() == [[27]] * 3
+
+
+def test_a_row_may_fill_an_entry(site):
+    def post(rows, sql="UPDATE orders SET amount = length(?)"):
+        body = {"sql": sql, "rows": base64.b64encode(msgspec.msgpack.encode(rows)).decode()}
+        return site.admin.post("/v1/sql/write", body).code
+
+    size = site.node.settings.max_command_bytes - 100
+    assert [post([[bytes(each)]]) for each in (size, size + 100, size + 100_000)] == [200, 413, 413]
+    assert [post([[1]] * 70_000), post([[1]], "DELETE FROM orders WHERE ?" + " " * 70_000)] == [400, 400]
+    assert site.amounts() == [[size]] * 3
+
+
+def test_only_an_operator_can_make_the_server_keep_a_long_body(site):
+    admin, head = Admin(site.cluster, site.node, token=b"right"), b"POST /v1/sql/write HTTP/1.1\r\nHost: localhost\r\n"
+    for token, kept in [(b"right", 90_000), (b"wrong", (64 << 10) + 1)]:
+        exchange = admin.send(head + b"Authorization: Bearer %s\r\nContent-Length: 99000\r\n\r\n" % token)
+        exchange.channel.dataReceived(bytes(90_000))
+        assert exchange.channel._channel.requests[0].content.tell() == kept
+
+
+def test_a_dump_keeps_the_carriage_returns_in_its_values(site, tmp_path):
+    (tmp_path / "a.sql").write_bytes(b"UPDATE orders SET amount = length('a\r\nb');\n")
+    site.raftctl("sql", "--write", "--file", str(tmp_path / "a.sql"))
+    assert site.amounts() == [[4]] * 3
 
 
 def test_beside_release_0_5_only_single_statements_run(site, monkeypatch):

@@ -427,6 +427,7 @@ class SqlTable(TypedDict):
 class SqlTables(TypedDict):
     part: Annotated[str | None, about("the attribute that is the Database; null if the machine has none")]
     tables: list[SqlTable]
+    max_command_bytes: Annotated[Index, about("this server's limit for a script together with its rows")]
 
 
 class SqlRows(TypedDict):
@@ -439,6 +440,7 @@ class SqlWritten(TypedDict):
     changed: Annotated[Index, about("the number of rows")]
     index: Annotated[int | None, about("of the entry; null for a dry run, and while a member has release 0.5")]
     changes_schema: bool
+    removed: Annotated[list[str], about("the tables, columns, indexes, views and triggers that are dropped or renamed")]
     trial_ms: Annotated[Index, about("the processor time of the trial; each server pauses for about as long")]
 
 

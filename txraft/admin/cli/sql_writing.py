@@ -6,11 +6,12 @@ import argparse
 import base64
 import codecs
 import json
+import math
 import sys
 import tempfile
 from collections.abc import Iterable, Iterator
 from pathlib import Path
-from typing import IO, Any
+from typing import Any
 
 import msgspec
 
@@ -18,14 +19,19 @@ from txraft.admin.cli import connection
 from txraft.admin.cli.mistakes import WrongUsage
 from txraft.admin.cli.screen import Screen
 from txraft.admin.client.admin_client import AdminClient
-from txraft.admin.client.asking import Answer, ErrorResponse
+from txraft.admin.client.asking import Answer, ErrorResponse, problem_in
 from txraft.admin.problems import BadRequest
 from txraft.errors import TxraftError
 
-MAX_BYTES = 63 << 10
-"""The most SQL and rows in one request, as JSON. The admin port takes 64 KiB."""
+MAX_BYTES = 64 << 10
+"""The longest script, as JSON."""
 BATCH_ROWS = 1000
+BATCH_BYTES = 48 << 10
+"""A longer row is a batch of its own."""
 
+_ENVELOPE_BYTES = 100
+"""What an entry needs beside its statement and its rows, at most."""
+_MAY_HAVE_RUN = ("outcome_unknown", "failed", "internal_error")
 _MARKS = {
     codecs.BOM_UTF32_LE: "utf-32",
     codecs.BOM_UTF32_BE: "utf-32",
@@ -53,10 +59,12 @@ def write(options: argparse.Namespace) -> int:
     fields: Answer = {"dry_run": True} if options.dry_run else {}
     if options.time_limit is not None:
         fields["time_limit_ms"] = max(1, round(options.time_limit * 1000))
+    screen = Screen(sys.stdout, sys.stderr, options.json)
+    screen.if_interrupted = "Interrupted." if options.dry_run else "Interrupted. The write may still happen."
     if options.source is None:
-        return connection.run(options, lambda client, screen: _run_script(client, screen, text, fields))
-    batches, total = _stored(_batches(_select(options.source, options.select), (MAX_BYTES - size) * 3 // 4))
-    return connection.run(options, lambda client, screen: _run_batches(client, screen, text, fields, batches, total))
+        return connection.run(options, lambda client, screen: _run_script(client, screen, text, fields), screen)
+    batches = _Batches(_select(options.source, options.select))
+    return connection.run(options, lambda client, screen: _run_batches(client, screen, text, fields, batches), screen)
 
 
 def _read(path: str) -> str:
@@ -73,8 +81,11 @@ def _read(path: str) -> str:
         raise TxraftError(f"line {line} of {name} isn't UTF-8; save the script as UTF-8") from None
     if not text.strip():
         raise TxraftError(f"{name} is empty; it needs at least one statement")
-    # As in Python's source, a text of several lines means the same with each kind of line end.
-    return text.replace("\r\n" if "\n" in text else "\r", "\n").removesuffix("\x1a")
+    # As in Python's source, a text of several lines means the same with each kind of line end. But in a file with
+    # plain line feeds, such as a dump, a carriage return is part of a value.
+    if text.count("\n") == text.count("\r\n"):
+        text = text.replace("\r\n" if "\n" in text else "\r", "\n")
+    return text.removesuffix("\x1a")
 
 
 async def _send(client: AdminClient, text: str, fields: Answer) -> Answer:
@@ -96,7 +107,9 @@ async def _run_script(client: AdminClient, screen: Screen, text: str, fields: An
         line = f"Would change {what}, in about {answer['trial_ms']:,} ms. Nothing was changed."
     else:
         line = f"Changed {what}{_entries(answer.get('index'), answer.get('index'))}."
-    screen.answer(answer, [line])
+    # The number of rows leaves out those of a dropped table, and a replaced table loses its indexes without a word.
+    verb = "Would drop or rename" if "dry_run" in fields else "Dropped or renamed"
+    screen.answer(answer, [line, *(f"{verb} the {name}." for name in answer.get("removed", ()))])
     return 0
 
 
@@ -125,56 +138,79 @@ def _select(path: str, select: str) -> Iterator[Any]:
             raise TxraftError(f"--select fails in {path}: {error}") from None
 
 
-def _batches(rows: Iterable[Any], max_bytes: int) -> Iterator[list[msgspec.Raw]]:
-    batch: list[msgspec.Raw] = []
-    size = 0
-    for number, row in enumerate(map(msgspec.msgpack.encode, rows), 1):
-        if len(row) > max_bytes:
-            raise TxraftError(
-                f"row {number} of --select has {len(row):,} bytes, and the limit is {max_bytes:,}. Leave it out, and "
-                "write it with a command of your class. Nothing was done"
-            )
-        if size + len(row) > max_bytes or len(batch) == BATCH_ROWS:
+class _Batches:
+    """
+    The selected rows in a temporary file, so that a bad source fails before any write.
+
+    :ivar file: has a line for each batch: the number of its rows, and the rows as a request has them.
+    :ivar longest: the bytes and the number of the longest row.
+    """
+
+    def __init__(self, rows: Iterable[Any]) -> None:
+        self.file, self.total, self.longest = tempfile.TemporaryFile(), 0, (0, 0)  # noqa: SIM115
+        try:
+            for batch in self._split(rows):
+                self.file.write(b"%d %s\n" % (len(batch), base64.b64encode(msgspec.msgpack.encode(batch))))
+            self.file.seek(0)
+        except BaseException:
+            self.file.close()
+            raise
+
+    def _split(self, rows: Iterable[Any]) -> Iterator[list[msgspec.Raw]]:
+        batch, size = list[msgspec.Raw](), 0
+        for row in map(msgspec.msgpack.encode, rows):
+            if batch and (size + len(row) > BATCH_BYTES or len(batch) == BATCH_ROWS):
+                yield batch
+                batch, size = [], 0
+            batch.append(msgspec.Raw(row))
+            size, self.total = size + len(row), self.total + 1
+            self.longest = max(self.longest, (len(row), self.total))
+        if batch:
             yield batch
-            batch, size = [], 0
-        batch.append(msgspec.Raw(row))
-        size += len(row)
-    if batch:
-        yield batch
 
 
-def _stored(batches: Iterable[list[msgspec.Raw]]) -> tuple[IO[bytes], int]:
-    """Return a file with a line for each batch, and the number of rows. So a bad source fails before any write."""
-    file, total = tempfile.TemporaryFile(), 0  # noqa: SIM115
+async def _require_fit(client: AdminClient, text: str, size: int, number: int) -> None:
+    """Refuse a row that no entry can hold. A server of release 0.5 names no limit."""
+    limit = (await client.tables()).get("max_command_bytes", math.inf) if size > BATCH_BYTES else math.inf
+    if (needed := size + len(text.encode()) + _ENVELOPE_BYTES) > limit:
+        raise BadRequest(
+            f"row {number} of --select needs {needed:,} bytes, and max_command_bytes is {limit:,}. Raise that key on "
+            "all servers, or leave the row out"
+        )
+
+
+async def _run_batches(client: AdminClient, screen: Screen, text: str, fields: Answer, batches: _Batches) -> int:
+    total, is_dry = batches.total, "dry_run" in fields
+    bar, changed, first, last, pending = screen.bar(total, "rows"), 0, None, None, 0
     try:
-        for batch in batches:
-            file.write(b"%d %s\n" % (len(batch), base64.b64encode(msgspec.msgpack.encode(batch))))
-            total += len(batch)
-        file.seek(0)
-    except BaseException:
-        file.close()
-        raise
-    return file, total
-
-
-async def _run_batches(
-    client: AdminClient, screen: Screen, text: str, fields: Answer, batches: IO[bytes], total: int
-) -> int:
-    bar, changed, first, last = screen.bar(total, "rows"), 0, None, None
-    try:
-        for count, rows in map(bytes.split, batches):
+        await _require_fit(client, text, *batches.longest)
+        for count, rows in map(bytes.split, batches.file):
+            pending = int(count)
             answer = await _send(client, text, fields | {"rows": rows.decode(), "first_row": bar.done + 1})
             changed, first, last = changed + answer["changed"], first or answer["index"], answer["index"]
-            bar.add(int(count))
-    finally:
-        batches.close()
+            bar.add(pending)
+    except Exception as error:
         bar.clear()
-        if first is not None and bar.done < total:
-            screen.say(
-                f"The first {bar.done:,} of {_rows(total)} are written{_entries(first, last)}, and stay. To go on "
-                f"after them, end --select with `LIMIT -1 OFFSET {bar.done}`. The next batch has ended like this:"
-            )
+        may_have_run = not isinstance(error, TxraftError) or problem_in(error).code in _MAY_HAVE_RUN
+        for line in () if is_dry else _way_on(bar.done, pending * may_have_run, total, _entries(first, last)):
+            screen.say(line)
+        raise
+    finally:
+        batches.file.close()
+        bar.clear()
     what = f"{_rows(changed)}{_entries(first, last)}{'' if changed == total > 0 else f', for {total:,} selected'}"
-    line = f"Would change {what}. Nothing was changed." if "dry_run" in fields else f"Changed {what}."
+    line = f"Would change {what}. Nothing was changed." if is_dry else f"Changed {what}."
     screen.answer({"changed": changed, "selected": total, "index": first, "last_index": last}, [line])
     return 0
+
+
+def _way_on(done: int, unsure: int, total: int, entries: str) -> Iterator[str]:
+    """Yield what to tell after a batch has failed. `unsure` is the number of its rows if it may have run, or 0."""
+    if done:
+        yield f"The first {done:,} of {_rows(total)} are written{entries}, and stay."
+    if unsure:
+        yield f"Rows {done + 1:,} to {done + unsure:,} may be written, either all or none. Look at one of them first."
+    if done or unsure:
+        either = f" if they aren't written, or with `LIMIT -1 OFFSET {done + unsure}` if they are" if unsure else ""
+        yield f"To go on, end --select with `LIMIT -1 OFFSET {done}`{either}. If it has an OFFSET already, add to that."
+        yield "The last batch has ended like this:"

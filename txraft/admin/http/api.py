@@ -21,6 +21,7 @@ from twisted.web.http import Request
 from txraft.admin import answers
 from txraft.admin.http import FILE_TYPE, schema
 from txraft.admin.http.endpoints import (
+    MAX_BODY_BYTES,
     AnyResponse,
     Endpoint,
     FileResponse,
@@ -493,10 +494,14 @@ def api_endpoints(operations: Operations) -> list[Endpoint]:
 
 
 def _endpoint(route: Route, operations: Operations) -> Endpoint:
+    # The rows of a script may fill an entry, and are longer in Base64.
+    rows_bytes = operations.node.settings.max_command_bytes * 4 // 3 if route.body is schema.SqlScript else 0
+    max_bytes = MAX_BODY_BYTES + rows_bytes
+
     def handle(request: Request) -> Deferred[AnyResponse]:
         values = read_query(request, route.parameters)
         if route.body is not None:
-            values |= read_json(request, route.body)
+            values |= read_json(request, route.body, max_bytes)
         if not is_monitor(request):
             return maybeDeferred(route.handle, operations, values).addCallback(route.respond)
         answer = maybeDeferred(route.handle, operations.for_monitoring(), values)
@@ -509,7 +514,7 @@ def _endpoint(route: Route, operations: Operations) -> Endpoint:
             raise Stopped(hide(failure.getErrorMessage(), private))
         return failure
 
-    return Endpoint(route.method, route.path, handle, json_problem)
+    return Endpoint(route.method, route.path, handle, json_problem, max_body_bytes=max_bytes)
 
 
 DOCUMENT_PATH = "/v1/openapi.json"

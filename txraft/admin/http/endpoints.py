@@ -24,10 +24,10 @@ from txraft.seams import ISnapshotReader
 from txraft.util.duplicates import DuplicateName, require_unique_names
 
 MAX_BODY_BYTES = 64 * 1024
-"""The server refuses longer request bodies."""
+"""The server refuses longer request bodies, except at an `Endpoint` with a limit of its own."""
 
 MAX_DISCARDED_BYTES = 1024 * 1024
-"""The server reads and discards up to this much beyond `MAX_BODY_BYTES`, so that it can still answer."""
+"""The server reads and discards up to this much beyond the limit, so that it can still answer."""
 
 SECURITY_HEADERS = {
     "Content-Security-Policy": (
@@ -82,6 +82,7 @@ class Endpoint:
     handle: Callable[[Request], AnyResponse | Deferred[Any]]
     render_problem: Callable[[Problem], Response]
     is_open: bool = False
+    max_body_bytes: int = MAX_BODY_BYTES
 
 
 # -- reading requests
@@ -121,14 +122,14 @@ def _convert(text: str, json_type: str) -> object:
     return text
 
 
-def read_json(request: Request, fields: type[msgspec.Struct]) -> dict[str, Any]:
+def read_json(request: Request, fields: type[msgspec.Struct], max_bytes: int = MAX_BODY_BYTES) -> dict[str, Any]:
     """
     Return the JSON object in the body of `request`, with defaults for absent fields.
 
     :raises BadRequest: the body isn't JSON, isn't declared as JSON, or doesn't match `fields`.
-    :raises TooLarge: the body is longer than `MAX_BODY_BYTES`.
+    :raises TooLarge: the body is longer than `max_bytes`.
     """
-    body = _read_body(request)
+    body = _read_body(request, max_bytes)
     # Another site's page can make a browser send a form without asking us first, but not JSON.
     media_type = _media_type(request)
     if media_type != "application/json":
@@ -236,10 +237,10 @@ def _media_type(request: Request) -> str:
     return header.partition(b";")[0].strip().lower().decode("latin-1")
 
 
-def _read_body(request: Request) -> bytes:
-    body: bytes = request.content.read(MAX_BODY_BYTES + 1)  # type: ignore[union-attr]
-    if len(body) > MAX_BODY_BYTES:
-        raise TooLarge(f"the request body is longer than {MAX_BODY_BYTES} bytes")
+def _read_body(request: Request, max_bytes: int = MAX_BODY_BYTES) -> bytes:
+    body: bytes = request.content.read(max_bytes + 1)  # type: ignore[union-attr]
+    if len(body) > max_bytes:
+        raise TooLarge(f"the request body is longer than {max_bytes} bytes")
     return body
 
 

@@ -54,13 +54,14 @@ class Gate:
             name = host.decode("latin-1")[:80]
             advice = "use this server's IP address, or add the name to http_host_names"
             raise Forbidden(f"unknown name {name!r} in the Host header; {advice}")
-        if not self._is_operator(request):
+        if not self.is_operator(request):
             self._check_monitor(request)
         origin, site = request.getHeader(b"origin"), request.getHeader(b"sec-fetch-site")
         if request.method not in SAFE_METHODS and not is_same_origin(host, origin, site):
             raise Forbidden("the request comes from a web page of another origin; use this server's own page")
 
-    def _is_operator(self, request: Request) -> bool:
+    def is_operator(self, request: Request) -> bool:
+        """Return whether the client has all rights. The headers of the request are enough for this."""
         certificate = certificate_of(request.channel.transport)
         if certificate is not None:
             operator, server_ids = _names_in(certificate)

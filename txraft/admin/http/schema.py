@@ -153,7 +153,7 @@ class StateRange(StatePath):
 
 
 class SqlScript(Fields):
-    sql: Annotated[str, Meta(min_length=1), about("statements, with semicolons between them")]
+    sql: Annotated[str, Meta(min_length=1, max_length=64 << 10), about("statements, with semicolons between them")]
     dry_run: Annotated[bool, about("only try them")] = False
     time_limit_ms: Annotated[int, Meta(ge=1, le=86_400_000), about("of processor time, for the trial")] = TIME_LIMIT_MS
     rows: Annotated[str, about("arrays of parameters, as msgpack in Base64; the only statement runs for each")] = ""

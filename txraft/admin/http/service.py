@@ -7,6 +7,7 @@ sends a file piece by piece, as fast as the client reads and `snapshot_bandwidth
 
 from __future__ import annotations
 
+import io
 import socket
 from typing import Any
 
@@ -216,6 +217,12 @@ class AdminResource(Resource):
         await sender.done
         del self._senders[sender]
 
+    def max_body_bytes(self, request: Request, path: bytes) -> int:
+        """Return how much to keep of the body of a request whose headers have arrived. Only an operator gets more."""
+        endpoint = self._methods_by_path.get(path, {}).get("POST")
+        limit = endpoint.max_body_bytes if endpoint else MAX_BODY_BYTES
+        return limit if limit > MAX_BODY_BYTES and self.gate.is_operator(request) else MAX_BODY_BYTES
+
     def is_serving(self, connection: Any) -> bool:
         """Return whether a request of this connection waits for its response. Without the token, none ever waits."""
         return self.request_of(connection) is not None
@@ -302,7 +309,13 @@ def _client_of(request: Request) -> str:
 class _Request(SiteRequest):
     """A request that follows RFC 9112, and keeps only as much of its body as our endpoints accept."""
 
-    _body_bytes = 0
+    _body_bytes = _max_bytes = 0
+
+    def gotLength(self, length: int | None) -> None:
+        """Keep the body in memory: Twisted would write a long one to a file. Only the channel knows the path yet."""
+        channel: Any = self.channel
+        path = split_target(channel._path)[1].partition(b"?")[0]
+        self.content, self._max_bytes = io.BytesIO(), channel.site.resource.max_body_bytes(self, path)
 
     def requestReceived(self, command: bytes, path: bytes, version: bytes) -> None:
         """Twisted takes a whole URL for a path, and finds `close` only in a header without commas."""
@@ -316,11 +329,11 @@ class _Request(SiteRequest):
 
     def handleContentChunk(self, data: bytes) -> None:
         """Keep one byte more than allowed, so that the endpoint sees the excess. Disconnect if the body never ends."""
-        room = max(0, MAX_BODY_BYTES + 1 - self._body_bytes)
+        room = max(0, self._max_bytes + 1 - self._body_bytes)
         self._body_bytes += len(data)
         if room:
             super().handleContentChunk(data[:room])
-        if self._body_bytes > MAX_BODY_BYTES + MAX_DISCARDED_BYTES:
+        if self._body_bytes > self._max_bytes + MAX_DISCARDED_BYTES:
             self.channel.forceAbortClient()
 
 

@@ -52,8 +52,9 @@ class Sql:
 
     async def tables(self) -> SqlTables:
         """Return the tables and views. There are none if the machine has no database."""
+        limit = self._host.settings.max_command_bytes
         if not IMachineWithParts.providedBy(self._machine):
-            return SqlTables(part=None, tables=[])
+            return SqlTables(part=None, tables=[], max_command_bytes=limit)
         await self._host.read_many(())
         from txraft.parts.database import operators
 
@@ -65,7 +66,7 @@ class Sql:
             SqlTable(name=each.name, type=each.kind, columns=each.columns, rows=each.rows, sql=each.sql)
             for each in found
         ]
-        return SqlTables(part=path, tables=rows)
+        return SqlTables(part=path, tables=rows, max_command_bytes=limit)
 
     async def select(self, sql: str, parameters: Sequence[object] = (), count: int = 1000) -> SqlRows:
         """Return up to `count` rows of a statement that only reads. A slow one runs again in a child, like a query."""
@@ -117,7 +118,9 @@ class Sql:
                         "Until the upgrade, --write takes one INSERT, UPDATE or DELETE, without further flags"
                     )
                 outcome = await self._propose(operators.repair_entry(machine, script.statements[0][1]))
-                return SqlWritten(changed=operators.repaired(outcome), index=None, changes_schema=False, trial_ms=0)
+                return SqlWritten(
+                    changed=operators.repaired(outcome), index=None, changes_schema=False, removed=[], trial_ms=0
+                )
             tried = await self._try(script, time_limit_ms / 1000)
             if script.before:
                 self._require_calm(machine)
@@ -125,7 +128,9 @@ class Sql:
             if not dry_run:
                 changed, index = operators.scripted(await self._propose(tried.script.as_entry()))
         trial_ms = round(tried.seconds * 1000)
-        return SqlWritten(changed=changed, index=index, changes_schema=bool(script.before), trial_ms=trial_ms)
+        return SqlWritten(
+            changed=changed, index=index, changes_schema=bool(script.before), removed=tried.removed, trial_ms=trial_ms
+        )
 
     async def _try(self, script: Script, limit_s: float) -> Tried:
         """Return a trial that has succeeded. A slow one runs again in a child."""

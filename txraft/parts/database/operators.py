@@ -23,6 +23,7 @@ if TYPE_CHECKING:
     from txraft.parts.database.store import Store
     from txraft.parts.database.trial import Tried
 
+MAX_VALUES = 64 << 10
 MAX_ROWS = 1000
 MAX_BYTES = 4 << 20
 
@@ -120,6 +121,8 @@ def script_of(machine: Any, text: str, rows: str = "", first_row: int = 1) -> Sc
         values = msgspec.msgpack.decode(base64.b64decode(rows), type=list[Row])
     except (ValueError, RecursionError, msgspec.DecodeError):
         values = []
+    if sum(map(len, values)) + len(values) > MAX_VALUES:
+        raise InvalidStatement(f"rows: expected at most {MAX_VALUES:,} arrays and values; send them in batches")
     if not values or not all(isinstance(each, int | float | str | bytes | None) for row in values for each in row):
         raise InvalidStatement("rows: expected arrays of numbers, texts, bytes and nulls, as msgpack in Base64")
     return Script(statements, values, first_row)

@@ -16,6 +16,7 @@ from txraft.errors import DatabaseError, DatabaseFailed
 from txraft.parts.database import doubts, schema
 from txraft.parts.database.pages import Draft, new_file
 from txraft.parts.database.store import Store
+from txraft.parts.database.tokens import lower
 from txraft.typed.versions.scripts import Script
 
 
@@ -26,6 +27,7 @@ class Tried(msgspec.Struct, frozen=True):
     :ivar script: with its `after`.
     :ivar problem: why it has failed; empty if it hasn't.
     :ivar is_late: it was interrupted, so nothing else is known.
+    :ivar removed: what the schema no longer has, such as `column orders.note`.
     """
 
     script: Script
@@ -33,6 +35,7 @@ class Tried(msgspec.Struct, frozen=True):
     seconds: float = 0.0
     problem: str = ""
     is_late: bool = False
+    removed: list[str] = []
 
 
 class Trial(Store):
@@ -48,12 +51,13 @@ class Trial(Store):
         """Try the script, and close this store."""
         try:
             self.install(Draft(self._view, new_file(self.directory)))
-            before = schema.text_of(self.connection) if script.before else ""
+            before, had = self._schema() if script.before else ("", {})
             changed = self.run_script(script)
-            after = schema.text_of(self.connection) if script.before else ""
+            after, has = self._schema() if script.before else ("", {})
+            removed = [name for name, table in had.items() if name not in has and (not table or table in has)]
             problem = min({*doubts.about(after)} - {*doubts.about(before)}, default="")
             seconds = time.thread_time() - self._started_s
-            return Tried(msgspec.structs.replace(script, after=after), changed, seconds, problem)
+            return Tried(msgspec.structs.replace(script, after=after), changed, seconds, problem, removed=removed)
         except DatabaseError as error:
             return Tried(script, problem=str(error), is_late=self._was_late)
         except DatabaseFailed as error:
@@ -62,6 +66,13 @@ class Trial(Store):
         finally:
             self.close()
             del self._view
+
+    def _schema(self) -> tuple[str, dict[str, str]]:
+        """Return the schema, and the names of its objects and stored columns. A column's value is its table."""
+        names = dict.fromkeys(schema.objects(self.connection), "")
+        for table in schema.tables(self.connection):
+            names |= {lower(f"column {table.name}.{each}"): lower(f"table {table.name}") for each in table.stored}
+        return schema.text_of(self.connection), names
 
     def _is_late(self) -> bool:
         self._was_late = time.thread_time() - self._started_s > self._limit_s or time.monotonic() > self._wall_at
