@@ -136,8 +136,8 @@ def _start_wire(devices: list[int], round_trip_ms: float, mbit: float, loss: flo
         program = f"{directory}/wire"
         subprocess.run(["cc", "-O2", "-o", program, pathlib.Path(__file__).with_name("wire.c")], check=True)
         arguments = map(str, (1000 * round_trip_ms / 2, mbit, loss, *devices))
-        wire = subprocess.Popen([program, *arguments], stdin=subprocess.PIPE, pass_fds=devices)
-    # Busy servers should not make the distance longer.
+        wire = subprocess.Popen([program, *arguments], stdin=subprocess.PIPE, pass_fds=devices, start_new_session=True)
+    # Busy servers should not make the distance longer. Linux shares the CPU by session first, and then by priority.
     with contextlib.suppress(PermissionError):
         os.setpriority(os.PRIO_PROCESS, wire.pid, -10)
     return wire
