@@ -11,7 +11,7 @@ from txraft import Machine, command, query
 from txraft.client import stale
 from txraft.errors import ChildFailed, DatabaseError, Quarantined, Stopped
 from txraft.frontend import Host
-from txraft.node.requests import slow_queries
+from txraft.node.requests import slow_queries, tunnels
 from txraft.node.requests.pending import Reads
 from txraft.node.requests.watches import MIN_SLOW_REST_S
 from txraft.parts import Database
@@ -268,12 +268,13 @@ def test_a_client_that_closes_its_side_at_once_keeps_its_child_until_another_nee
     assert ("closed the connection" in str(first[0]), second, third) == (True, [1], [1])
 
 
-def test_a_client_that_closes_its_side_later_has_left(world):
-    read = world.node.read(encode_call(Reports.slow, (), {}))
-    world.outcomes(read)
+@pytest.mark.parametrize(("after_s", "has_left"), [(2 * tunnels.TICK_S, False), (1.5, True)])
+def test_a_client_has_left_if_it_closes_its_side_later_than_a_standby_would_report(world, after_s, has_left):
+    read = world.node.read(encode_call(Reports.slow, (), {})).addErrback(lambda _: None)
+    world.run(after_s)
     with_presence(read, lambda: Presence.HALF_CLOSED)
     world.run()
-    assert not world.children.running
+    assert bool(world.children.running) is not has_left
 
 
 def test_a_test_in_memory_gets_the_answer_too():

@@ -11,6 +11,7 @@ even if the server serves again by then. Snapshots and digests have their own ch
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Hashable, Sequence
 from functools import partial
 from typing import Any
@@ -35,6 +36,9 @@ MAX_WAITING = 100
 PRESENCE_S = 0.1
 """How often the server checks whether the callers of slow queries still wait."""
 
+STAYED_CHECKS = 10
+"""A client may close its side at once. A standby or a lost packet delays that news, by less than so many checks."""
+
 MAX_BYTES = 1 << 30
 """The memory that a child may need beyond what it shares with the server."""
 
@@ -49,7 +53,7 @@ class Run:
 
     :ivar index: the last entry in the state that its child sees.
     :ivar seconds: how long that child has run.
-    :ivar stayed: the waiters that had their connections open at a check.
+    :ivar stayed: for each waiter, at how many checks its connection was open.
     """
 
     key: Hashable
@@ -58,7 +62,7 @@ class Run:
     timer: IDelayedCall | None = None
     child: Deferred[Any] | None = None
     waiters: list[Deferred[bytes]] = attrs.Factory(list)
-    stayed: set[Deferred[bytes]] = attrs.Factory(set)
+    stayed: Counter[Deferred[bytes]] = attrs.Factory(Counter)
     index: int = 0
     began: float = 0.0
     seconds: float = 0.0
@@ -188,11 +192,11 @@ class SlowQueries:
     def _has_left(self, run: Run, waiter: Deferred[bytes]) -> bool:
         presence = presence_of(waiter)
         if presence is Presence.WAITING:
-            run.stayed.add(waiter)
+            run.stayed[waiter] += 1
             return False
         # A client that has closed its side from the beginning may still read. It only must not delay others.
         delays = run.child is not None and len(self._running) + len(self._waiting) > MAX_CHILDREN
-        return presence is Presence.GONE or waiter in run.stayed or delays
+        return presence is Presence.GONE or run.stayed[waiter] >= STAYED_CHECKS or delays
 
     def _cancel(self, run: Run, waiter: Deferred[bytes]) -> None:
         run.waiters.remove(waiter)
