@@ -121,3 +121,13 @@ def test_bytes_keep_a_leader_but_do_not_make_a_state_younger():
         cluster.run(0.01)
     assert {node.raft.leader_id for node in cluster.running()} == {leader_id}
     assert {type(node.stale_reads.answer(b"", 900)) for node in cluster.running()} == {Stopped}
+
+
+def test_a_new_server_that_catches_up_slowly_does_not_call_itself_removed():
+    cluster, leader_id, _ = started(0.07, passive=1, max_append_bytes=2000, max_inflight_bytes=2000)
+    assert succeeds(cluster, cluster.node(leader_id).propose_many([b"x" * 500] * 30), 5)
+    cluster.node(leader_id).change_membership(Change(voters=("s4",)))
+    new = cluster.node("s4")
+    assert cluster.run_until(lambda: new.raft.log.last_index, 2)
+    assert "s4" not in new.raft.membership.members
+    assert "This server is new" in str(new.reasons())

@@ -72,6 +72,8 @@ from txraft.typed.calls.wire import (
 from txraft.typed.relay import Relay, Relayed, Route
 from txraft.util.presence import Presence
 
+REASSURE_S = 1
+
 HELLO_S = 10
 """How long a client may take to say `Hello`."""
 
@@ -125,6 +127,7 @@ class ClientConnection(Connection):
         self._client_joins = False
         self._has_packs = hasattr(machine, "call_costs")
         self._costs_at = inf  # When the client may get `Costs` next.
+        self._reassure_at = inf
         self._watches: dict[int, Deferred[object]] = {}
         # The queries that a standby has passed on, and the last ones that the client has given up.
         self._passed: dict[int, Deferred[object]] = {}
@@ -155,6 +158,10 @@ class ClientConnection(Connection):
         try:
             requests, user = self._reader.feed(data), self.user
             lone: Any = requests[0] if len(requests) == 1 else None
+            if requests:
+                self._reassure_at = inf
+            elif user is not None:
+                self._reassure()
             # A pack goes through `_take_all`, which also sends `Costs`.
             if type(lone) in JOINABLE and user is not None and user.may_write and self._serves:
                 self._ask_alone(lone)
@@ -163,6 +170,14 @@ class ClientConnection(Connection):
         except ProtocolError as error:
             self.drop(str(error))
         self.regulate()
+
+    def _reassure(self) -> None:
+        """Send `Welcome` while a long request arrives. The client's `Hello` waits behind it, so it would give up."""
+        now = self.host.reactor.seconds()
+        if now >= self._reassure_at:
+            self._reassure_at = inf
+            self._send(self._welcome())
+        self._reassure_at = min(self._reassure_at, now + REASSURE_S)
 
     def _take_all(self, requests: Sequence[Request]) -> None:
         commands: list[Command | Query] = []

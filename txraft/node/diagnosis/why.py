@@ -151,6 +151,9 @@ def _full_log(snapshots: SnapshotsStatus, does: str, allowed: str) -> str:
 
 def _not_a_member(raft: Raft, transport: ITransport) -> str:
     is_added = not raft.membership.members or raft.server_id in newcomers(raft.membership)
+    if isinstance(raft.role, Follower) and raft.log.last_index < raft.role.leader_commit:
+        # A new server first gets the memberships from before it was added.
+        is_added |= raft.server_id not in raft.memberships.at(raft.memberships.current_index - 1).members
     if is_added and raft.leader_id is not None and not raft.is_outside:
         return f"This server is new. It becomes a member when it has caught up with {raft.leader_id}."
     if raft.membership.members:
