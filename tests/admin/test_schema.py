@@ -12,7 +12,7 @@ from txraft.admin.problems import BadRequest
     [
         (1, schema.Fields, "the body: expected an object, not 1"),
         ({"x" * 50: 1}, schema.Fields, "x" * 40 + ": unknown field; expected an empty object"),
-        ({" - at `$.x`": 1}, schema.Backup, " - at `$.x`: unknown field; expected at_least"),
+        ({" - at `$.x`": 1}, schema.Backup, " - at `$.x`: unknown field; expected at_least, prepared"),
         ({"name": "a"}, schema.AddUser, "password: this field is required"),
         ({"name": "a", "prefix": None}, schema.ChangeUser, "prefix: expected a string, not null"),
         ({"server": "x" * 301}, schema.Transfer, "server: expected 1 to 300 characters, not 301"),
