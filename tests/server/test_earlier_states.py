@@ -2,6 +2,7 @@
 
 import copy
 from contextlib import closing
+from types import SimpleNamespace
 
 import pytest
 
@@ -14,6 +15,7 @@ from txraft.node.deployments.kept_code import Replay, first_state, report_on
 from txraft.node.state import State
 from txraft.server.history.replaying import BACKUP, Replayer
 from txraft.server.history.route import Order, Refused, Route, code_in
+from txraft.server.history.service import CATCH_UP_S, HistoryService
 from txraft.sessions.comparisons import Activate, Rebuild, encode
 from txraft.storage.files import Syncs
 from txraft.storage.history import History
@@ -183,9 +185,25 @@ def test_a_time_means_the_first_entry_at_or_after_it():
     world, indexes = sold(1, 50, 2)
     time_ms = world.node("s1").raft.log.time_ms(indexes[1] + 1)
     assert [backup(world, "s1", None, each)[0]["total"] for each in (time_ms, time_ms + 1)] == [1, 51]
-    for each in (0, 2 * time_ms):
+    for each in (0, 1, 2 * time_ms):
         with pytest.raises(Refused, match="that time"):
             backup(world, "s1", None, each)
+
+
+@pytest.mark.parametrize(("index", "time_ms"), [(10**6, None), (None, 2**50)])
+def test_a_moment_in_the_future_waits_for_no_digest(index, time_ms, monkeypatch):
+    (world, _), directed = sold(1), []
+    node, plan = world.node("s1"), SimpleNamespace(config=PATHS)
+
+    async def direct(service, backup, order):
+        directed.append(order)
+
+    monkeypatch.setattr(HistoryService, "_direct", direct)
+    service = HistoryService(node.inspector.server.clock, plan, node, None)
+    service.running = True
+    service.prepare("id", index, time_ms, False)
+    world.run(CATCH_UP_S / 2)
+    assert directed
 
 
 def test_without_a_copy_there_are_only_the_snapshots():

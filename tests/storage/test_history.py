@@ -5,6 +5,7 @@ import random
 from tests.support.storage_cases import DATA_DIR, LOG, SNAPSHOTS, STATE, entries, run
 from txraft.core.snapshot import SnapshotMeta
 from txraft.errors import StorageError
+from txraft.storage.files import Syncs
 from txraft.storage.history import GIB, History
 from txraft.storage.history_reader import Past
 from txraft.storage.snapshots import SnapshotStore
@@ -126,6 +127,24 @@ def test_a_purge_deletes_the_history_or_fails(monkeypatch):
     assert "history" in failures[0].getErrorMessage()
     server.store.purge(server.store.snapshots.kept()[0])
     assert [path for path in server.disk.file_names() if LARGE in server.disk.read_file(path)] == []
+
+
+def test_what_was_pruned_before_a_purge_stays_deleted_after_a_power_failure():
+    server = Server(max_bytes=0).grow()
+    server.history.prune()
+    server.history.clear(Syncs(server.disk, True))
+    server.disk.crash("none")
+    assert server.past.retired() == []
+
+
+def test_a_new_cluster_reaches_back_to_its_first_entry_with_a_time():
+    server = Server()
+    server.store.write(None, [run(1, "a", time_ms=0)])
+    server.history.prune()
+    assert server.history.reach is None
+    server.store.write(None, [run(2, "b", time_ms=500)])
+    server.history.prune()
+    assert (server.history.reach.first_index, server.history.reach.time_ms) == (2, 500)
 
 
 def test_a_rebuild_deletes_the_history():

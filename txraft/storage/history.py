@@ -155,11 +155,15 @@ class History:
 
         :raises StorageError: a file may be left.
         """
-        paths = self.past.retired()
-        for path in paths:
+        for path in self.past.retired():
             self._files.unlink(path)
-        for path in {directory_of(path): path for path in paths}.values():
-            syncs.directory_of(path)
+        # Also the empty ones, since `prune` doesn't sync what it deletes.
+        for folder in self.past.folders():
+            try:
+                syncs.directory_of(os.path.join(folder, ""))
+            except StorageError as error:
+                if not isinstance(error.__cause__, FileNotFoundError | NotADirectoryError):
+                    raise
         self.reach = _reach_of(self.past.look())
 
 
@@ -197,7 +201,7 @@ def _superfluous(found: Inventory) -> Iterator[PastFile]:
 
 def _reach_of(found: Inventory) -> Reach | None:
     starts = found.starts
-    if not starts or starts[0].time_ms is None:
+    if not starts or not starts[0].time_ms:
         return None
     # No backup ends before entry 1, which has the members.
     first_index = max(2, starts[0].index + 1)

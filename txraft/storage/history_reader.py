@@ -166,12 +166,16 @@ class Past:
             places = [(live[path], path) if path in live else (path,) for path in own]
             found.append([*filter(None, (self._known.get(at) or _at_any(at, partial(read, at)) for at in places))])
             junk += sorted({*retired} - {each.paths[-1] for each in found[-1]})
-        self._known = {each.paths: each for files in found for each in files if each.time_ms is not None}
+        self._known = {each.paths: each for files in found for each in files if each.time_ms}
         return Inventory(found[0], found[1], found[2], junk)
 
     def retired(self) -> list[str]:
         """Return the paths of all files in the history, whatever they contain."""
         return [path for directory, pattern, _ in self._kinds for path in self._retired(directory, pattern)]
+
+    def folders(self) -> list[str]:
+        """Return the folders of the history that exist."""
+        return sorted({path for directory, _, _ in self._kinds for path in self._listed(directory, FOLDER)})
 
     def _retired(self, directory: str, pattern: str) -> list[str]:
         return self._listed(os.path.join(directory, FOLDER), "[0-9a-f]{16}-" + pattern)
@@ -188,10 +192,14 @@ class Past:
     def _segment(self, paths: tuple[str, ...], path: str) -> PastSegment:
         with closing_handle(self.files, self.files.open(path)) as handle:
             data = self.files.pread(handle, 0, layout.HEADER_BYTES + layout.RECORD_HEADER_BYTES)
-            header = SegmentHeader.decode(data)
-            if record := layout.decode_record_header(header, data, layout.HEADER_BYTES):
-                data = self.files.pread(handle, 0, layout.HEADER_BYTES + layout.extent(record.length))
-            time_ms = next((runs[0].time_ms for runs, _, _ in _records(header, data)), None)
+            header, offset = SegmentHeader.decode(data), layout.HEADER_BYTES
+            # Entry 1 is the same on all servers, so it has no time. The next entry says when the cluster began.
+            for _ in range(2 if header.first_index == 1 else 1):
+                if record := layout.decode_record_header(header, data, offset):
+                    offset += layout.extent(record.length)
+                    data = self.files.pread(handle, 0, offset + layout.RECORD_HEADER_BYTES)
+            times = [run.time_ms for runs, _, _ in _records(header, data) for run in runs]
+            time_ms = next(filter(None, times), 0) if times else None
             return PastSegment(paths, self.files.size(handle), header.first_index, time_ms, header)
 
     def _snapshot(self, paths: tuple[str, ...], path: str) -> PastSnapshot:

@@ -134,6 +134,8 @@ class Route:
         # After a gap, a missing entry may be the first one of that time.
         before = next(self._past.runs(order.head, run.first_index - 1), run)
         earlier = [each for each in starts if (each.time_ms or 0) < time_ms]
+        if run.first_index <= 2:
+            raise Refused("the cluster didn't exist at that time", after(Point(1, run.time_ms)))
         if before.first_index >= run.first_index and run.first_index - 1 not in [each.index for each in earlier]:
             raise Refused("its history lacks the entries of that time", next(map(after, earlier[-1:] or starts), None))
         return run.first_index

@@ -34,7 +34,7 @@ from txraft.server.history.replaying import BACKUP
 from txraft.server.history.route import Order, code_in
 from txraft.server.plan import Plan
 from txraft.sessions.comparisons import Activate
-from txraft.storage.files import FileSystem
+from txraft.storage.files import FileSystem, Syncs
 from txraft.storage.history import History, Reach
 from txraft.storage.history_reader import FOLDER, Past
 from txraft.storage.snapshots import SnapshotReader
@@ -150,7 +150,12 @@ class HistoryService(MultiService):
     def purge(self) -> Deferred[None]:
         """End the backup that is being made, and delete its files. Fails with `StorageError`."""
         self._end("a purge has deleted its history")
-        return self._directing.run(self._disk.run, self._remove_scratch)
+        return self._directing.run(self._disk.run, self._erase)
+
+    def _erase(self) -> None:
+        self._remove_scratch()
+        # This syncs the folder that had the scratch directory.
+        self._history.clear(Syncs(self._history.past.files, self._plan.config.fsync))
 
     def _remove_scratch(self) -> None:
         shutil.rmtree(self._scratch, ignore_errors=True)
@@ -198,19 +203,23 @@ class HistoryService(MultiService):
         """Get the wanted entry and a later digest onto this disk. Without a cluster, the history still serves."""
         node, table = self._node, self._node.sessions.comparisons
 
-        def has_digest() -> bool:
+        def lacks_digest() -> bool:
+            last_index = node.raft.log.last_index if node.raft else 0
+            if (index or 0) > last_index + 1 or (time_ms or 0) > (time.time() + CATCH_UP_S) * 1000:
+                # No check leads so far, and the route will refuse it.
+                return False
             rounds = (table.last.previous, table.last.current) if table.last else ()
             checks = [each.at for each in rounds if each and each.compared]
-            return any(at.index >= (index or 0) - 1 and at.time_ms >= (time_ms or 0) for at in checks)
+            return not any(at.index >= (index or 0) - 1 and at.time_ms >= (time_ms or 0) for at in checks)
 
         with contextlib.suppress(TxraftError, DeferredTimeout):
             await node.catch_up().addTimeout(CATCH_UP_S, self._reactor)
-            if not has_digest():
+            if lacks_digest():
                 backup.answer = {"state": "running", "step": "comparing the replicas"}
                 await node.replicas.check()
         # A follower or a single server can't ask for a check, but a regular one may be near.
         if table.code is not None or table.last is not None:
-            await self._wait_briefly(has_digest)
+            await self._wait_briefly(lambda: not lacks_digest())
         if (raft := node.raft) is not None:
             commit_index = raft.commit_index
             await self._wait_briefly(lambda: raft.log.durable_index >= commit_index)
