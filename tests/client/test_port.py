@@ -14,6 +14,7 @@ from twisted.internet.testing import MemoryReactorClock, StringTransport
 from twisted.logger import capturedLogs, formatEvent
 
 from tests.support.processes import free_ports
+from txraft.client.protocol import SILENCE_S
 from txraft.errors import (
     AnswerNotKept,
     CommandTooLarge,
@@ -238,6 +239,22 @@ def test_a_stranger_that_says_nothing_is_disconnected() -> None:
     polite.send(Hello(VERSION))
     polite.clock.advance(HELLO_S)
     assert not polite.transport.disconnecting
+
+
+def test_a_client_hears_from_the_server_while_its_long_request_arrives() -> None:
+    client, request = Client(), encode(Query(1, bytes(40)))
+    [welcome] = client.send(Hello(VERSION))
+    for first in range(0, 32, 8):
+        replies = []
+        for byte in request[first : first + 8]:
+            client.clock.advance(SILENCE_S / 16)
+            replies += client.send_bytes(bytes([byte]))
+        assert replies in ([welcome], [welcome] * 2)
+    assert client.send_bytes(request[32:]) == []
+    # The pause between two requests doesn't count.
+    client.clock.advance(SILENCE_S)
+    assert client.send_bytes(request[:9]) + client.send_bytes(request[9:]) == []
+    assert len(client.node.asked) == 2
 
 
 def test_a_client_with_too_many_pending_requests_has_to_wait() -> None:
