@@ -33,7 +33,9 @@ def start(directory, stack, line, congestion, tls, *settings):
     cluster = Sleepers(directory, stack, *settings, tls=tls, hosts=hosts)
 
     def has_measured(server):
-        return sum(bool(member["round_trip_s"]) for member in server.admin("status")["members"]) == 2
+        # The first ping may have waited for a server that was starting.
+        times_ms = [1000 * (member["round_trip_s"] or 0) for member in server.admin("status")["members"]]
+        return sum(0 < each < 2 * LINES[line]["round_trip_ms"] for each in times_ms) == 2
 
     wait_until(lambda: all(map(has_measured, cluster.servers)), "all know their round trips")
     return cluster
