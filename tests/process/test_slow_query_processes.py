@@ -38,7 +38,7 @@ def test_each_way_gets_the_answer_and_an_endless_query_delays_nothing(tmp_path):
         assert (client.report(), stale(client.report)()) == (1, 1)
         assert server.raftctl("call", "report").stdout == "1\n"
         assert json.loads(server.raftctl("sql", SLOW, "--json").stdout)["rows"] == [[1]]
-        assert "after 50 ms" in server.raftctl("sql", "--write", f"INSERT INTO t {ENDLESS}").stderr
+        assert "more than 1 s" in server.raftctl("sql", "--write", f"INSERT INTO t {ENDLESS}").stderr
         direct = urllib.request.build_opener(urllib.request.ProxyHandler({}))
         with direct.open(f"http://127.0.0.1:{api_port}/call/report", timeout=DEADLINE_S) as answer:
             assert json.load(answer) == 1
