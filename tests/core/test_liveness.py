@@ -48,7 +48,7 @@ def ticks_in_role(server, each_tick=lambda: None, most=1000):
 
 
 @pytest.mark.parametrize(
-    ("distant", "round_trip_ms", "factor"), [("1", 5, 1), ("1", 50, 5), ("1", 300, 15), ("3", 300, 1)]
+    ("distant", "round_trip_ms", "factor"), [("1", 5, 1), ("1", 100, 9), ("1", 300, 15), ("3", 300, 1)]
 )
 def test_only_the_distance_to_the_leader_stretches_a_followers_timeout(distant, round_trip_ms, factor):
     follower = following()
@@ -58,8 +58,8 @@ def test_only_the_distance_to_the_leader_stretches_a_followers_timeout(distant, 
 
 def test_a_leader_waits_longer_for_a_distant_quorum():
     leader = leading()
-    leader.liveness.measured("2", 50_000)
-    assert 5 * TIMEOUT <= ticks_in_role(leader) <= 6 * TIMEOUT
+    leader.liveness.measured("2", 100_000)
+    assert 9 * TIMEOUT <= ticks_in_role(leader) <= 10 * TIMEOUT
 
 
 def test_bytes_of_the_leader_postpone_a_campaign_by_one_timeout():

@@ -64,7 +64,8 @@ def test_a_lone_write_costs_one_sync_and_one_call_for_each_message(tmp_path: pat
         lines = [*["set a COUNTED"] * WRITES, "set a THE-END"]
         assert [answer[:2] for answer in converse(leader.client_port, lines)] == ["OK"] * len(lines)
         for server in servers:
-            messages = 3 if server is leader else 1
+            # Each follower gets the entry and the notice of its commit, and answers the first.
+            sent, received = (5, 3) if server is leader else (1, 2)
             calls = calls_per_write(server)
-            assert calls - PER_WRITE - Counter(sendto=messages, recvfrom=messages) == {}
+            assert calls - PER_WRITE - Counter(sendto=sent, recvfrom=received) == {}
             assert calls["fdatasync"] == 1

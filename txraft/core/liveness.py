@@ -42,9 +42,10 @@ def shortest_timeout_ms(round_trip_ms: float) -> float:
     """
     Return the floor for `min_election_timeout` at this distance.
 
-    Ten round trips are the usual advice. Far away, less is enough: the time in which TCP repeats a packet twice.
+    Between regions, packets get lost. TCP needs 600 ms and three round trips to repeat one twice. Below 30 ms, the
+    floor falls quickly, so that the default holds within a region.
     """
-    return min(10 * round_trip_ms, 600 + 3 * round_trip_ms)
+    return min(600 + 3 * round_trip_ms, 35 * (round_trip_ms - 10))
 
 
 @dataclass(slots=True)
