@@ -24,8 +24,11 @@ import psutil
 from txraft.admin.cli.certs import write_certificates
 from txraft.net.client_tls import make_context
 
-sys.path.append(str(pathlib.Path(__file__).parents[1]))
+# With --against, the other checkout is first on the path, and its tests may lack this module.
+sys.path.insert(0, str(pathlib.Path(__file__).parents[1]))
 from tests.support.hosts import Hosts, why_not_possible
+
+del sys.path[0]
 
 ROOT = pathlib.Path(__file__).parents[1]
 BANK = ROOT / "examples" / "bank"

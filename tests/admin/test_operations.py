@@ -181,6 +181,7 @@ def test_a_dry_run_names_the_refusal_and_unreachable_servers():
 def test_a_dry_run_says_that_too_many_members_are_silent():
     """A suspended process, or one with a hanging disk, keeps its connections."""
     cluster, leader = started()
+    assert cluster.run_until(lambda: all(each.has_answered for each in leader.node.leadership().progress.values()))
     others = [server_id for server_id in cluster.ids if server_id != leader.node.settings.server_id]
     before = outcome(cluster, leader.change(remove=[others[1]], dry_run=True))
     assert (before["is_quorum_left"], len(before["notes"])) == (True, 2)

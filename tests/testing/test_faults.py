@@ -300,14 +300,14 @@ def test_a_request_pending_at_a_follower_is_found():
     requests.require_none("what a dead process was asked is never answered")
 
 
-def test_a_slow_command_excuses_a_pending_request_only_while_the_follower_waits_for_its_leader():
+def test_a_slow_command_excuses_a_pending_request_only_for_three_times_its_duration():
     cluster, _, leader_id = running_cluster()
     follower = cluster.node(next(server_id for server_id in cluster.ids if server_id != leader_id))
     requests = OpenRequests(cluster)
     requests.add(follower, ("read", "k1"))
     for server_id in {*cluster.ids} - {follower.settings.server_id}:
         cluster.pause(server_id)
-    follower.raft.was_busy(round(1 / follower.settings.tick_s))
+    cluster.servers[follower.settings.server_id].longest_busy_s = 0.6
     for _ in range(75):
         cluster.run(0.02)
         requests.check()
