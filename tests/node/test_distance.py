@@ -88,7 +88,7 @@ def test_timeouts_follow_a_distance_that_changes():
     cluster.run(15)
     assert succeeds(cluster, cluster.leader().propose(b"x"), 0.6)
     place(cluster, 0)
-    cluster.run(2)
+    cluster.run(0.3)
     assert all(node.raft.liveness.are_all_near for node in cluster.running())
 
 

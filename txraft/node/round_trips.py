@@ -9,6 +9,7 @@ one only if several pings in a row need that long while the cluster is idle.
 from __future__ import annotations
 
 import math
+import struct
 
 import attrs
 
@@ -20,7 +21,9 @@ from txraft.node.local_server import LocalServer
 from txraft.node.notices import broadcast, peers_with
 
 PING, PONG = b"\xc4", b"\xc5"
-"""How the payload of a `Report` begins. The answer repeats the rest."""
+"""How the payload of a `Report` begins. The rest is the sender's clock, which the answer repeats."""
+
+_TIME = struct.Struct(">d")
 
 PING_S = 1.0
 
@@ -88,9 +91,12 @@ class RoundTrips:
         for server_id, peer in self._peers.items():
             if now >= peer.ping_at:
                 self._ping(raft, server_id, now)
+            elif raft.liveness.stretch(raft.liveness.to(server_id)) > 1:
+                # Long timeouts should end soon after a network has recovered. This ping can only shorten them.
+                broadcast(self._server, PING + _TIME.pack(now), [server_id])
 
     def _ping(self, raft: Raft, server_id: str, now: float) -> None:
-        peer, mark = self._peers[server_id], b"%.6f" % now
+        peer, mark = self._peers[server_id], _TIME.pack(now)
         peer.sent, peer.ping_at = (mark, now, _work(raft)), now + LOST_S
         broadcast(self._server, PING + mark, [server_id])
 
@@ -105,7 +111,11 @@ class RoundTrips:
 
     def _answered(self, server_id: str, mark: bytes) -> None:
         raft, peer, now = self._server.live, self._peers.get(server_id), self._clock.seconds()
-        if raft is None or peer is None or peer.sent is None or peer.sent[0] != mark:
+        if raft is None or peer is None or len(mark) != _TIME.size:
+            return
+        if peer.sent is None or peer.sent[0] != mark:
+            if 0 < (took_us := 1e6 * (now - _TIME.unpack(mark)[0])) < raft.liveness.to(server_id):
+                raft.liveness.measured(server_id, round(took_us))
             return
         (_, sent_at, work), known = peer.sent, raft.liveness.round_trips_us
         if self._server.was_busy_at > sent_at:

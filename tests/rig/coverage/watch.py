@@ -309,10 +309,14 @@ class Watch:
         else:
             self._silent_ticks.clear()
 
+    def _tick_for(self, server_id: str) -> int:
+        """Return how far a peer's timeout advances with this tick. That of a distant one is longer."""
+        return self.raft.liveness.counts(self.raft.liveness.to(server_id))
+
     def _require_transfer_ends(self, role: Leader) -> None:
         """E17: a leader refuses commands during a transfer, so it must end within an election timeout. Thesis §3.10."""
         heir = role.reconfiguration.transfer_to
-        self._transfer_ticks = 0 if heir is None else self._transfer_ticks + 1
+        self._transfer_ticks = 0 if heir is None else self._transfer_ticks + self._tick_for(heir)
         is_over = self._transfer_ticks <= self.raft.settings.max_election_ticks
         require(is_over, "a leadership transfer did not end", self.raft.server_id, heir, self._transfer_ticks)
 
@@ -331,7 +335,7 @@ class Watch:
                 and peer.silent_ticks >= election_ticks
                 and peer.state is not ReplicationState.SNAPSHOT
             )
-            count = self._silent_ticks[server_id] + 1 if is_waiting and is_silent else 0
+            count = self._silent_ticks[server_id] + self._tick_for(server_id) if is_waiting and is_silent else 0
             self._silent_ticks[server_id] = count
             if count > (MAX_IDLE_TIMEOUTS + 1) * election_ticks:
                 broken("a membership change waited too long for a new server", raft.server_id, server_id, count)

@@ -320,7 +320,10 @@ class Endings:
     def _leader_within_s(self) -> float:
         """How soon there must be a leader. A list of one first waits for servers of an earlier cluster."""
         are_founding = any(not node.identity.cluster_id for node in self._cluster.running())
-        return LEADER_WITHIN * self._election_s + (REDIAL_S if are_founding else 0)
+        # A leader that gets no answers keeps the timeout of the distance that it has measured last.
+        known = [node.raft.liveness for node in self._cluster.running() if node.raft is not None]
+        distant_s = max((each.longest_timeout_s() for each in known if not each.are_all_near), default=0)
+        return LEADER_WITHIN * self._election_s + distant_s + (REDIAL_S if are_founding else 0)
 
     def liveness(self) -> None:
         """Keep some faults, but connect a majority. It must soon elect a leader and answer all requests."""
