@@ -45,7 +45,7 @@ def test_a_replay_repeats_all_kinds_of_messages_equally():
     cluster.network.replay(600)
     # What is replayed comes at once, its answers later.
     cluster.run(0)
-    assert len(delivered) == 6
+    assert len(delivered) == 7
     assert min(delivered.values()) > 60
     assert delivered.total() == 600
 
