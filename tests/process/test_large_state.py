@@ -53,6 +53,7 @@ SETTINGS = (
     *TIMINGS,
     "snapshot_log_bytes=64 KiB",
     "snapshot_ratio=1",
+    "history_age=0",  # The history has a limit of its own.
     "snapshot_keep=1",
     "log_keep_entries=0",
     f"snapshot_hold_bytes={HOLD_BYTES}",

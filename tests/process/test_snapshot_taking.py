@@ -77,6 +77,7 @@ class Server:
             "log_segment_bytes=64 KiB",
             "snapshot_log_bytes=256 KiB",
             "snapshot_ratio=1",
+            "history_age=0",  # The history has a limit of its own.
             "log_keep_entries=100",
         ]
         (directory / "raft.conf").write_text("\n".join(settings))
