@@ -131,3 +131,12 @@ def test_a_new_server_that_catches_up_slowly_does_not_call_itself_removed():
     assert cluster.run_until(lambda: new.raft.log.last_index, 2)
     assert "s4" not in new.raft.membership.members
     assert "This server is new" in str(new.reasons())
+
+
+def test_a_new_server_of_a_distant_cluster_has_time_for_its_handshakes():
+    cluster, leader_id, _ = started(0.32, passive=1)
+    cluster.pause("s4")
+    added = cluster.node(leader_id).change_membership(Change(voters=("s4",)))
+    cluster.run(4)
+    cluster.resume("s4")
+    assert succeeds(cluster, added, 10)

@@ -408,7 +408,7 @@ class Reconfiguration:
     def tick(self, progress: dict[str, Progress]) -> None:
         """Advance the timeouts of new and removed servers, and of a transfer, by one tick."""
         for server_id, catch_up in self.catching_up.items():
-            if self._counts_for(server_id):
+            if self._raft.liveness.counts(self._raft.liveness.to_new(server_id)):
                 # A snapshot may take long. `SnapshotProgress` notices if it makes no progress.
                 catch_up.tick(is_idle=progress[server_id].state is not ReplicationState.SNAPSHOT)
         for server_id, departure in [*self.departing.items()]:

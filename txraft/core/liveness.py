@@ -107,6 +107,10 @@ class Liveness:
         """Return the round trip to a server, in microseconds."""
         return self.round_trips_us.get(server_id, 0)
 
+    def to_new(self, server_id: str) -> int:
+        """Like `to`, for a server that may still be connecting. Until it is measured, it counts as the farthest."""
+        return self.to(server_id) or self.to_all(self.round_trips_us)
+
     def to_all(self, server_ids: Iterable[str]) -> int:
         """Return the longest round trip to one of these servers."""
         return max(map(self.to, server_ids), default=0)

@@ -335,7 +335,8 @@ class Watch:
                 and peer.silent_ticks >= election_ticks
                 and peer.state is not ReplicationState.SNAPSHOT
             )
-            count = self._silent_ticks[server_id] + self._tick_for(server_id) if is_waiting and is_silent else 0
+            tick = raft.liveness.counts(raft.liveness.to_new(server_id))
+            count = self._silent_ticks[server_id] + tick if is_waiting and is_silent else 0
             self._silent_ticks[server_id] = count
             if count > (MAX_IDLE_TIMEOUTS + 1) * election_ticks:
                 broken("a membership change waited too long for a new server", raft.server_id, server_id, count)
