@@ -52,7 +52,7 @@ RULES = {
     "typed.calls.wire": "errors formats.framing",
     "api": "errors frontend net.http_heads net.origins node.requests.tunnels sessions.idempotency typed util.presence",
     "parts": "Machine before_sending command helper on_leader query client.Remote compat.moved errors",
-    "parts.database": "Machine errors typed.versions.scripts",
+    "parts.database": "Machine errors typed.versions.scripts util.space",
     "parts.database.exporting": "errors parts.database storage.backup_file typed",
     "parts.database.operators": "errors parts.database typed",
     "parts.jobs": "Machine command helper query client.Remote compat.moved errors parts typed.calls.round_trip "

@@ -1,10 +1,18 @@
 """What the history keeps, and which entries its reader trusts. D23"""
 
+import errno
+import os
 import random
+from types import SimpleNamespace
+
+import pytest
+from twisted.internet.task import Clock
 
 from tests.support.storage_cases import DATA_DIR, LOG, SNAPSHOTS, STATE, entries, run
 from txraft.core.snapshot import SnapshotMeta
-from txraft.errors import StorageError
+from txraft.errors import DatabaseFailed, StorageError
+from txraft.parts.database.pages import DiskFile
+from txraft.server.history.service import HistoryService
 from txraft.storage.files import Syncs
 from txraft.storage.history import GIB, History
 from txraft.storage.history_reader import Past
@@ -106,8 +114,89 @@ def test_the_oldest_files_go_at_the_limit_but_not_during_a_replay():
 
 def test_the_history_goes_before_the_disk_is_full():
     server = Server().grow()
-    server.disk.free = GIB
+    server.disk.free = GIB // 4
     assert (server.starts(), server.past.retired()) == ([12], [])
+
+
+def on_a_full_disk():
+    """Return a server whose history is larger than the space that it keeps free."""
+    server = Server(max_bytes=GIB).grow("a" * 12)
+    server.disk.total_bytes = lambda path: 100_000
+    server.disk.fill()
+    return server
+
+
+def test_the_log_takes_its_space_from_the_oldest_files():
+    server, results = on_a_full_disk(), []
+    for index, size in ((37, 1), (38, 25)):
+        server.store.write(None, [run(index, [LARGE * size])]).addBoth(results.append)
+        assert not server.store.full
+    assert results == [None, None] and 0 < server.starts()[0] < 36
+
+
+def test_a_snapshot_takes_its_space_from_the_oldest_files():
+    server = on_a_full_disk()
+    writer = server.store.snapshots.begin(SnapshotMeta("c", 37, 1, 37, b"", 0))
+    writer.write(LARGE), writer.commit()
+    assert server.starts()[-3:] == [33, 36, 37]
+
+
+def test_a_full_disk_costs_the_oldest_files_and_makes_no_gap():
+    server = on_a_full_disk()
+    assert server.history.keep(server.past.look().snapshots[-1].paths[0])
+
+
+@pytest.mark.parametrize(("error", "first"), [(errno.EDQUOT, 3), (errno.EACCES, 0), (errno.EFBIG, 0)])
+def test_a_failed_write_costs_history_only_if_space_can_cure_it(error, first):
+    server = Server().grow()
+    server.disk.fail("pwrite", error=error)
+    server.store.write(None, [run(13, "a")]).addErrback(lambda _: server.store.find_room())
+    assert (server.starts()[0], server.store.full) == (first, "")
+
+
+def test_the_history_stays_if_another_disk_is_full():
+    server = Server().grow()
+    server.disk.total_bytes = lambda path: GIB * (1 + (path == "/other"))
+    assert (server.history.give_way("/other"), server.starts()[0]) == (False, 0)
+
+
+@pytest.fixture
+def server(tmp_path):
+    """A server whose `HistoryService` has started on a full disk."""
+    server = on_a_full_disk()
+    config = SimpleNamespace(data_dir=tmp_path, snapshot_dir=tmp_path, snapshot_child_timeout=0, fsync=True)
+    node = SimpleNamespace(failure=None, machine=None)
+    server.service = HistoryService(Clock(), SimpleNamespace(config=config), node, server.history)
+    server.service.startService()
+    yield server
+    server.service.stopService()
+
+
+def oldest(server):
+    return server.past.look().starts[0].index
+
+
+def test_a_start_and_a_backup_make_space_at_once(server):
+    after_start = oldest(server)
+    server.disk.fill()
+    server.service._task(None, None)
+    assert 0 < after_start < oldest(server) < server.index
+
+
+def test_a_database_fails_only_when_the_history_is_gone(server, tmp_path, monkeypatch):
+    file, pwrite = DiskFile(str(tmp_path)), os.pwrite
+
+    def write(descriptor, data, offset):
+        if len(data) > server.disk.free_bytes(""):
+            raise OSError(errno.ENOSPC, "full")
+        return pwrite(descriptor, data, offset)
+
+    monkeypatch.setattr(os, "pwrite", write)
+    file.write(b"x" * 40_000, 0)
+    assert file.read(50_000, 0) == b"x" * 40_000 and server.past.retired()
+    with pytest.raises(DatabaseFailed, match="Free some space"):
+        file.write(bytes(200_000), 0)
+    assert not server.past.retired()
 
 
 def test_large_snapshots_stay_only_around_a_switch_of_the_code():

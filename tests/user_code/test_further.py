@@ -4,14 +4,16 @@ import marshal
 import os
 import pathlib
 import py_compile
+import shutil
 import socket
 import sys
+import tempfile
 
 import pytest
 
 from tests.support.projects import Project, bank
 from txraft.typed.plugin import TypedPlugin
-from txraft.user_code import further
+from txraft.user_code import further, survey
 from txraft.user_code.fingerprint import code_of
 from txraft.user_code.further import MAX_NAMES, OTHERS, gather, source_of
 from txraft.user_code.survey import MAX_BYTES
@@ -83,6 +85,13 @@ def test_of_installed_data_files_only_those_of_the_users_distribution_count(proj
 def test_a_class_that_cannot_reach_a_file_starts_no_process(project, monkeypatch):
     monkeypatch.delattr(further, "survey")
     assert hashes_of(project.load("bank:Bank", {"bank.py": bank(top="from decimal import Decimal")})) == {}
+
+
+def test_a_survey_avoids_a_full_disk(tmp_path, monkeypatch):
+    usage, full = shutil.disk_usage(tmp_path), tempfile.gettempdir()
+    monkeypatch.setattr(shutil, "disk_usage", lambda path: usage._replace(free=4096 if path == full else 1 << 30))
+    with survey._scratch(str(tmp_path)) as scratch:
+        assert pathlib.Path(scratch).parent == tmp_path
 
 
 def test_the_side_effects_of_an_import_happen_once(project):

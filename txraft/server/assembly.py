@@ -171,7 +171,7 @@ def _node_services(
 
     node.evidence.store = OutcomeFile(plan.config.data_dir)
     before, after = around_node(plan, machine, node, reactor, history)
-    return [*before, service, *after, earlier]
+    return [*before, service, earlier, *after]
 
 
 def _build(plan: Plan) -> IStateMachine:

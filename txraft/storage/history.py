@@ -7,7 +7,7 @@ Compaction renames a file into the folder `history` beside it, instead of deleti
     <log id>-<name of the snapshot>       beside the snapshots
     <log id>-<index>-<name of the copy>   in the data directory: code that replays up to this entry may need
 
-Raft and the start never read these files. There is no index of them, and nothing is synced for them. So a crash, damage
+Raft and the start never need these files. There is no index of them, and nothing is synced for them. So a crash, damage
 or `rm -r` costs only history. `txraft.storage.history_reader` reads them.
 
 A replay needs a snapshot and the log after it. So the oldest snapshot is deleted together with the log up to the next.
@@ -74,9 +74,7 @@ class History:
 
     def _move(self, path: str, directory: str, name: str) -> bool:
         try:
-            if not self._age_ms or self.past.log_id is None:
-                return False
-            if self._files.free_bytes(directory) < self.needed_bytes(directory):
+            if not self._age_ms or self.past.log_id is None or not self.make_space(directory):
                 return False
             new_path = history_path(directory, name, self.past.log_id)
             with suppress(FileExistsError):
@@ -92,9 +90,28 @@ class History:
         """
         Return the free space that the server may soon need on a disk: for a snapshot, a database and the log.
 
-        `prune` leaves twice as much. So it is ahead of need, and a replay has space for its own files.
+        `prune` leaves twice as much. So it is ahead of need, and a replay has space for its own files. A write that
+        needs more calls `give_way`.
         """
-        return 2 * self._snapshot_bytes + min(GIB // 2, self._files.total_bytes(directory) // 4)
+        return 2 * self._snapshot_bytes + min(GIB // 8, self._files.total_bytes(directory) // 16)
+
+    def make_space(self, directory: str) -> bool:
+        """Prune at once if a disk lacks `needed_bytes`, as when others have filled it. Return whether it has them."""
+        with suppress(StorageError):
+            if self._files.free_bytes(directory) < self.needed_bytes(directory) and self.past.retired():
+                self.prune()
+            return self._files.free_bytes(directory) >= self.needed_bytes(directory)
+        return False
+
+    def give_way(self, directory: str) -> bool:
+        """Delete at least the oldest files, since a write in this directory lacked space. Return whether any went."""
+        with suppress(StorageError):
+            before = {*self.past.retired()}
+            # A disk of another size is another disk, and its space wouldn't help.
+            if self._files.total_bytes(directory) in map(self._files.total_bytes, {*map(directory_of, before)}):
+                self.prune(freed_bytes=1)
+                return not before.issubset(self.past.retired())
+        return False
 
     def prune(self, coming_bytes: int = 0, freed_bytes: int = 0) -> None:
         """

@@ -186,9 +186,15 @@ class SnapshotDirectory:
             self._need_room("the snapshot", self.kept[0].size * 5 // 4)
         return SnapshotFileWriter(self._files, self._syncs, path, meta, self._leave_room)
 
+    def _free_bytes(self, wanted: int) -> int:
+        """Return the free space, after the history has given way for `wanted` bytes."""
+        while self._history and self._files.free_bytes(self.path) < wanted and self._history.give_way(self.path):
+            pass
+        return self._files.free_bytes(self.path)
+
     def _leave_room(self, written: int) -> None:
         """Stop a snapshot that is much larger than expected before it takes the log's room on this disk."""
-        free = self._files.free_bytes(self.path)
+        free = self._free_bytes(written // 4)
         if free < written // 4:
             raise StorageError(
                 f"{self.path}: this snapshot has {written} bytes so far, and the log needs the {free} bytes that are "
@@ -197,7 +203,7 @@ class SnapshotDirectory:
 
     def _need_room(self, what: str, size: int) -> None:
         """Refuse a snapshot that doesn't fit. It would fill the disk, and the log couldn't continue."""
-        free = self._files.free_bytes(self.path)
+        free = self._free_bytes(size)
         if free < size:
             raise StorageError(
                 f"{self.path}: {what} needs about {size} bytes, but only {free} are free. Make room on this disk"

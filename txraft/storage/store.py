@@ -29,6 +29,7 @@ from txraft.storage.snapshots import SnapshotStore
 from txraft.storage.state_file import VOTE_REMEDY, StateFile
 from txraft.storage.wal import WriteAheadLog
 from txraft.storage.writer import IWriter
+from txraft.util.space import FULL
 
 _log = Logger()
 
@@ -71,6 +72,7 @@ class LogStore:
         self.snapshots = snapshots
         self._history = snapshots.history
         self.full = ""
+        self._lacks_space = False  # Whether deleting files could cure the last `NoSpace`.
         self._data_dir = data_dir
         self._lock_path = os.path.join(data_dir, "lock")
         self._log_file = log_file
@@ -316,8 +318,19 @@ class LogStore:
         try:
             return job(first_index)
         except NoSpace as error:
-            self.full = str(error)
+            self._note_full(error)
             return None
+
+    def _note_full(self, error: NoSpace) -> bool:
+        """Refuse commands from now on, unless the history gives way. Return whether it has."""
+        self._lacks_space = getattr(error.__cause__, "errno", None) in FULL
+        if self._shorten_history():
+            return True
+        self.full = str(error)
+        return False
+
+    def _shorten_history(self) -> bool:
+        return self._lacks_space and self._history is not None and self._history.give_way(directory_of(self._log_file))
 
     def _on_writer(self, job: Callable[[WriteAheadLog], _Result]) -> Deferred[_Result]:
         return self._writer.run(self._attempt, job) if self._wal is not None else fail(self._not_open())
@@ -353,14 +366,15 @@ class LogStore:
         if self._failure is not None:
             raise StorageError(f"nothing is written after an earlier failure: {self._failure}")
         assert self._wal is not None
-        try:
-            return job(self._wal)
-        except Exception as error:
-            if may_lack_space and isinstance(error, NoSpace):
-                self.full = str(error)
-                raise
-            self._failure = self._as_storage_error(error)
-            raise self._failure from error
+        while True:
+            try:
+                return job(self._wal)
+            except Exception as error:
+                if not (may_lack_space and isinstance(error, NoSpace)):
+                    self._failure = self._as_storage_error(error)
+                    raise self._failure from error
+                if not self._note_full(error):
+                    raise
 
     def _prepare(self) -> None:
         """Prepare the next segment. Runs on the writer, when no write is waiting. The next write reports a failure."""
@@ -369,7 +383,7 @@ class LogStore:
             if not self.full:
                 self._wal.prepare()
         except NoSpace as error:
-            self.full = str(error)
+            self._note_full(error)
         except Exception as error:
             self._failure = self._as_storage_error(error)
 
@@ -422,14 +436,13 @@ class LogStore:
     def _find_room(self) -> None:
         if self._wal is None or self._failure is not None:
             return
-        if self._history is not None:
-            with suppress(StorageError):
-                self._history.prune(freed_bytes=self._segment_bytes)
         try:
             if self._state_file.reserve() and self._wal.complete_next():
                 self.full = ""
+            else:
+                self._shorten_history()
         except NoSpace as error:
-            self.full = str(error)
+            self._note_full(error)
         except Exception as error:
             self._failure = self._as_storage_error(error)
 

@@ -10,10 +10,12 @@ from __future__ import annotations
 import contextlib
 import os
 import pathlib
+import shutil
 import signal
 import subprocess
 import sys
 import tempfile
+from itertools import product
 from typing import Any, cast
 
 import msgspec
@@ -119,10 +121,11 @@ def survey(request: Request) -> Findings:
 
 
 def _scratch(data_dir: str) -> tempfile.TemporaryDirectory[str]:
-    # A container's root may be read-only.
-    for place in (None, data_dir):
+    # A container's root may be read-only, and a disk may be full. A failed survey would look like a change of the code.
+    for wanted_bytes, place in product((2 * MAX_BYTES, 0), (None, data_dir, "/dev/shm")):
         with contextlib.suppress(OSError):
-            return tempfile.TemporaryDirectory(prefix=".txraft-", dir=place, ignore_cleanup_errors=True)
+            if shutil.disk_usage(tempfile.gettempdir() if place is None else place or os.curdir).free >= wanted_bytes:
+                return tempfile.TemporaryDirectory(prefix=".txraft-", dir=place, ignore_cleanup_errors=True)
     return tempfile.TemporaryDirectory(prefix=".txraft-", dir=os.path.dirname(data_dir), ignore_cleanup_errors=True)
 
 

@@ -23,12 +23,14 @@ import weakref
 from array import array
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
+from functools import partial
 
 from google_crc32c import value as checksum
 
 from txraft.errors import DatabaseFailed
 from txraft.parts.database.blanking import PAGE_BYTES as PAGE_BYTES
 from txraft.parts.database.blanking import ZEROS, Blanker
+from txraft.util.space import with_space
 
 CHUNK_PAGES = 256
 """A chunk of a snapshot has this many pages."""
@@ -78,8 +80,9 @@ class DiskFile:
 
     def __init__(self, directory: str) -> None:
         self.directory, self.size = directory, 0
+        create = partial(tempfile.TemporaryFile, prefix="database-", dir=directory, buffering=0)
         try:
-            with tempfile.TemporaryFile(prefix="database-", dir=directory, buffering=0) as file:
+            with with_space(directory, create) as file:
                 self._descriptor = fcntl.fcntl(file, fcntl.F_DUPFD_CLOEXEC, _FIRST_DESCRIPTOR)
         except OSError as error:
             raise self._failed("create", error) from None
@@ -94,9 +97,9 @@ class DiskFile:
 
     def write(self, data: bytes, offset: int) -> None:
         try:
-            done = os.pwrite(self._descriptor, data, offset)
+            done = with_space(self.directory, os.pwrite, self._descriptor, data, offset)
             while done < len(data):
-                done += os.pwrite(self._descriptor, data[done:], offset + done)
+                done += with_space(self.directory, os.pwrite, self._descriptor, data[done:], offset + done)
         except OSError as error:
             raise self._failed("write", error) from None
         if offset + done > self.size:

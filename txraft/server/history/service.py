@@ -42,6 +42,7 @@ from txraft.storage.stopped import Paths
 from txraft.storage.writer import WriterThread
 from txraft.user_code.fingerprint import code_of
 from txraft.user_code.references import Reference, reference_to
+from txraft.util import space
 from txraft.util.clock import Periodic
 
 TICK_S = 0.5
@@ -107,6 +108,7 @@ class HistoryService(MultiService):
         # twistd may change the directory later.
         self._search_path = [os.path.abspath(each) for each in sys.path if isinstance(each, str)]
         self._scratch = os.path.abspath(os.path.join(plan.config.snapshot_dir, FOLDER, "txraft-scratch"))
+        self._data_dir = os.path.abspath(plan.config.data_dir)
         self._disk = WriterThread(reactor, "txraft-history")
         self._prune_at: float | None = 0.0
         """None while the history is being pruned."""
@@ -115,9 +117,19 @@ class HistoryService(MultiService):
         self._directing = DeferredLock()
         Periodic(reactor, TICK_S, self._tick).setServiceParent(self)
 
+    def startService(self) -> None:
+        """Make space for what a start writes: the copy of the code, and the working copy of a database."""
+        if self._node.failure is None:
+            # A crash may have left it.
+            shutil.rmtree(self._scratch, ignore_errors=True)
+            self._history.make_space(self._data_dir)
+            space.givers[self._data_dir] = self._history.give_way
+        super().startService()
+
     def stopService(self) -> Deferred[Any]:
         """End the children, and wait for them."""
         super().stopService()
+        space.givers.pop(self._data_dir, None)
         self._end("the server is stopping")
         return self._directing.run(self._disk.stop)
 
@@ -134,9 +146,6 @@ class HistoryService(MultiService):
             self._backup = None
         if self._prune_at is None or self._node.failure is not None:
             return
-        if not self._prune_at and not self._directing.locked:
-            # A crash may have left it.
-            self._disk.run(shutil.rmtree, self._scratch, True)
         if self._history.is_due or now >= self._prune_at:
             self._prune_at = None
             self._disk.run(self._history.prune).addBoth(self._pruned)
@@ -254,9 +263,10 @@ class HistoryService(MultiService):
 
         await self._directing.acquire()
         process = Process(self._reactor, Child("", self._scratch, self._search_path, None, f"{__package__}.director"))
-        self._history.is_held = True
         try:
-            await process.start(await self._disk.run(self._task, order, self._installed()))
+            task = await self._disk.run(self._task, order, self._installed())
+            self._history.is_held = True
+            await process.start(task)
             while (frame := await process.receive())[0] is not Kind.END:
                 if frame[0] is Kind.RUNS:
                     backup.entry = self._shown(decode_runs(frame[1])[0])
@@ -281,6 +291,8 @@ class HistoryService(MultiService):
         config, paths = self._plan.config, Paths(*map(os.path.abspath, attrs.astuple(self._history.past.paths)))
         # A child keeps the working copy of a database in the data directory.
         used = [paths.snapshot_dir, *[paths.data_dir] * (extras_of(self._node.machine).txraft_files is not None)]
+        for each in used:
+            self._history.make_space(each)
         needed = {each: self._history.needed_bytes(each) for each in used}
         silence_s = max(MIN_SILENCE_S, config.snapshot_child_timeout / 1000)
         return Task(order, paths, installed, needed, silence_s, config.fsync)

@@ -502,4 +502,6 @@ class FakeDisk:
 
     @staticmethod
     def _error(call: str, path: str, number: int) -> StorageError:
-        return storage_error(path, call, number, os.strerror(number))
+        error = storage_error(path, call, number, os.strerror(number))
+        error.__cause__ = OSError(number, os.strerror(number), path)
+        return error
