@@ -111,6 +111,21 @@ def test_servers_that_have_computed_something_else_all_along_do_not_silence_the_
     world.wait(world.alarms, 10)
 
 
+def test_a_server_without_its_note_warns_if_the_others_have_the_state_of_its_wrong_replay():
+    world = shop(check_percent=5)
+    world.sell(0)
+    world.run(3)
+    for name in ("s1", "s2"):
+        world.environment[name] = OTHER_RESULT
+        world.deploy(name, priced)
+    world.sell(20)
+    world.run(4)
+    # A power failure loses the note. Only this server's digest in the log shows what it had computed.
+    world.notes["s3"].slots = {}
+    crash(world, ["s3"], environment=OTHER_RESULT)
+    world.wait(world.alarms, 10)
+
+
 def test_a_server_that_has_missed_the_last_digest_does_not_silence_the_alarm():
     world = shop(check_percent=5)
     leader = world.cluster.elect()
