@@ -13,11 +13,13 @@ from __future__ import annotations
 import errno
 import os
 import re
+from bisect import bisect_right
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing
-from functools import partial
+from functools import cached_property, partial
 from itertools import accumulate, pairwise
+from math import inf
 from typing import Any, TypeVar
 
 import attrs
@@ -80,7 +82,7 @@ class PastSnapshot(PastFile):
     code: Any
 
 
-@attrs.frozen
+@attrs.frozen(slots=False)
 class Inventory:
     """
     A server's files at one moment, oldest first.
@@ -101,13 +103,14 @@ class Inventory:
 
     def segments_from(self, index: int) -> list[PastSegment]:
         """Return the segments that have the entries from `index` on; all of them if the log begins later."""
-        fitting = (
-            number
-            for number, each in enumerate(self.segments)
-            # A crash may have cut the record for which a segment was made. Its header then says nothing.
-            if each.index <= index and (each.time_ms is not None or each.header.begins_anew)
-        )
-        return self.segments[max(fitting, default=0) :]
+        return self.segments[max(0, bisect_right(self._lowest, index) - 1) :]
+
+    @cached_property
+    def _lowest(self) -> list[float]:
+        """For each segment, the lowest entry with which it or a later one begins."""
+        # A crash may have cut the record for which a segment was made. Its header then says nothing.
+        firsts = [each.index if each.time_ms is not None or each.header.begins_anew else inf for each in self.segments]
+        return [*accumulate(reversed(firsts), min)][::-1]
 
     def log_bytes(self, after: int, last_index: int) -> int | None:
         """Return the size of the log between two entries, in whole segments. None: it has a gap there."""
