@@ -298,6 +298,14 @@ def test_a_link_to_a_backup_is_read_and_any_other_file_is_named(capsys, reading)
     assert txraft.load_backup(Club, "latest").joined == 0
 
 
+def test_an_export_with_swapped_names_does_not_advise_to_remove_the_backup(capsys):
+    assert run() == 0
+    for first, said in {"out": "out", "club.sqlite": "no backup", "club.backup": "the backup itself"}.items():
+        assert raftctl.main(["export", first, "club.backup"]) == 1
+        error = capsys.readouterr().err
+        assert said in error and "remove" not in error
+
+
 @pytest.mark.parametrize("left", ["out-wal", "out-journal", "out-shm"])
 def test_an_export_is_refused_beside_what_an_earlier_file_has_left(capsys, left):
     assert run() == 0

@@ -27,8 +27,11 @@ def export(backup: str, path: str) -> int:
     :raises StorageError: the backup is damaged.
     :raises WrongVersion: the backup has no database.
     """
-    _require_unused(path)
+    # The backup first. If the names are swapped or equal, the advice to remove `path` would cost the backup.
     with open_backup(backup) as reader:
+        if os.path.exists(path) and os.path.samefile(backup, path):
+            raise FileExistsError(f"{path} exists, and is the backup itself; choose another name for the SQLite file")
+        _require_unused(path)
         reader.verify()
     with tempfile.TemporaryDirectory(prefix=".export-", dir=os.path.dirname(os.path.abspath(path))) as directory:
         made, compact = os.path.join(directory, "pages"), os.path.join(directory, "compact")
@@ -60,7 +63,9 @@ def _require_unused(path: str) -> None:
 def _pages_in(backup: str, directory: str) -> Pages:
     with open_backup(backup) as reader:
         if not has_database(reader.next_chunk() or b""):
-            raise WrongVersion(f"{backup} is the backup of a state machine without a Database")
+            raise WrongVersion(
+                f"{backup} is the backup of a state machine without a Database, or from before it had one"
+            )
         receiver = Receiver(directory)
         while not receiver.is_done and (chunk := reader.next_chunk()) is not None:
             receiver.add(chunk)
