@@ -98,6 +98,47 @@ def test_the_first_command_of_a_recovered_cluster_gets_a_token_from_the_time_of_
     assert token[0] // 1_000_000 == NOW_MS // 1000 + 3600
 
 
+def ask(cluster: Cluster, server_id: str, method: Any, *args: object) -> list[Any]:
+    """Begin a query. Return a list that gets its answer."""
+    answers: list[Any] = []
+    asked = cluster.node(server_id).read(encode_call(method, args, {}))
+    asked.addCallback(lambda outcome: decode_outcome(method, outcome)).addBoth(answers.append)
+    return answers
+
+
+def test_the_first_query_sees_no_token_from_before_and_is_also_answered_after_a_restart(old: Cluster) -> None:
+    new = recovered(old)
+    for _ in range(2):
+        new.start("s1")
+        token = ask(new, "s1", locks.token, "a", "first")
+        assert new.run_until(token.copy, 2)
+        assert token[0] > 1000 * NOW_MS
+        new.crash("s1")
+
+
+def test_a_query_at_a_new_member_waits_for_the_floor_too(old: Cluster, monkeypatch) -> None:
+    new = recovered(old, ("s1", "s2", "s3"))
+    with monkeypatch.context() as patch:
+        # Like a long replay.
+        patch.setattr("txraft.node.token_floor.TokenFloor.propose", lambda *_: None)
+        new.start()
+        new.run(2)
+        token = ask(new, "s2", locks.token, "a", "first")
+        new.run(0.5)
+    assert new.run_until(token.copy, 2)
+    assert token[0] > 1000 * NOW_MS
+
+
+def test_a_login_does_not_wait_for_a_floor_that_a_standby_cannot_append(old: Cluster) -> None:
+    new = recovered(old)
+    new.start("s1")
+    server, caught_up = new.node("s1").inspector.server, []
+    server.is_on_standby = server.holds_commands = True
+    new.node("s1").catch_up().addCallback(caught_up.append)
+    assert new.run_until(caught_up.copy, 2)
+    assert server.may_owe_floor
+
+
 def test_a_holder_from_before_loses_its_token_but_blocks_the_lock_until_it_knows(old: Cluster) -> None:
     new = recovered(old)
     new.start("s1")

@@ -301,7 +301,7 @@ class Leader(Role):
         # answered clients (thesis §6.4).
         asked: Sequence[str] = ()
         may_begin = not reads.under_way or (self._is_quorum_far and raft.monotonic_ms > self._round_began_ms)
-        if reads.waiting and may_begin and raft.log.term(raft.commit_index) == raft.term:
+        if reads.waiting and may_begin and not raft.holds_reads and raft.log.term(raft.commit_index) == raft.term:
             asked = self._begin_round()
         if self._heartbeat_due:
             self.silent_voters = self._find_silent_voters()

@@ -175,6 +175,8 @@ class Raft:
     """Set by the owner: new entries get the elapsed time of the last one. So no timer of the machine fires at them."""
     holds_votes = False
     """Set by the owner: new servers may catch up, but don't become voters yet."""
+    holds_reads = False
+    """Set by the owner: a leader begins no round of reads yet."""
     monotonic_ms = 0
     may_have_lost_log = False
     """This server has started with a cluster id and an empty log. It can't tell whether it ever had entries."""

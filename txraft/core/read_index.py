@@ -34,10 +34,11 @@ class ReadQueue:
         """The number of the newest round, which every AppendEntries carries. 0 before the first round."""
         self.min_index = 0
         """
-        No read is answered from an earlier state than this, since followers of release 0.5 may have applied this entry.
+        No read is answered from an earlier state than this. The owner may raise it.
 
-        When a heartbeat is overdue, they *share* their acknowledgements, and commit what a quorum of them has. One of
-        that quorum also confirms a later read, and its answer names the entry, even after its upgrade.
+        So do followers of release 0.5, which may have applied this entry. When a heartbeat is overdue, they *share*
+        their acknowledgements, and commit what a quorum of them has. One of that quorum also confirms a later read, and
+        its answer names the entry, even after its upgrade.
         """
         self.waiting: list[int] = []
         """The ids of the reads that wait for the next round."""

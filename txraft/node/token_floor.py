@@ -6,6 +6,8 @@ lost history may have used.
 the log, the leader appends no commands. It also stops the clock, since a timer may pass a lock on or add a job. And it
 makes no other server a voter. So only the server that `raftctl` has prepared can lead, and no other one has to know
 these rules.
+
+Reads wait for the entry, too. Otherwise a query could confirm a token whose holder has lost the lock since the backup.
 """
 
 from __future__ import annotations
@@ -35,16 +37,19 @@ class TokenFloor:
         is_reborn = ids.recoveries(identity.cluster_id) or ids.is_restored_to(identity.cluster_id, identity.incarnation)
         is_alone = raft.membership.halves == ((raft.server_id,),)
         if is_reborn and is_alone and self._machine.has_counters:
-            self._server.may_owe_floor = raft.holds_votes = True
+            self._server.may_owe_floor = raft.holds_votes = raft.holds_reads = True
             self._server.hold_time(raft, self, True)
 
     def propose(self, leader: Leader) -> None:
-        """Append the entry if it is due, and let the cluster go on. Call this when the leader may append commands."""
+        """Append the entry if it is due, and let the cluster go on. Call this before each flush of a leader."""
         raft, server = leader.raft, self._server
-        if not raft.is_restored or raft.log.term(raft.applied_index) != raft.term:
+        # A standby answers no queries. It may wait for an operator, whose login needs a read.
+        raft.holds_reads = not server.is_on_standby
+        if server.holds_commands or not raft.is_restored or raft.log.term(raft.applied_index) != raft.term:
             return
         if (entry := self._machine.floor_entry(server.identity.cluster_id)) is not None:
             leader.append_unreserved(EntryKind.COMMAND, entry)
+            leader.reads.min_index = raft.log.last_index
             self._log.info("this cluster was restored or recovered: tokens and job ids go on from the time of day")
-        server.may_owe_floor = raft.holds_votes = False
+        server.may_owe_floor = raft.holds_votes = raft.holds_reads = False
         server.hold_time(raft, self, False)

@@ -115,8 +115,8 @@ class Upgrades:
             leader.reconfiguration.keep_from_voting(self._unfit(leader))
         if self._server.holds_commands:
             self.is_settled = False
-            return
-        self._propose_upgrade(leader)
+        else:
+            self._propose_upgrade(leader)
         if self._server.may_owe_floor:
             self.is_settled = False
             self._token_floor.propose(leader)
