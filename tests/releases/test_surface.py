@@ -2,13 +2,18 @@
 
 from __future__ import annotations
 
+import collections
 import pathlib
+import re
 import sys
 
 import pytest
 
 from tests.releases.surface import surface
 from tests.support.processes import ROOT, run
+from txraft.admin.cli.raftctl import parse
+from txraft.compat.abbreviations import spelled_out
+from txraft.server.tap import Options
 
 LISTS = sorted((pathlib.Path(__file__).parent / "surface").glob("*.txt"))
 
@@ -57,6 +62,34 @@ def test_everything_that_a_release_had_is_still_there(path, today):
     lines = path.read_text().splitlines()
     assert {line.split()[0] for line in lines} == {"python", "base", "flag", "key", "route"}
     assert broken(lines, today) == []
+
+
+def meanings(lines):
+    """Return the flag that each word stands for, by command and word. argparse and getopt take any unique prefix."""
+    flags = [line.rsplit(" ", 1) for line in lines if re.fullmatch(r"flag .* --\S+", line)]
+    found = collections.defaultdict(set)
+    for command, flag in flags:
+        for end in range(3, len(flag)):
+            found[command, flag[:end]].add(flag)
+    unique = {key: matches.pop() for key, matches in found.items() if len(matches) == 1}
+    return unique | {(command, flag): flag for command, flag in flags}
+
+
+@pytest.mark.parametrize("path", LISTS, ids=lambda path: path.stem)
+def test_each_abbreviation_of_a_flag_keeps_its_meaning(path, today):
+    before, now = meanings(path.read_text().splitlines()), meanings(today)
+    assert before["flag raftctl log", "--fr"] == "--from"
+    for (command, word), flag in before.items():
+        [whole] = spelled_out(command.split()[:3][-1], [word])
+        assert now.get((command, whole)) == flag, f"{command}: add {word} to txraft.compat.abbreviations"
+
+
+def test_the_commands_take_a_kept_abbreviation_and_leave_the_words_of_a_job_alone(capsys):
+    assert [parse(["sql", *words]).timeout for words in (["--time", "7"], ["--time=8"])] == [7, 8]
+    assert parse(["lock", "a", "--", "ls", "--co"]).command == ["ls", "--co"]
+    with pytest.raises(SystemExit):
+        Options().parseOptions(["--list"])
+    assert "kv " in capsys.readouterr().out
 
 
 @pytest.mark.parametrize(

@@ -1,1 +1,1 @@
-"""What keeps programs working that were written for an earlier release: import paths, argument names and defaults."""
+"""What keeps programs for an earlier release working: import paths, argument names, defaults and flags."""

@@ -14,6 +14,7 @@ from collections.abc import Container, Sequence
 from txraft import __version__
 from txraft.admin.cli.mistakes import WrongUsage
 from txraft.admin.cli.output import OutputFailed, run_script
+from txraft.compat.abbreviations import spelled_out
 from txraft.errors import TxraftError
 
 COMMANDS = {
@@ -104,6 +105,7 @@ def parse(arguments: Sequence[str] | None) -> argparse.Namespace:
     """
     words = sys.argv[1:] if arguments is None else arguments
     wanted = [word for word in words if not word.startswith("-")][:1]
+    words = spelled_out(wanted[0], words) if wanted else words
     try:
         parser = make_parser(wanted)
         module = sys.modules.get(COMMANDS[wanted[0]][0]) if wanted and wanted[0] in COMMANDS else None
