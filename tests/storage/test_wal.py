@@ -334,3 +334,23 @@ def test_a_segment_of_another_format_is_refused_and_says_so(monkeypatch):
     monkeypatch.undo()
     with pytest.raises(StorageError, match=r"/log\.0000000000000001: has format 2, .* Run the version that wrote it"):
         recovered(disk)
+
+
+@pytest.mark.parametrize("last_index", [3, 6], ids=["in the same segment", "in the next one"])
+@pytest.mark.parametrize(("call", "written"), [("pwrite", 0), ("pwrite", 2500), ("rename", 0)])
+def test_the_log_goes_on_whole_after_a_replacement_has_found_the_disk_full(call, written, last_index):
+    disk = FakeDisk(random.Random(1))
+    wal = make_wal(disk)
+    wal.create()
+    runs = [run(index, [b"x" * (1400 if index < 3 else 200)]) for index in range(1, last_index + 1)]
+    wal.append(runs[:2])
+    assert wal.complete_next()
+    disk.fail(call, error=errno.ENOSPC, written=written)
+    with pytest.raises(NoSpace):
+        wal.replace(1, runs[:2])
+    for each in runs[2:]:
+        wal.append([each])
+    assert len(wal.segments) == last_index // 3
+    assert not any(disk.read_file(wal.segments[-1].path)[wal.segments[-1].stop_offset :])
+    disk.crash("none")
+    assert recovered(disk) == entries(runs)

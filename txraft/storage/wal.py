@@ -43,12 +43,14 @@ class _Spare:
     The next segment. `filled` bytes of zeros are written, and the first `synced` of them are durable.
 
     `is_new`: the file has only these zeros. Otherwise, it is an old segment, which has its full length already.
+    `torn`: a failed attempt to use the file may have written so many bytes over its first zeros.
     """
 
     handle: object
     filled: int = 0
     synced: int = 0
     is_new: bool = False
+    torn: int = 0
 
 
 class WriteAheadLog:
@@ -174,13 +176,14 @@ class WriteAheadLog:
         spare, size = self._filled_spare(layout.HEADER_BYTES + needed + layout.SEAL_BYTES)
         header = SegmentHeader(self._log_id, sequence, first_index, self._checksum, begins_anew)
         segment = Segment(segment_path(self._log_path, sequence), header, size, first_index - 1)
-        sealed = self._checksum
+        checksum = self._checksum
         content = header.encode()
         if payload:
-            record, self._checksum = layout.encode_record(header, segment.stop_offset, sealed, payload)
+            record, checksum = layout.encode_record(header, segment.stop_offset, checksum, payload)
             content += record
             segment.stop_offset += needed
-        self._files.pwrite(spare.handle, 0, content)
+        spare.torn = max(spare.torn, len(content))
+        self._files.pwrite(spare.handle, 0, content.ljust(spare.torn, b"\0"))
         self._syncs.file(spare.handle)
         try:
             self._files.rename(self._spare_path, segment.path)
@@ -191,7 +194,7 @@ class WriteAheadLog:
         self._syncs.directory_of(segment.path)
         try:
             if self._handle is not None:
-                self._seal(self.segments[-1], sealed)
+                self._seal(self.segments[-1], self._checksum)
             # Open it under its new name, so that errors show that name.
             self._spare = None
             self._files.close(spare.handle)
@@ -200,6 +203,7 @@ class WriteAheadLog:
             # Too late to go back: the new segment is there.
             raise StorageError(str(error)) from error
         self.segments.append(segment)
+        self._checksum = checksum
         return segment
 
     def _filled_spare(self, needed: int) -> tuple[_Spare, int]:
