@@ -446,10 +446,14 @@ class LinkState(Enum):
 
 @attrs.frozen
 class LinkDiagnosis:
-    """:ivar cause: why the peer is unreachable, such as "Connection refused". Empty in other states."""
+    """
+    :ivar cause: why the peer is unreachable, such as "Connection refused". Empty in other states.
+    :ivar connect_s: how long TCP needed for a link that is connected; else 0.
+    """
 
     state: LinkState
     cause: str = ""
+    connect_s: float = attrs.field(default=0.0, eq=False)
 
 
 class ITransport(Interface):

@@ -5,7 +5,8 @@ from __future__ import annotations
 import pytest
 
 from txraft.core.change import Change
-from txraft.errors import Stopped
+from txraft.errors import ChangeFailed, Stopped
+from txraft.seams import LinkDiagnosis, LinkState
 from txraft.testing.world.cluster import Cluster
 
 
@@ -140,3 +141,18 @@ def test_a_new_server_of_a_distant_cluster_has_time_for_its_handshakes():
     cluster.run(4)
     cluster.resume("s4")
     assert succeeds(cluster, added, 10)
+
+
+@pytest.mark.parametrize(("connect_s", "is_added"), [(0.32, True), (0.001, False)])
+def test_a_near_cluster_waits_longer_only_for_a_new_server_that_tcp_has_found_distant(connect_s, is_added):
+    cluster, leader_id, _ = started(passive=1)
+    leader, network = cluster.node(leader_id), cluster.network
+    leader.inspector.server.transport.diagnose_link = lambda _: LinkDiagnosis(LinkState.CONNECTED, connect_s=connect_s)
+    send = network._send
+    # Its own link to the leader is still connecting.
+    network._send = lambda delay_s, sender, *rest: sender.server_id == "s4" or send(delay_s, sender, *rest)
+    leader.change_membership(Change(voters=("s4",))).addErrback(lambda failure: failure.trap(ChangeFailed))
+    cluster.run(4)
+    network._send = send
+    cluster.run(2)
+    assert leader.raft.membership.is_voter("s4") == is_added

@@ -111,3 +111,18 @@ def test_servers_on_three_continents_are_healthy_and_replace_their_leader(tmp_pa
     assert cluster.terms() == terms
     cluster.by_role()[0].kill()
     assert client.run(0) == 2
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("round_trip_ms", [320, 600])
+def test_a_near_cluster_adds_its_first_distant_voter(tmp_path, stack, round_trip_ms):
+    if reason := why_not_possible():
+        pytest.skip(reason)
+    hosts = stack.enter_context(Hosts(2, round_trip_ms))
+    stack.enter_context(hosts.inside(1))
+    cluster = Sleepers(tmp_path, stack, tls=True, hosts=hosts, places=(1, 1, 1, 2))
+    cluster.spare.start()
+    wait_until(lambda: cluster.spare.admin("status"), "the new server runs")
+    assert cluster.client().run(0) == 1
+    cluster.by_role()[0].raftctl("add", cluster.spare.server_id)
+    assert cluster.spare.call("count") == 1

@@ -22,11 +22,11 @@ TOKEN = "the-token-of-these-test-servers"
 
 
 class Server:
-    def __init__(self, cluster, number, host):
-        self._cluster, self._number, self.host = cluster, number, host
+    def __init__(self, cluster, number, place, host):
+        self._cluster, self._place, self.host = cluster, place, cluster.hosts.address(place) if cluster.hosts else host
         self.directory = cluster.directory / f"n{number}"
         self.rpc_port, self.client_port, self.admin_port, self.api_port = free_ports(4)
-        self.server_id = f"{host}:{self.rpc_port}"
+        self.server_id = f"{self.host}:{self.rpc_port}"
 
     def configure(self, *settings):
         self.directory.mkdir()
@@ -40,7 +40,7 @@ class Server:
 
     def start(self, release=ROOT):
         hosts = self._cluster.hosts
-        with hosts.inside(self._number) if hosts else contextlib.nullcontext():
+        with hosts.inside(self._place) if hosts else contextlib.nullcontext():
             self.process = self._cluster.stack.enter_context(started(server_command(release), self.directory))
 
     def kill(self):
@@ -73,7 +73,7 @@ class Server:
     def admin(self, route, **body):
         """Return the answer of the admin port; an empty one if it refuses or is down."""
         headers = {"Authorization": f"Bearer {TOKEN}", "Content-Type": "application/json"}
-        with self._cluster.hosts.inside(self._number) if self._cluster.hosts else contextlib.nullcontext():
+        with self._cluster.hosts.inside(self._place) if self._cluster.hosts else contextlib.nullcontext():
             status, answer = self._request(self.admin_port, f"/v1/{route}", json.dumps(body) if body else None, headers)
         return json.loads(answer) if status == 200 else {}
 
@@ -100,11 +100,21 @@ class Server:
 
 
 class Sleepers:
-    """Three running `servers`, and a `spare` one that a test may start and add."""
+    """Three running `servers`, and a `spare` one that a test may start and add. `places` are their `hosts`."""
 
-    def __init__(self, directory, stack, *settings, tls=False, host="127.0.0.1", hosts=None, releases=(ROOT,) * 3):
+    def __init__(
+        self,
+        directory,
+        stack,
+        *settings,
+        tls=False,
+        host="127.0.0.1",
+        hosts=None,
+        releases=(ROOT,) * 3,
+        places=(1, 2, 3, 4),
+    ):
         self.directory, self.stack, self.hosts = pathlib.Path(directory), stack, hosts
-        four = [Server(self, number, hosts.address(number) if hosts else host) for number in range(1, 5)]
+        four = [Server(self, number, place, host) for number, place in enumerate(places, 1)]
         *self.servers, self.spare = four
         (directory / "token").touch(0o600)
         (directory / "token").write_text(TOKEN)

@@ -72,12 +72,14 @@ class Liveness:
     What one server knows about the silence of its peers, in any role.
 
     :ivar round_trips_us: in microseconds, by server id. A peer that wasn't measured counts as near.
+    :ivar connects_us: how long TCP needed to connect to a peer that wasn't measured yet, by server id.
     :ivar are_all_near: whether every timer counts every tick.
     :ivar lost_leader: the leader whose port was found closed, until an election timeout has passed; else None.
     """
 
     def __init__(self, settings: RaftSettings) -> None:
         self.round_trips_us: dict[str, int] = {}
+        self.connects_us: dict[str, int] = {}
         self.are_all_near = True
         self.lost_leader: str | None = None
         self._settings = settings
@@ -108,8 +110,12 @@ class Liveness:
         return self.round_trips_us.get(server_id, 0)
 
     def to_new(self, server_id: str) -> int:
-        """Like `to`, for a server that may still be connecting. Until it is measured, it counts as the farthest."""
-        return self.to(server_id) or self.to_all(self.round_trips_us)
+        """
+        Like `to`, for a new server. Its handshakes take about ten round trips, and only then can it be measured.
+
+        Until then, it counts as the farthest peer, or as farther if TCP needed longer to connect to it.
+        """
+        return self.to(server_id) or max(self.to_all(self.round_trips_us), self.connects_us.get(server_id, 0))
 
     def to_all(self, server_ids: Iterable[str]) -> int:
         """Return the longest round trip to one of these servers."""

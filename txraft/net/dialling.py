@@ -159,12 +159,12 @@ class Peer(Dialler["DialledLink"]):
             self.registry.learn_refusal(hello)
         return refusal_in(hello) or self.registry.refusal_of(hello) or wrong_server(hello, self.server_id)
 
-    def came_up(self, hello: Hello) -> None:
+    def came_up(self, hello: Hello, connect_s: float) -> None:
         """The handshake has succeeded."""
         self._quick_retries.clear()
         self.registry.learn(hello)
         self.registry.refusal, self._down_since = "", None
-        self.status, self.diagnosis = CONNECTED, LinkDiagnosis(LinkState.CONNECTED)
+        self.status, self.diagnosis = CONNECTED, LinkDiagnosis(LinkState.CONNECTED, connect_s=connect_s)
         self._logger.log(self._name, self.status)
         self.when_answered()
 
@@ -224,8 +224,10 @@ class DialledLink(Link):
 
     def __init__(self, peer: Peer) -> None:
         super().__init__(peer.reactor)
-        # Capped, since this process may have paused. Rounded for the log.
-        distance_s = round(CONNECT_FACTOR * min(peer.reactor.seconds() - peer.dialled_at, SILENCE_S), 1)
+        # Capped, since this process may have paused.
+        self._connect_s = min(peer.reactor.seconds() - peer.dialled_at, SILENCE_S)
+        # Rounded for the log.
+        distance_s = round(CONNECT_FACTOR * self._connect_s, 1)
         self.handshake_s, self._silence_s = peer.handshake_s + distance_s, SILENCE_S + distance_s
         self._peer = peer
         self._frames: list[bytes] = []
@@ -247,7 +249,7 @@ class DialledLink(Link):
             return
         self.accept(hello, MAX_HELLO_BYTES)
         self.transport.registerProducer(self, True)
-        self._peer.came_up(hello)
+        self._peer.came_up(hello, self._connect_s)
 
     def frames_received(self, frames: list[bytes]) -> None:
         """The peer confirms that something has arrived."""

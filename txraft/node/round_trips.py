@@ -13,6 +13,7 @@ import struct
 
 import attrs
 
+from txraft.compat.sentences import diagnose_link
 from txraft.core.follower import Follower
 from txraft.core.leader import Leader
 from txraft.core.levels import Level
@@ -88,6 +89,10 @@ class RoundTrips:
         self._peers = {each: self._peers.get(each) or _Peer(now) for each in peers_with(self._server, Level.V0_6)}
         for server_id in raft.liveness.round_trips_us.keys() - self._peers.keys():
             raft.liveness.measured(server_id, None)
+        raft.liveness.connects_us = {
+            each: round(1e6 * diagnose_link(self._server.transport, each).connect_s)
+            for each in self._peers.keys() - raft.liveness.round_trips_us.keys()
+        }
         for server_id, peer in self._peers.items():
             if now >= peer.ping_at:
                 self._ping(raft, server_id, now)
