@@ -139,6 +139,19 @@ def test_a_login_does_not_wait_for_a_floor_that_a_standby_cannot_append(old: Clu
     assert server.may_owe_floor
 
 
+def test_a_query_at_a_new_member_waits_while_the_leader_is_on_standby(old: Cluster) -> None:
+    new = recovered(old, ("s1", "s2", "s3"))
+    new.start()
+    server = new.node("s1").inspector.server
+    server.is_on_standby = server.holds_commands = True
+    new.run(2)
+    token = ask(new, "s2", locks.token, "a", "first")
+    new.run(0.5)
+    server.is_on_standby = server.holds_commands = False
+    assert new.run_until(token.copy, 2)
+    assert token[0] > 1000 * NOW_MS
+
+
 def test_a_holder_from_before_loses_its_token_but_blocks_the_lock_until_it_knows(old: Cluster) -> None:
     new = recovered(old)
     new.start("s1")
