@@ -86,7 +86,7 @@ RULES = {
     "server.plan sessions storage user_code util",
     "server.collector": "core.leader core.raft node util",
     "server.new_version": "config core.log errors server.plan storage typed",
-    "server.tap": "__version__ config errors net.open_files server storage.writer util",
+    "server.tap": "__version__ compat.abbreviations config errors net.open_files server storage.writer util",
     "server.assembly": "admin api config errors user_code frontend interfaces "
     "machine_extras monitoring net node reason_codes server storage",
     "testing.memory": "client core.levels errors node.settings parts sessions.results typed machine_extras",
