@@ -423,11 +423,14 @@ def test_every_damaged_or_truncated_backup_is_refused_with_the_offset(conf, tmp_
     data, _ = encoded(SAVED, CHUNKS)
     bad = tmp_path / "bad"
     samples = [data[:at] + bytes([data[at] ^ 0x10]) + data[at + 1 :] for at in range(0, len(data), 41)]
-    samples += [data[:stop] for stop in range(0, len(data), 401)] + [data + b"\0", data + data, b"PK\3\4" * 100]
+    samples += [data[:stop] for stop in (1, *range(401, len(data), 401))] + [data + b"\0", data + data, b"junk" * 100]
     for sample in samples:
         bad.write_bytes(sample)
         said = refused(capsys, 1, bad, "--config", conf)
         assert f"{bad}: damaged: " in said and "offset" in said, said
+    for sample, what in ((b"", "is empty"), (b"PK\3\4" * 100, "is a zip archive")):
+        bad.write_bytes(sample)
+        assert f"{bad} {what}" in refused(capsys, 1, bad, "--config", conf)
     assert not (tmp_path / "raft-data").exists()
 
 

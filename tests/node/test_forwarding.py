@@ -83,6 +83,8 @@ def test_a_command_that_a_dead_leader_has_appended_is_not_sent_again():
     servers = cluster.servers
     assert cluster.run_until(lambda: servers[leader.settings.server_id].machine.commands == [b"a"], 1)
     cluster.crash(leader.settings.server_id)
+    # So the follower knows the next leader for some ticks before it applies the command.
+    servers[follower.settings.server_id].disk_seconds = lambda: 0.05
     assert cluster.run_until(lambda: bool(written), 5)
     assert isinstance(written[0], OutcomeUnknown)
     cluster.run(1)

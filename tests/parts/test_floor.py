@@ -108,6 +108,8 @@ def ask(cluster: Cluster, server_id: str, method: Any, *args: object) -> list[An
 
 def test_the_first_query_sees_no_token_from_before_and_is_also_answered_after_a_restart(old: Cluster) -> None:
     new = recovered(old)
+    # The entry with the floor is in the log for a while before it is applied.
+    new.servers["s1"].disk_seconds = lambda: 0.05
     for _ in range(2):
         new.start("s1")
         token = ask(new, "s1", locks.token, "a", "first")
