@@ -344,7 +344,8 @@ def test_the_last_server_with_the_active_code_is_removed_only_after_its_stop():
     assert outcomes[0].voters == ("s1", "s2")
 
 
-def test_changed_code_keeps_no_replay_of_the_entries_of_an_earlier_release(monkeypatch):
+@pytest.mark.parametrize("has_outcomes", [True, False])
+def test_changed_code_keeps_no_replay_of_the_entries_of_an_earlier_release(monkeypatch, has_outcomes):
     with monkeypatch.context() as earlier_release:
         earlier_release.setattr(Witness, "code", None)
         earlier_release.setattr(World, "active", lambda world, name: True)
@@ -355,6 +356,9 @@ def test_changed_code_keeps_no_replay_of_the_entries_of_an_earlier_release(monke
     world.start("s1")
     world.wait(lambda: world.active("s1"))
     world.kill("s1")
+    if not has_outcomes:
+        # Then only the activation in the log shows that the code has changed.
+        world.notes.clear()
     # Until the replay reaches the activation, its answers differ without being unconfirmed.
     world.cluster.record.require_table = lambda *facts: None
     world.cluster.servers["s1"].apply_seconds = 0.1
