@@ -2,10 +2,12 @@
 Settings of the documentation website; `make docs` builds it.
 
 The source directory is the repository's root, so that a link between two pages works on the website as it does in a
-checkout. README.md is the front page.
+checkout. README.md is the front page, and the sidebar follows the index in docs/README.md.
 """
 
 import pathlib
+import posixpath
+import re
 import sys
 
 from pygments.lexers.special import TextLexer
@@ -32,39 +34,16 @@ html_show_copyright = False
 html_show_sphinx = False
 html_copy_source = False
 
-NAVIGATION = {
-    "Get started": ["tutorial", "start", "how-it-works", "promises", "glossary"],
-    "Write a class": ["typed-machine", "timers", "parts", "jobs", "locks", "database", "import", "state-machine"],
-    "Call it": ["clients", "http", "shell", "watch", "stale", "sessions", "embed", "workers"],
-    "Test and deploy it": ["testing", "simulation", "deploy", "migrations"],
-    "Without a class": ["coordinator", "cron", "shell-jobs"],
-    "Set up a cluster": [
-        "operate",
-        "containers",
-        "daemon",
-        "configure",
-        "encrypt",
-        "certificates",
-        "users",
-        "raftcore",
-    ],
-    "Keep it running": ["monitoring", "backup", "undo", "members", "upgrade", "leader", "snapshots", "erase"],
-    "Repair it": ["troubleshoot", "lost-servers", "replicas", "identity", "manhole"],
-    "Reference": ["api", "raftctl", "keys", "redis", "json", "admin", "formats", "speed"],
-}
-"""The sidebar: pages of docs/ by topic. The table in README.md has the same pages."""
-
-DEVELOPERS = ["CONTRIBUTING", "ARCHITECTURE", "CHANGELOG", "docs/pitfalls"]
-
 
 def add_navigation(app, docname, source):
     """Append the sidebar's table of contents to the README, which would show it as code elsewhere."""
     if docname != root_doc:
         return
-    sections = {heading: [f"docs/{page}" for page in pages] for heading, pages in NAVIGATION.items()}
-    for heading, pages in {**sections, "Work on txraft": DEVELOPERS}.items():
-        lines = ["", "```{toctree}", ":hidden:", f":caption: {heading}", "", *pages, "```", ""]
-        source[0] += "\n".join(lines)
+    source[0] += "\n```{toctree}\n:hidden:\n\ndocs/README\n```\n"
+    for section in pathlib.Path(__file__).with_name("README.md").read_text().split("\n## ")[1:]:
+        heading, _, links = section.partition("\n")
+        pages = [posixpath.normpath(f"docs/{page}") for page in re.findall(r"\]\((\S+)\)", links)]
+        source[0] += "\n".join(["", "```{toctree}", ":hidden:", f":caption: {heading}", "", *pages, "```", ""])
 
 
 def add_index(app, exception):

@@ -167,7 +167,7 @@ def test_no_deposit_fails_or_counts_twice_although_servers_are_killed(
 def test_the_watches_of_the_documentation_go_on_after_kill_9_of_their_server(
     servers: list[Server], tmp_path: pathlib.Path, stack: contextlib.ExitStack
 ) -> None:
-    examples = [block for block in blocks("python", "watch.md") if "watch(" in block]
+    examples = [block for block in blocks("python", "clients.md") if "watch(" in block]
     assert len(examples) == 2
     directories = [tmp_path / str(number) for number in range(len(examples))]
     with connect(Bank, addresses(servers)) as bank:

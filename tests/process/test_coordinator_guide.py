@@ -1,4 +1,4 @@
-"""docs/coordinator.md, cron.md and shell-jobs.md do what they say, and the dashboard shows the parts."""
+"""docs/coordinator.md and cron.md do what they say, and the dashboard shows the parts."""
 
 from __future__ import annotations
 

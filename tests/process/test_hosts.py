@@ -1,4 +1,4 @@
-"""Clients and embedded servers under the programs that host Python code. See the table in docs/workers.md."""
+"""Clients and embedded servers under the programs that host Python code. See the table in docs/clients.md."""
 
 import contextlib
 import importlib.util

@@ -16,10 +16,19 @@ RELEASED_PAGES = """
 admin.md api.rst backup.md clients.md configure.md coordinator.md embed.md encrypt.md formats.md identity.md jobs.md
 locks.md lost-servers.md manhole.md monitoring.md operate.md pitfalls.md promises.md raftcore.md redis.md replicas.md
 sessions.md simulation.md snapshots.md speed.md start.md state-machine.md troubleshoot.md typed-machine.md users.md
+database.md deploy.md erase.md http.md import.md json.md migrations.md
 """
-"""The pages of txraft 0.3. They include each page that a message or a docstring of 0.1 to 0.3 names."""
+"""The pages of txraft 0.3, and each page that a message or a docstring of 0.1 to 0.5 names."""
 
-RELEASED_ANCHORS = ["typed-machine.md#change-the-class", "lost-servers.md#two-histories"]
+RELEASED_ANCHORS = [
+    "typed-machine.md#change-the-class",
+    "lost-servers.md#two-histories",
+    "database.md#migrations",
+    "database.md#update-sqlite",
+    "deploy.md#migrations",
+    "deploy.md#roll-back",
+    "migrations.md#remove-the-old-file",
+]
 """The sections that messages of these releases send their readers to."""
 
 ADDRESS = re.compile(r'(?:"([^"\n]+)" in )?\bdocs/([\w-]+\.(?:md|rst))(?:#([\w-]+))?')
@@ -84,6 +93,6 @@ def test_the_reference_has_each_command_and_each_key(generated):
     assert re.findall(r"(?m)^### `(.*)`$", generated["keys.md"]) == keys
 
 
-def test_the_readme_lists_each_page_for_users():
-    listed = re.findall(r"\(docs/([\w-]+\.md)\)", PAGES["README.md"].partition("## Documentation")[2])
-    assert set(PAGES) - set(listed) == {"README.md", "pitfalls.md"}
+def test_the_index_lists_each_page_once():
+    listed = re.findall(r"\]\(([\w-]+\.md)\)", (ROOT / "docs" / "README.md").read_text())
+    assert sorted(listed) == sorted(set(PAGES) - {"README.md"})

@@ -12,9 +12,9 @@ from collections.abc import Callable
 from tests.support.processes import ROOT, TWISTD
 
 PAGES = {"README.md": (ROOT / "README.md").read_text()} | {
-    path.name: path.read_text() for path in sorted((ROOT / "docs").glob("*.md"))
+    path.name: path.read_text() for path in sorted((ROOT / "docs").glob("*.md")) if path.name != "README.md"
 }
-"""Text by file name."""
+"""Text by file name. README.md is the front page, not the index in docs/."""
 
 _SEARCHED = [page for page in PAGES if page != "tutorial.md"]
 """Where commands are found by their beginning. The tutorial's test runs that page as a whole."""
