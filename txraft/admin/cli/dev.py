@@ -62,6 +62,8 @@ signal.signal(signal.SIGUSR1, signal.SIG_IGN)
 os.setpgrp()
 if sys.platform == "linux":
     ctypes.CDLL(None).prctl(1, 15)
+from txraft.util import development
+development.is_on = True
 from twisted.scripts.twistd import run
 sys.exit(run())
 """
