@@ -142,8 +142,9 @@ class TestCommands:
     def test_help_lists_all_commands_and_explains_each(self, prompt):
         text = prompt.ask("help")
         for name in prompt.console._screen.terminalProtocol.runner.commands.names():
-            assert f"{name}(" in text
-            assert prompt.ask(f"help {name}").startswith(f"{name}(")
+            shown = f"{name}_server(" if name in ("add", "remove", "replace", "move") else f"{name}("
+            assert shown in text
+            assert prompt.ask(f"help {name}").startswith(shown)
         assert "quit" in text
 
     def test_status_why_and_members(self, prompt):
@@ -218,7 +219,17 @@ class TestCommands:
         prompt.wait("#1 is done:")
         other = Telnet(tmp_path, cluster, "s2")
         other.log_in()
-        assert "the leader is s1" in other.ask("remove_server s2")
+        refusal = other.ask("remove_server s2")
+        assert "the leader is s1" in refusal and "Log in to the leader's manhole" in refusal
+        assert "raftctl" not in refusal, "the leader has no admin port"
+
+    def test_the_names_of_raftctl_work_but_not_its_flags(self, prompt, cluster):
+        assert "have no flags" in prompt.ask("add --plan s2")
+        prompt.ask("add s2")
+        assert "s2      voter" in prompt.wait("#1 is done:")
+        prompt.ask("remove s2")
+        prompt.wait("#2 is done:")
+        assert cluster.leader().raft.membership.voters == ("s1",)
 
     def test_a_change_goes_on_if_the_user_disconnects(self, prompt, cluster):
         prompt.ask("add_server s2")

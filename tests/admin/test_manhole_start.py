@@ -162,5 +162,5 @@ def test_the_guide_names_exactly_the_existing_keys_and_commands():
     assert set(re.findall(r"\bmanhole_\w+", guide)) == keys
     commands = Commands(Operations(leading(size=1).leader()))
     table = [line.split("|")[1].strip() for line in guide.splitlines() if line.startswith("| `")]
-    usages = [commands._find(name).usage for name in commands.names()]
+    usages = dict.fromkeys(commands._find(name).usage for name in commands.names())
     assert table == [f"`{usage}`" for usage in [*usages, "quit"]]

@@ -25,6 +25,7 @@ from twisted.python.failure import Failure
 from txraft.admin import tables
 from txraft.admin.operations.operations import Answer, Operations
 from txraft.admin.problems import BadRequest, problem_of
+from txraft.errors import NotLeader
 
 MAX_LINE_CHARACTERS = 1000
 
@@ -73,6 +74,8 @@ def parse(line: str) -> Call | None:
         return _parse_call(line.strip())
     if not re.fullmatch(r"[A-Za-z_][A-Za-z0-9_]*", words[0]):
         raise _not_a_command()
+    if any(word.startswith("--") for word in words):
+        raise BadRequest("commands have no flags here; type help for a list, or use raftctl")
     return Call(words[0], tuple(map(_parse_word, words[1:])))
 
 
@@ -158,6 +161,9 @@ class Command:
 _COMMANDS: dict[str, Command] = {}
 """By name, in the order of the help."""
 
+_RAFTCTL_NAMES = {"add": "add_server", "remove": "remove_server", "replace": "replace_server", "move": "move_server"}
+"""raftctl's names work, too."""
+
 
 def _command(usage: str, summary: str, *details: str) -> Callable[[Callable[..., Any]], None]:
     """Make a method of `Commands` the command with which `usage` begins."""
@@ -179,8 +185,8 @@ class Commands:
     operations: Operations
 
     def names(self) -> list[str]:
-        """Return the names of all commands, in the order of the help."""
-        return list(_COMMANDS)
+        """Return the names of all commands, in the order of the help, and then raftctl's names for them."""
+        return [*_COMMANDS, *_RAFTCTL_NAMES]
 
     def prepare(self, call: Call) -> Callable[[], Deferred[Lines]]:
         """
@@ -197,6 +203,7 @@ class Commands:
         return f"{found.usage}: {found.summary}."
 
     def _find(self, name: str) -> Command:
+        name = _RAFTCTL_NAMES.get(name, name)
         if name not in _COMMANDS:
             raise BadRequest("unknown command; type help for a list")
         return _COMMANDS[name]
@@ -210,6 +217,7 @@ class Commands:
             *(f"{each.usage:{width}}  {each.summary}" for each in _COMMANDS.values()),
             f"{'quit':{width}}  close this connection",
             "You can leave out parentheses, commas and quotes, except in Python mode.",
+            f"raftctl's names work, too: {', '.join(_RAFTCTL_NAMES)}.",
         ]
 
     @_command("status()", "show what this server is doing")
@@ -390,7 +398,10 @@ class CommandRunner:
         problem = problem_of(error)
         if problem.code == "internal_error":
             self._logger.failure("manhole: internal error", failure)
-        return Outcome([tables.printable(problem.sentence)], problem.code)
+        lines = [problem.sentence]
+        if isinstance(error, NotLeader) and error.leader_id:
+            lines.append(_way_to_leader(error))
+        return Outcome([*map(tables.printable, lines)], problem.code)
 
     def _log_outcome(self, outcome: Outcome, command: str) -> Outcome:
         self._logger.info(
@@ -413,6 +424,12 @@ class CommandRunner:
         if line and line != self._last_progress:
             self._last_progress = line
             self._show(line)
+
+
+def _way_to_leader(error: NotLeader) -> str:
+    """The leader's id has its port for servers, where no operator can log in. Its manhole's port isn't known here."""
+    manhole = "Log in to the leader's manhole: on its host, at the manhole_port or manhole_ssh_port of its raft.conf."
+    return f"{manhole} Or use raftctl with --server {error.admin_address}." if error.admin_address else manhole
 
 
 def _keep(outcome: Outcome, found: list[Outcome]) -> Outcome:
