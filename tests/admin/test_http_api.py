@@ -207,6 +207,10 @@ def test_the_guide_names_every_error_and_only_existing_paths():
     named = {*re.findall(r"/v1/[a-z_/]+(?:\.json)?", text), *re.findall(r"`(?:POST |GET )?(/[a-uw-z][a-z_]*)", text)}
     assert named <= paths, named - paths
     assert len(named) >= 9
+    # In a row of the routes, `remove` after `POST /v1/users/add` means /v1/users/remove.
+    rows = re.findall(r"^\| `\w+ (/v1/\w+/)\w+`([^|]*)", text, re.MULTILINE)
+    named |= {prefix + word for prefix, rest in rows for word in re.findall(r"`(\w+)`", rest)}
+    assert {path for path in paths if path.startswith("/v1/")} <= named
     codes = set(re.findall(r"`([a-z]+_[a-z_]+)`", text))
     client_codes = {kind.code for kind in CLIENT_KINDS.values()}
     fields = "leader_admin_address", "machine_version", "has_active_code", "code_differs"
