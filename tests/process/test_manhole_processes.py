@@ -11,7 +11,6 @@ import stat
 import subprocess
 import sys
 import threading
-import time
 from collections.abc import Iterator
 
 import pytest
@@ -28,14 +27,13 @@ from tests.support.processes import (
     terminate,
     wait_until,
 )
+from tests.support.telnet import TelnetClient
 from txraft.admin.manhole.passwords import write_password
 from txraft.admin.manhole.ssh import make_host_key, read_host_key
 
 pytestmark = pytest.mark.process
 
 USER, PASSWORD = "alice", "correct horse battery"
-IAC, DONT, DO, WONT, WILL, SB, SE = (bytes([code]) for code in (255, 254, 253, 252, 251, 250, 240))
-ECHO, SGA, NAWS = b"\x01", b"\x03", b"\x1f"
 
 
 class Server:
@@ -63,53 +61,6 @@ class Server:
 
     def wait_for_leader(self) -> None:
         wait_until(lambda: ask(self.kv_port, "get nothing") == "OK null", "a leader")
-
-
-class TelnetClient:
-    """A client that negotiates options like telnet(1)."""
-
-    def __init__(self, port: int) -> None:
-        self._socket = socket.create_connection(("127.0.0.1", port), timeout=DEADLINE_S)
-        self._answered: set[bytes] = set()
-        self._data = b""
-        self._read = 0
-
-    def close(self) -> None:
-        self._socket.close()
-
-    def send(self, line: str) -> None:
-        self._socket.sendall(line.encode() + b"\r\0")
-
-    def expect(self, text: str, deadline_s: float = DEADLINE_S) -> str:
-        """Wait for `text`. Return everything that appeared since the last call. Fail if the server disconnects."""
-        deadline = time.monotonic() + deadline_s
-        while text not in (shown := seen(self._data)[self._read :]):
-            self._socket.settimeout(max(0.1, deadline - time.monotonic()))
-            data = self._socket.recv(4096)
-            assert data, f"closed before {text!r}: {shown}"
-            self._data += data
-            self._negotiate()
-        end = shown.index(text) + len(text)
-        self._read += end
-        return shown[:end]
-
-    def expect_end(self) -> None:
-        self._socket.settimeout(DEADLINE_S)
-        while self._socket.recv(4096):
-            pass
-
-    def _negotiate(self) -> None:
-        for question in re.findall(rb"\xff[\xfb-\xfe].", self._data, re.DOTALL):
-            if question in self._answered:
-                continue
-            self._answered.add(question)
-            verb, option = question[1:2], question[2:]
-            if verb == WILL:
-                self._socket.sendall(IAC + (DO if option in (ECHO, SGA) else DONT) + option)
-            elif verb == DO and option == NAWS:
-                self._socket.sendall(IAC + WILL + NAWS + IAC + SB + NAWS + b"\0\x50\0\x18" + IAC + SE)
-            elif verb == DO:
-                self._socket.sendall(IAC + WONT + option)
 
 
 def test_a_telnet_session_changes_the_cluster(tmp_path: pathlib.Path) -> None:

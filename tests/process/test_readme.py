@@ -11,6 +11,8 @@ import pkgutil
 import re
 import shlex
 import shutil
+import signal
+import subprocess
 import sys
 import textwrap
 import urllib.error
@@ -20,19 +22,33 @@ import pytest
 import redis
 from twisted.trial.unittest import SynchronousTestCase
 
-from tests.support.processes import DEADLINE_S, ROOT, ask, converse, free_ports, run, started, wait_until
+from tests.support.processes import (
+    DEADLINE_S,
+    ROOT,
+    ask,
+    connected,
+    converse,
+    environment,
+    free_ports,
+    run,
+    started,
+    wait_until,
+)
 from tests.support.readme import PAGES, Shell, blocks, command, transcript
+from tests.support.telnet import TelnetClient
 from tests.support.walkthrough import Reader
 
-LEFTOVERS = shutil.ignore_patterns("raft-*", "twistd.pid", "__pycache__")
-"""What somebody who has followed the README leaves in examples/bank."""
+LEFTOVERS = shutil.ignore_patterns("raft-*", "*.pid", "*.log", "passwords", "dropin.cache", "__pycache__")
+"""What somebody who has followed the README leaves in the examples."""
 
 
 class ReadmeTests(SynchronousTestCase):
     def test_the_code_is_in_the_files_that_the_tests_run(self) -> None:
         counter, lottery = "counter/txraft_counter/machine.py", "lottery/test_lottery.py"
-        for excerpt, file in zip(blocks("python"), ("bank.py", "deposit.py"), strict=True):
-            self.assertIn(excerpt, (ROOT / "examples" / "bank" / file).read_text())
+        tickets = "tickets/twisted/plugins/tickets_plugin.py"
+        excerpts = [*blocks("python"), *(each for each in blocks("python", "state-machine.md") if "Dispenser" in each)]
+        for excerpt, file in zip(excerpts, ("bank/bank.py", "bank/deposit.py", *[tickets] * 3), strict=True):
+            self.assertIn(excerpt, (ROOT / "examples" / file).read_text())
         pages = ((counter, "state-machine.md"), (lottery, "simulation.md"), ("bank/bank.py", "typed-machine.md"))
         for file, language in (("twisted/plugins/txraft_counter_plugin.py", "python"), ("setup.cfg", "cfg")):
             self.assertIn((ROOT / "examples" / "counter" / file).read_text(), blocks(language, "state-machine.md"))
@@ -111,9 +127,10 @@ def test_the_bank_goes_on_without_its_leader(tmp_path: pathlib.Path, stack: cont
     reader = Reader(shutil.copytree(ROOT / "examples" / "bank", tmp_path / "bank", ignore=LEFTOVERS), stack)
     client = reader.directory / "deposit.py"
     client.write_text(reader.with_real_ports(client.read_text()))
-    # Without pip, which test_packaging.py runs, and without the commands that are there in place of the bank.
-    assert command("pip install '.[tls]' && cd").endswith(" cd examples/bank")
-    example = re.sub(r"(?m)^\$ pip install .*\n", "", PAGES["README.md"].partition("**Next:**")[0])
+    # Without pip, which test_packaging.py runs.
+    example = PAGES["README.md"].partition("## The Twisted way")[0]
+    example = example.replace("pip install '.[tls]' && cd examples/bank && ", "")
+    example = example.replace("$ pip install '.[test]' && pytest\n", "")
     reader.follow(example)
     [page] = re.findall(r"<(http:.*)>", example)
     titles = []
@@ -123,6 +140,57 @@ def test_the_bank_goes_on_without_its_leader(tmp_path: pathlib.Path, stack: cont
             titles.append(re.search(r"<title>(.*)</title>", response.read().decode())[1])
     assert len(titles) == 2 and all("Application" in title for title in titles), titles
     reader.press_ctrl_c()
+
+
+@pytest.mark.process
+def test_a_server_of_the_plugin_is_added_over_telnet(shell, tmp_path, stack):
+    directory = shutil.copytree(ROOT / "examples" / "tickets", tmp_path / "tickets", ignore=LEFTOVERS)
+    ports = dict(zip((2323, 2324, 8901, 8902, 29922, 29923, 29998, 29999), free_ports(8), strict=True))
+
+    def with_real_ports(text):
+        return re.sub(r"\d{4,}", lambda port: str(ports[int(port[0])]), text)
+
+    def type_in(line):
+        done = subprocess.run(
+            shell(line),
+            cwd=directory,
+            env=environment(),
+            input=b"correct horse battery\n",
+            timeout=DEADLINE_S,
+            check=False,
+        )
+        assert done.returncode == 0, line
+
+    def telnet(port, lines):
+        with contextlib.closing(TelnetClient(port)) as client:
+            for line in lines:
+                prompt = re.fullmatch(r"(user:|password:|txraft>) ?(.*)", line)
+                client.expect(prompt[1] if prompt else line)
+                if prompt:
+                    client.send(prompt[2] or "correct horse battery")
+
+    def kill_the_rest():
+        for path in directory.glob("*.pid"):
+            with contextlib.suppress(OSError):
+                os.kill(int(path.read_text()), signal.SIGKILL)
+
+    stack.callback(kill_the_rest)
+    for path in directory.glob("*.conf"):
+        path.write_text(with_real_ports(path.read_text()))
+    [block] = [with_real_ports(block) for block in blocks("console") if "txraft>" in block]
+    *starts, adding, drawing, [stop] = [step.splitlines() for step in re.split(r"(?m)^\$ ", block)[1:]]
+    for [line] in starts:
+        type_in(line)
+    wait_until(lambda: "Healthy" in (directory / "twistd.log").read_text(), "a leader")
+    for line, *shown in (adding, drawing):
+        telnet(int(line.removeprefix("telnet 127.0.0.1 ")), shown)
+    with connected(ports[8901]) as first:
+        assert first.recv(100) == b"2\r\n"
+    # Each refusal of a follower says where to go.
+    where = f"--server 127.0.0.1:{ports[29998]}"
+    telnet(ports[2324], ["user: alice", "password:", f"txraft> remove 127.0.0.1:{ports[29922]}", where])
+    type_in(f"sh -c {shlex.quote(stop)}")
+    wait_until(lambda: not list(directory.glob("*.pid")), "both servers to stop")
 
 
 @pytest.mark.process
