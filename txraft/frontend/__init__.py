@@ -1,5 +1,5 @@
 """
-The only way from a port for clients to the server. The key-value store and typed machines use it like any plugin.
+The only way from a port for clients to the server. The key-value store and typed machines use it, as plugins do.
 
 - `plugin`: the base class of plugins. `options` has what they need to declare their keys in raft.conf.
 - `host`: what the server offers to a plugin: proposals, reads, watches, status, users, metrics and ports.
