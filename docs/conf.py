@@ -18,7 +18,7 @@ sys.path.insert(0, str(pathlib.Path(__file__).parent))
 project = "txraft"
 author = "the txraft authors"
 extensions = ["myst_parser", "api_reference"]
-include_patterns = ["README.md", "CONTRIBUTING.md", "ARCHITECTURE.md", "CHANGELOG.md", "docs/**"]
+include_patterns = ["README.md", "CONTRIBUTING.md", "ARCHITECTURE.md", "CHANGELOG.md", "SECURITY.md", "docs/**"]
 exclude_patterns = ["docs/*.py"]
 root_doc = "README"
 

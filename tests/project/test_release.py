@@ -1,0 +1,35 @@
+"""What the project says about its Pythons, its releases and its tests is the same in each place."""
+
+import configparser
+import re
+
+import yaml
+
+import txraft
+from tests.support.processes import ROOT
+from tests.support.releases import RELEASES
+
+
+def test_each_python_that_the_package_names_is_tested():
+    setup = configparser.ConfigParser()
+    setup.read(ROOT / "setup.cfg")
+    named = re.findall(r"Python :: (3\.\d+)", setup["metadata"]["classifiers"])
+    jobs = yaml.safe_load((ROOT / ".github" / "workflows" / "ci.yml").read_text())["jobs"]
+    assert named == setup["tox:tox"]["env_list"].split(", ") == jobs["quick"]["strategy"]["matrix"]["python"]
+    assert setup["options"]["python_requires"] == f">={named[0]}"
+
+
+def test_the_changelog_has_the_date_and_the_commit_of_each_release():
+    text = (ROOT / "CHANGELOG.md").read_text()
+    assert dict(re.findall(r"(?m)^## (\S+)\n\nReleased on \d{4}-\d\d-\d\d, as commit `(\w+)`", text)) == RELEASES
+    assert txraft.__version__.startswith(re.search(r"(?m)^## (\S+)$", text)[1] + ".")
+
+
+def test_each_departure_from_the_paper_names_a_test_that_exists():
+    section = (ROOT / "ARCHITECTURE.md").read_text().split("## Departures from the paper\n")[1].split("\n## ")[0]
+    _, *rows = re.findall(r"(?m)^\| .* \| (.*) \|$", section)
+    assert rows
+    for cell in rows:
+        file, name = re.fullmatch(r"`(\S+)`(?: `(\w+)`)?", cell).groups()
+        text = (ROOT / "tests" / file).read_text()
+        assert name is None or f"def {name}(" in text, cell
