@@ -23,33 +23,37 @@ RAFTCTL = """\
 
 `raftctl` is the command line for a cluster. This page has each command with its options, as `raftctl COMMAND --help`
 prints them. The exit status is 0 for success, 1 for a failure and 2 for a wrong command line, unless a command says
-otherwise. [Production setup](operate.md) shows the first ones that you need.
+otherwise.
 """
 
 CONNECTION = """\
 ## Connection options
 
-The commands that talk to a running server take these options. They say which server to ask, and how. With `--json`,
-most of these commands print their answer as JSON, for programs.
+`[connection]` in a synopsis stands for these options, which say which server to ask, and how. `--json` prints the
+answer as JSON, for programs.
 """
 
 CONF = """\
 # raft.conf keys
 
-This page has each setting of a server, with its default. Write `key=value` in `raft.conf`, or pass `--set key=value`.
-Each key also has an environment variable, such as `TXRAFT_DATA_DIR` for `data_dir`. [Configuration](configure.md)
-explains the syntax, and which keys a cluster on several hosts needs.
+This page has each setting of a server, with its default. [Configuration](configure.md) explains where to write a key,
+and the syntax of its value. If a key shows no default, it isn't set by default.
 
-A size is in bytes, unless it has a unit such as `KiB` or `MB`. A time is in milliseconds, unless it has a unit such as
-`s` or `min`. A relative path starts at the directory of `raft.conf`, unless the key says otherwise. If a key shows no
-default, it isn't set by default.
+Unless a key says otherwise, a port is from 1 to 65535, a time is from 1ms to 1h, and a size is at most 1024 GiB.
+Without a unit, a time is in milliseconds, and a size in bytes. A relative path starts at the directory of `raft.conf`.
 """
 
 RELATIVE = " A relative path starts at the directory of this file."
 """The end of many keys' help. The page says it once."""
 
+USUAL_RANGE = re.compile(r" from 1 to 65535| from 1ms to 1h\b| (from 0 )?to 1024 GiB")
+"""The ranges that the page's introduction gives."""
+
 COMMON = 10
 """An option that so many commands share, with the same help, is explained only once."""
+
+LONG = 40
+"""A positional argument with more characters of help is also explained only for the first command that has it."""
 
 Row = tuple[str, str]
 """An argument's name and its meaning, as Markdown."""
@@ -68,66 +72,56 @@ def raftctl_page() -> Iterator[str]:
     common = [each for each, count in counts.items() if count >= COMMON]
     yield NOTICE.format(source="the command's module") + "\n"
     yield RAFTCTL
-    summaries = [(f"[`{name}`](#raftctl-{name})", prose(text)) for name, text in summaries_of(top)]
-    yield table(("command", "what it does"), summaries)
+    yield ", ".join(f"[`{name}`](#raftctl-{name})" for name in subcommands_of(top)) + "\n"
     yield CONNECTION
     connection = [each for each in common if each[0] != "`--json`"]
     yield table(("option", "meaning"), connection)
     explained: dict[Row, str] = {}
     for name, parser in commands.items():
-        own = [row(each) for each in arguments_of(parser) if row(each) not in common]
-        shared = shared_options(parser, common, connection, explained)
-        yield from command_section(name, parser, [each for each in own if each not in explained], shared)
-        explained = {each: name for each in own if each[0].startswith("`--")} | explained
+        rows = [row(each) for each in arguments_of(parser)]
+        implied = common if set(connection) <= set(rows) else []
+        own = [each for each in rows if each not in common]
+        shared = [*explained_above(own, explained), *(each[0] for each in rows if each in common and not implied)]
+        yield f"{'#' * len(name.split())} {name}\n"
+        yield f"```text\n{usage(name, parser, implied)}\n```\n"
+        yield from command_section(parser, [each for each in own if each not in explained], shared)
+        explained = {each: name for each in own if each[0].startswith("`--") or len(each[1]) > LONG} | explained
 
 
-def shared_options(
-    parser: argparse.ArgumentParser, common: list[Row], connection: list[Row], explained: Mapping[Row, str]
-) -> list[str]:
+def explained_above(rows: list[Row], explained: Mapping[Row, str]) -> Iterator[str]:
     """
-    Return phrases that name a command's options which the page explains further up.
+    Yield phrases that name those of a command's options which an earlier command has, too.
 
     :param explained: for each option of an earlier command, the first command that has it.
     """
-    rows = [row(each) for each in arguments_of(parser)]
-    phrases = []
     for other in dict.fromkeys(explained[each] for each in rows if each in explained):
         options = ", ".join(each[0] for each in rows if explained.get(each) == other)
-        phrases.append(f"{options} as for [`{other.removeprefix('raftctl ')}`](#{other.replace(' ', '-')})")
-    named = [each for each in rows if each in common]
-    if set(connection) <= set(named):
-        phrases.append("the [connection options](#connection-options)")
-        named = [each for each in named if each not in connection]
-    return [*phrases, *(name for name, _ in named)]
+        yield f"{options} as for [`{other.removeprefix('raftctl ')}`](#{other.replace(' ', '-')})"
 
 
-def command_section(name: str, parser: argparse.ArgumentParser, rows: list[Row], shared: list[str]) -> Iterator[str]:
+def command_section(parser: argparse.ArgumentParser, rows: list[Row], shared: list[str]) -> Iterator[str]:
     """Yield the paragraphs about one command, such as `raftctl user add`. The `shared` options are only named."""
-    yield f"{'#' * len(name.split())} {name}\n"
-    yield f"```text\n{usage(name, parser)}\n```\n"
     if parser.description:
         yield prose(parser.description) + "\n"
-    if rows := [*rows, *((f"`{action}`", prose(text)) for action, text in summaries_of(parser))]:
+    if rows := [each for each in rows if each[1]]:
         yield table(("argument", "meaning"), rows)
     if shared:
-        yield f"{'More options' if rows else 'Options'}: {'; '.join(shared)}.\n"
+        yield f"{'Also' if rows else 'Arguments'}: {'; '.join(shared)}.\n"
     if parser.epilog:
         yield epilog(parser.epilog) + "\n"
 
 
 def commands_of(parser: argparse.ArgumentParser, name: str) -> Iterator[tuple[str, argparse.ArgumentParser]]:
     """Yield the full name and the parser of each command below `parser`, at any depth."""
-    for action in parser._actions:
-        if isinstance(action, argparse._SubParsersAction):
-            for word, child in action.choices.items():
-                yield f"{name} {word}", child
-                yield from commands_of(child, f"{name} {word}")
+    for word, child in subcommands_of(parser).items():
+        yield f"{name} {word}", child
+        yield from commands_of(child, f"{name} {word}")
 
 
-def summaries_of(parser: argparse.ArgumentParser) -> list[tuple[str, str]]:
-    """Return the name and the line of help of each command directly below `parser`."""
+def subcommands_of(parser: argparse.ArgumentParser) -> dict[str, argparse.ArgumentParser]:
+    """Return the parser of each command directly below `parser`, by its name."""
     groups = [action for action in parser._actions if isinstance(action, argparse._SubParsersAction)]
-    return [(choice.dest, choice.help or "") for group in groups for choice in group._choices_actions]
+    return {word: child for group in groups for word, child in group.choices.items()}
 
 
 def arguments_of(parser: argparse.ArgumentParser) -> list[argparse.Action]:
@@ -137,14 +131,23 @@ def arguments_of(parser: argparse.ArgumentParser) -> list[argparse.Action]:
     return sorted(shown, key=lambda each: bool(each.option_strings))
 
 
-def usage(name: str, parser: argparse.ArgumentParser) -> str:
-    """Return the synopsis. That of argparse depends on the terminal, and on the version of Python."""
-    if parser.usage:
-        return parser.usage % {"prog": name}
+def usage(name: str, parser: argparse.ArgumentParser, implied: list[Row]) -> str:
+    """
+    Return the synopsis. That of argparse depends on the terminal, and on the version of Python.
+
+    :param implied: the connection options and `--json`, if the command has all connection options.
+    """
     arguments = arguments_of(parser)
-    words = [name, *(["ACTION ..."] if summaries_of(parser) else [])]
-    if any(each.option_strings and not each.required for each in arguments):
-        words.append("[options]")
+    optional = [row(each) for each in arguments if each.option_strings and not each.required]
+    shown = {
+        "[connection]": bool(implied),
+        "[--json]": any(each in implied and each[0] == "`--json`" for each in optional),
+        "[options]": any(each not in implied for each in optional),
+    }
+    options = [word for word, is_shown in shown.items() if is_shown]
+    if parser.usage:
+        return (parser.usage % {"prog": name}).replace("[options]", " ".join(options))
+    words = [name, *(["ACTION ..."] if subcommands_of(parser) else []), *options]
     return " ".join([*words, *(spelling(each) for each in arguments if each.required or not each.option_strings)])
 
 
@@ -181,16 +184,10 @@ def keys_page() -> Iterator[str]:
     keys = {**KEYS, **(declared_keys(find_state_machine("kv")) or {})}
     yield NOTICE.format(source="txraft/config/keys.py or txraft/kv/options.py") + "\n"
     yield CONF
-    links: list[tuple[str, list[str]]] = []
-    for name, key in keys.items():
-        if key.section:
-            links.append((key.section, []))
-        links[-1][1].append(f"[`{name}`](#{name})")
-    yield table(("topic", "keys"), [(section, ", ".join(names)) for section, names in links])
     for name, key in keys.items():
         if key.section:
             yield f"## {key.section}\n"
-        words = key.kind.words[0].lower() + key.kind.words[1:]
+        words = USUAL_RANGE.sub("", key.kind.words[0].lower() + key.kind.words[1:])
         default = f" Default: `{key.default}`." if key.default else ""
         yield f"### `{name}`\n\n{prose(key.help).removesuffix(RELATIVE)}\n\nValue: {prose(words)}.{default}\n"
 
