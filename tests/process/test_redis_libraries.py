@@ -1,5 +1,5 @@
 """
-Libraries for Redis go on when the leader dies, as the table in docs/redis.md says.
+Libraries for Redis go on when the leader dies, as docs/redis.md says.
 
 Each test uses a library as its users do, against a server that stays alive. Cluster clients know all servers.
 """
