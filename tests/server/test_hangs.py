@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import bdb
+import functools
 import sys
 import traceback
 from types import SimpleNamespace
@@ -61,6 +62,32 @@ def test_a_typed_command_is_found_in_its_batch():
 def test_a_call_is_found_in_its_pack():
     entries = [Opening(7, 9, 9).encode(), SessionPack((2, 7), 1, 1, encode_pack(CALLS)).encode()]
     assert seen_in(run(2, entries, kind=EntryKind.SESSION)).title == "Tree.walk at entry 3 (call 2 of its pack)"
+
+
+class Retrying:
+    def __call__(self, method, tree):
+        method(tree)
+        note_stack()
+
+    def wraps(self, method):
+        return functools.wraps(method)(lambda tree: self(method, tree))
+
+
+class Retried(txraft.Machine):
+    @txraft.command
+    @Retrying().wraps
+    def walk(self) -> None:
+        note_stack()
+
+
+def test_a_decorated_command_is_named_also_between_two_attempts():
+    replica = TypedStateMachine(Retried)
+    state = State(replica)
+    state.apply(run(1, [replica.upgrade]))
+    state.apply(run(2, [encode_call(Retried.walk, (), {})]))
+    inside, between = STACKS[-2:]
+    assert inside.title == between.title == "Retried.walk at entry 2"
+    assert inside.lines == f"test_hangs.py:{Retried.walk.__wrapped__.__code__.co_firstlineno + 3} in walk"
 
 
 class Plugin:

@@ -18,7 +18,8 @@ from txraft.typed.calls.narrowing import narrow
 from txraft.typed.calls.wire import digest
 from txraft.typed.model.machine import name_parts
 from txraft.typed.model.numbering import Numbering, marked
-from txraft.typed.model.parts import layout_of, original
+from txraft.typed.model.parts import layout_of, original, why_hidden
+from txraft.typed.values.generics import class_of
 
 FORKED = "this client or server belongs to the process that this one was forked from; make a client here"
 
@@ -57,7 +58,11 @@ class Methods(dict[Any, Callable[..., Any]]):
         if hasattr(method, "txraft_tags"):
             return cast(Callable[..., Any], method)  # See `probe_of`.
         found = method_named(self._machine, getattr(method, "__name__", ""))
-        if found is None or original(found) is not original(method) or inspect.ismethod(method):
+        # Not `is`: a decorator of wrapt makes another object at each lookup.
+        if found is None or original(found) != original(method) or inspect.ismethod(method):
+            for key, member in inspect.getmembers(owner := class_of(self._machine)) if found else ():
+                if member is original(method) and hasattr(member, "txraft_kind") and (why := why_hidden(owner, key)):
+                    raise TypeError(why)
             raise TypeError(
                 f"{method!r} isn't a command or query of {self._machine.__name__}; pass a method of the class, such as "
                 "Bank.deposit"

@@ -7,7 +7,6 @@ so `Remote.run` can run them without an event loop.
 
 from __future__ import annotations
 
-import inspect
 from collections.abc import Awaitable, Callable, Coroutine
 from types import MethodType
 from typing import Any, ParamSpec, Protocol, TypeVar, cast
@@ -17,7 +16,7 @@ import attrs
 from txraft.client.driver import method_named, news_of, result_of
 from txraft.typed.calls.methods import probe_of
 from txraft.typed.model.machine import PartName, is_machine
-from txraft.typed.model.parts import full_name, layout_of
+from txraft.typed.model.parts import full_name, layout_of, why_hidden
 from txraft.typed.values.generics import class_of
 
 P = ParamSpec("P")
@@ -262,12 +261,15 @@ class StandIn:
 
     def __getattr__(self, name: str) -> Any:
         machine, path = self.txraft_machine, self.txraft_path
-        member = getattr(layout_of(machine).parts[path].machine if path else class_of(machine), name, None)
+        owner = layout_of(machine).parts[path].machine if path else class_of(machine)
+        member = getattr(owner, name, None)
         found: object
         if isinstance(member, PartName):
             found = self.txraft_part(full_name(path, name))
-        elif inspect.isfunction(member) and hasattr(member, "txraft_helper"):
+        elif callable(member) and hasattr(member, "txraft_helper"):
             found = MethodType(member, self)
+        elif hasattr(member, "txraft_kind") and (why := why_hidden(owner, name)):
+            raise AttributeError(why)
         elif hasattr(member, "txraft_kind") and (method := method_named(machine, full_name(path, member.__name__))):  # type: ignore[union-attr]
             found = self.txraft_bind(method)
         else:

@@ -42,11 +42,11 @@ def stale(query: F, max_age: float | timedelta | None = None) -> F:
     :raises ValueError: `max_age` is less than a millisecond.
     """
     bound_ms = _milliseconds(max_age)
-    if inspect.isfunction(query):
+    if hasattr(query, "txraft_kind") and not inspect.ismethod(query):
         return cast(F, with_bound(query, bound_ms))
     # A method of an object from `connect`, or of a helper's `self`.
     method: Any = query
-    if attrs.has(type(method)) and inspect.isfunction(getattr(method, "method", None)):
+    if attrs.has(type(method)) and callable(getattr(method, "method", None)):
         return cast(F, attrs.evolve(method, method=with_bound(method.method, bound_ms)))
     raise _no_query(query)
 

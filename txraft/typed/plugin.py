@@ -13,6 +13,7 @@ from txraft.errors import ConfigError, MachineError
 from txraft.frontend import Host, Plugin
 from txraft.interfaces import ISimulatedPlugin, IStateMachine
 from txraft.typed.calls.methods import is_command
+from txraft.typed.lint.declarations import odd_declarations
 from txraft.typed.lint.determinism import warnings_about
 from txraft.typed.lint.type_warnings import surprises
 from txraft.typed.model.machine import Machine
@@ -65,6 +66,7 @@ class TypedPlugin(Plugin):
         """Return a warning for each likely mistake in the class."""
         try:
             found = warnings_about(self.machine, classes_in(types_of(self.machine)))
+            found += odd_declarations(self.machine)
             return [*found, *changed_results(self.machine), *renumbered_enums(self.machine), *surprises(self.machine)]
         except Exception as error:
             # The check looks at the module's globals, and a lazy proxy among them may raise anything.

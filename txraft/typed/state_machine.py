@@ -35,6 +35,7 @@ from txraft.typed.calls.methods import (
     lines_of,
     name_of_call,
     require_flat,
+    signature_of,
     unwrap,
 )
 from txraft.typed.calls.outcome_sums import OutcomeSums
@@ -118,7 +119,11 @@ class TypedStateMachine(MachineExtras):
         for each in self._lineage.migrations:
             # Compute and cache the fingerprint now, since a deployment may replace the files later.
             fingerprinted(each.old)
-        stored = [*filter(has_store, [machine, *(each.old for each in self._lineage.migrations)])]
+        classes = [machine, *(each.old for each in self._lineage.migrations)]
+        methods = (it for kind in classes for part in layout_of(kind).parts.values() for it in part.methods.values())
+        if any(about.unfit and about.is_command for about in map(signature_of, methods)):
+            self.newest_level = Level.V0_6
+        stored = [*filter(has_store, classes)]
         self.txraft_files = Files(new_store(stored[0])) if stored else None
         self.switching = Switching(self, self._lineage, incomplete_calls)
         self.floor = Floor()
@@ -316,7 +321,8 @@ class TypedStateMachine(MachineExtras):
             # Not only a `ValueError`: `__post_init__` of an argument's class may raise anything.
             if self._version.is_current and not is_deep(data) and (inner := unwrap(data)):
                 return self._carry_out(inner, as_command, True)
-            return self._refuse(data, error, is_unwrapped)
+            if is_deep(data) or (call := self._version.call_with_defaults(data, self._calls)) is None:
+                return self._refuse(data, error, is_unwrapped)
         count = began_s = None
         try:
             method, machine, about, its_count = self._version.methods[type(call)]
@@ -464,6 +470,10 @@ class TypedStateMachine(MachineExtras):
     def version_in_force(self) -> int:
         """See `IVersionedMachine`."""
         return self.active.schema.version if self.active else 0
+
+    @property
+    def txraft_level(self) -> int:
+        return self.active.level if self.active and self.active.level >= Level.V0_6 else 0
 
     @property
     def parts_in_force(self) -> dict[str, int]:

@@ -15,7 +15,9 @@ from typing import Any
 import attrs
 from twisted.logger import Logger
 
+from txraft.typed.calls.decorators import title_of
 from txraft.typed.counts import users_line
+from txraft.typed.model.timers import Timer
 
 REMEMBERED_MS = 300_000
 """How long an exception of `wake` is reported if no timer is left due. The next call of `wake` may be days away."""
@@ -63,7 +65,7 @@ class TimerFaults:
         :param result: what the method has returned, if that is the mistake; else `NO_RESULT`.
         """
         if method not in self.faults:
-            self._log.failure("{method} raised an exception", method=method.__qualname__)
+            self._log.failure("{method} raised an exception", method=title_of(method))
         if result is not NO_RESULT:
             what = f"returns {_kind_of(result)}"
         else:
@@ -89,13 +91,13 @@ class TimerFaults:
             self.wakes[wake] = None
             self._left_due[wake] = self._left_due.get(wake, 0) + 1
 
-    def of_timer(self, part: Any, elapsed_ms: int) -> tuple[str, str] | None:
+    def of_timer(self, timer: Timer, elapsed_ms: int) -> tuple[str, str] | None:
         """
         Return the method that makes a part's timer fail, and the rest of a sentence about it. None: the timer works.
         """
-        if fault := self.faults.get(part.wake_at):
+        if fault := self.faults.get(timer.wake_at):
             return "wake_at", f"{fault.what}, so its timer doesn't fire"
-        left_due, fault = self._left_due.get(part.wake, 0), self.faults.get(part.wake)
+        left_due, fault = self._left_due.get(timer.wake, 0), self.faults.get(timer.wake)
         if fault and (left_due or elapsed_ms - fault.elapsed_ms < REMEMBERED_MS):
             return "wake", f"{fault.what}, so it hasn't finished what was due"
         if left_due >= STUCK_WAKES:

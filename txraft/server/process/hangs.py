@@ -16,7 +16,7 @@ import threading
 import time
 import traceback
 from collections.abc import Sequence
-from itertools import pairwise
+from itertools import dropwhile, pairwise
 from types import FrameType
 from typing import Any
 
@@ -27,6 +27,7 @@ from txraft.machine_extras import extras_of
 from txraft.node import RaftNode
 from txraft.node.state import State
 from txraft.server.process.signals import StopSignals
+from txraft.typed.calls.decorators import undecorated
 from txraft.util.clock import Periodic
 
 LOOK_S = 0.25
@@ -112,6 +113,10 @@ def _call_for_entry(stack: Sequence[FrameType], position: tuple[int, int | None]
 def _method_and_lines(stack: Sequence[FrameType]) -> tuple[str, str]:
     """Return the method that txraft has called, and the innermost lines. Those of the user's code come first."""
     called = [frame for frame in stack if not _module(frame).startswith(_CALLERS) and not _is_pythons(frame)] or stack
+    # Ask the caller for the method. It isn't on the stack while a decorator waits between two attempts.
+    written = next((undecorated(frame.f_locals.get("method")) for frame in stack if _calls_methods(frame)), None)
+    if written is not None:
+        called = [*dropwhile(lambda frame: frame.f_code is not written.__code__, called)] or called
     own = [frame for frame in called if not _module(frame).startswith("txraft.")] or called
     # Skip local functions, which are usually the wrappers of decorators.
     method = next((frame for frame in called if "<locals>" not in frame.f_code.co_qualname), called[0])
@@ -120,7 +125,12 @@ def _method_and_lines(stack: Sequence[FrameType]) -> tuple[str, str]:
         for frame in reversed(own[-_SHOWN_FRAMES:])
     ]
     is_script = any(_module(frame) == _OF_SCRIPTS for frame in called)
-    return "a Lua script" if is_script else method.f_code.co_qualname, ", called from ".join(lines)
+    name = written.__qualname__ if written else method.f_code.co_qualname
+    return "a Lua script" if is_script else name, ", called from ".join(lines)
+
+
+def _calls_methods(frame: FrameType) -> bool:
+    return frame.f_code.co_qualname in ("TypedStateMachine._carry_out", "Scheduler._attempt")
 
 
 def _module(frame: FrameType) -> str:

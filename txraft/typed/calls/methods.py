@@ -34,6 +34,7 @@ import attrs
 import msgspec
 
 from txraft.errors import CommandFailed, DatabaseFailed, UpgradePending, reduce_error
+from txraft.typed.calls.decorators import functions_of, title_of
 from txraft.typed.calls.round_trip import require_equal
 from txraft.typed.values.encoding import LONG, MAX_DEPTH, Codec, encode_plain, exact, is_deep
 from txraft.typed.values.types import Description, describe
@@ -102,7 +103,7 @@ def _encode_any_call(method: Method, about: Signature, args: tuple[Any, ...], kw
         call = codec.encode_exactly(kind(*args))
         if len(call) > MAX_DEPTH:
             require_flat(call)
-        arrived = codec.decode_exactly(call)
+        arrived = decode_call(about, kind, call) if about.unfit else codec.decode_exactly(call)
         if about.equal:
             require_equal(about.equal, args[about.names.index(about.equal)], getattr(arrived, about.equal))
     except RecursionError:
@@ -132,6 +133,40 @@ def _places(method: Method, count: int, keywords: tuple[str, ...]) -> tuple[list
     missing = [name for name in names if name not in bound]
     bound.update({name: place for place, name in enumerate(missing, count + len(keywords))})
     return [bound[name] for name in names], [about.signature.parameters[name].default for name in missing]
+
+
+def decode_call(about: Signature, kind: type[msgspec.Struct], data: bytes) -> Any:
+    """
+    Decode a call of the type `kind`, and accept each parameter's default even if it doesn't fit the annotation.
+
+    A call has no gaps. So with `per_page: int = None, after: int = 0`, a caller that only gives `after` sends the None.
+
+    :raises ValueError: any other argument doesn't fit.
+    """
+    names = tuple(name for name in kind.__struct_fields__ if name in about.unfit)
+    call = _untyped(kind, names).decode_exactly(data)
+    omitted = tuple(name for name in names if repr(getattr(call, name)) == about.unfit[name])
+    if omitted != names:
+        call = _untyped(kind, omitted).decode_exactly(data)
+    return kind(**msgspec.structs.asdict(call) | {name: about.signature.parameters[name].default for name in omitted})
+
+
+@functools.lru_cache(1024)
+def _untyped(kind: type[msgspec.Struct], names: tuple[str, ...]) -> Codec:
+    """Return the codec of a call in which these parameters accept any value."""
+    types = tuple(Any if each.name in names else each.type for each in msgspec.structs.fields(kind))
+    return Codec(call_type(str(kind.__struct_config__.tag), kind.__struct_fields__, types))
+
+
+def fits(value: object, annotation: Any) -> bool:
+    """Return whether a value can be sent as one of this type."""
+    codec = Codec(annotation)
+    try:
+        codec.decode_exactly(codec.encode_exactly(value))
+    except Exception:
+        # A `__post_init__` may raise anything.
+        return False
+    return True
 
 
 def wrap(method: Method, call: bytes) -> bytes:
@@ -320,9 +355,11 @@ def _find(method: Method, path: list[str]) -> object:
         return getattr(builtins, path[0], None)
     if ".".join(path[:-1]) == CommandFailed.__module__:
         return getattr(sys.modules[CommandFailed.__module__], path[-1], None)
-    spaces = getattr(method, "txraft_spaces", [])
+    # The user's function comes before its decorators, whose libraries may have a class of the same name.
+    functions = functions_of(getattr(method, "txraft_original", method))
+    spaces = [*(each.__globals__ for each in reversed(functions)), *getattr(method, "txraft_spaces", [])]
     defining = [each for each in spaces if ".".join(path).startswith(f"{each.get('__name__')}.")]
-    for space in (*defining, getattr(method, "txraft_original", method).__globals__, *spaces):
+    for space in (*defining, *spaces):
         # The first names don't matter: a module that runs as a script is called `__main__`.
         for start, name in enumerate(path):
             with contextlib.suppress(KeyError, AttributeError):
@@ -381,6 +418,8 @@ class Signature:
     :ivar equal: the parameter that `arrives_equal`, or an empty text.
     :ivar plain_counts: the numbers of positional arguments that allow the fast path. There, the call's struct binds the
         arguments as the method would, and `encode_plain` suffices.
+    :ivar unfit: the defaults that don't fit their annotations, by parameter. Each is the `repr` of the plain value that
+        arrives, since `==` would take 0 for False. See `decode_call`.
     """
 
     is_command: bool
@@ -394,6 +433,7 @@ class Signature:
     check: Callable[..., object] | None = None
     equal: str = ""
     plain_counts: frozenset[int] = frozenset()
+    unfit: Mapping[str, str] = attrs.field(factory=dict)
 
 
 @functools.cache
@@ -427,9 +467,21 @@ def signature_of(method: Method) -> Signature:
             getattr(method, "txraft_check", None),
             getattr(method, "txraft_equal", ""),
         )
-        return attrs.evolve(about, plain_counts=_plain_counts(about))
+        return attrs.evolve(about, plain_counts=_plain_counts(about), unfit=_unfit_defaults(about))
     except (TypeError, NameError) as error:
+        if title_of(method) != _name(method) and not hasattr(method, "__wrapped__"):
+            raise TypeError(f"{title_of(method)}: its decorator lacks @functools.wraps, so {error}") from None
         raise TypeError(f"{_name(method)}: {error}") from None
+
+
+def _unfit_defaults(about: Signature) -> dict[str, str]:
+    found = {}
+    for each, kind in zip(about.parameters, about.types, strict=True):
+        if each.default is not None and not fits(about.signature.parameters[each.name].default, kind):
+            # A dict with records as keys has no plain value.
+            with contextlib.suppress(TypeError, ValueError):
+                found[each.name] = repr(Codec(Any).decode(each.default))
+    return found
 
 
 def _plain_counts(about: Signature) -> frozenset[int]:
@@ -469,7 +521,10 @@ def _parameter(parameter: inspect.Parameter, types: dict[str, Any]) -> Parameter
     if name not in types:
         raise TypeError(f"the parameter {name} has no type; write for example {name}: int")
     codec = Codec(types[name])
-    default = None if parameter.default is parameter.empty else codec.encode(parameter.default)
+    try:
+        default = None if parameter.default is parameter.empty else codec.encode(parameter.default)
+    except TypeError as error:
+        raise TypeError(f"the default of {name} can't be sent: {error}; use a plain value, such as None") from None
     return Parameter(name, describe(types[name]), default)
 
 

@@ -14,7 +14,7 @@ from typing import Any
 
 import msgspec
 
-from txraft.typed.calls.methods import Method, Parameter, signature_of, tags_of, unwrap, wrap
+from txraft.typed.calls.methods import Method, Parameter, decode_call, signature_of, tags_of, unwrap, wrap
 from txraft.typed.values.encoding import LONG, Codec, sorted_items
 from txraft.typed.values.types import Description, reads
 
@@ -45,7 +45,11 @@ def narrow(method: Method, call: bytes, methods: bytes) -> bytes:
         added = zip(values[len(old) :], [*about.signature.parameters.values()][len(old) :], strict=False)
         if not all(_is_same(value, parameter.default) for value, parameter in added):
             return b""
-        narrowed = [_narrow(value, each.type, {}) for value, each in zip(values, old, strict=False)]
+        # The servers accept a default that doesn't fit its type.
+        narrowed = [
+            value if each.default and each.default == _any.encode_exactly(value) else _narrow(value, each.type, {})
+            for value, each in zip(values, old, strict=False)
+        ]
         tag = tags_of(method.__name__, old)[len(narrowed)]
     except (_Unknown, KeyError, ValueError, TypeError):
         return b""
@@ -54,9 +58,9 @@ def narrow(method: Method, call: bytes, methods: bytes) -> bytes:
 
 
 def _arguments(method: Method, call: bytes) -> tuple[Any, ...]:
-    for _, codec in signature_of(method).calls.values():
+    for kind, _ in signature_of(method).calls.values():
         try:
-            return msgspec.structs.astuple(codec.decode_exactly(call))
+            return msgspec.structs.astuple(decode_call(signature_of(method), kind, call))
         except ValueError:
             continue  # It has another number of arguments.
     raise _Unknown

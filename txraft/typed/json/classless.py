@@ -64,13 +64,13 @@ def _method(name: str, is_command: bool, described: tuple[Parameter, ...]) -> Me
     def function(*args: object) -> None: ...
 
     parameters = tuple(map(_parameter, described))
-    # All are positional, so that they keep their order. Those with a default come last in a call.
-    required = max((count for count, each in enumerate(parameters, 1) if each.is_required), default=0)
-    defaults = [inspect.Parameter.empty] * (required + 1) + [each.default for each in parameters[required:]]
+    # Only among keywords may a required parameter follow one with a default.
+    empty = inspect.Parameter.empty
+    defaults = [empty, *(empty if each.is_required else each.default for each in parameters)]
     names = ["self", *(each.name for each in parameters)]
     signature = inspect.Signature(
         [
-            inspect.Parameter(each, inspect.Parameter.POSITIONAL_ONLY, default=default)
+            inspect.Parameter(each, inspect.Parameter.KEYWORD_ONLY, default=default)
             for each, default in zip(names, defaults, strict=True)
         ]
     )
@@ -83,7 +83,12 @@ def _method(name: str, is_command: bool, described: tuple[Parameter, ...]) -> Me
 
 def _parameter(described: Parameter) -> ParameterInfo:
     annotation = _type_of(described.type, {})
-    default = None if described.default is None else Codec(annotation).decode(described.default)
+    default = None
+    if described.default is not None:
+        try:
+            default = Codec(annotation).decode(described.default)
+        except ValueError:
+            default = Codec(Any).decode(described.default)  # As in `per_page: int = None`.
     kind = kinds.type_info(annotation)
     return ParameterInfo(described.name, annotation, kind, described.default is None, default, False)
 

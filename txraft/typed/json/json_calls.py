@@ -152,8 +152,9 @@ def _parameter(method: MethodInfo, name: str) -> ParameterInfo:
 
 def _encode(method: MethodInfo, values: dict[str, Any]) -> bytes:
     count = max((count for count, each in enumerate(method.parameters, 1) if each.name in values), default=0)
-    args = tuple(values.get(each.name, each.default) for each in method.parameters[:count] if not each.is_keyword)
-    kwargs = {name: values[name] for name in signature_of(method.function).keywords if name in values}
+    keywords = signature_of(method.function).keywords
+    args = tuple(values.get(each.name, each.default) for each in method.parameters[:count] if each.name not in keywords)
+    kwargs = {name: values[name] for name in keywords if name in values}
     try:
         return encode_call(method.function, args, kwargs)
     except BaseException as error:

@@ -15,10 +15,12 @@ from collections.abc import Iterable, Iterator, Sequence
 from typing import Any
 
 from txraft.errors import ConfigError
+from txraft.typed.calls.decorators import functions_of, undecorated
 from txraft.typed.calls.methods import is_command
 from txraft.typed.model.machine import Machine, attributes_of, lost_timers, untyped_parts, why_untyped
 from txraft.typed.model.parts import layout_of
-from txraft.user_code.fingerprint import parse
+from txraft.user_code.fingerprint import has_libraries, parse
+from txraft.user_code.libraries import directory_of
 
 ADVICE = {
     r"time\.(time|monotonic|perf_counter|process_time|localtime|gmtime)": "use self.now",
@@ -87,7 +89,7 @@ def _machines_in(machine: type[Machine]) -> list[type[Machine]]:
 def _warnings(machine: type[Machine], classes: Sequence[type]) -> list[ConfigError]:
     finishers: list[Any] = [getattr(kind, "__post_init__", None) for kind in classes]
     changing = _changing(machine)
-    helpers = [*_helpers([*changing, *filter(inspect.isfunction, finishers)])]
+    helpers = [*_helpers([*changing, *_written(finishers)])]
     found = [*_mistakes(machine), *_outside_world(each for each in helpers if each not in changing)]
     found += [warning for function in helpers for warning in _unordered_or_global(function, machine)]
     found += [warning for kind in classes if dataclasses.is_dataclass(kind) for warning in _odd_fields(kind, helpers)]
@@ -103,9 +105,9 @@ def _mistakes(machine: type[Machine]) -> Iterator[ConfigError]:
         (queries, "is a @query, but changes {} on the server that it asks; use @command"),
         (proposers, "is @on_leader, but changes {} on the leader alone; let its command do so"),
     ):
-        for function in functions:
+        for function in _written(functions):
             for line, changed in (*_changes(function), *_commands_of_parts(function, machine)):
-                yield _at(function, line, why.format(changed))
+                yield mistake_at(function, line, why.format(changed))
     yield from _outside_world(_changing(machine))
 
 
@@ -116,7 +118,7 @@ def _outside_world(functions: Iterable[types.FunctionType]) -> Iterator[ConfigEr
             # `os.environ.get` also contains `os.environ`.
             if line not in lines and (advice := _advice(name)):
                 lines.add(line)
-                yield _at(function, line, f"uses {name}, which differs between servers; {advice}")
+                yield mistake_at(function, line, f"uses {name}, which differs between servers; {advice}")
 
 
 def outside_names(expression: ast.expr, space: dict[str, Any]) -> Iterator[str]:
@@ -128,7 +130,7 @@ def outside_names(expression: ast.expr, space: dict[str, Any]) -> Iterator[str]:
             if root in names and _advice(name := f"{_full_name(names[root])}.{rest}".rstrip(".")):
                 yield name
             elif inspect.isfunction(value := names.get(root)) and value.__module__ not in _MAKERS:
-                functions.append(value)
+                functions += _written([value])
     used = (name for function in _helpers(functions) for _, name in _names(function))
     yield from (name for name in used if _advice(name) and not name.startswith("the default"))
 
@@ -137,7 +139,8 @@ def _advice(name: str) -> str:
     return next((advice for pattern, advice in ADVICE.items() if re.match(pattern, name)), "")
 
 
-def _at(function: types.FunctionType, line: int, why: str) -> ConfigError:
+def mistake_at(function: types.FunctionType, line: int, why: str) -> ConfigError:
+    """Return an error that names a function and a line. `why` is the rest of the sentence."""
     return ConfigError(f"{function.__qualname__} {why}", f"{os.path.basename(function.__code__.co_filename)}:{line}")
 
 
@@ -147,28 +150,30 @@ def _helpers(functions: list[types.FunctionType]) -> Iterator[types.FunctionType
         yield function
         for name in sorted(_global_names(function.__code__)):
             value = function.__globals__.get(name)
-            if inspect.isfunction(value) and value.__module__ == function.__module__ and value not in functions:
-                functions.append(value)
+            if inspect.isfunction(value) and value.__module__ == function.__module__:
+                functions += [each for each in _written([value]) if each not in functions]
 
 
 def _unordered_or_global(function: types.FunctionType, machine: type[Machine]) -> Iterator[ConfigError]:
     """Find a `for` over a set of the state, `pop` of one, and `global`."""
     types_ = attributes_of(machine)
     sets = {f"self.{name}" for name, kind in types_.items() if (typing.get_origin(kind) or kind) in (set, frozenset)}
-    lines, tree, above = _parse(function)
+    lines, tree, above = source_of(function)
     for node in ast.walk(tree):
         if not isinstance(node, ast.stmt | ast.expr) or ALLOWED in lines[node.lineno - 1]:
             continue
         match node:
             case ast.Global(names):
-                yield _at(function, above + node.lineno, f"changes {names[0]}, which a restart forgets; use self")
+                yield mistake_at(
+                    function, above + node.lineno, f"changes {names[0]}, which a restart forgets; use self"
+                )
             case (
                 ast.For(iter=used)
                 | ast.Call(func=ast.Attribute(used, "pop"))
                 | ast.Call(func=ast.Name("list" | "tuple" | "iter"), args=[used])
             ) if ast.unparse(used) in sets:
                 why = f"uses the order of the set {ast.unparse(used)}, which differs between servers; use sorted"
-                yield _at(function, above + node.lineno, why)
+                yield mistake_at(function, above + node.lineno, why)
 
 
 def _odd_fields(kind: type, functions: Sequence[types.FunctionType]) -> Iterator[ConfigError]:
@@ -197,17 +202,44 @@ def _odd_fields(kind: type, functions: Sequence[types.FunctionType]) -> Iterator
 
 def _changing(machine: type[Machine]) -> list[types.FunctionType]:
     """Return the methods of the user's class that may change the state."""
+    functions = _written(
+        method
+        for method in _methods(machine)
+        if (not hasattr(method, "txraft_kind") or is_command(method))
+        and not (hasattr(method, "txraft_helper") or hasattr(method, "txraft_proposes"))
+    )
+    return [each for each in functions if each.__module__ != Machine.__module__]
+
+
+def _methods(machine: type[Machine]) -> list[Any]:
+    """Return the methods with their decorators, which may have made other objects of them."""
     return [
-        function
-        for function in _methods(machine)
-        if function.__module__ != Machine.__module__
-        and (not hasattr(function, "txraft_kind") or is_command(function))
-        and not (hasattr(function, "txraft_helper") or hasattr(function, "txraft_proposes"))
+        method
+        for name, method in inspect.getmembers(machine, callable)
+        if inspect.isfunction(method)
+        or (getattr(undecorated(method), "__name__", "") == name and not inspect.ismethod(method))
     ]
 
 
-def _methods(machine: type[Machine]) -> list[types.FunctionType]:
-    return [function for _, function in inspect.getmembers(machine, inspect.isfunction)]
+def _written(methods: Iterable[object]) -> list[types.FunctionType]:
+    """
+    Return the functions that the user wrote for these methods.
+
+    Decorators are left out, since they read the clock for traces and metrics. But a user's wrapper that lacks
+    `functools.wraps` may as well be the product of a factory, so it counts.
+    """
+    found = []
+    for method in methods:
+        if function := undecorated(method):
+            outer = next(each for each in functions_of(method) if not hasattr(each, "__wrapped__"))
+            is_users = outer.__globals__ is function.__globals__ or not _is_installed(outer)
+            found += [function, outer] if is_users else [function]
+    return [*dict.fromkeys(found)]
+
+
+def _is_installed(function: types.FunctionType) -> bool:
+    spec = function.__globals__.get("__spec__")
+    return bool(spec and spec.has_location and has_libraries(directory_of(spec)))
 
 
 def _global_names(code: types.CodeType) -> set[str]:
@@ -221,7 +253,7 @@ def _names(function: types.FunctionType) -> Iterator[tuple[int, str]]:
 
     Also yield defaults that can change, such as `the default []`.
     """
-    lines, tree, above = _parse(function)
+    lines, tree, above = source_of(function)
     local = {*function.__code__.co_varnames, *function.__code__.co_cellvars}
     names = vars(builtins) | function.__globals__
     for node in ast.walk(tree):
@@ -235,7 +267,7 @@ def _names(function: types.FunctionType) -> Iterator[tuple[int, str]]:
                 yield above + node.lineno, f"{_full_name(names[root])}.{rest}".rstrip(".")
 
 
-def _parse(function: types.FunctionType) -> tuple[list[str], ast.Module, int]:
+def source_of(function: types.FunctionType) -> tuple[list[str], ast.Module, int]:
     """Return the lines of a function, its syntax tree, and how many lines the file has above. Empty without source."""
     try:
         lines, first = inspect.getsourcelines(function)
@@ -252,7 +284,7 @@ def _parse(function: types.FunctionType) -> tuple[list[str], ast.Module, int]:
 
 def _changes(function: types.FunctionType) -> Iterator[tuple[int, str]]:
     """Yield the line and the expression of each part of `self` that a method changes, as far as its source shows."""
-    lines, tree, above = _parse(function)
+    lines, tree, above = source_of(function)
     for node in ast.walk(tree):
         changed: ast.expr | None = None
         call = node.value if isinstance(node, ast.Expr) else node
@@ -267,7 +299,7 @@ def _changes(function: types.FunctionType) -> Iterator[tuple[int, str]]:
 def _commands_of_parts(function: types.FunctionType, machine: type[Machine]) -> Iterator[tuple[int, str]]:
     """Like `_changes`, for calls such as `self.mails.put(...)`."""
     methods = layout_of(machine).methods
-    lines, tree, above = _parse(function)
+    lines, tree, above = source_of(function)
     for node in ast.walk(tree):
         if (
             isinstance(node, ast.Call)
@@ -287,7 +319,7 @@ def _is_of_self(part: ast.expr, function: types.FunctionType) -> bool:
             return False
         is_attribute = True
         part = part.value
-    return is_attribute and isinstance(part, ast.Name) and part.id == function.__code__.co_varnames[0]
+    return is_attribute and isinstance(part, ast.Name) and part.id in function.__code__.co_varnames[:1]
 
 
 def _full_name(value: object) -> str:

@@ -16,6 +16,7 @@ from typing import Any, Concatenate, Generic, ParamSpec, TypeVar, cast
 
 import msgspec
 
+from txraft.typed.calls.decorators import undecorated
 from txraft.typed.model.revisions import give_way
 from txraft.typed.model.transactions import Undo
 from txraft.typed.values.encoding import Codec, parts_of, why_unencodable
@@ -302,11 +303,16 @@ class PartName:
     def __getattr__(self, name: str) -> Any:
         if name.startswith(("__", "txraft_")):
             raise AttributeError(name)
-        from txraft.typed.model.parts import layout_of
+        from txraft.typed.model.parts import layout_of, why_hidden
 
         layout, path = layout_of(self.txraft_owner), f"{self.txraft_path}.{name}"
         if path in layout.parts:
             return PartName(self.txraft_owner, path)
+        part = layout.parts[self.txraft_path]
+        if hasattr(member := getattr(part.machine, name, None), "txraft_kind"):
+            if why := why_hidden(part.machine, name):
+                raise AttributeError(why)
+            path = part.full(cast(Any, member).__name__)
         if path not in layout.methods:
             raise AttributeError(
                 f"{self}.{name} is neither a @command nor a @query; for a @helper, write client.part({self}).{name}"
@@ -346,7 +352,7 @@ def lost_timers(machine: type[Machine]) -> Iterator[str]:
         bases = [each for each in machine.__mro__ if name in vars(each) and each is not Machine]
         for first, hidden in itertools.pairwise(bases):
             # Hiding is intended if a class overrides the method of its own base class, or calls it through `super`.
-            used = getattr(getattr(vars(first)[name], "__code__", None), "co_names", ())
+            used = getattr(getattr(undecorated(vars(first)[name]), "__code__", None), "co_names", ())
             if not (issubclass(bases[0], hidden) or issubclass(first, hidden) or ("super" in used and name in used)):
                 yield (
                     f"the timer of {hidden.__name__} never fires in {machine.__name__}, because "

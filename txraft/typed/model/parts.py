@@ -16,6 +16,7 @@ from typing import Any
 
 import attrs
 
+from txraft.typed.calls.decorators import functions_of
 from txraft.typed.model.machine import Machine, attributes_of, is_txrafts, part_types, type_arguments
 from txraft.typed.values.generics import class_of, substitute
 
@@ -23,6 +24,11 @@ Method = Callable[..., Any]
 
 LEADER = "leader:"
 """The prefix for the name of a command that only the leader appends. See `on_leader`."""
+
+WRAPS = (
+    "give each method its own `__name__`, as @functools.wraps does in a decorator. If the cluster has data, see "
+    "docs/typed-machine.md#decorators"
+)
 
 
 @attrs.frozen
@@ -147,9 +153,30 @@ def _kinds(machine: Any, path: str, owners: tuple[type, ...]) -> Iterator[tuple[
 
 
 def _spaces(machine: type) -> Iterator[dict[str, Any]]:
-    for _, function in inspect.getmembers(machine, inspect.isfunction):
-        if function.__module__ != Machine.__module__:
-            yield inspect.unwrap(function).__globals__
+    for _, member in inspect.getmembers(machine, callable):
+        # Start with the user's function, since a decorator's library may have an exception of the same name.
+        functions = reversed(functions_of(member))
+        yield from (each.__globals__ for each in functions if each.__module__ != Machine.__module__)
+
+
+def why_hidden(machine: type, key: str) -> str:
+    """
+    Return why a command or query, such as `deposit`, can't be called. Empty if it can.
+
+    Calls and schemas have a method's `__name__`, and stored ones must keep their meaning. If several methods have the
+    same `__name__`, it means the attribute of that name, or else the last one in the alphabet.
+    """
+    name = owner = getattr(machine, key).__name__
+    if not hasattr(machine, name):
+        members = inspect.getmembers(machine, lambda each: hasattr(each, "txraft_kind"))
+        owner = max(other for other, each in members if each.__name__ == name)
+    own = inspect.getattr_static(machine, key)
+    # After `old = new` in a class, both are calls of `new`, also if a subclass overrides that.
+    declaring = next(each for each in machine.__mro__ if key in vars(each))
+    if any(inspect.getattr_static(each, owner, None) is own for each in (machine, declaring)):
+        return ""
+    title = machine.__name__
+    return f"{title}.{key} can't be called: it has the name {name!r}, which means {title}.{owner}; {WRAPS}"
 
 
 def _part(root: type, path: str, kind: Any, spaces: list[dict[str, Any]] | None) -> Part:
@@ -161,7 +188,9 @@ def _part(root: type, path: str, kind: Any, spaces: list[dict[str, Any]] | None)
     }
     methods = {}
     for key, method in members.items():
-        # After `old = new` in a class, both are calls of `new`.
+        if hasattr(method, "txraft_kind") and not hasattr(method, "__name__"):
+            raise TypeError(f"{title}.{key} has no `__name__`; call functools.update_wrapper in its decorator")
+        # See `why_hidden`.
         if hasattr(method, "txraft_kind") and (key == method.__name__ or method.__name__ not in members):
             name = LEADER + key if LEADER + key in proposers.values() else method.__name__
             if spaces is not None or name.startswith(LEADER):

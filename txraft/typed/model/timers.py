@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import datetime as dt
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any, NamedTuple
 
 from txraft.typed.model.machine import EPOCH, MS, Machine
@@ -26,6 +26,13 @@ class Dues(NamedTuple):
 
 
 NEVER = Dues()
+
+
+class Timer(NamedTuple):
+    """The methods of one part. They are bound once, since a decorator may return another object at each lookup."""
+
+    wake_at: Callable[[], Any]
+    wake: Callable[[], None]
 
 
 def dues_of(due: Any, is_current: bool = True) -> Dues:

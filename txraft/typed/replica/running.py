@@ -16,8 +16,11 @@ import msgspec
 from txraft.core.levels import Level
 from txraft.errors import WrongVersion
 from txraft.typed.calls.methods import (
+    STOPPING,
+    TAG,
     Signature,
     call_type,
+    decode_call,
     signature_of,
 )
 from txraft.typed.calls.narrowing import METHODS
@@ -35,7 +38,7 @@ from txraft.typed.model.stores import (
     store_in,
     transactions_of,
 )
-from txraft.typed.model.timers import waking_order
+from txraft.typed.model.timers import Timer, waking_order
 from txraft.typed.snapshots.image import image_of
 from txraft.typed.values.encoding import Codec, exact
 from txraft.typed.versions.additions import Added
@@ -88,7 +91,7 @@ class RunningVersion:
     :ivar active: None: no version is active yet, so queries use the class.
     :ivar schemas: those of the active versions, by path, like `numbers`. Empty if there are none.
     :ivar is_current: False: outcomes and snapshots must be those of release 0.2.
-    :ivar waking: the parts with a timer, by path, in the order in which they wake.
+    :ivar waking: the timers of the parts, by path, in the order in which they wake.
     :ivar calls: the codec of the clients' calls, which have these `tags`. `leader_calls` is that of the leader's.
     :ivar methods: what executes and counts a decoded call, by the call's type.
     :ivar proposers: each `on_leader` method and its command, by name.
@@ -108,7 +111,8 @@ class RunningVersion:
             self.parts[path].version = schema.version
             if own[path].revision > 1:
                 self.parts[path]._txraft_revision = schema.revision
-        self.waking = {path: self.parts[path] for path in waking_order(self.schemas) if self.schemas[path].wakes}
+        waking = [path for path in waking_order(self.schemas) if self.schemas[path].wakes]
+        self.waking = {path: Timer(self.parts[path].wake_at, self.parts[path].wake) for path in waking}
         self._bind_calls(now, counts)
         self.transactions = self._bind_store()
         self._upgrades: dict[tuple[int, bool], bytes] = {}
@@ -127,10 +131,14 @@ class RunningVersion:
         self.methods: dict[type, tuple[Callable[..., Any], Machine, Signature, Count]] = {}
         self.counts: dict[str, Count] = {}
         kinds, self.calls, self.leader_calls = _call_codecs(self.running.kind, *now.calls)
+        self._lenient: dict[str, Callable[[bytes], Any]] = {}
         for tag, kind in kinds.items():
             path, _, name = tag.partition("/")[0].rpartition(".")
             method = self.running.layout.parts[path].methods[name]
             about = signature_of(method)
+            # Release 0.5 refuses an unfit default, and all servers must do the same with a command.
+            if about.unfit and (now.level >= Level.V0_6 or not about.is_command):
+                self._lenient[tag] = functools.partial(decode_call, about, kind)
             count = Count(full_name(path, name.removeprefix(LEADER)), "command" if about.is_command else "query")
             if count.name in earlier and earlier[count.name].kind == count.kind:
                 count = earlier[count.name]
@@ -141,6 +149,17 @@ class RunningVersion:
             for name, target in part.proposers.items()
             if path in self.schemas and target in self.schemas[path].methods
         }
+
+    def call_with_defaults(self, data: bytes, calls: Codec) -> Any:
+        """Return a call that `calls` has refused only for a default that doesn't fit its type; else None."""
+        try:
+            tag = TAG.decode_exactly(data).tag if self._lenient else ""
+            is_allowed = tag in self._lenient and (LEADER in tag) == (calls is self.leader_calls)
+            return self._lenient[tag](data) if is_allowed else None
+        except STOPPING:
+            raise
+        except BaseException:
+            return None
 
     def described_methods(self) -> bytes:
         """Return the methods, for `txraft.typed.calls.narrowing`."""

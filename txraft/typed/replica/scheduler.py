@@ -12,9 +12,8 @@ from txraft.typed.calls.methods import (
 )
 from txraft.typed.calls.outcome_sums import OutcomeSums
 from txraft.typed.calls.prefixes import FROM_LEADER
-from txraft.typed.model.machine import Machine
 from txraft.typed.model.parts import full_name
-from txraft.typed.model.timers import NEVER, Dues, dues_of, earliest
+from txraft.typed.model.timers import NEVER, Dues, Timer, dues_of, earliest
 from txraft.typed.replica.running import RunningVersion, forget_entry
 from txraft.typed.snapshots.image import shown
 from txraft.typed.timer_faults import NO_RESULT, TimerFaults
@@ -55,18 +54,18 @@ class Scheduler:
             self._dues = self._machine._position, earliest([*map(self._dues_of, self.version.waking.values())])
         return self._dues[1]
 
-    def _dues_of(self, part: Machine) -> Dues:
-        dues: Dues = self._attempt(part.wake_at, dues_of, self.version.is_current) or NEVER
+    def _dues_of(self, timer: Timer) -> Dues:
+        dues: Dues = self._attempt(timer.wake_at, dues_of, self.version.is_current) or NEVER
         if self._timers.wakes:
             _, time_ms, elapsed_ms = position = self._machine._position
-            self._timers.note_due(part.wake, dues.have_come(elapsed_ms, time_ms), position)
+            self._timers.note_due(timer.wake, dues.have_come(elapsed_ms, time_ms), position)
         return dues
 
     def failing(self, elapsed_ms: int) -> dict[str, str]:
         """See `MachineExtras.failing_timers`."""
         found = {}
-        for path, schema in self.version.schemas.items():
-            if schema.wakes and (fault := self._timers.of_timer(self.version.parts[path], elapsed_ms)):
+        for path, timer in sorted(self.version.waking.items()):
+            if fault := self._timers.of_timer(timer, elapsed_ms):
                 found[full_name(path, fault[0])] = fault[1]
         for name, (proposer, _) in self.version.proposers.items():
             if failed := self._timers.faults.get(proposer):
@@ -77,16 +76,16 @@ class Scheduler:
         """Call `wake` of each part whose timer is due at the machine's position."""
         index, time_ms, elapsed_ms = self._machine._position
         has_woken = False
-        for path, part in self.version.waking.items():
-            dues = self._dues_of(part)
+        for path, timer in self.version.waking.items():
+            dues = self._dues_of(timer)
             if dues is not NEVER and dues.have_come(elapsed_ms, time_ms):
                 if not has_woken:
                     # `wake` must get other random numbers than the command at this index.
                     self._machine.random, has_woken = Random(f"wake {index} {time_ms}"), True
-                self._attempt(part.wake, is_changing=True)
-                fault = self._timers.faults.get(part.wake)
+                self._attempt(timer.wake, is_changing=True)
+                fault = self._timers.faults.get(timer.wake)
                 self._sums.add_wake(index, path, fault.kind if fault else None)
-                self._timers.wakes[part.wake] = self._machine._position
+                self._timers.wakes[timer.wake] = self._machine._position
                 self._additions.reset()
 
     def _attempt(
