@@ -95,7 +95,7 @@ def _caches(part: Part) -> Iterator[str]:
 
 
 def _is_frozen(kind: type) -> bool:
-    return family_of(kind) != RECORD or record_of(kind).is_value
+    return family_of(kind) != RECORD or record_of(kind).is_frozen
 
 
 def _can_change(annotation: Any) -> bool:

@@ -130,6 +130,7 @@ class Record:
         self.has_post_init = "__post_init__" in members
         self._descriptors = {name for name, value in members.items() if inspect.isdatadescriptor(value)}
         options = kind.__struct_config__ if is_struct else kind.__dataclass_params__
+        self.is_frozen = bool(options.frozen)
         self.is_value = bool(options.frozen and options.eq)
 
     def with_fields(self, names: Sequence[str]) -> Record:
