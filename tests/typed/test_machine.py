@@ -567,7 +567,7 @@ class Unknown(Machine):
         (NoDefault, "NoDefault.since: this type has no default; write a value, or make it optional, such as `since: "),
         (
             NoAttrs,
-            "NoAttrs.seats: values of the type Seat can't be encoded; use a dataclass with the same fields",
+            "NoAttrs.seats: values of the type Seat can't be encoded",
         ),
         (NoCode, "NoCode.callbacks: values of the type Callable can't be encoded"),
         (Waits, "Waits.add: write `def` instead of `async def`"),

@@ -10,7 +10,7 @@ Every `decode_*` function raises `ProtocolError` for invalid bytes, and nothing 
 
 from __future__ import annotations
 
-import dataclasses
+import inspect
 from collections.abc import Callable, Sequence
 from enum import IntEnum
 from operator import attrgetter
@@ -315,7 +315,7 @@ def _decode_proposed(parsed: raft_pb2.Proposed) -> Proposed:
 
 def _fields_of(message_class: type) -> tuple[tuple[str, ...], Callable[[Any], tuple[Any, ...]]]:
     """Return the names of a message's fields, and a function that reads them from it or from its protobuf form."""
-    names = tuple(field.name for field in dataclasses.fields(message_class))
+    names = tuple(inspect.signature(message_class).parameters)
     read = attrgetter(*names)
     return names, read if len(names) > 1 else lambda message: (read(message),)
 

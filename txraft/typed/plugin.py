@@ -21,8 +21,8 @@ from txraft.typed.model.revisions import among_parts
 from txraft.typed.port import listen
 from txraft.typed.random_calls import invent_call
 from txraft.typed.state_machine import TypedStateMachine
+from txraft.typed.values.encoding import classes_in
 from txraft.typed.values.generics import class_of
-from txraft.typed.values.records import classes_in
 from txraft.typed.versions.migration import changed_results, lineage_of, renumbered_enums
 from txraft.typed.versions.schemas import methods_of, types_of
 

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import dataclasses
 import reprlib
 from typing import Any
 
 from txraft.typed.values.encoding import Codec
+from txraft.typed.values.records import fields_of, is_attrs, is_dataclass
 
 MAX_SHOWN = 500
 """The most characters that are shown of a payload."""
@@ -31,9 +31,9 @@ class _Repr(reprlib.Repr):
         return super().repr_int(value, level) if value.bit_length() < 10_000 else f"<{value.bit_length()} bits>"
 
     def repr_instance(self, value: Any, level: int) -> str:
-        kind = type(value)
-        if dataclasses.is_dataclass(kind):
-            names = [field.name for field in dataclasses.fields(kind) if field.repr]
+        kind: Any = type(value)
+        if is_dataclass(kind) or is_attrs(kind):
+            names = [field.name for field in fields_of(kind) if field.is_shown]
         elif not (names := getattr(kind, "__struct_fields__", None) or getattr(kind, "_fields", [])):
             return super().repr_instance(value, level)
         fields = (f"{name}={self.repr1(getattr(value, name, None), level - 1)}" for name in names)

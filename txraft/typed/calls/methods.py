@@ -154,7 +154,7 @@ def decode_call(about: Signature, kind: type[msgspec.Struct], data: bytes) -> An
 @functools.lru_cache(1024)
 def _untyped(kind: type[msgspec.Struct], names: tuple[str, ...]) -> Codec:
     """Return the codec of a call in which these parameters accept any value."""
-    types = tuple(Any if each.name in names else each.type for each in msgspec.structs.fields(kind))
+    types = tuple(Any if name in names else each for name, each in kind.__annotations__.items())
     return Codec(call_type(str(kind.__struct_config__.tag), kind.__struct_fields__, types))
 
 

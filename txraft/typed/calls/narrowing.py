@@ -8,7 +8,6 @@ the older class would have sent it. The servers need no rule for this, so they a
 
 from __future__ import annotations
 
-import dataclasses
 import enum
 from typing import Any
 
@@ -16,6 +15,7 @@ import msgspec
 
 from txraft.typed.calls.methods import Method, Parameter, decode_call, signature_of, tags_of, unwrap, wrap
 from txraft.typed.values.encoding import LONG, Codec, sorted_items
+from txraft.typed.values.records import fields_of
 from txraft.typed.values.types import Description, reads
 
 METHODS = Codec(dict[str, tuple[bool, tuple[Parameter, ...]]])
@@ -122,15 +122,13 @@ def _narrow_record(record: Any, fields: list[Description], outer: dict[str, Desc
     narrowed: dict[str, object] = {}
     if isinstance(record, dict):
         return {key: _narrow(item, kinds[key], outer) for key, item in record.items()}
-    is_struct = isinstance(record, msgspec.Struct)
-    if is_struct and record.__struct_config__.tag_field:
+    if isinstance(record, msgspec.Struct) and record.__struct_config__.tag_field:
         narrowed[record.__struct_config__.tag_field] = record.__struct_config__.tag
-    field: Any
-    for field in msgspec.structs.fields(record) if is_struct else dataclasses.fields(record):
-        key, value = field.encode_name if is_struct else field.name, getattr(record, field.name)
+    for field in fields_of(record.__class__):
+        key, value = field.key, getattr(record, field.name)
         if key in kinds:
             if value is not msgspec.UNSET:
                 narrowed[key] = _narrow(value, kinds[key], outer)
-        elif not _is_same(value, field.default_factory() if callable(field.default_factory) else field.default):
+        elif not _is_same(value, field.default_for(record)):
             raise _Unknown
     return narrowed

@@ -8,13 +8,12 @@ parameter's annotation. If the annotation is `Any` or another type, the value ar
 from __future__ import annotations
 
 import contextlib
-import dataclasses
 import datetime as dt
 import reprlib
 from collections.abc import Callable, Iterable
 from typing import Any, TypeVar
 
-import msgspec
+from txraft.typed.values.records import is_record, names_of
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -69,9 +68,8 @@ def _parts(sent: Any, arrived: Any) -> Iterable[tuple[str, Any, Any]] | None:
         return None if sent - arrived else ()
     if type(sent) is not type(arrived):
         return None
-    if isinstance(sent, msgspec.Struct) or dataclasses.is_dataclass(sent):
-        fields = msgspec.structs.fields(sent) if isinstance(sent, msgspec.Struct) else dataclasses.fields(sent)
-        return ((f".{each.name}", getattr(sent, each.name), getattr(arrived, each.name)) for each in fields)
+    if is_record(type(sent)):
+        return ((f".{name}", getattr(sent, name), getattr(arrived, name)) for name in names_of(sent.__class__).values())
     # Such as a NaN, or a set of records without `__eq__`.
     return () if sorted(map(repr, _items(sent))) == sorted(map(repr, _items(arrived))) else None
 

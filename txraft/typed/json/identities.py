@@ -6,7 +6,6 @@ A hash of `identity_of_values` is in the log, so never change what it returns.
 
 from __future__ import annotations
 
-import dataclasses
 import datetime as dt
 import decimal
 import enum
@@ -20,6 +19,7 @@ import msgspec
 
 from txraft.typed.json.description import MethodInfo
 from txraft.typed.json.json_values import is_scalar, to_json
+from txraft.typed.values.records import fields_of
 
 _EXACT = decimal.Context(decimal.MAX_PREC, Emin=decimal.MIN_EMIN, Emax=decimal.MAX_EMAX)
 _SHORT = 10**18
@@ -96,9 +96,8 @@ def _fields(record: Any) -> list[object]:
 def _layout(kind: Any) -> list[tuple[str, str, bytes]]:
     """Return each field's name in JSON, its attribute, and the identity of its default, which may be empty."""
     found = []
-    each: Any
-    for each in msgspec.structs.fields(kind) if issubclass(kind, msgspec.Struct) else dataclasses.fields(kind):
-        default = each.default_factory() if each.default_factory in _EMPTY else each.default
-        is_known = not any(default is one for one in (dataclasses.MISSING, msgspec.NODEFAULT, msgspec.UNSET))
-        found.append((getattr(each, "encode_name", each.name), each.name, identity(default) if is_known else b""))
+    for each in fields_of(kind):
+        default = each.factory() if each.factory in _EMPTY else each.default
+        is_known = default is not msgspec.NODEFAULT and default is not msgspec.UNSET and not each.is_derived
+        found.append((each.key, each.name, identity(each.converted(default, None)) if is_known else b""))
     return sorted(found)

@@ -400,7 +400,7 @@ def _completed(fields: _Fields, kind: Any) -> Any:
             _made(about.set_default, records, name)
         elif name not in computed_fields(kind.cls):
             raise _Refused(f"Object missing required field {name}")
-    _made(record.__post_init__)
+    _made(about.post_init, record)
     for name in about.fields:
         if not hasattr(record, name):
             raise _Refused(f"Object missing required field {name}, which its __post_init__ doesn't set")

@@ -18,8 +18,8 @@ from txraft.typed.calls.methods import fits, signature_of
 from txraft.typed.lint.determinism import ALLOWED, mistake_at, source_of
 from txraft.typed.model.machine import OF_ENTRY, OWN_PARTS, Machine
 from txraft.typed.model.parts import WRAPS, Part, layout_of, why_hidden
-from txraft.typed.values.encoding import parts_of
-from txraft.typed.values.records import RECORD, classes_in, family_of, record_of
+from txraft.typed.values.encoding import classes_in, parts_of
+from txraft.typed.values.records import RECORD, family_of, record_of
 
 _MARKS = {
     "txraft_kind": "",

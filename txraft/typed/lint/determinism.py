@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import ast
 import builtins
-import dataclasses
 import datetime
 import inspect
 import os.path
@@ -19,6 +18,7 @@ from txraft.typed.calls.decorators import functions_of, undecorated
 from txraft.typed.calls.methods import is_command
 from txraft.typed.model.machine import Machine, attributes_of, lost_timers, untyped_parts, why_untyped
 from txraft.typed.model.parts import layout_of
+from txraft.typed.values.records import fields_of, is_attrs, is_dataclass, post_init_of
 from txraft.user_code.fingerprint import has_libraries, parse
 from txraft.user_code.libraries import directory_of
 
@@ -55,7 +55,7 @@ CHANGING_ALONE = {
 """Methods that change a container. Those in `CHANGING` always count, and the others only if their result isn't used."""
 
 CONSTANTS = (int, float, str, bytes, tuple, datetime.timedelta, type(None))
-_MAKERS = ("dataclasses", "msgspec")
+_MAKERS = ("dataclasses", "msgspec", "attr._make", "attr._next_gen")
 _DATA = (*CONSTANTS, list, dict, set)
 
 
@@ -87,12 +87,13 @@ def _machines_in(machine: type[Machine]) -> list[type[Machine]]:
 
 
 def _warnings(machine: type[Machine], classes: Sequence[type]) -> list[ConfigError]:
-    finishers: list[Any] = [getattr(kind, "__post_init__", None) for kind in classes]
+    finishers: list[Any] = [*map(post_init_of, classes)]
     changing = _changing(machine)
     helpers = [*_helpers([*changing, *_written(finishers)])]
     found = [*_mistakes(machine), *_outside_world(each for each in helpers if each not in changing)]
     found += [warning for function in helpers for warning in _unordered_or_global(function, machine)]
-    found += [warning for kind in classes if dataclasses.is_dataclass(kind) for warning in _odd_fields(kind, helpers)]
+    records = [kind for kind in classes if is_dataclass(kind) or is_attrs(kind)]
+    found += [warning for kind in records for warning in _odd_fields(kind, helpers)]
     found += [ConfigError(why_untyped(machine, *each)) for each in untyped_parts(machine)]
     return [*found, *map(ConfigError, lost_timers(machine))]
 
@@ -188,8 +189,8 @@ def _odd_fields(kind: type, functions: Sequence[types.FunctionType]) -> Iterator
             )
     # If only clients make the objects, all servers get the same values.
     if any(kind.__name__ in _global_names(function.__code__) for function in functions):
-        for field in dataclasses.fields(kind):
-            factory: Any = field.default_factory
+        for field in fields_of(kind):
+            factory: Any = field.factory
             owner = getattr(factory, "__self__", None)
             name = f"{_full_name(owner)}.{factory.__name__}" if isinstance(owner, type) else _full_name(factory)
             if advice := _advice(name):

@@ -27,8 +27,16 @@ from txraft.typed.lint.determinism import ALLOWED, outside_names
 from txraft.typed.model.parts import layout_of
 from txraft.typed.random_calls import invent_value
 from txraft.typed.snapshots.digest import Fields, digest_of
-from txraft.typed.values.encoding import parts_of
-from txraft.typed.values.records import RECORD, Classes, classes_in, family_of, record_of
+from txraft.typed.values.encoding import classes_in, parts_of
+from txraft.typed.values.records import (
+    RECORD,
+    Classes,
+    family_of,
+    is_attrs,
+    names_of,
+    post_init_name,
+    record_of,
+)
 from txraft.typed.versions.migration import Migration, lineage_of
 from txraft.typed.versions.schemas import Schema, types_in
 
@@ -102,10 +110,12 @@ def why_varying(kind: type, name: str) -> str:
     for used in _outside_names(kind, name, {kind}):
         return f"its value comes from {used}"
     about = record_of(kind)
+    if name in about.derived and any(_varies(_completed(kind, name, seed)) for seed in range(TRIALS)):
+        return "its default is another value each time"
     if about.has_default(name) and _varies(lambda: about.default(name)):
         return "its default_factory returns another value each time"
     if about.has_post_init and any(_varies(_completed(kind, name, seed)) for seed in range(TRIALS)):
-        return "__post_init__ gives it another value each time"
+        return f"{post_init_name(kind)} gives it another value each time"
     return ""
 
 
@@ -124,10 +134,10 @@ def _completed(kind: type, name: str, seed: int) -> Callable[[], object]:
         [record], rng = about.make(1), random.Random(seed)
         kept = [each for each in about.fields.values() if each != name]
         about.unset([record], name)
-        about.set_default([record], name)
         for field in kinds.type_info(kind).fields:  # type: ignore[attr-defined]
             if field.name != name:
                 about.set([record], field.name, [invent_value(field.type, rng)])
+        about.set_default([record], name)
         about.complete([record], kept)
         return getattr(record, name, msgspec.UNSET)
 
@@ -137,10 +147,10 @@ def _completed(kind: type, name: str, seed: int) -> Callable[[], object]:
 def _outside_names(kind: type, name: str, seen: set[type]) -> Iterator[str]:
     """Yield the clocks, random sources and the like that are used to set a field. `seen` has the enclosing classes."""
     for base in kind.__mro__:
-        if name not in inspect.get_annotations(base) and "__post_init__" not in vars(base):
+        if name not in names_of(base).values() and post_init_name(kind) not in vars(base):
             continue
         space = vars(sys.modules[base.__module__]) if base.__module__ in sys.modules else {}
-        for value in _assigned(base, name):
+        for value in _assigned(base, name, post_init_name(kind)):
             yield from outside_names(value, space)
             inner = [space.get(each.id) for each in ast.walk(value) if isinstance(each, ast.Name)]
             for other in inner:
@@ -152,10 +162,10 @@ def _outside_names(kind: type, name: str, seen: set[type]) -> Iterator[str]:
 def _is_bare(value: ast.expr) -> bool:
     """Return whether an expression is `field(default_factory=Name)`, which leaves each field of `Name` its default."""
     keywords = value.keywords if isinstance(value, ast.Call) else []
-    return any(each.arg == "default_factory" and isinstance(each.value, ast.Name) for each in keywords)
+    return any(each.arg in ("default_factory", "factory") and isinstance(each.value, ast.Name) for each in keywords)
 
 
-def _assigned(kind: type, name: str) -> Iterator[ast.expr]:
+def _assigned(kind: type, name: str, post_init: str) -> Iterator[ast.expr]:
     """Yield the expressions that a class body and its `__post_init__` assign to a field. Nothing without source."""
     try:
         source = textwrap.dedent(inspect.getsource(kind))
@@ -163,7 +173,11 @@ def _assigned(kind: type, name: str) -> Iterator[ast.expr]:
     except (OSError, TypeError, SyntaxError, AttributeError):
         return
     lines = source.splitlines()
-    finishers = [each for each in body if isinstance(each, ast.FunctionDef) and each.name == "__post_init__"]
+    methods = [each for each in body if isinstance(each, ast.FunctionDef)]
+    finishers = [each for each in methods if each.name == post_init]
+    for method in (each for each in methods if f"{name}.default" in map(ast.unparse, each.decorator_list)):
+        results = (each.value for each in ast.walk(method) if isinstance(each, ast.Return) and each.value)
+        yield from (each for each in results if ALLOWED not in lines[each.lineno - 1])
     for node in [*body, *(inner for each in finishers for inner in ast.walk(each))]:
         match node:
             case (
@@ -172,3 +186,7 @@ def _assigned(kind: type, name: str) -> Iterator[ast.expr]:
                 | ast.Call(ast.Attribute(_, "__setattr__" | "force_setattr"), [_, ast.Constant(target), value])
             ) if target == name and not any(ALLOWED in each for each in lines[node.lineno - 1 : node.end_lineno]):
                 yield value
+            case ast.Assign([ast.Name(target)], value) if target == name and node in body:
+                # Such as `made = attr.ib(factory=time.time)`.
+                if is_attrs(kind) and ALLOWED not in "".join(lines[node.lineno - 1 : node.end_lineno]):
+                    yield value

@@ -78,7 +78,7 @@ def _inner(values: list[Any]) -> list[Any]:
 
 
 def _advice(old: object) -> str:
-    if package_of(type(old)) == "collections" or hasattr(old, "__attrs_attrs__"):
+    if package_of(type(old)) == "collections":
         return substitute_for(type(old))
     return "let the value and the annotation have the same type"
 

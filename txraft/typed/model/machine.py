@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import copy
-import dataclasses
 import datetime as dt
 import functools
 import inspect
@@ -21,6 +20,7 @@ from txraft.typed.model.revisions import give_way
 from txraft.typed.model.transactions import Undo
 from txraft.typed.values.encoding import Codec, parts_of, why_unencodable
 from txraft.typed.values.generics import Arguments, arguments_of, class_of, substitute
+from txraft.typed.values.records import is_dataclass
 from txraft.user_code.loaded import take_notes
 
 M = TypeVar("M", bound="Machine")
@@ -274,7 +274,7 @@ def is_machine(kind: Any) -> bool:
 
 def _is_part(kind: Any) -> bool:
     # A machine that is also a dataclass stays plain data, as it was in the releases without parts.
-    return is_machine(kind) and not dataclasses.is_dataclass(class_of(kind))
+    return is_machine(kind) and not is_dataclass(class_of(kind))
 
 
 class PartName:

@@ -26,8 +26,8 @@ import attrs
 from txraft.typed.calls.methods import name_of_call
 from txraft.typed.model.machine import Machine, is_machine
 from txraft.typed.model.parts import layout_of
+from txraft.typed.values.encoding import classes_in
 from txraft.typed.values.generics import class_of
-from txraft.typed.values.records import classes_in
 
 _CHECKSUM = re.compile(rb"(/\d+/)([0-9a-f]{8})")
 

@@ -27,6 +27,7 @@ from txraft.typed.model.parts import Part, layout_of, parts_in
 from txraft.typed.model.transactions import Nested, Undo
 from txraft.typed.values.encoding import parts_of
 from txraft.typed.values.generics import class_of
+from txraft.typed.values.records import record_of
 from txraft.typed.values.types import describe, show
 from txraft.user_code.fingerprint import Code, code_of, with_libraries
 
@@ -311,7 +312,7 @@ def _is_mutable(kind: Any) -> bool:
     if isinstance(kind, kinds.StructType):
         return not kind.cls.__struct_config__.frozen
     if isinstance(kind, kinds.DataclassType):
-        return not getattr(getattr(class_of(kind.cls), "__dataclass_params__", None), "frozen", False)
+        return not record_of(class_of(kind.cls)).is_frozen
     return isinstance(kind, _MUTABLE)
 
 

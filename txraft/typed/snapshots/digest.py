@@ -20,7 +20,6 @@ notes whether they hold anything.
 
 from __future__ import annotations
 
-import dataclasses
 import datetime as dt
 import functools
 import json
@@ -37,7 +36,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 import msgspec
 
-from txraft.typed.values.records import RECORD, family_of, record_of
+from txraft.typed.values.records import RECORD, family_of, is_record, names_of, record_of
 
 if TYPE_CHECKING:
     from txraft.typed.values.types import Description
@@ -107,7 +106,7 @@ class Fields:
 
         :raises TypeError: this server has a later version, and the active version's schema doesn't list the class.
         """
-        own = _fields_of(kind)
+        own = names_of(kind)
         # Several classes may have this name.
         fitting = [keys for keys in self._known.get(kind.__name__, ()) if own.keys() >= {*keys}]
         if not fitting and self._is_later:
@@ -119,7 +118,7 @@ class Fields:
     def reader(self, kind: type) -> Callable[[Any], tuple[Iterable[Any], int]]:
         """Return a function for the values that count in a record of this class, and their number. See `of`."""
         names = self.of(kind)
-        added = [name for name in _fields_of(kind).values() if name not in names]
+        added = [name for name in names_of(kind).values() if name not in names]
 
         def read(record: object) -> tuple[Iterable[Any], int]:
             if added and not self.are_filled:
@@ -134,17 +133,17 @@ def _has_default(record: Any, name: str) -> bool:
     kind: Any = type(record)
     if family_of(kind) != RECORD or (about := record_of(kind)).has_post_init:
         return False
-    if not about.has_default(name) or not hasattr(record, name):
+    if not about.has_default(name) or name in about.derived or not hasattr(record, name):
         return False
     value, default = getattr(record, name), about.default(name)
     # `==` may overlook a field of a record.
-    is_simple = not (_is_record(type(default)) or (isinstance(default, _CONTAINERS) and default))
+    is_simple = not (is_record(type(default)) or (isinstance(default, _CONTAINERS) and default))
     return value is default or (is_simple and type(value) is type(default) and value == default)
 
 
 def outline_of(kind: type) -> str:
     """Return the name and the fields of a record's class, as a key for `Schema.constants`. `Fields` reads it there."""
-    return json.dumps([kind.__name__, *sorted(_fields_of(kind))], separators=(",", ":"))
+    return json.dumps([kind.__name__, *sorted(names_of(kind))], separators=(",", ":"))
 
 
 def _records_in(kind: Description) -> Iterator[list[str]]:
@@ -159,18 +158,6 @@ def _records_in(kind: Description) -> Iterator[list[str]]:
         case [_, *inners]:
             for inner in inners:
                 yield from _records_in(inner)
-
-
-def _is_record(kind: type) -> bool:
-    return issubclass(kind, msgspec.Struct) or dataclasses.is_dataclass(kind) or hasattr(kind, "__attrs_attrs__")
-
-
-def _fields_of(kind: Any) -> dict[str, str]:
-    """Return the attribute of each field of a record, by its name in data."""
-    if issubclass(kind, msgspec.Struct):
-        return dict(zip(kind.__struct_encode_fields__, kind.__struct_fields__, strict=True))
-    fields = dataclasses.fields(kind) if dataclasses.is_dataclass(kind) else kind.__attrs_attrs__
-    return {field.name: field.name for field in fields}
 
 
 # -- trees
@@ -274,7 +261,7 @@ def _shape_of(fields: Fields, kind: type) -> _Shape | None:
     """Return how to visit the items or fields of a value of this type, or None if it has none."""
     if issubclass(kind, Enum):
         return None
-    if _is_record(kind):
+    if is_record(kind):
         return b"r" + _encode(kind.__name__), fields.reader(kind)
     if issubclass(kind, dict):
         return _DICT, lambda pairs: (chain.from_iterable(pairs.items()), 2 * len(pairs))

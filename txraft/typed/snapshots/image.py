@@ -48,7 +48,7 @@ from msgspec import inspect
 
 from txraft.typed.model.parts import layout_of
 from txraft.typed.snapshots.digest import Fields, Progress
-from txraft.typed.values.encoding import StateCodec, exact, parts_of, sorted_items
+from txraft.typed.values.encoding import StateCodec, classes_in, exact, parts_of, sorted_items
 from txraft.typed.values.records import (
     ENUM,
     RECORD,
@@ -56,9 +56,9 @@ from txraft.typed.values.records import (
     Classes,
     Incomplete,
     Record,
-    classes_in,
     complete_all,
     family_of,
+    is_attrs,
     record_of,
 )
 from txraft.typed.versions.schemas import types_in
@@ -399,7 +399,8 @@ class _Writer:
         """Return whether these values and the items in them have types that a snapshot can hold."""
         for _ in range(3):
             for kind in {*map(type, values)} - _PLAIN - {tuple, frozenset, *_SCALARS, *_CONTAINERS.values()}:
-                if not self._classes.name_of(kind):
+                # Release 0.5 leaves out an object of attrs, and its servers must be able to read this snapshot.
+                if not self._classes.name_of(kind) or (is_attrs(kind) and not self._classes.has_attrs):
                     return False
             containers = [each for each in values if type(each) in (tuple, frozenset, *_CONTAINERS.values())]
             try:
@@ -627,8 +628,11 @@ class Reader:
         for name in {*about.fields.values()} - {*kept}:
             about.unset(records, name)
         for name in added:
-            about.set_default(records, name)
+            if name not in about.derived:
+                about.set_default(records, name)
             self.has_added_fields = True
-        if about.has_post_init and (has_lost or added or self._is_upgrade):
+        # A set needs all fields now, for the hash. The records' lists are still empty, so `complete_all` repeats this.
+        about.derive(records if added else (), kept, may_fail=True)
+        if (about.has_post_init and (has_lost or added or self._is_upgrade)) or {*added} & {*about.derived}:
             self._incomplete.append((about, records, kept))
         return records

@@ -13,12 +13,11 @@ from __future__ import annotations
 
 import contextlib
 import copy
-import dataclasses
 import datetime as dt
 import functools
 import reprlib
 import typing
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from itertools import chain
 from operator import attrgetter
 from types import UnionType
@@ -27,6 +26,7 @@ from typing import Annotated, Any, Literal, Union
 import msgspec
 from msgspec import inspect
 
+from txraft.typed.values.records import fields_of, is_attrs, is_record, names_of, post_init_name, post_init_of
 from txraft.typed.values.substitutes import substitute_for
 
 JSON = b"\xc1"
@@ -66,7 +66,7 @@ class Codec:
         for part in parts:
             cls: Any = getattr(part, "cls", object)
             # msgspec leaves out attributes of attrs classes that begin with `_`.
-            if isinstance(part, inspect.CustomType) or hasattr(cls, "__attrs_attrs__"):
+            if isinstance(part, inspect.CustomType) or is_attrs(cls):
                 raise TypeError(f"values of the type {cls.__qualname__} can't be encoded; {substitute_for(cls)}")
         self.may_nest = any(isinstance(part, inspect.AnyType) or _contains_itself(part) for part in parts)
         self._has_sets = any(
@@ -198,13 +198,12 @@ def exact(kind: Any, keep_ints: bool = True) -> Any:
     msgspec alone changes values in two ways. It runs `__post_init__` again, which would reset fields with `init=False`
     to their first values, such as a balance of 0. And it turns an `int` into a `float` if the annotation says `float`.
     So a server would differ from the others after a restart.
-    0. And it makes a `float` of an `int` in a `float`. So a server would differ from the others after a restart.
 
     Named tuples, typed dicts and numbers with a limit stay as they are.
     """
     if kind is float and keep_ints:
         return int | float
-    if isinstance(kind, type) and (dataclasses.is_dataclass(kind) or issubclass(kind, msgspec.Struct)):
+    if is_record(kind) and not is_attrs(kind):
         is_changed = any(
             _first_values(getattr(part, "cls", None)) or (keep_ints and isinstance(part, inspect.FloatType))
             for part in parts_of(kind)
@@ -223,15 +222,14 @@ def _first_values(kind: Any) -> list[str]:
 
     `__post_init__` sets them, and all stored records have them.
     """
-    fields = dataclasses.fields(kind) if dataclasses.is_dataclass(kind) else ()
-    return [each.name for each in fields if not each.init and each.default is each.default_factory]
+    return [each.name for each in fields_of(kind) if each.is_computed] if is_record(kind) else []
 
 
 def _exact_subclass(kind: Any, keep_ints: bool) -> Any:
     """Return a subclass with `exact` fields, for decoding. Its objects then become objects of `kind`."""
     key = kind, keep_ints
     if key not in _exact_subclasses:
-        finish = getattr(kind, "__post_init__", lambda record: None)
+        finish = post_init_of(kind) or (lambda record: None)
         names = _first_values(kind)
 
         def become(record: Any) -> None:
@@ -242,8 +240,8 @@ def _exact_subclass(kind: Any, keep_ints: bool) -> Any:
             for name, value in zip(names, values, strict=True):
                 object.__setattr__(record, name, value)
 
-        body: dict[str, Any] = {"__module__": kind.__module__, "__post_init__": become}
-        if dataclasses.is_dataclass(kind):
+        body: dict[str, Any] = {"__module__": kind.__module__, post_init_name(kind): become}
+        if not issubclass(kind, msgspec.Struct):
             body["__slots__"] = ()
         _exact_subclasses[key] = type(kind)(kind.__name__, (kind,), body)
         # Set the annotations after caching the subclass, since a class may contain itself.
@@ -299,7 +297,7 @@ def change_in(whole: object, decoded: object) -> str:
                         f"the {old.__name__} {reprlib.repr(value)}, which would be a {new.__name__} after a restart; "
                         "declare the types of what it holds, and assign only these"
                     )
-        if any(hasattr(kind, "__post_init__") for kind in {*types}):
+        if any(map(post_init_of, {*types})):
             for record, restored in zip(before, after, strict=False):
                 # An `int` may equal a `float`, and a NaN doesn't equal itself.
                 if record != restored and _sort_key(_sort_sets(record)) != _sort_key(_sort_sets(restored)):
@@ -334,17 +332,15 @@ def inner_values(values: list[Any]) -> list[Any]:
             inner += chain.from_iterable(same)
         else:
             # Mostly, all values of one field have the same type.
-            for name in _fields_of(kind):
+            for name in names_of(kind).values():
                 inner += map(attrgetter(name), same)
     return inner
 
 
 @functools.cache
-def _fields_of(kind: type) -> Sequence[str]:
-    """Return the names of a record's fields; nothing if `kind` isn't a dataclass or a struct."""
-    if issubclass(kind, msgspec.Struct):
-        return kind.__struct_fields__
-    return [field.name for field in dataclasses.fields(kind)] if dataclasses.is_dataclass(kind) else ()
+def _encoded_fields(kind: type) -> Sequence[str]:
+    """Return the fields that msgspec encodes. It leaves out the private ones of a class of attrs."""
+    return [name for name in names_of(kind).values() if not (name.startswith("_") and is_attrs(kind))]
 
 
 def parts_of(kind: Any) -> list[inspect.Type]:
@@ -355,6 +351,12 @@ def parts_of(kind: Any) -> list[inspect.Type]:
         if "more than one dataclass" in str(error):
             raise TypeError(f"{error}; make each of these classes a `msgspec.Struct` with `tag=True`") from None
         raise
+
+
+def classes_in(kinds: Iterable[Any]) -> list[type]:
+    """Return the classes that these annotations consist of."""
+    found = [part.cls for kind in kinds for part in parts_of(kind) if hasattr(part, "cls")]
+    return [*dict.fromkeys(typing.get_origin(each) or each for each in found)]
 
 
 def why_unencodable(value: object) -> str:
@@ -418,7 +420,7 @@ def _sort_sets(value: Any) -> Any:
         return [item if type(item) in _WITHOUT_SETS else _sort_sets(item) for item in value]
     if isinstance(value, msgspec.Struct) and _WITHOUT_SETS.issuperset(map(type, msgspec.structs.astuple(value))):
         return value
-    fields = {name: _sort_sets(getattr(value, name)) for name in _fields_of(kind)}
+    fields = {name: _sort_sets(getattr(value, name)) for name in _encoded_fields(kind)}
     if isinstance(value, msgspec.Struct):
         # `msgspec.structs.replace` would run `__post_init__`, which expects the sets.
         value = copy.copy(value)

@@ -1,7 +1,9 @@
 """
-How a snapshot names the user's classes, takes their objects apart, and rebuilds them.
+What a record is: an object of a dataclass, of a class of attrs, or of a struct. No other module tells these apart.
 
-A snapshot can only name dataclasses, structs, named tuples and enums that the machine declares or that its modules
+This module reads their fields, takes their objects apart, rebuilds them, and names their classes in a snapshot.
+
+A snapshot can only name records, named tuples and enums that the machine declares or that its modules
 have. So restoring a snapshot imports nothing, and calls no function that the snapshot chooses.
 """
 
@@ -16,21 +18,22 @@ import inspect
 import sys
 import typing
 from collections import deque
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from itertools import chain, repeat
 from operator import setitem
 from types import MemberDescriptorType
 from typing import Any
 
+import attrs
 import msgspec
 
-from txraft.typed.values.encoding import parts_of
+from txraft.typed.values.generics import arguments_of, class_of, substitute
 
 ENUM, ROW, RECORD = "enum", "row", "record"
 
 
 def family_of(kind: type) -> str:
-    """Return `ENUM`, `ROW` for a named tuple, `RECORD` for a dataclass or a struct, or an empty string."""
+    """Return `ENUM`, `ROW` for a named tuple, `RECORD`, or an empty string."""
     if issubclass(kind, enum.Enum):
         return ENUM
     if issubclass(kind, tuple):
@@ -38,13 +41,149 @@ def family_of(kind: type) -> str:
     if issubclass(kind, dict | list | set | frozenset | str | bytes | int | float | BaseException):
         # These keep more than attributes.
         return ""
-    return RECORD if dataclasses.is_dataclass(kind) or issubclass(kind, msgspec.Struct) else ""
+    return RECORD if is_record(kind) else ""
 
 
-def classes_in(kinds: Iterable[Any]) -> list[type]:
-    """Return the classes that these annotations consist of."""
-    found = [part.cls for kind in kinds for part in parts_of(kind) if hasattr(part, "cls")]
-    return [*dict.fromkeys(typing.get_origin(each) or each for each in found)]
+def is_record(kind: Any) -> bool:
+    """Return whether a class has fields. Unlike for `family_of`, it may also be a container or an exception."""
+    return isinstance(kind, type) and (issubclass(kind, msgspec.Struct) or is_dataclass(kind) or is_attrs(kind))
+
+
+def is_dataclass(kind: Any) -> bool:
+    """Return whether this is a dataclass, or a subclass of one."""
+    return dataclasses.is_dataclass(kind)
+
+
+def is_attrs(kind: Any) -> bool:
+    """Return whether attrs has made the fields of a class. If it also inherits from a dataclass, the nearer counts."""
+    for base in kind.__mro__ if isinstance(kind, type) else ():
+        if "__attrs_attrs__" in vars(base) or "__dataclass_fields__" in vars(base):
+            return "__attrs_attrs__" in vars(base)
+    return False
+
+
+def post_init_name(kind: Any) -> str:
+    """Return the name of the method that a record's constructor calls last, if the class has it."""
+    return "__attrs_post_init__" if is_attrs(kind) else "__post_init__"
+
+
+def post_init_of(kind: Any) -> Any:
+    """Return the method with the `post_init_name`, or None."""
+    return getattr(kind, post_init_name(kind), None)
+
+
+@attrs.frozen(eq=False)
+class Field:
+    """
+    A field of a record.
+
+    :ivar name: its attribute. An alias of attrs only names a parameter of the constructor, so it doesn't count.
+    :ivar key: its name in data. Only a struct may rename its fields.
+    :ivar default: as the class writes it, or `msgspec.NODEFAULT`.
+    :ivar factory: makes the default, or None. If it `takes_self`, it gets the record.
+    :ivar is_passed: False for `init=False`.
+    :ivar is_shown: False for `repr=False`.
+    :ivar of_attrs: the `attrs.Attribute`, or None.
+    """
+
+    name: str
+    key: str
+    default: Any
+    factory: Any
+    is_passed: bool = True
+    is_shown: bool = True
+    takes_self: bool = False
+    of_attrs: Any = None
+
+    @property
+    def has_default(self) -> bool:
+        return self.default is not msgspec.NODEFAULT or self.factory is not None
+
+    @property
+    def is_computed(self) -> bool:
+        """Whether only `__post_init__` can give the field its first value."""
+        return not (self.is_passed or self.has_default)
+
+    @property
+    def converter(self) -> Any:
+        return self.of_attrs and self.of_attrs.converter
+
+    @property
+    def is_derived(self) -> bool:
+        """Whether the default depends on the record's other fields."""
+        return self.has_default and (self.takes_self or getattr(self.converter, "takes_self", False))
+
+    def default_for(self, record: object = None) -> Any:
+        """Return the default as the constructor would store it. The record only matters if the field `is_derived`."""
+        if self.factory is None:
+            return self.converted(self.default, record)
+        return self.converted(self.factory(record) if self.takes_self else self.factory(), record)
+
+    def converted(self, value: object, record: object) -> Any:
+        """Return what the constructor would store for this argument."""
+        converter: Any = self.converter
+        if type(converter) is not attrs.Converter:
+            return value if converter is None else converter(value)
+        full: Any = converter
+        return full.converter(value, *[record] * full.takes_self, *[self.of_attrs] * full.takes_field)
+
+    def validate(self, record: object) -> None:
+        """Run the validator of a field that has one."""
+        self.of_attrs.validator(record, self.of_attrs, getattr(record, self.name))
+
+
+@functools.cache
+def fields_of(kind: Any) -> tuple[Field, ...]:
+    """Return the fields of a record's class, in their order. Nothing for another class."""
+    if not is_record(kind):
+        return ()
+    if is_attrs(kind):
+        return tuple(map(_of_attrs, kind.__attrs_attrs__))
+    if issubclass(kind, msgspec.Struct):
+        return tuple(Field(each.name, each.encode_name, *_defaults(each)) for each in msgspec.structs.fields(kind))
+    return tuple(Field(it.name, it.name, *_defaults(it), it.init, it.repr) for it in dataclasses.fields(kind))
+
+
+@functools.cache
+def names_of(kind: Any) -> dict[str, str]:
+    """Return the attribute of each field, by its name in data. This works even if a field's type isn't defined."""
+    if issubclass(kind, msgspec.Struct):
+        return dict(zip(kind.__struct_encode_fields__, kind.__struct_fields__, strict=True))
+    return {each.key: each.name for each in fields_of(kind)}
+
+
+def _defaults(field: Any) -> tuple[Any, Any]:
+    default = msgspec.NODEFAULT if field.default is dataclasses.MISSING else field.default
+    return default, field.default_factory if callable(field.default_factory) else None
+
+
+def _of_attrs(field: Any) -> Field:
+    default, factory, takes_self = field.default, None, False
+    if isinstance(default, typing.cast(Any, attrs.Factory)):
+        factory, takes_self = default.factory, default.takes_self
+    if factory is not None or default is attrs.NOTHING:
+        default = msgspec.NODEFAULT
+    # A function as `repr` often hides a secret.
+    return Field(field.name, field.name, default, factory, field.init, field.repr is True, takes_self, field)
+
+
+def field_types(annotation: Any) -> dict[str, Any]:
+    """
+    Return the type of each field, such as `int` for the `item: T` of `Box[int]`. Also for named tuples and typed dicts.
+
+    :raises NameError: a type isn't defined.
+    """
+    kind, arguments, found = class_of(annotation), arguments_of(annotation), {}
+    for base in reversed(kind.__mro__):
+        # `attr.ib(type=int)` leaves no annotation.
+        own = {it.name: it.type for it in vars(base).get("__attrs_attrs__", ()) if it.type and not it.inherited}
+        if own := own | inspect.get_annotations(base):
+            variables = {each.__name__: each for each in vars(base).get("__type_params__", ())}
+            space = getattr(sys.modules.get(base.__module__), "__dict__", {}) | variables
+            hints = typing.get_type_hints(type("", (), {"__annotations__": own}), {**vars(base)}, space, True)
+            found |= {name: substitute(each, arguments.get(base, {})) for name, each in hints.items()}
+    names = names_of(kind).values() if is_record(kind) else getattr(kind, "_fields", found)
+    return {name: found.get(name, Any) for name in names}
 
 
 class Classes:
@@ -54,6 +193,7 @@ class Classes:
     :param declared: the classes in the machine's annotations, beginning with the attribute's own. If several have the
         same name, the first one gets the plain name, and the next ones `Job#1` and so on.
     :param others: those of the other parts of the machine. They come last, so a new part changes no name.
+    :ivar has_attrs: whether an annotation names a class of attrs. If not, servers of release 0.5 may run the machine.
     """
 
     def __init__(self, machine: type, declared: Sequence[type], others: Sequence[Classes] = ()) -> None:
@@ -62,6 +202,7 @@ class Classes:
         modules = [sys.modules.get(each.__module__) for each in (*machine.__mro__, *declared)]
         self._spaces = [*{id(each): each for each in (*spaces, *map(vars, filter(None, modules)))}.values()]
         self._declared = declared
+        self.has_attrs: bool = any(map(is_attrs, declared)) or any(other.has_attrs for other in others)
         self._found: dict[tuple[str, str], list[type]] = {}
 
     def name_of(self, kind: type) -> str:
@@ -82,8 +223,10 @@ class Classes:
         return next(iter(self._named(family, name)[int(number or 0) :]), None)
 
     def undeclared_records(self) -> set[type]:
-        """Return the dataclasses and structs that a snapshot can name although no annotation does."""
+        """Return the classes of records that a snapshot can name although no annotation does."""
         kinds = [each for space in self._spaces for each in [*space.values()] if issubclass(type(each), type)]
+        # Schemas list these classes, and must stay as release 0.5 has made them.
+        kinds = [each for each in kinds if self.has_attrs or not is_attrs(each)]
         return {kind for kind in kinds if family_of(kind) == RECORD and kind not in self._declared}
 
     def _named(self, family: str, name: str) -> list[type]:
@@ -92,15 +235,19 @@ class Classes:
             values = (*self._declared, *(each for space in self._spaces for each in [*space.values()]))
             kinds = dict.fromkeys(each for each in values if issubclass(type(each), type) and each.__name__ == name)
             kinds |= dict.fromkeys(each for other in self._others for each in other._named(family, name))
-            self._found[family, name] = [kind for kind in kinds if family_of(kind) == family]
+            # Snapshots of release 0.5 have numbered the namesakes without the classes of attrs.
+            ordered = sorted(kinds, key=lambda kind: is_attrs(kind) and not self.declares(kind))
+            self._found[family, name] = [kind for kind in ordered if family_of(kind) == family]
         return self._found[family, name]
 
 
 class Record:
     """
-    A dataclass or a struct. Its objects are read and made without any of their methods.
+    The class of a record. Its objects are read and made without any of their methods.
 
     :ivar fields: the attribute of each field, by its name in data. A struct may rename its fields.
+    :ivar derived: the fields whose default depends on other fields.
+    :ivar validated: the fields whose validator the constructor runs.
     :ivar slots: the attributes that aren't in `__dict__`.
     :ivar cached: the attributes that only keep the result of a `cached_property`.
     :ivar is_value: whether equal objects are as good as the same object.
@@ -108,30 +255,30 @@ class Record:
 
     def __init__(self, kind: Any) -> None:
         self.kind = kind
-        self._defaults: dict[str, Callable[[], object]] = {}
-        self.fields: dict[str, str] = {}
-        is_struct = issubclass(kind, msgspec.Struct)
-        each: Any
-        for each in msgspec.structs.fields(kind) if is_struct else dataclasses.fields(kind):
-            self.fields[each.encode_name if is_struct else each.name] = each.name
-            if each.default not in _NO_DEFAULT:
-                self._defaults[each.name] = functools.partial(_same, each.default)
-            elif each.default_factory not in _NO_DEFAULT:
-                self._defaults[each.name] = each.default_factory
+        self.fields = names_of(kind)
+        self._defaults = {each.name: each for each in fields_of(kind) if each.has_default}
+        self.derived = [each.name for each in fields_of(kind) if each.is_derived]
+        self.validated = [it for it in fields_of(kind) if it.of_attrs and it.of_attrs.validator and not it.is_computed]
+        caches = _cache_slots(kind)
         members = {name: value for base in reversed(kind.__mro__) for name, value in vars(base).items()}
         self.slots = {
             name: value
             for name, value in members.items()
-            if isinstance(value, MemberDescriptorType) and not name.startswith("__")
+            if isinstance(value, MemberDescriptorType) and not name.startswith("__") and name not in caches
         }
         self.cached = {name for name, value in members.items() if isinstance(value, functools.cached_property)}
-        self.cached.add("__orig_class__")  # `Box[int](...)` leaves this behind.
+        self.cached |= {*caches, "__orig_class__"}  # `Box[int](...)` leaves the latter behind.
         self.has_dict = kind.__dictoffset__ != 0
-        self.has_post_init = "__post_init__" in members
+        self._post_init = post_init_name(kind)
+        self.has_post_init = self._post_init in members
         self._descriptors = {name for name, value in members.items() if inspect.isdatadescriptor(value)}
-        options = kind.__struct_config__ if is_struct else kind.__dataclass_params__
-        self.is_frozen = bool(options.frozen)
-        self.is_value = bool(options.frozen and options.eq)
+        self._caches_hash = any(_HASH in _names_used(vars(base).get("__hash__")) for base in kind.__mro__)
+        if is_attrs(kind):
+            self.is_frozen, has_eq = kind.__setattr__ is Field.__setattr__, kind.__eq__ is not object.__eq__
+        else:
+            options = kind.__struct_config__ if issubclass(kind, msgspec.Struct) else kind.__dataclass_params__
+            self.is_frozen, has_eq = options.frozen, options.eq
+        self.is_value = bool(self.is_frozen and has_eq)
 
     def with_fields(self, names: Sequence[str]) -> Record:
         """Return a description for a writer that sees only these fields, in this order, and what isn't a field."""
@@ -142,14 +289,18 @@ class Record:
 
     def make(self, count: int) -> list[Any]:
         """Return objects without attributes. Structs have placeholders: `set` or `unset` each field."""
-        if not issubclass(self.kind, msgspec.Struct):
+        if issubclass(self.kind, msgspec.Struct):
+            return [*map(self.kind.__copy__, repeat(self._empty_struct, count))]
+        if self.has_dict:
             # To save memory, Python shares attribute names among a class's objects, but only those that the first
             # object had.
             first = [object.__new__(self.kind)]
             for name in self.fields.values():
                 self.set(first, name, [None])
-            return [*map(object.__new__, repeat(self.kind, count))]
-        return [*map(self.kind.__copy__, repeat(self._empty_struct, count))]
+        records: list[Any] = [*map(object.__new__, repeat(self.kind, count))]
+        if self._caches_hash:
+            deque(map(object.__setattr__, records, repeat(_HASH), repeat(None)), 0)
+        return records
 
     @functools.cached_property
     def _empty_struct(self) -> object:
@@ -188,18 +339,48 @@ class Record:
             # This saves memory: Python makes `__dict__` only when it is asked for.
             deque(map(object.__setattr__, records, repeat(name), values), 0)
 
+    def set_one(self, record: object, name: str, value: object) -> None:
+        """Like `set`, but faster for one object."""
+        if name in self.slots:
+            self.slots[name].__set__(record, value)
+        else:
+            self.set([record], name, [value])
+
     def has_default(self, name: str) -> bool:
         """Return whether a field has a default."""
         return name in self._defaults
 
-    def default(self, name: str) -> object:
-        """Return the default of a field that has one."""
-        return self._defaults[name]()
+    def default(self, name: str, record: object = None) -> object:
+        """Return the default of a field that has one. A `derived` field needs the record."""
+        return self._defaults[name].default_for(record)
 
     def set_default(self, records: Sequence[object], name: str) -> None:
         """Give each object the default of a field, if it has one."""
         if name in self._defaults:
-            self.set(records, name, [self._defaults[name]() for _ in records])
+            self.set(records, name, [*map(self._defaults[name].default_for, records)])
+
+    def derive(self, records: Sequence[object], kept: Sequence[str], may_fail: bool = False) -> None:
+        """Give the `derived` fields their defaults, unless they are `kept`. :raises ValueError: a default fails."""
+        for name in (each for each in self.derived if each not in kept):
+            try:
+                self.set_default(records, name)
+            except Exception as error:
+                if not may_fail:
+                    raise ValueError(
+                        f"the default of the new field {self.kind.__name__}.{name} raises {type(error).__name__} for "
+                        "a stored record; let it accept each old record"
+                    ) from error
+
+    def pre_init(self, record: Any) -> None:
+        """Call `__attrs_pre_init__`, unless it needs the constructor's arguments."""
+        method = getattr(record, "__attrs_pre_init__", None)
+        if method is not None and not inspect.signature(method).parameters:
+            method()
+
+    def post_init(self, record: object) -> None:
+        """Call `__post_init__`, or its counterpart of attrs, if the class has it."""
+        if self.has_post_init:
+            getattr(record, self._post_init)()
 
     def complete(self, records: Sequence[Any], kept: Sequence[str]) -> None:
         """Let `__post_init__` add what the snapshot lacks. The attributes `kept` stay the same objects."""
@@ -208,7 +389,7 @@ class Record:
             # `__post_init__` may refuse values that commands have assigned later. The other servers have these values,
             # too, so keep them.
             with contextlib.suppress(Exception):
-                record.__post_init__()
+                self.post_init(record)
             for name, value in zip(kept, values, strict=True):
                 self.set([record], name, [value])
 
@@ -226,6 +407,18 @@ def complete_all(incomplete: Sequence[Incomplete]) -> None:
     `__post_init__` has already run once, when the object was made. If it has `self.customer.orders += 1`, a second run
     would count the order again, on this server alone.
     """
+    with unchanged(incomplete):
+        # A default may read a new field of a record in a list, and such records come later.
+        for about, records, names in reversed(incomplete):
+            about.derive(records, names, may_fail=True)
+        for about, records, names in incomplete:
+            about.derive(records, names)
+            about.complete(records, names)
+
+
+@contextlib.contextmanager
+def unchanged(incomplete: Sequence[Incomplete]) -> Iterator[None]:
+    """At the end of the block, undo its changes of the named attributes, and of all that they contain."""
     kept = {id(record): names for _, records, names in incomplete for record in records}
     attributes: list[tuple[Record, list[Any], str, list[Any]]] = []
     containers: list[tuple[Any, Any]] = []
@@ -247,8 +440,7 @@ def complete_all(incomplete: Sequence[Incomplete]) -> None:
             for name in kept[id(value)] if id(value) in kept else about.names_in(value):
                 attributes.append((about, records, name, values := about.get(records, name)))
                 waiting += values
-    for about, records, names in incomplete:
-        about.complete(records, names)
+    yield
     for about, records, name, values in attributes:
         about.set(records, name, values)
     for container, content in containers:
@@ -257,8 +449,15 @@ def complete_all(incomplete: Sequence[Incomplete]) -> None:
 
 
 _PLAIN = {type(None), bool, int, float, str, bytes}
-_NO_DEFAULT = dataclasses.MISSING, msgspec.NODEFAULT
+_HASH = "_attrs_cached_hash"
+"""Where `cache_hash=True` keeps the hash, which differs between processes."""
 
 
-def _same(value: object) -> object:
-    return value
+def _names_used(function: Any) -> Sequence[str]:
+    return function.__code__.co_names if inspect.isfunction(function) else ()
+
+
+def _cache_slots(kind: type) -> set[str]:
+    """Return the slots that hold no state. attrs turns a `cached_property` into a slot that `__getattr__` fills."""
+    bases = [vars(base) for base in kind.__mro__ if vars(base).keys() >= {"__attrs_attrs__", "__getattr__"}]
+    return {_HASH, *(name for base in bases for name in base.get("__slots__", ()))} - {*names_of(kind).values()}

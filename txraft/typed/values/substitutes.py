@@ -53,8 +53,6 @@ def package_of(kind: type) -> str:
 
 def substitute_for(kind: type) -> str:
     """Return advice for a class whose objects can't be encoded, such as "use dict, which keeps its order"."""
-    if hasattr(kind, "__attrs_attrs__"):
-        return f"{_DATACLASS} instead of a class of attrs"
     for base in getattr(kind, "__mro__", ()):
         if advice := _SUBSTITUTES.get(f"{package_of(base)}.{base.__name__}"):
             return advice

@@ -18,8 +18,9 @@ from typing import Any
 from txraft.typed.model.machine import OWN_PARTS, TAKES_PARTS, Machine, make
 from txraft.typed.model.parts import Part, full_name, layout_of, parts_in, set_state, state_of
 from txraft.typed.snapshots.image import Image, Reader, Unwritable, image_of
+from txraft.typed.values.encoding import classes_in
 from txraft.typed.values.generics import class_of
-from txraft.typed.values.records import ENUM, RECORD, ROW, Classes, classes_in, family_of, record_of
+from txraft.typed.values.records import ENUM, RECORD, ROW, Classes, family_of, record_of
 from txraft.typed.values.types import describe, reads, show
 from txraft.typed.versions.migration import Migration, title_of
 
@@ -151,6 +152,7 @@ class _Names:
 
     def __init__(self, translation: _Translation, new: Classes) -> None:
         self._translation, self._new = translation, new
+        self.has_attrs = new.has_attrs
         self.name_of = functools.cache(self._name_of)
 
     def find(self, family: str, name: str) -> type | None:

@@ -28,8 +28,8 @@ from txraft.typed.model.parts import methods_of as methods_of
 from txraft.typed.model.revisions import OF_0_5, REVISION, revision_of
 from txraft.typed.model.stores import MAX_BYTES, SQL, constants_of, is_of_store
 from txraft.typed.snapshots.digest import outline_of
-from txraft.typed.values.encoding import Codec, parts_of, why_unencodable
-from txraft.typed.values.records import Classes, classes_in
+from txraft.typed.values.encoding import Codec, classes_in, parts_of, why_unencodable
+from txraft.typed.values.records import Classes
 from txraft.typed.values.types import Description, describe, reads, show
 from txraft.typed.versions.scripts import has_had_tables, objects_in, scripted_in, sql_in
 
