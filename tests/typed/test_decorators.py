@@ -134,6 +134,23 @@ def test_the_warnings_are_those_without_the_decorator(decorator):
     assert (len(plain), doubts(shop_with(decorator))) == (3, plain)
 
 
+def test_a_clock_for_a_decorator_and_a_cached_function_are_no_mistakes(library):
+    rounded = functools.cache(round)
+
+    def timed(clock):
+        return library.traced
+
+    class Shop(Machine):
+        price: float
+
+        @command
+        @timed(time.monotonic)
+        def settle(self):
+            self.price = rounded(self.price)
+
+    assert doubts(Shop) == []
+
+
 def test_a_failing_timer_is_reported(decorator):
     class Alarm(Machine):
         ring = query(lambda self: None)

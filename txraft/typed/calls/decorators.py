@@ -42,7 +42,7 @@ def _inside(layer: Any) -> list[Any]:
             return [getattr(layer, name)]
     # Without `functools.wraps`, the function is in the wrapper's closure, or in an attribute of the decorator.
     if type(layer) is FunctionType:
-        return [cell.cell_contents for cell in layer.__closure__ or ()]
+        return [] if _is_of_class(layer) else [cell.cell_contents for cell in layer.__closure__ or ()]
     return [*object.__getattribute__(layer, "__dict__").values()]
 
 

@@ -257,6 +257,9 @@ def _names(function: types.FunctionType) -> Iterator[tuple[int, str]]:
     lines, tree, above = source_of(function)
     local = {*function.__code__.co_varnames, *function.__code__.co_cellvars}
     names = vars(builtins) | function.__globals__
+    # The arguments of a decorator, as in `@timed(time.monotonic)`, aren't part of the function.
+    for own in [node for node in ast.walk(tree) if isinstance(node, ast.FunctionDef)][:1]:
+        own.decorator_list = []
     for node in ast.walk(tree):
         if isinstance(node, ast.arguments):
             for default in (*node.defaults, *node.kw_defaults):
