@@ -37,14 +37,16 @@ RULES = {
     "errors formats seams util",
     "net.tcp": "net.addresses",
     "node": "__version__ compat core errors user_code interfaces machine_extras reason_codes seams sessions util",
-    "node.forking": "errors",
+    "node.child_output": "",
+    "node.forking": "errors node.child_output",
     "monitoring": "__version__ compat core interfaces machine_extras reason_codes seams node util",
     "config_values": "errors net.addresses",
     "frontend": "config_values core.levels errors interfaces net.addresses net.listening net.open_files net.tcp node "
     "reason_codes sessions util",
     "client": "errors formats.framing net.addresses net.client_tls net.tcp net.tls typed.calls typed.model.machine "
     "typed.model.numbering typed.model.parts typed.values.generics",
-    "typed": "compat.moved core.levels errors user_code interfaces machine_extras util.duplicates",
+    "typed": "compat.moved core.levels errors user_code interfaces machine_extras util.development util.duplicates "
+    "util.replay util.tracebacks",
     "typed.backups": "errors storage.backup_file typed",
     "typed.plugin": "errors frontend interfaces typed",
     "typed.port": "errors frontend node.requests.tunnels sessions.table typed.calls typed.relay util.presence",

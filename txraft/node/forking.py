@@ -1,24 +1,27 @@
 """
 Jobs in forked child processes. A child is a copy of this process at that moment, does one job and exits.
 
-A child has no reactor, threads, logging, signal handlers, or files and sockets of the parent, and exits with
+A child has no reactor, threads, signal handlers, or files and sockets of the parent, and exits with
 `os._exit`. A lock that another thread held during the fork stays locked in the child. So a job may use files and pure
 functions, but nothing that may wait for a lock. A child that does wait sends no sign of life, and is killed after a
 timeout. A library's locks can be tested at the child's start: see `Forker.run`.
+
+What a child prints or logs goes to the parent: see `txraft.node.child_output`.
 """
 
 from __future__ import annotations
 
 import contextlib
+import fcntl
 import gc
 import os
 import resource
 import select
 import signal
+import threading
 import warnings
 from collections.abc import Callable, Collection
 from dataclasses import dataclass
-from itertools import pairwise
 from typing import Any, NoReturn
 
 from twisted.internet.defer import Deferred, fail
@@ -27,6 +30,7 @@ from twisted.python.failure import Failure
 from zope.interface import Interface, implementer
 
 from txraft.errors import ChildFailed
+from txraft.node.child_output import Capture, deliver
 
 Job = Callable[[Callable[[], None]], bytes | None]
 
@@ -41,9 +45,10 @@ A child that dies after that time can't be replaced.
 """
 _ALIVE_S = 0.05
 _REAP_S = 0.01
-_REPORT_FD = 3
+_STREAMS = range(3)
 _LENGTH_BYTES = 4
-_ALIVE, _DONE, _FAILED = b".", b"!", b"?"
+_HEAD_BYTES = 1 + _LENGTH_BYTES
+_ALIVE, _OUTPUT, _DONE, _FAILED = b".", b">", b"!", b"?"
 
 _running: set[int] = set()
 
@@ -105,7 +110,7 @@ class Forker:
     """An `IForker` for POSIX. It kills a child that reports nothing for `silence_s` seconds."""
 
     def __init__(self, reactor: Any, silence_s: float, kept: Collection[int] = ()) -> None:
-        """:param kept: the descriptors that each child keeps, as they are at its fork. All are above 3."""
+        """:param kept: the descriptors that each child keeps, as they are at its fork. All are above 2."""
         self._kept = kept
         self._reactor = reactor
         self._silence_s = silence_s
@@ -144,7 +149,7 @@ class Forker:
         try:
             pid = _fork()
             if pid == 0:
-                _be_child(job, parent, report_to, self._kept, take_locks, limit_s)
+                _be_child(job, parent, _Pipe(reports, report_to), self._kept, take_locks, limit_s)
         except OSError:
             os.close(reports)
             raise
@@ -171,11 +176,11 @@ def _fork() -> int:
 
 
 def _be_child(
-    job: Job, parent: int, report_to: int, kept: Collection[int], take_locks: Callable[[], None] | None, limit_s: float
+    job: Job, parent: int, pipe: _Pipe, kept: Collection[int], take_locks: Callable[[], None] | None, limit_s: float
 ) -> NoReturn:
     try:
         # Close the lock file first. If the parent were killed now, its successor couldn't lock the data directory.
-        _keep_only(report_to, kept)
+        _keep_only({pipe.open(), *kept})
         signal.set_wakeup_fd(-1)
         for number in signal.valid_signals() - {signal.SIGKILL, signal.SIGSTOP}:
             signal.signal(number, signal.SIG_DFL)
@@ -192,51 +197,89 @@ def _be_child(
         def alive() -> None:
             if os.getppid() != parent:
                 os._exit(1)
-            _report(_ALIVE)
+            pipe.alive()
 
         alive()
-        result = (job.in_child if isinstance(job, Bounded) else job)(alive) or b""
-        # Unlike a sign of life, this must arrive whole.
-        os.set_blocking(_REPORT_FD, True)
-        with open(_REPORT_FD, "wb", closefd=False) as pipe:
-            pipe.write(_DONE + len(result).to_bytes(_LENGTH_BYTES) + result)
+        with contextlib.closing(Capture(lambda message: pipe.send(_OUTPUT, message))):
+            result = (job.in_child if isinstance(job, Bounded) else job)(alive) or b""
+        pipe.send(_DONE, result)
     except BaseException as error:
-        _report(_FAILED + f"{type(error).__name__}: {error}".encode()[:1000])
+        pipe.send(_FAILED, f"{type(error).__name__}: {error}".encode(errors="replace")[:1000])
     finally:
         os._exit(0)
 
 
-def _keep_only(report_to: int, kept: Collection[int]) -> None:
+def _keep_only(kept: Collection[int]) -> None:
     """
-    Close all inherited files and sockets except one end of the pipe, and `kept`.
+    Replace all inherited files and sockets by /dev/null, except `kept`.
 
-    Otherwise a connection that the parent closes would stay open, and a lock would outlive the parent.
+    Otherwise a connection that the parent closes would stay open, and a lock would outlive the parent. The numbers stay
+    taken, since the user's objects still have them: a write to `app.log` must not land in a snapshot that has got its
+    number. A read fails, so that a migration can't take a file for empty.
     """
-    os.dup2(report_to, _REPORT_FD)
-    for before, stop in pairwise([_REPORT_FD, *sorted(kept), _stop_descriptor()]):
-        os.closerange(before + 1, stop)
-    null = os.open(os.devnull, os.O_RDWR)
-    for descriptor in range(_REPORT_FD):
-        os.dup2(null, descriptor)
-    os.close(null)
-    os.set_blocking(_REPORT_FD, False)
+    inherited = _open_descriptors()
+    for mode, descriptors in ((os.O_RDWR, {*_STREAMS}), (os.O_WRONLY, inherited - {*_STREAMS, *kept})):
+        null = os.open(os.devnull, mode)
+        for descriptor in descriptors - {null}:
+            try:
+                os.dup2(null, descriptor, inheritable=descriptor in _STREAMS)
+            except OSError:
+                # The limit of open files has been lowered below this number. So no new file can get it.
+                os.close(descriptor)
+        if null not in descriptors:
+            os.close(null)
 
 
-def _stop_descriptor() -> int:
-    """Return a number above all open descriptors. Closing all numbers up to the limit could take minutes."""
+def _open_descriptors() -> set[int]:
     try:
-        return max(map(int, os.listdir("/proc/self/fd"))) + 1
+        # To try all numbers up to the limit could take minutes.
+        return {*filter(_is_open, map(int, os.listdir("/proc/self/fd")))}
     except OSError:
         # Only Linux has this directory.
-        return os.sysconf("SC_OPEN_MAX")
+        return {*filter(_is_open, range(os.sysconf("SC_OPEN_MAX")))}
 
 
-def _report(text: bytes) -> None:
+def _is_open(descriptor: int) -> bool:
     try:
-        os.write(_REPORT_FD, text)
+        os.get_inheritable(descriptor)
     except OSError:
-        # The pipe is full of the same signs of life. One more isn't needed.
-        return
+        return False
+    return True
+
+
+class _Pipe:
+    """The child's side of its pipe. A sign of life is one byte. Each other report has a kind, a length and data."""
+
+    def __init__(self, parents_end: int, descriptor: int) -> None:
+        self._parents_end, self._descriptor = parents_end, descriptor
+        self._writing = threading.Lock()
+
+    def open(self) -> int:
+        """Return the descriptor."""
+        os.close(self._parents_end)
+        if self._descriptor in _STREAMS:
+            # The program has closed its standard streams, but a library may still write to their numbers.
+            self._descriptor = fcntl.fcntl(self._descriptor, fcntl.F_DUPFD_CLOEXEC, _STREAMS.stop)
+        os.set_blocking(self._descriptor, False)
+        return self._descriptor
+
+    def alive(self) -> None:
+        """Send a sign of life, unless the pipe is full or in use. A signal handler may call this during `send`."""
+        if self._writing.acquire(blocking=False):
+            with contextlib.suppress(OSError):
+                os.write(self._descriptor, _ALIVE)
+            self._writing.release()
+
+    def send(self, kind: bytes, data: bytes) -> None:
+        """Send a whole report. Exit after a result or a failure, so that no thread of the job can add to it."""
+        rest = memoryview(kind + len(data).to_bytes(_LENGTH_BYTES) + data)
+        with self._writing:
+            os.set_blocking(self._descriptor, True)
+            while rest:
+                rest = rest[os.write(self._descriptor, rest) :]
+            if kind != _OUTPUT:
+                os._exit(0)
+            os.set_blocking(self._descriptor, False)
 
 
 def _is_readable(descriptor: int) -> bool:
@@ -269,16 +312,34 @@ class _Child:
 
     def doRead(self) -> None:
         try:
-            text = os.read(self._reports, 1 << 16)
+            # Each line of output takes time to log, so read only a few hundred in one turn.
+            text = os.read(self._reports, 1 << 16 if self._heard.startswith(_DONE) else 1 << 13)
         except BlockingIOError:
             return
         if not text:
             self._ended()
             return
-        # Signs of life come first. What follows them is the result.
-        self._heard += text if self._heard else text.lstrip(_ALIVE)
-        if self._watchdog.active():
+        self._heard += text
+        if self._take_reports() and self._watchdog.active():
             self._watchdog.reset(self._silence_s)
+
+    def _take_reports(self) -> bool:
+        """
+        Consume what comes before the result. Return whether the child has shown progress.
+
+        Output doesn't count as progress, since an endless loop may print.
+        """
+        is_alive = False
+        while True:
+            if self._heard.startswith(_ALIVE):
+                self._heard, is_alive = self._heard.lstrip(_ALIVE), True
+            if not self._heard.startswith(_OUTPUT):
+                return is_alive or bool(self._heard)
+            stop = _HEAD_BYTES + int.from_bytes(self._heard[1:_HEAD_BYTES])
+            if len(self._heard) < stop:
+                return is_alive
+            deliver(bytes(self._heard[_HEAD_BYTES:stop]))
+            del self._heard[:stop]
 
     def connectionLost(self, reason: Failure) -> None:
         """The child has closed its end of the pipe, or the reactor is removing all its readers."""
@@ -321,12 +382,11 @@ class _Child:
             return
         if self.done.called:
             return
-        first = len(_DONE) + _LENGTH_BYTES
-        result = memoryview(self._heard)[first:]
-        if self._heard[:first] == _DONE + len(result).to_bytes(_LENGTH_BYTES) and not self._problem:
+        result = memoryview(self._heard)[_HEAD_BYTES:]
+        if self._heard[:_HEAD_BYTES] == _DONE + len(result).to_bytes(_LENGTH_BYTES) and not self._problem:
             self.done.callback(bytes(result) or None)
             return
-        said = self._heard[len(_FAILED) :].decode(errors="replace") if self._heard.startswith(_FAILED) else ""
+        said = bytes(result).decode(errors="replace") if self._heard.startswith(_FAILED) else ""
         ending = f"signal {os.WTERMSIG(status)}" if os.WIFSIGNALED(status) else "it exited without a report"
         raised = said.partition(":")[0] if said and not self._problem else ""
         self.done.errback(ChildFailed(self._problem or said or ending, raised))
