@@ -50,6 +50,9 @@ class MachineExtras:
         """Whether the machine issues tokens or ids, which a restore must not repeat. See `floor_entry`."""
         return False
 
+    def answer_for(self, is_awaited: Callable[[int], bool]) -> None:
+        """Learn how to ask whether a client of this server waits for the entry at an index. It is only for logging."""
+
     def defer_table_check(self) -> None:
         """
         Accept a snapshot or a log whose SQL tables don't fit the class, since a script may follow that makes them fit.

@@ -117,7 +117,7 @@ def test_a_bug_is_logged_once_for_each_line():
     assert third.startswith("Bank.lottery raised IndexError") and " at test_counts.py:" in third
 
 
-def test_an_exception_on_purpose_or_of_a_query_is_not_logged():
+def test_an_exception_on_purpose_is_not_logged_nor_that_of_a_query_outside_of_a_server():
     log = Log(Bank)
     assert warnings_of(log, (Bank.deposit, "ann", -1), (Bank.refuse, "bob"), (Bank.mail, -1)) == []
     with capturedLogs() as events, pytest.raises(KeyError):

@@ -12,6 +12,7 @@ from txraft.errors import DatabaseFailed, WrongVersion
 from txraft.node.diagnosis.replay_watch import ReplayWatch
 from txraft.node.requests.pending import Proposals
 from txraft.node.state import State
+from txraft.util.replay import replay
 
 MAX_CHUNK = 4096
 """The most commands that the state machine gets in one call. A slow machine gets fewer."""
@@ -108,12 +109,16 @@ class Applier:
         if watch is None:
             return self._state.apply(run, is_late)
         watch.begin(run.first_index, run.last_index)
+        # A later leader may have replaced the end of the log with new entries.
+        replay.is_on = run.last_index <= watch.last_index and run.term <= watch.last_term
         try:
             results = self._state.apply(run, is_late)
         except (WrongVersion, DatabaseFailed):
             # The class or the disk is to blame, and not the entry.
             watch.close()
             raise
+        finally:
+            replay.is_on = False
         watch.end()
         if run.last_index >= watch.last_index:
             watch.close()

@@ -219,6 +219,7 @@ class RaftNode(Service):
     def _wire(self) -> None:
         """Let each component call those that were created after it. No component sets a callback of another one."""
         snapshots, replicas, deployments = self.snapshots, self.replicas, self.deployments
+        self._state.extras.answer_for(self._proposals.is_awaited)
         self._reads.finish = self.slow_queries.finish
         self._forwarder.is_too_early = self.keyed.is_too_early
         snapshots.before_taking = self.evidence.before_snapshot

@@ -30,6 +30,7 @@ from txraft.node.diagnosis.replay_watch import SKIP_ADVICE, ReplayWatch
 from txraft.server.process.hangs import HangWatch
 from txraft.server.process.signals import StopSignals
 from txraft.server.process.supervision import notify
+from txraft.server.process.user_logging import mark_replays
 from txraft.util.clock import Periodic
 
 log = Logger()
@@ -294,7 +295,8 @@ class DeathWatch(Service):
         super().startService()
         raft = self._node.live_raft()
         if raft is not None and raft.applied_index < raft.log.last_index:
-            self._node.applier.watch = ReplayWatch(self._data_dir, raft.log.last_index)
+            self._node.applier.watch = ReplayWatch(self._data_dir, raft.log.last_index, raft.log.last_term)
+            mark_replays()
 
 
 class FileCheck(Periodic):

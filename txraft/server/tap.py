@@ -19,7 +19,7 @@ from twisted import copyright
 from twisted.application.service import IService
 from twisted.internet.defer import Deferred
 from twisted.internet.threads import deferToThreadPool
-from twisted.logger import ILogObserver
+from twisted.logger import ILogObserver, LogLevel
 from twisted.python import usage
 from twisted.python.components import Componentized
 
@@ -39,6 +39,7 @@ from txraft.server import late_addresses
 from txraft.server.process import logs
 from txraft.server.process.signals import Reload, handle_signals, open_log
 from txraft.server.process.supervision import remove_stale_pid_file
+from txraft.server.process.user_logging import adopt_logging
 from txraft.storage.writer import MAX_WAIT_S
 from txraft.util.streams import open_closed_streams
 
@@ -94,6 +95,8 @@ class Options(usage.Options):
             for plugin in installed_state_machines():
                 print(f"{plugin.name:16} {plugin.description}")
             sys.exit(0)
+        if self.parent is not None:
+            adopt_logging()
         self["config"] = self["config"] or default_file()
         self.overrides += machine_overrides(self["config"], self.overrides)
         with _or_exit():
@@ -117,7 +120,7 @@ class Options(usage.Options):
 
 def _tell(sentence: str) -> None:
     """Say why the start waits. The log isn't open yet."""
-    print(sentence, file=sys.stderr, flush=True)
+    print(logs.for_stderr(sentence, LogLevel.warn), file=sys.stderr, flush=True)
 
 
 @contextlib.contextmanager
@@ -126,7 +129,7 @@ def _or_exit() -> Iterator[None]:
     try:
         yield
     except CannotStart as error:
-        raise SystemExit(str(error)) from None
+        raise SystemExit(logs.for_stderr(str(error))) from None
     except KeyboardInterrupt:
         raise SystemExit("interrupted") from None
 
@@ -208,7 +211,7 @@ def join_process(
     try:
         log_file = open_log(twistd) if twistd is not None else None
     except OSError as error:
-        raise SystemExit(f"can't log to {error.filename}: {error.strerror}") from None
+        raise SystemExit(logs.for_stderr(f"can't log to {error.filename}: {error.strerror}")) from None
     if log_file is not None:
         application.setComponent(ILogObserver, log_file.observer(config.log_format, config.server_id))
     elif twistd is not None and not twistd["syslog"]:

@@ -26,6 +26,7 @@ from txraft.interfaces import (
     ITimeOfDayMachine,
 )
 from txraft.machine_extras import MachineExtras, Unfinished
+from txraft.typed.bugs import BugLog
 from txraft.typed.calls.methods import (
     STOPPING,
     TAG,
@@ -42,7 +43,7 @@ from txraft.typed.calls.outcome_sums import OutcomeSums
 from txraft.typed.calls.packs import calls_in, encode_outcomes
 from txraft.typed.calls.prefixes import FLOOR, FROM_LEADER, PACK, REPAIR, SCRIPT, SWITCH, UPGRADE
 from txraft.typed.calls.wire import MAX_RESULT_BYTES
-from txraft.typed.counts import BugLog, Count
+from txraft.typed.counts import Count
 from txraft.typed.json.json_errors import attributes_as_json
 from txraft.typed.lint.new_fields import incomplete_calls
 from txraft.typed.model.hooks import REPLICAS
@@ -67,6 +68,7 @@ from txraft.typed.versions.migration_entries import Switching
 from txraft.typed.versions.schemas import ActiveVersion, Upgrade, follow, upgrades
 from txraft.typed.versions.scripts import SCRIPTED, Script, after_script, after_upgrade, digest_of_tables, script_in
 from txraft.typed.versions.token_floor import Floor, has_counters
+from txraft.util.tracebacks import one_line
 
 BUGS = (AssertionError, AttributeError, NameError, NotImplementedError, TypeError, InvalidStatement)
 
@@ -109,7 +111,7 @@ class TypedStateMachine(MachineExtras):
         made = make(machine)
         self.bug: tuple[BaseException, list[str]] | None = None
         self.counts: dict[str, Count] = {}
-        self._bug_log = BugLog()
+        self.bug_log = BugLog()
         self._sums = OutcomeSums()
         self._compares_tables, self._has_failed_script = True, False
         self._name = machine.__name__
@@ -270,6 +272,8 @@ class TypedStateMachine(MachineExtras):
         if (count := self._count_of(request)) is not None:
             count.errors += outcome[:1] != b"="
             count.seconds += seconds
+        if outcome[:1] == b"!":
+            self.bug_log.note_child(outcome, seconds)
         return outcome
 
     def _count_of(self, request: bytes) -> Count | None:
@@ -358,16 +362,23 @@ class TypedStateMachine(MachineExtras):
         )
         if count is not None:
             count.errors += 1
-            # This is no bug: the SQL of a new version fails until its tables are active, as on standby or in a replay.
-            lacks_tables = self.versions() != self.class_versions or self.table_refusal
-            is_early = isinstance(error, InvalidStatement) and lacks_tables
-            if count.kind == "command" and not is_early:
-                self._bug_log.note(
-                    error, outcome, f"{self._name}.{count.name}", self.position[0], bool(self.transactions)
-                )
+            self._log_bug(error, outcome, count)
         # The machine may raise the same exception object again. Its traceback would then grow each time.
         error.__traceback__ = None
         return outcome
+
+    def _log_bug(self, error: BaseException, outcome: bytes, count: Count) -> None:
+        # This is no bug: the SQL of a new version fails until its tables are active, as on standby or in a replay.
+        if isinstance(error, InvalidStatement) and (self.versions() != self.class_versions or self.table_refusal):
+            return
+        name, has_caller = f"{self._name}.{count.name}", self._calls is self._version.calls
+        if count.kind == "command":
+            self.bug_log.note_command(error, outcome, name, self.position[0], bool(self.transactions), has_caller)
+        elif not (self.transactions and self.transactions.store.interrupted):
+            self.bug_log.note_query(error, outcome, name)
+
+    def answer_for(self, is_awaited: Callable[[int], bool]) -> None:
+        self.bug_log.is_awaited = is_awaited
 
     def _refuse(self, data: bytes, error: BaseException, is_unwrapped: bool) -> bytes:
         """Return the outcome of a call that can't be decoded. Servers with another version return the same."""
@@ -452,7 +463,7 @@ class TypedStateMachine(MachineExtras):
         if outcome[:1] == b"!":
             # No client gets this outcome.
             name = self.method_of(call).__qualname__
-            self._log.warn("the leader's command {name} raised {error}", name=name, error=error_in(outcome))
+            self._log.warn("the leader's command {name} raised {error}", name=name, error=one_line(error_in(outcome)))
         return outcome
 
     @property

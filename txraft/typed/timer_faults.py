@@ -15,8 +15,8 @@ from typing import Any
 import attrs
 from twisted.logger import Logger
 
+from txraft.typed.bugs import users_line
 from txraft.typed.calls.decorators import title_of
-from txraft.typed.counts import users_line
 from txraft.typed.model.timers import Timer
 
 REMEMBERED_MS = 300_000

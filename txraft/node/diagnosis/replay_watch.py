@@ -39,12 +39,13 @@ class ReplayWatch:
 
     :param directory: the data directory, which this process has locked.
     :param last_index: the end of the log at the start.
+    :param last_term: the term of that entry.
     """
 
     _log = Logger()
 
-    def __init__(self, directory: str, last_index: int) -> None:
-        self.last_index = last_index
+    def __init__(self, directory: str, last_index: int, last_term: int = 0) -> None:
+        self.last_index, self.last_term = last_index, last_term
         self._path = os.path.join(directory, FILE_NAME)
         self._descriptor: int | None = None
         first, last, self._deaths = self._read()

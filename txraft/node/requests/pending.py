@@ -313,6 +313,18 @@ class Proposals:
         """Note that a leader has appended this batch, from `first_index` on. Earlier batches have no higher `term`."""
         self._appended.append(_Appended(first_index, term, batch.waiters, batch.began, self.meters, batch.deadline))
 
+    def is_awaited(self, index: int) -> bool:
+        """Return whether a client of this server waits for the entry at `index`, which is being applied."""
+        for appended in self._appended:
+            stop_index = appended.next_index
+            if index < stop_index:
+                break
+            for waiter in appended.waiters:
+                stop_index += _count(waiter)
+                if index < stop_index:
+                    return type(_deferred(waiter)) is not Relayed
+        return False
+
     def expire(self, now: float) -> None:
         """Fail each forwarded proposal that the leader has appended, but that wasn't applied by its deadline."""
         late = [appended for appended in self._appended if appended.deadline <= now and appended.deadline < inf]

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import datetime
 import json
+import os
 import re
+import sys
 from typing import IO, Any
 
 from twisted.logger import (
@@ -16,6 +18,10 @@ from twisted.logger import (
     formatEventAsClassicLogText,
 )
 
+from txraft.server.process.user_logging import MAX_EXCEPTION_TEXT
+from txraft.util.replay import MARK, replay
+from txraft.util.tracebacks import traceback_of
+
 _NOISE = re.compile(
     r".* starting on \S+|\((TCP|TLS|UNIX) Port .* Closed\)|(Starting|Stopping) factory .*|twistd .* starting up\."
     r"|reactor class: .*|Main loop terminated\."
@@ -25,16 +31,75 @@ _NOISE = re.compile(
 _FIELDS = ("verdict", "problems")
 """Keys of an event that become fields of its JSON line."""
 
+_CONTROLS = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069\ud800-\udfff]")
+"""Characters that could begin or rewrite a line, or that UTF-8 can't encode. A newline is followed by a tab instead."""
+
+_PRIORITIES = {"debug": 7, "info": 6, "warn": 4, "error": 3, "critical": 2}
+_JOURNAL_LINE_BYTES = 48_000
+"""journald splits a line at 48 KiB, and could then take a user's text for the priority of the rest."""
+
 
 def observer(file: IO[Any], log_format: str, server_id: str) -> ILogObserver:
     """Return the observer that writes to `file`. `log_format` is "text" or "json"."""
+    is_journal = _is_journal(file)
 
     def line(event: LogEvent) -> str | None:
         if _is_noise(event):
             return None
-        return json_line(event, server_id) if log_format == "json" else formatEventAsClassicLogText(event)
+        text = json_line(event, server_id) if log_format == "json" else _text_lines(event)
+        return _with_priority(text, event.get("log_level", LogLevel.info)) if text and is_journal else text
 
     return FileLogObserver(file, line)
+
+
+def for_stderr(text: str, level: Any = LogLevel.error) -> str:
+    """Return what to print on stderr while the log isn't open yet."""
+    return _with_priority(text, level).removesuffix("\n") if _is_journal(sys.stderr) else text
+
+
+def _is_journal(file: IO[Any]) -> bool:
+    """Return whether systemd has connected this file to its journal. A process may merely inherit the variable."""
+    try:
+        status = os.fstat(file.fileno())
+    except (OSError, ValueError):
+        return False
+    return os.environ.get("JOURNAL_STREAM") == f"{status.st_dev}:{status.st_ino}"
+
+
+def _with_priority(text: str, level: Any) -> str:
+    """Begin each line with the prefix from which journald takes its priority."""
+    prefix, width = f"<{_PRIORITIES[level.name]}>", _JOURNAL_LINE_BYTES // (1 if text.isascii() else 4)
+    return "".join(
+        prefix + ("\t" if at else "") + line[at : at + width] + "\n"
+        for line in text.split("\n")
+        for at in range(0, len(line), width)
+    )
+
+
+def _text_lines(event: LogEvent) -> str:
+    text = "\n".join(filter(None, _message_and_traceback(event)))
+    head = {name: event[name] for name in ("log_time", "log_system", "log_namespace", "log_level") if name in event}
+    marked = MARK + text if text and _is_replayed(event) else text
+    lines = formatEventAsClassicLogText(head | {"log_format": "{text}", "text": marked})
+    return _CONTROLS.sub(lambda found: ascii(found[0])[1:-1], lines or "")
+
+
+def _message_and_traceback(event: LogEvent) -> tuple[str, str]:
+    """An event has a `Failure`, or a key `traceback` with which its message ends, so that any observer shows it."""
+    message, failure = formatEvent(event), event.get("log_failure")
+    if failure is None:
+        rest = message.removesuffix(f"\n{event.get('traceback') or ''}")
+        return rest, message[len(rest) + 1 :]
+    if getattr(failure.value, "__traceback__", None) is None:
+        return message, failure.getTraceback()
+    # Twisted's own format lacks the causes.
+    return message, traceback_of(failure.value, limit=MAX_EXCEPTION_TEXT)
+
+
+def _is_replayed(event: LogEvent) -> bool:
+    """What txraft says about its progress, such as the active version, is news in a replay, too."""
+    is_progress = event.get("log_level") is LogLevel.info and event.get("log_namespace", "").startswith("txraft.")
+    return replay.is_on and not is_progress
 
 
 def _is_noise(event: LogEvent) -> bool:
@@ -47,14 +112,17 @@ def json_line(event: LogEvent, server_id: str) -> str:
     """Return an event as one line of JSON. docs/monitoring.md lists the fields."""
     time = datetime.datetime.fromtimestamp(event["log_time"], datetime.UTC)
     level = event.get("log_level", LogLevel.info).name
+    message, traceback = _message_and_traceback(event)
     fields = {
         "time": time.isoformat(timespec="milliseconds").replace("+00:00", "Z"),
         "level": "warning" if level == "warn" else level,
         "server": server_id,
         "logger": event.get("log_namespace", ""),
-        "message": formatEvent(event),
+        "message": message,
     }
     fields |= {name: event[name] for name in _FIELDS if name in event}
-    if "log_failure" in event:
-        fields["traceback"] = event["log_failure"].getTraceback()
+    if traceback:
+        fields["traceback"] = traceback
+    if _is_replayed(event):
+        fields["replay"] = True
     return json.dumps(fields, default=str) + "\n"

@@ -103,9 +103,11 @@ def _report(error: BaseException, hook: str, root: Machine) -> None:
     # Clients import this module, too, and don't need Twisted.
     from twisted.logger import Logger
 
-    Logger().failure("the hook {hook} raised an exception", hook=hook)
     if (replica := REPLICAS.get(id(root))) is not None and replica.machine is root:
         replica.bug = error, lines_of(error)
+        if not replica.bug_log.admit((hook, type(error).__name__, *lines_of(error))):
+            return
+    Logger().failure("the hook {hook} raised an exception", hook=hook)
 
 
 @functools.lru_cache(maxsize=1024)

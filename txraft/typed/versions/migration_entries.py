@@ -37,6 +37,7 @@ from txraft.typed.versions.migration import Lineage, Migration, title_of, versio
 from txraft.typed.versions.run_migration import Alive, copy_as, migrate
 from txraft.typed.versions.schemas import ActiveVersion, Method, Schema, follow, upgrades, without_new_revision
 from txraft.typed.versions.scripts import Script, after_script, after_upgrade, digest_of_tables, script_in, sql_in
+from txraft.util.tracebacks import traceback_of
 
 if TYPE_CHECKING:
     from txraft.typed.state_machine import TypedStateMachine
@@ -342,6 +343,8 @@ class Attempt:
             described, chunks, digest = self._migrate(alive)
         except BaseException as error:
             problem = _problem_of(error)
+            name, traceback = self._migration.name, traceback_of(error)
+            Logger().warn("the migration {name} has failed\n{traceback}", name=name, traceback=traceback)
         head = _results.encode((digest, problem, described))
         return b"".join([len(head).to_bytes(_LENGTH_BYTES), head, *chunks])
 

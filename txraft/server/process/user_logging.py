@@ -1,0 +1,104 @@
+"""
+Passes Python's `logging` to the log of `twistd`, wherever the program has set up no handler of its own.
+
+A handler on the root logger would turn a later `basicConfig` into a no-op. The level INFO on the root logger would
+change what the program's handlers get. So our handler is `logging.lastResort`, and only its loggers get INFO.
+"""
+
+from __future__ import annotations
+
+import atexit
+import functools
+import logging
+import sys
+from typing import Any
+
+from twisted.logger import Logger, LogLevel, globalLogBeginner
+
+from txraft.util.replay import replay
+from txraft.util.tracebacks import traceback_of
+
+MAX_EXCEPTION_TEXT = 10_000
+
+_LEVELS = {
+    logging.CRITICAL: LogLevel.critical,
+    logging.ERROR: LogLevel.error,
+    logging.WARNING: LogLevel.warn,
+    logging.INFO: LogLevel.info,
+}
+
+
+class _Default(int):
+    """The level of the root logger, until the program sets one."""
+
+
+@functools.cache
+def adopt_logging() -> None:
+    """Call this before the user's code is imported. It changes the whole process."""
+    effective_level, add_handler = logging.Logger.getEffectiveLevel, logging.Logger.addHandler
+
+    def getEffectiveLevel(self: logging.Logger) -> int:
+        level = effective_level(self)
+        return logging.INFO if type(level) is _Default and not self.hasHandlers() else int(level)
+
+    def addHandler(self: logging.Logger, hdlr: logging.Handler) -> None:
+        # `logging.info()` and its kin call `basicConfig` by themselves. That is no setup by the program.
+        caller = sys._getframe(1)
+        if caller.f_code.co_name == "basicConfig" and caller.f_back and caller.f_back.f_globals is vars(logging):
+            return
+        add_handler(self, hdlr)
+        # This clears the cached levels of all loggers.
+        self.setLevel(self.level)
+
+    logging.Logger.getEffectiveLevel = getEffectiveLevel  # type: ignore[method-assign]
+    logging.Logger.addHandler = addHandler  # type: ignore[method-assign]
+    logging.lastResort = _ToTwisted()
+    if logging.root.level == logging.WARNING:
+        logging.root.setLevel(_Default(logging.WARNING))
+
+
+@functools.cache
+def mark_replays() -> None:
+    """Give each record of a replay the attribute `txraft_replay`, by which the program's own handlers can filter."""
+    make = logging.getLogRecordFactory()
+
+    def make_marked(*arguments: Any, **keywords: Any) -> logging.LogRecord:
+        record = make(*arguments, **keywords)
+        if replay.is_on:
+            record.txraft_replay = True
+        return record
+
+    logging.setLogRecordFactory(make_marked)
+
+
+class _ToTwisted(logging.Handler):
+    _is_emitting = False  # With `twistd --logger`, Twisted's log may lead back here.
+
+    def emit(self, record: logging.LogRecord) -> None:
+        # A replay repeats the lines of hours within seconds. journald would then drop the server's own lines, too.
+        if self._is_emitting or (replay.is_on and record.levelno < logging.WARNING):
+            return
+        self._is_emitting = True
+        try:
+            _emit(record)
+        except Exception:
+            self.handleError(record)
+        finally:
+            self._is_emitting = False
+
+
+def _emit(record: logging.LogRecord) -> None:
+    level = next((level for least, level in _LEVELS.items() if record.levelno >= least), LogLevel.debug)
+    error = record.exc_info[1] if record.exc_info else None
+    raised = record.exc_text if error is None else traceback_of(error, limit=MAX_EXCEPTION_TEXT)
+    traceback = "\n".join(filter(None, [raised, record.stack_info]))
+    text = record.getMessage() + (traceback and f"\n{traceback}")
+    Logger(record.name).emit(level, "{text}", text=text, traceback=traceback)
+    if record.levelno >= logging.WARNING and not _is_log_open():
+        # Twisted keeps the event until it opens the log. If the start fails before that, this warning may say why.
+        atexit.register(lambda: _is_log_open() or print(text, file=sys.stderr))
+
+
+def _is_log_open() -> bool:
+    # Twisted has no public way to ask.
+    return globalLogBeginner._temporaryObserver is None

@@ -1,0 +1,158 @@
+"""
+Logs the exceptions of a typed machine that look like bugs.
+
+None of it is replicated state. It begins anew at each start, and no outcome of a call depends on it.
+"""
+
+from __future__ import annotations
+
+import dis
+import math
+import os.path
+import sys
+from collections.abc import Callable, Hashable
+from time import monotonic
+from types import CodeType, TracebackType
+
+from twisted.logger import Logger
+
+from txraft.errors import InvalidStatement
+from txraft.typed.calls.methods import error_in, error_parts
+from txraft.util import development
+from txraft.util.replay import replay
+from txraft.util.tracebacks import one_line, traceback_of
+
+PAUSE_S = 60.0
+"""The least time between two tracebacks of one bug. Each bug has its own limit, so a frequent one hides no other."""
+DEVELOPMENT_PAUSE_S = 1.0
+
+_RAISE = dis.opmap["RAISE_VARARGS"]
+_PLAIN = (str, bytes, int, float, bool, type(None))
+
+
+class BugLog:
+    """
+    The server that answers a call logs the traceback. The others log one sentence, once for each line of a command.
+
+    :ivar is_awaited: see `MachineExtras.answer_for`. None: this replica is no server's, and logs no tracebacks.
+    """
+
+    _log = Logger()
+
+    def __init__(self) -> None:
+        self.is_awaited: Callable[[int], bool] | None = None
+        self._logged: set[tuple[CodeType, int]] = set()
+        self._due_s: dict[Hashable, float] = {}
+
+    def note_command(
+        self, error: BaseException, outcome: bytes, name: str, index: int, is_rolled_back: bool, has_caller: bool
+    ) -> None:
+        """
+        Log a command's exception, unless the code has raised it on purpose.
+
+        :param error: with its traceback.
+        :param outcome: the encoded exception. Its text is used, since `str(error)` would run user code on this server
+            alone.
+        :param name: such as `Bank.transfer`.
+        :param has_caller: False for a command of the leader. No server answers it, so each logs the traceback.
+        """
+        if not (verdict := _verdict(error)):
+            return
+        line, rest = users_line(error), f", in entry {index}. {verdict}"
+        if not is_rolled_back:
+            rest += ". What the command changed before that line stays changed"
+        bug, is_awaited = _bug_in(outcome), None if replay.is_on else self.is_awaited
+        # The limit comes first, since `is_awaited` searches all waiting calls.
+        if is_awaited and self._is_due(bug) and (not has_caller or is_awaited(index)) and self.admit(bug):
+            self._warn(error, outcome, name, rest, traceback_of(error, _plain_text))
+        elif line not in self._logged and not development.is_on:
+            self._warn(error, outcome, name, f"{rest}. The server that answers the call logs the traceback")
+        self._logged.add(line)
+
+    def note_query(self, error: BaseException, outcome: bytes, name: str) -> None:
+        """Like `note_command`."""
+        if self.is_awaited is not None and (verdict := _verdict(error)) and self.admit(_bug_in(outcome)):
+            self._warn(error, outcome, name, f". {verdict}", traceback_of(error, _plain_text))
+
+    def note_child(self, outcome: bytes, seconds: float) -> None:
+        """Count the exception of a query that has run this long in a child. The child had only a copy of the limits."""
+        self.admit(_bug_in(outcome), seconds)
+
+    def admit(self, bug: Hashable, ago_s: float = 0.0) -> bool:
+        """Return whether a traceback of this bug was due `ago_s` seconds ago. If so, its next pause begins now."""
+        if is_due := self._is_due(bug, ago_s):
+            self._due_s[bug] = monotonic() + (DEVELOPMENT_PAUSE_S if development.is_on else PAUSE_S)
+        return is_due
+
+    def _is_due(self, bug: Hashable, ago_s: float = 0.0) -> bool:
+        return monotonic() - ago_s >= self._due_s.get(bug, -math.inf)
+
+    def _warn(self, error: BaseException, outcome: bytes, name: str, rest: str, traceback: str = "") -> None:
+        code, line = users_line(error)
+        self._log.warn(
+            "{name} raised {error} at {file}:{line}{rest}" + (traceback and "\n{traceback}"),
+            name=name,
+            error=one_line(error_in(outcome)),
+            file=os.path.basename(code.co_filename),
+            line=line,
+            rest=rest,
+            traceback=traceback,
+        )
+
+
+def _verdict(error: BaseException) -> str:
+    """Return why the exception is worth logging; empty if it is a deliberate refusal."""
+    if _is_bug(error):
+        return "This looks like a bug"
+    # `raise ... from error` may wrap a bug, as a decorator for retries does. But it is also a usual way to refuse.
+    is_wrapped = development.is_on and error.__cause__ is not None and _is_bug(error.__cause__)
+    return "Its cause may be a bug" if is_wrapped else ""
+
+
+def _is_bug(error: BaseException) -> bool:
+    steps = _steps(error)
+    return bool(steps) and (not _is_on_purpose(steps[-1]) or isinstance(error, AssertionError | InvalidStatement))
+
+
+def _bug_in(outcome: bytes) -> Hashable:
+    """Return what tells one bug from another: the exception's class, and its last note, which has the user's lines."""
+    try:
+        name, _, attributes = error_parts(outcome)
+        return name, str(attributes.get("__notes__", [])[-1:])
+    except (ValueError, TypeError, RecursionError):
+        return None
+
+
+def _plain_text(error: BaseException) -> str:
+    """Return about what `str` would, but run none of the user's code."""
+    show = repr if isinstance(error, KeyError) else str
+    return ", ".join(show(each) if type(each) in _PLAIN else f"<{type(each).__name__}>" for each in error.args)
+
+
+def users_line(error: BaseException) -> tuple[CodeType, int]:
+    """Return the last line of the user's code in the traceback of a caught exception, or else its last line."""
+    steps = _steps(error)
+    step = next((each for each in reversed(steps) if _is_users(each)), steps[-1])
+    return step.tb_frame.f_code, step.tb_lineno
+
+
+def _steps(error: BaseException) -> list[TracebackType]:
+    """Return the entries of the traceback, from the outermost call to the innermost."""
+    steps, step = [], error.__traceback__
+    while step is not None:
+        steps.append(step)
+        step = step.tb_next
+    return steps
+
+
+def _package(step: TracebackType) -> str:
+    return str(step.tb_frame.f_globals.get("__name__", "")).partition(".")[0]
+
+
+def _is_users(step: TracebackType) -> bool:
+    return _package(step) != "txraft" and _package(step) not in sys.stdlib_module_names
+
+
+def _is_on_purpose(step: TracebackType) -> bool:
+    """Return whether this step is a `raise` statement. One in Python's standard library doesn't count as intended."""
+    return step.tb_frame.f_code.co_code[step.tb_lasti] == _RAISE and _package(step) not in sys.stdlib_module_names
