@@ -11,7 +11,6 @@ import re
 from collections.abc import Callable
 from typing import Annotated, Any, ClassVar
 
-import attrs
 import msgspec
 import pytest
 
@@ -516,17 +515,6 @@ class NoDefault(Machine):
     since: datetime.datetime
 
 
-@attrs.define
-class Seat:
-    _guest: str = ""
-
-
-class NoAttrs(Machine):
-    """The encoding would leave out attributes that begin with `_`."""
-
-    seats: list[Seat]
-
-
 class NoCode(Machine):
     callbacks: dict[str, Callable[[], None]]
 
@@ -565,10 +553,6 @@ class Unknown(Machine):
     [
         (Empty, "Empty has neither a @command nor a @query"),
         (NoDefault, "NoDefault.since: this type has no default; write a value, or make it optional, such as `since: "),
-        (
-            NoAttrs,
-            "NoAttrs.seats: values of the type Seat can't be encoded",
-        ),
         (NoCode, "NoCode.callbacks: values of the type Callable can't be encoded"),
         (Waits, "Waits.add: write `def` instead of `async def`"),
         (Reserved, "Reserved.now: every Machine has an attribute of this name; choose another one"),

@@ -17,7 +17,7 @@ from dataclasses import dataclass, field
 from datetime import date
 from typing import Any
 from uuid import UUID, uuid4
-import msgspec
+import attr, attrs, msgspec
 from txraft import Machine, command, query
 from txraft.parts import Jobs
 
@@ -129,3 +129,21 @@ def test_it_is_refused_wherever_an_old_record_can_be(check, case):
 )
 def test_other_new_fields_are_fine(check, case):
     check(**case)
+
+
+@pytest.mark.parametrize(
+    "field",
+    [
+        "id: Any = attrs.field(factory=lambda: {})",
+        "id: Any = attrs.Factory(lambda self: (self.item, {}), takes_self=True)",
+        "id = attr.ib(factory=lambda: {})",
+        "id: Any = attrs.field()\n@id.default\ndef _id(self):\n    return {}",
+        "id: Any = None\ndef __attrs_post_init__(self):\n    self.id = {}",
+    ],
+)
+def test_the_defaults_of_a_class_of_attrs_are_checked(check, field):
+    head = "@attr.s\nclass Order:" if "attr.ib" in field else "@attrs.define\nclass Order:"
+    check(field.format("1"), head)
+    for varying in ("date.today()", "next(numbers)"):
+        with pytest.raises(WrongVersion, match=r"Order\.id is new"):
+            check(field.format(varying), head)

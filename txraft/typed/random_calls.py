@@ -17,6 +17,7 @@ import msgspec
 from msgspec import inspect as kinds
 
 from txraft.typed.calls.methods import signature_of
+from txraft.typed.values.encoding import type_info
 
 WORDS = ("ann", "bob", "cleo", "")
 TIMES = [dt.datetime(2026, 1, day, tzinfo=dt.UTC) for day in (1, 2, 3)]
@@ -37,7 +38,7 @@ MAX_DEPTH = 5
 def invent_call(method: Callable[..., Any], rng: random.Random) -> bytes:
     """Return a call of `method` with random arguments."""
     call, _ = rng.choice([*signature_of(method).calls.values()])
-    return msgspec.msgpack.encode(_invent(kinds.type_info(call), rng, 0))
+    return msgspec.msgpack.encode(_invent(type_info(call), rng, 0))
 
 
 def invent_value(kind: kinds.Type, rng: random.Random) -> Any:

@@ -53,7 +53,8 @@ class Database(Machine):
 
         :param parameters: a tuple for `?`, or a dict for `:name`. Dates, times, decimals and UUIDs become texts, and
             members of enums become their values.
-        :param into: a dataclass or a struct. Each row becomes an object of it, with a field for each column's name.
+        :param into: a dataclass, a class of attrs or a struct. Each row becomes an object of it, with a field for
+            each column's name.
         :raises ConstraintError: the statement would break a constraint.
         :raises InvalidStatement: the SQL is wrong, or not allowed here.
         :raises DatabaseError: the statement has failed for another reason, or a query has taken too long.

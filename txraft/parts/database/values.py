@@ -15,6 +15,8 @@ import msgspec
 from msgspec import inspect as kinds
 
 from txraft.errors import DatabaseError, InvalidStatement
+from txraft.typed.values.encoding import type_info
+from txraft.typed.values.stand_ins import Source, convert, has_attrs
 
 _NATIVE = frozenset([type(None), bool, int, float, str, bytes])
 _OF_THE_CALLER = (KeyError, TypeError, OverflowError, ValueError, DatabaseError)
@@ -96,6 +98,7 @@ def converted(rows: list[Any], columns: tuple[str, ...], into: Any, revision: in
 
     msgspec reads a text as Base64 for bytes, and `null` in any case as None. From revision 3 on, these are errors.
     Revision 4 allows the two texts that have no other meaning: an empty one for bytes, and JSON's `null`.
+    It also makes each class of attrs, where msgspec alone can only make the simple ones.
     """
     if len({*columns}) < len(columns):
         raise InvalidStatement(f"the columns {', '.join(columns)} don't have distinct names; use AS")
@@ -108,6 +111,8 @@ def converted(rows: list[Any], columns: tuple[str, ...], into: Any, revision: in
                     raise msgspec.ValidationError(f"`{columns[at]}` has a text, and not bytes; use CAST(… AS BLOB)")
                 if len(text) == 4 and text.lower() == "null":
                     raise msgspec.ValidationError(f"`{columns[at]}` has the text {text!r}, and not NULL")
+        if revision >= 4 and rows and _has_attrs(into):
+            return [convert(dict(zip(columns, row, strict=True)), into, Source.ROW, strict=False) for row in rows]
         return [msgspec.convert(dict(zip(columns, row, strict=True)), into, strict=False) for row in rows]
     except msgspec.ValidationError as error:
         name = getattr(into, "__name__", into)
@@ -122,7 +127,7 @@ def _misread_columns(into: Any, columns: tuple[str, ...]) -> list[tuple[int, boo
     An item has its number, whether it takes bytes, and the text that revision 4 allows.
     """
     found = []
-    records = _choices(kinds.type_info(into))
+    records = _choices(type_info(into) if _has_attrs(into) else kinds.type_info(into))
     for at, column in enumerate(columns):
         choices = [choice for record in records for field in _fields(record, column) for choice in _choices(field)]
         if any(isinstance(each, kinds.StrType | kinds.AnyType) for each in choices):
@@ -131,6 +136,15 @@ def _misread_columns(into: Any, columns: tuple[str, ...]) -> list[tuple[int, boo
         if is_binary or any(isinstance(each, kinds.NoneType) for each in choices):
             found.append((at, is_binary, "" if is_binary else None if any(map(_has_null, choices)) else "null"))
     return found
+
+
+@functools.lru_cache(maxsize=1024)
+def _has_attrs(into: Any) -> bool:
+    try:
+        return has_attrs(into)
+    except TypeError:
+        # A recursive alias does no harm in a field that no column fills, and old entries may rely on that.
+        return False
 
 
 def _has_null(kind: Any) -> bool:

@@ -35,8 +35,9 @@ import msgspec
 
 from txraft.errors import CommandFailed, DatabaseFailed, UpgradePending, reduce_error
 from txraft.typed.calls.decorators import functions_of, title_of
-from txraft.typed.calls.round_trip import require_equal
-from txraft.typed.values.encoding import LONG, MAX_DEPTH, Codec, encode_plain, exact, is_deep
+from txraft.typed.calls.round_trip import ResultCodec, may_change, require_equal, warn_of_changes
+from txraft.typed.values.encoding import LONG, MAX_DEPTH, Codec, encode_plain, is_deep
+from txraft.typed.values.stand_ins import Source
 from txraft.typed.values.types import Description, describe
 
 Method = Callable[..., Any]
@@ -86,7 +87,9 @@ def encode_call(method: Method, args: tuple[Any, ...], kwargs: dict[str, Any]) -
             kind, codec = about.calls[count + len(kwargs) if kwargs else count]
             call = encode_plain(kind(*args, **kwargs))
             if len(call) <= MAX_DEPTH or not is_deep(call):
-                codec.decode_plain(call)
+                arrived = codec.decode_plain(call)
+                if about.has_records and encode_plain(arrived) != call:
+                    warn_of_changes(_name(method), codec, call, kind(*args, **kwargs), arrived)
                 return call
         except Exception:
             pass  # Such as a default before a keyword, a long integer, or a mistake that needs a good message.
@@ -111,6 +114,8 @@ def _encode_any_call(method: Method, about: Signature, args: tuple[Any, ...], kw
     except (TypeError, ValueError) as error:
         why = re.sub(r"`\$\[(\d+)\]", lambda found: f"`{about.names[int(found[1]) - 1]}", str(error))
         raise TypeError(f"{_name(method)}: {why}") from None
+    if about.has_records and not about.equal:
+        warn_of_changes(_name(method), codec, call, kind(*args), arrived)
     if about.check is not None:
         about.check(*passed, **kwargs)
     return wrap(method, call) if call[:2] == LONG else call
@@ -155,7 +160,7 @@ def decode_call(about: Signature, kind: type[msgspec.Struct], data: bytes) -> An
 def _untyped(kind: type[msgspec.Struct], names: tuple[str, ...]) -> Codec:
     """Return the codec of a call in which these parameters accept any value."""
     types = tuple(Any if name in names else each for name, each in kind.__annotations__.items())
-    return Codec(call_type(str(kind.__struct_config__.tag), kind.__struct_fields__, types))
+    return Codec(call_type(str(kind.__struct_config__.tag), kind.__struct_fields__, types), Source.CALL)
 
 
 def fits(value: object, annotation: Any) -> bool:
@@ -420,6 +425,7 @@ class Signature:
         arguments as the method would, and `encode_plain` suffices.
     :ivar unfit: the defaults that don't fit their annotations, by parameter. Each is the `repr` of the plain value that
         arrives, since `==` would take 0 for False. See `decode_call`.
+    :ivar has_records: whether an argument may need `warn_of_changes`.
     """
 
     is_command: bool
@@ -434,6 +440,7 @@ class Signature:
     equal: str = ""
     plain_counts: frozenset[int] = frozenset()
     unfit: Mapping[str, str] = attrs.field(factory=dict)
+    has_records: bool = False
 
 
 @functools.cache
@@ -462,10 +469,11 @@ def signature_of(method: Method) -> Signature:
             tuple(parameter.name for parameter in parameters if parameter.kind is parameter.KEYWORD_ONLY),
             kinds,
             described,
-            {count: (call, Codec(call)) for count, call in calls.items()},
-            Codec(exact(types.get("return", Any), keep_ints=False)),
+            {count: (call, Codec(call, Source.CALL)) for count, call in calls.items()},
+            ResultCodec(_name(method), types.get("return", Any)),
             getattr(method, "txraft_check", None),
             getattr(method, "txraft_equal", ""),
+            has_records=may_change(kinds),
         )
         return attrs.evolve(about, plain_counts=_plain_counts(about), unfit=_unfit_defaults(about))
     except (TypeError, NameError) as error:

@@ -16,6 +16,7 @@ import msgspec
 from txraft.typed.calls.methods import Method, Parameter, decode_call, signature_of, tags_of, unwrap, wrap
 from txraft.typed.values.encoding import LONG, Codec, sorted_items
 from txraft.typed.values.records import fields_of
+from txraft.typed.values.stand_ins import opened
 from txraft.typed.values.types import Description, reads
 
 METHODS = Codec(dict[str, tuple[bool, tuple[Parameter, ...]]])
@@ -94,7 +95,7 @@ def _narrow(value: Any, old: Description, outer: dict[str, Description]) -> obje
             if any(_is_same(value.value if isinstance(value, enum.Enum) else value, each) for each in values):
                 return value
         case ["row", name, *_] if name.partition(" ")[0] == type(value).__name__:
-            return value  # Versions can't change a row.
+            return opened(value)  # Versions can't change a row.
         case ["record", name, *fields] as record:
             if isinstance(value, dict) or name.partition(" ")[0] == type(value).__name__:
                 return _narrow_record(value, fields, outer | {name: record})
@@ -111,9 +112,9 @@ def _key(key: object, old: Description, outer: dict[str, Description]) -> object
     """
     Return a dict's key if the older type has it unchanged. Without a field, it would be a dict, which isn't hashable.
     """
-    if _any.encode_exactly(_narrow(key, old, outer)) != _any.encode_exactly(key):
+    if _any.encode_exactly(_narrow(key, old, outer)) != _any.encode_exactly(opened(key)):
         raise _Unknown
-    return key
+    return opened(key)
 
 
 def _narrow_record(record: Any, fields: list[Description], outer: dict[str, Description]) -> dict[str, object]:

@@ -1,19 +1,40 @@
 """
-Lets a client refuse an argument that would arrive as another value.
+Notices arguments and results that would arrive as another value.
 
 The encoding has no types of its own for a `Decimal`, a set or a dataclass. The server restores such a value from the
 parameter's annotation. If the annotation is `Any` or another type, the value arrives as a text, a list or a dict.
+
+A record changes in two more ways. An object of a subclass loses its further fields. And the server runs the
+`__post_init__` of a dataclass or a struct a second time. Old entries must replay as they did, so both only get a
+warning. A result isn't in the log, so its `__post_init__` changes nothing.
 """
 
 from __future__ import annotations
 
 import contextlib
+import copy
 import datetime as dt
 import reprlib
-from collections.abc import Callable, Iterable
+import sys
+import warnings
+from collections.abc import Callable, Iterable, Iterator
+from decimal import Decimal
 from typing import Any, TypeVar
 
-from txraft.typed.values.records import is_record, names_of
+import msgspec
+from twisted.logger import Logger
+
+from txraft.typed.values.encoding import (
+    JSON,
+    Codec,
+    classes_in,
+    exact,
+    inner_values,
+    parts_of,
+    sorted_items,
+)
+from txraft.typed.values.records import is_record, names_of, post_init_name, post_init_of
+from txraft.typed.values.stand_ins import Source
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -76,3 +97,163 @@ def _parts(sent: Any, arrived: Any) -> Iterable[tuple[str, Any, Any]] | None:
 
 def _items(value: Any) -> Iterable[Any]:
     return value if isinstance(value, set | frozenset) else [value]
+
+
+# -- records in arguments
+
+_untyped = msgspec.msgpack.Decoder().decode
+_NUMBERS = int, float, Decimal
+_PLAIN = frozenset({type(None), bool, int, float, str, bytes})
+
+
+def may_change(kinds: Iterable[Any]) -> bool:
+    """Return whether values of these types need `warn_of_changes`."""
+    return any(is_record(each) or issubclass(each, dict) for each in classes_in(kinds))
+
+
+def warn_of_changes(title: str, codec: Codec, call: bytes, sent: Any, arrived: Any) -> None:
+    """
+    Give a `RuntimeWarning` if a record in a call loses fields, or if its `__post_init__` changes it again.
+
+    :param title: the method's name.
+    :param call: the encoded `sent`, which is a struct with the arguments. The servers decode it to `arrived`.
+    """
+    with contextlib.suppress(Exception):
+        # The bytes also differ if an `int` has become a `float`.
+        if (again := codec.encode_exactly(arrived)) == call or _untyped(again) == _untyped(call):
+            return
+    frame, level = sys._getframe(), 1
+    while frame.f_back and frame.f_globals.get("__name__", "").startswith("txraft."):
+        frame, level = frame.f_back, level + 1
+    for name in sent.__struct_fields__:
+        # The text has no values, so Python shows it once for each calling line.
+        for change in dict.fromkeys(changes(getattr(sent, name), getattr(arrived, name))):
+            warnings.warn(f"{title}({name}): {change}", RuntimeWarning, stacklevel=level)
+
+
+def changes(sent: Any, arrived: Any, blame: str = "") -> Iterator[str]:
+    """
+    Describe how the records in a value have changed by being decoded.
+
+    :param blame: the text for a difference, if a `__post_init__` around this value may have caused it.
+    """
+    kind, other = sent.__class__, arrived.__class__
+    if is_record(kind) and is_record(other):
+        own, kept = names_of(kind).values(), names_of(other).values()
+        if lost := [name for name in own if name not in kept]:
+            yield _lost_fields(kind, other, lost)
+        runs_twice = post_init_of(other) and isinstance(sent, other)
+        for name in (each for each in kept if hasattr(sent, each)):
+            why = _RUNS_TWICE.format(other.__name__, name, post_init_name(other)) if runs_twice else blame
+            yield from changes(getattr(sent, name), getattr(arrived, name, None), why)
+    elif (pairs := _pairs(sent, arrived)) is not None:
+        for one, two in pairs:
+            if blame or type(one) not in _PLAIN:
+                yield from changes(one, two, blame)
+    elif blame and _differ(sent, arrived):
+        yield blame
+    elif isinstance(sent, dict) and isinstance(arrived, dict) and sent.keys() > arrived.keys():
+        yield "a dict loses the keys that its TypedDict doesn't declare; declare them, or leave them out"
+
+
+_RUNS_TWICE = (
+    "the servers run `{2}` of {0} again, which changes {0}.{1}; let it give the same value each time, or "
+    "compute the value in a property or a classmethod"
+)
+
+
+def _lost_fields(kind: type, declared: type, names: Iterable[str]) -> str:
+    return (
+        f"{kind.__name__} arrives as {declared.__name__}, without {', '.join(names)}; convert it yourself, or "
+        f"annotate {kind.__name__}. For several classes, use a union of `msgspec.Struct` with `tag=True`"
+    )
+
+
+def _pairs(sent: Any, arrived: Any) -> Iterable[tuple[Any, Any]] | None:
+    """Return the corresponding items of two containers of one length. None for other values."""
+    if isinstance(sent, dict) and isinstance(arrived, dict) and len(sent) == len(arrived):
+        if sent.keys() == arrived.keys():
+            return ((item, arrived[key]) for key, item in sent.items())
+        return zip(sent.items(), arrived.items(), strict=True)
+    both = [each for each in (sent, arrived) if isinstance(each, list | tuple | set | frozenset)]
+    if len(both) < 2 or len(sent) != len(arrived):
+        return None
+    return zip(*(map(sorted_items, both) if any(isinstance(it, set | frozenset) for it in both) else both), strict=True)
+
+
+def _differ(sent: Any, arrived: Any) -> bool:
+    """Return whether two values differ by more than their annotation explains, which makes a `UUID` of a text."""
+    with contextlib.suppress(Exception):
+        if type(sent) is type(arrived) or sent is None or arrived is None:
+            return bool(sent != arrived) and repr(sent) != repr(arrived) and _parts(sent, arrived) != ()
+        if isinstance(sent, _NUMBERS) and isinstance(arrived, _NUMBERS):
+            return float(sent) != float(arrived)
+    return False
+
+
+# -- records in results
+
+
+class ResultCodec(Codec):
+    """
+    The codec of one method's results. The caller gets the values that the server had.
+
+    Only the server can tell a subclass from a later version of a class, so the warning of lost fields is in its log.
+    """
+
+    _log = Logger()
+    _careful: Codec | None = None
+
+    def __init__(self, title: str, kind: Any) -> None:
+        super().__init__(exact(kind, keep_ints=False))
+        self._title, self._count = title, 0
+        # `encode_exactly` decodes to choose a format, and must choose the same one in all releases.
+        self._encode = vars(self)["encode_exactly"] = copy.copy(self).encode_exactly
+        records = [*filter(is_record, classes_in([kind]))]
+        self._careful = Codec(kind, Source.RESULT) if any(map(post_init_of, records)) else None
+        if self._careful:
+            self._decode_quickly = self.decode_plain
+            self.decode_plain = self._careful.decode_plain if self._has_attrs else self._decode_checked
+        self._wider = {sub: each for each in records for sub in _wider_classes(each, each) if sub not in records}
+        # In an `Any`, a subclass keeps its fields.
+        if self._wider and not any(isinstance(each, msgspec.inspect.AnyType) for each in parts_of(kind)):
+            self.is_plain = False
+            vars(self)["encode_exactly"] = self._encode_watched
+
+    def _decode_checked(self, data: bytes) -> Any:
+        """Stand-ins are much slower, so use them only if a `__post_init__` has changed something."""
+        value = self._decode_quickly(data)
+        with contextlib.suppress(TypeError, ValueError):
+            if (again := self.encode(value)) == data or _untyped(again) == _untyped(data):
+                return value
+        assert self._careful
+        return self._careful.decode_plain(data)
+
+    def decode_exactly(self, data: bytes) -> Any:
+        value = super().decode_exactly(data)
+        return self._careful.decode_exactly(data) if self._careful and data[:1] == JSON else value
+
+    def _encode_watched(self, value: object, may_be_json: bool = True) -> bytes:
+        data = self._encode(value, may_be_json)
+        self._count += 1
+        # A search takes longer than the encoding. So search the first results, and then a sample.
+        level = [value] if self._wider and (self._count <= 100 or self._count % 101 == 0) else []
+        # An unset field must not change the outcome.
+        with contextlib.suppress(AttributeError):
+            while level:
+                for kind in self._wider.keys() & map(type, level):
+                    declared = self._wider.pop(kind)
+                    why = _lost_fields(kind, declared, sorted(names_of(kind).keys() - names_of(declared)))
+                    self._log.warn("the result of {method}: {why}", method=self._title, why=why)
+                sets = (each for each in level if isinstance(each, set | frozenset))
+                level = [*inner_values(level), *(item for each in sets for item in each)]
+        return data
+
+
+def _wider_classes(kind: type, declared: Any) -> Iterator[Any]:
+    """Yield the subclasses of `kind` that have more fields than `declared`."""
+    each: Any
+    for each in type.__subclasses__(kind):
+        if len(names_of(each)) > len(names_of(declared)):
+            yield each
+        yield from _wider_classes(each, declared)

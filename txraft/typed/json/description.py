@@ -22,6 +22,7 @@ from txraft.typed.calls.narrowing import METHODS
 from txraft.typed.json.json_values import dumps, printable, readable
 from txraft.typed.model.parts import LEADER, Part, layout_of
 from txraft.typed.state_machine import TypedStateMachine
+from txraft.typed.values.encoding import type_info
 from txraft.typed.values.generics import class_of
 from txraft.typed.versions.schemas import ActiveVersion
 
@@ -167,7 +168,7 @@ def _method(part: Part, name: str, active: tuple[Parameter, ...] | None, mark: i
         ParameterInfo(
             own.name,
             annotation,
-            kinds.type_info(annotation),
+            type_info(annotation),
             each.default is None,
             None if each.default is None else own.default,
             own.name in about.keywords,

@@ -30,6 +30,7 @@ from txraft.typed.json.json_types import (
     pattern_of,
 )
 from txraft.typed.json.json_values import NOT_FINITE, dumps, name_of
+from txraft.typed.values.encoding import type_info
 from txraft.typed.values.generics import class_of
 
 Schema = dict[str, Any]
@@ -96,7 +97,7 @@ class Schemas:
 
     def result(self, method: MethodInfo) -> Schema:
         """Return the schema of a method's result."""
-        return self._of(kinds.type_info(method.result), False)
+        return self._of(type_info(method.result), False)
 
     def _of(self, kind: Any, is_input: bool) -> Schema:
         match kind:

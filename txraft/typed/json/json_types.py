@@ -28,6 +28,7 @@ from txraft.typed.json.json_values import MAX_DIGITS, dumps, loads, name_of, pri
 from txraft.typed.values.encoding import MAX_DEPTH
 from txraft.typed.values.generics import class_of
 from txraft.typed.values.records import record_of
+from txraft.typed.values.stand_ins import Source, convert, has_attrs
 from txraft.typed.values.types import is_inexact
 from txraft.util.duplicates import DuplicateName
 
@@ -83,7 +84,7 @@ def from_json(value: object, annotation: Any, kind: kinds.Type) -> Any:
     :param kind: what `msgspec.inspect.type_info` says of the annotation.
     :raises Mismatch: the JSON doesn't fit the type.
     """
-    return _made(msgspec.convert, _read(value, kind, 1), annotation)
+    return _made(convert, _read(value, kind, 1), annotation, Source.JSON)
 
 
 def _made(make: Callable[..., Any], *arguments: Any) -> Any:
@@ -311,7 +312,7 @@ def _equal_keys(keys: Sequence[Any], kind: kinds.Type) -> Iterator[tuple[int, in
 def _converted(plain: Sequence[Any], kind: kinds.Type) -> list[Any]:
     """Convert results of `_read` to values of their type. Return an empty list if one of them is refused."""
     try:
-        return [*_made(msgspec.convert, plain, list[_annotation(kind)])]  # type: ignore[misc]
+        return [*_made(convert, plain, list[_annotation(kind)], Source.JSON)]  # type: ignore[misc]
     except Mismatch:
         return []
 
@@ -384,7 +385,7 @@ def _read_record(value: Any, kind: Any, depth: int) -> Any:
             for name, item in value.items()
         }
     )
-    if len(fields) < len(types) and not computed_fields(kind.cls) <= fields.keys():
+    if len(fields) < len(types) and not computed_fields(kind.cls) <= fields.keys() and not has_attrs(kind.cls):
         return _completed(fields, kind)
     return fields
 

@@ -18,7 +18,7 @@ from txraft.typed.calls.methods import fits, signature_of
 from txraft.typed.lint.determinism import ALLOWED, mistake_at, source_of
 from txraft.typed.model.machine import OF_ENTRY, OWN_PARTS, Machine
 from txraft.typed.model.parts import WRAPS, Part, layout_of, why_hidden
-from txraft.typed.values.encoding import classes_in, parts_of
+from txraft.typed.values.encoding import classes_in, parts_of, type_info
 from txraft.typed.values.records import RECORD, family_of, record_of
 
 _MARKS = {
@@ -159,7 +159,7 @@ def _unfit_fields(part: Part) -> Iterator[str]:
         # A `__post_init__` often replaces such a default.
         if family_of(kind) == RECORD and record_of(kind).has_post_init:
             continue
-        for field in getattr(kinds.type_info(kind), "fields", ()):
+        for field in getattr(type_info(kind), "fields", ()):
             annotation = typing.get_type_hints(kind, include_extras=True).get(field.name, Any)
             if field.default is not NODEFAULT and not fits(field.default, annotation):
                 yield (

@@ -27,7 +27,7 @@ from txraft.typed.lint.determinism import ALLOWED, outside_names
 from txraft.typed.model.parts import layout_of
 from txraft.typed.random_calls import invent_value
 from txraft.typed.snapshots.digest import Fields, digest_of
-from txraft.typed.values.encoding import classes_in, parts_of
+from txraft.typed.values.encoding import classes_in, parts_of, type_info
 from txraft.typed.values.records import (
     RECORD,
     Classes,
@@ -134,7 +134,7 @@ def _completed(kind: type, name: str, seed: int) -> Callable[[], object]:
         [record], rng = about.make(1), random.Random(seed)
         kept = [each for each in about.fields.values() if each != name]
         about.unset([record], name)
-        for field in kinds.type_info(kind).fields:  # type: ignore[attr-defined]
+        for field in type_info(kind).fields:  # type: ignore[attr-defined]
             if field.name != name:
                 about.set([record], field.name, [invent_value(field.type, rng)])
         about.set_default([record], name)

@@ -15,10 +15,12 @@ from typing import Annotated, Any
 from msgspec import inspect
 
 from txraft.typed.calls.methods import signature_of
+from txraft.typed.calls.round_trip import changes
 from txraft.typed.model.machine import OWN_PARTS, has_store, make
 from txraft.typed.model.parts import layout_of, parts_in
 from txraft.typed.model.stores import new_store, store_path
 from txraft.typed.values.encoding import Codec, inner_values, parts_of
+from txraft.typed.values.records import field_types
 from txraft.typed.values.substitutes import package_of, substitute_for
 from txraft.typed.values.types import is_inexact
 from txraft.typed.versions.schemas import types_of
@@ -56,6 +58,8 @@ def _change(value: object, codec: Codec) -> str:
     except (TypeError, ValueError):
         # The server refuses such a value when it starts, so it needs no warning.
         return ""
+    for change in changes(value, after[0]):
+        return f"in its initial value, {change}"
     while before:
         for old, new in zip(before, after, strict=False):
             # Type checkers accept an int as a float, too.
@@ -120,7 +124,7 @@ def _ignored_checks(machine: Any) -> Iterator[str]:
                     "results; use `dataclasses.dataclass`, and check the values in the command"
                 )
             elif isinstance(record, type) and hasattr(part, "fields"):
-                for field in typing.get_type_hints(record, include_extras=True).values():
+                for field in field_types(record).values():
                     yield from _ignored_limits(field)
 
 

@@ -41,6 +41,7 @@ from txraft.typed.model.stores import (
 from txraft.typed.model.timers import Timer, waking_order
 from txraft.typed.snapshots.image import image_of
 from txraft.typed.values.encoding import Codec, exact
+from txraft.typed.values.stand_ins import Source
 from txraft.typed.versions.additions import Added
 from txraft.typed.versions.migration import Lineage
 from txraft.typed.versions.run_migration import copy_as
@@ -326,7 +327,7 @@ def _call_codecs(machine: Any, *tags: str) -> tuple[Mapping[str, type], Codec, C
         kinds[tag] = call_type(tag, about.names, about.types)
     of_clients = tuple(kind for tag, kind in kinds.items() if LEADER not in tag)
     of_leader = tuple(kind for tag, kind in kinds.items() if LEADER in tag) or (_NoCall,)
-    return kinds, Codec(Union[of_clients]), Codec(Union[of_leader])  # noqa: UP007
+    return kinds, Codec(Union[of_clients], Source.CALL), Codec(Union[of_leader], Source.CALL)  # noqa: UP007
 
 
 @functools.cache

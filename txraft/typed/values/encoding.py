@@ -27,6 +27,7 @@ import msgspec
 from msgspec import inspect
 
 from txraft.typed.values.records import fields_of, is_attrs, is_record, names_of, post_init_name, post_init_of
+from txraft.typed.values.stand_ins import Source, convert, decoder, describe_original, has_attrs, opened, stand_in
 from txraft.typed.values.substitutes import substitute_for
 
 JSON = b"\xc1"
@@ -57,28 +58,31 @@ class Codec:
     :ivar decode_plain: decodes plain msgpack, for any type. It and `encode_plain` save a method call on hot paths.
     """
 
-    def __init__(self, kind: Any) -> None:
+    def __init__(self, kind: Any, source: Source = Source.STORED) -> None:
         """
         :param kind: a type as in an annotation.
+        :param source: decides which logic of a class of attrs runs when it is decoded.
         :raises TypeError: values of this type can't be encoded.
         """
         parts = parts_of(kind)
         for part in parts:
-            cls: Any = getattr(part, "cls", object)
-            # msgspec leaves out attributes of attrs classes that begin with `_`.
-            if isinstance(part, inspect.CustomType) or is_attrs(cls):
+            if isinstance(part, inspect.CustomType):
+                cls = part.cls
                 raise TypeError(f"values of the type {cls.__qualname__} can't be encoded; {substitute_for(cls)}")
         self.may_nest = any(isinstance(part, inspect.AnyType) or _contains_itself(part) for part in parts)
         self._has_sets = any(
             isinstance(part, inspect.SetType | inspect.FrozenSetType | inspect.AnyType) for part in parts
         )
-        self.is_plain = not (self._has_sets or self.may_nest)
-        self._kind = kind
-        self.decode_plain = msgspec.msgpack.Decoder(kind).decode
-        self._json = msgspec.json.Decoder(kind).decode
+        self._has_attrs = has_attrs(kind)
+        self.is_plain = not (self._has_sets or self.may_nest or self._has_attrs)
+        self._kind, self._source = kind, source
+        self.decode_plain = decoder(msgspec.msgpack, kind, source)
+        self._json = decoder(msgspec.json, kind, source)
 
     def encode(self, value: object) -> bytes:
         """:raises TypeError: a part of the value can't be encoded."""
+        if self._has_attrs:
+            value = opened(value)
         if self._has_sets:
             value = _sort_sets(value)
         try:
@@ -91,6 +95,8 @@ class Codec:
 
     def encode_exactly(self, value: object, may_be_json: bool = True) -> bytes:
         """Like `encode`, but in the format `LONG` if JSON would change the value."""
+        if self._has_attrs:
+            value = opened(value)
         if self._has_sets:
             value = _sort_sets(value)
         try:
@@ -101,7 +107,8 @@ class Codec:
             return long
         try:
             text = JSON + msgspec.json.encode(value)
-            one, other = _sort_sets(self.decode(text)), _sort_sets(self.decode_exactly(long))
+            both = self.decode(text), self.decode_exactly(long)
+            one, other = map(_sort_sets, map(opened, both) if self._has_attrs else both)
             is_same = repr(one) == repr(other) and _sort_key(one) == _sort_key(other)
         except (MemoryError, RecursionError):
             raise
@@ -127,7 +134,7 @@ class Codec:
         if data[:2] != LONG:
             return self.decode(data)
         try:
-            return msgspec.convert(_unpack(data[len(LONG) :]), self._kind, builtin_types=_BYTES)
+            return convert(_unpack(data[len(LONG) :]), self._kind, self._source, builtin_types=_BYTES)
         except _MALFORMED as error:
             raise _as_value_error(error) from None
 
@@ -141,6 +148,9 @@ class StateCodec(Codec):
     """
     Encodes and decodes whole states, as release 0.2 does. `txraft.typed.snapshots.image` has replaced this format.
     """
+
+    def __init__(self, kind: Any) -> None:
+        super().__init__(kind, Source.STATE)
 
     def _encode_long(self, value: object) -> bytes:
         return _pack_long(value)
@@ -199,11 +209,13 @@ def exact(kind: Any, keep_ints: bool = True) -> Any:
     to their first values, such as a balance of 0. And it turns an `int` into a `float` if the annotation says `float`.
     So a server would differ from the others after a restart.
 
-    Named tuples, typed dicts and numbers with a limit stay as they are.
+    Named tuples, typed dicts and numbers with a limit stay as they are. So does a type with stand-ins.
     """
+    if stand_in(kind) is not kind:
+        return kind
     if kind is float and keep_ints:
         return int | float
-    if is_record(kind) and not is_attrs(kind):
+    if is_record(kind):
         is_changed = any(
             _first_values(getattr(part, "cls", None)) or (keep_ints and isinstance(part, inspect.FloatType))
             for part in parts_of(kind)
@@ -343,10 +355,23 @@ def _encoded_fields(kind: type) -> Sequence[str]:
     return [name for name in names_of(kind).values() if not (name.startswith("_") and is_attrs(kind))]
 
 
+def type_info(kind: Any) -> inspect.Type:
+    """
+    Like `msgspec.inspect.type_info`, which can't describe each class of attrs, and overflows on a recursive alias.
+
+    :raises TypeError: msgspec can't decode the type.
+    """
+    decoded = stand_in(kind)
+    info = inspect.type_info(decoded)
+    for part in [*_parts(info, set())] if decoded is not kind else ():
+        describe_original(part)
+    return info
+
+
 def parts_of(kind: Any) -> list[inspect.Type]:
     """Return a type, and all types that it consists of."""
     try:
-        return list(_parts(inspect.type_info(kind), set()))
+        return list(_parts(type_info(kind), set()))
     except TypeError as error:
         if "more than one dataclass" in str(error):
             raise TypeError(f"{error}; make each of these classes a `msgspec.Struct` with `tag=True`") from None
@@ -402,7 +427,11 @@ def sorted_items(items: Collection[Any]) -> Collection[Any]:
     if {*map(type, items)} in ({str}, {int}, {bytes}):
         return sorted(items)
     with contextlib.suppress(TypeError, ValueError, AttributeError, RecursionError):
-        return sorted(items, key=lambda item: (_sort_key(_sort_sets(item)), type(item).__name__))
+        by_key = {(_sort_key(_sort_sets(item)), type(item).__name__): item for item in items}
+        if len(by_key) == len(items):
+            return [by_key[key] for key in sorted(by_key)]
+        # Objects of attrs may differ only in private fields.
+        return sorted(items, key=lambda item: (_sort_key(_sort_sets(opened(item))), type(item).__name__))
     # msgspec can't encode them. Any order restores an equal set.
     return items
 

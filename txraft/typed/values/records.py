@@ -193,7 +193,8 @@ class Classes:
     :param declared: the classes in the machine's annotations, beginning with the attribute's own. If several have the
         same name, the first one gets the plain name, and the next ones `Job#1` and so on.
     :param others: those of the other parts of the machine. They come last, so a new part changes no name.
-    :ivar has_attrs: whether an annotation names a class of attrs. If not, servers of release 0.5 may run the machine.
+    :ivar has_attrs: whether an annotation names a class of attrs that isn't generic. If not, servers of release 0.5 may
+        run the machine.
     """
 
     def __init__(self, machine: type, declared: Sequence[type], others: Sequence[Classes] = ()) -> None:
@@ -202,7 +203,8 @@ class Classes:
         modules = [sys.modules.get(each.__module__) for each in (*machine.__mro__, *declared)]
         self._spaces = [*{id(each): each for each in (*spaces, *map(vars, filter(None, modules)))}.values()]
         self._declared = declared
-        self.has_attrs: bool = any(map(is_attrs, declared)) or any(other.has_attrs for other in others)
+        plain = [each for each in declared if not getattr(each, "__parameters__", ())]
+        self.has_attrs: bool = any(map(is_attrs, plain)) or any(other.has_attrs for other in others)
         self._found: dict[tuple[str, str], list[type]] = {}
 
     def name_of(self, kind: type) -> str:
@@ -272,7 +274,7 @@ class Record:
         self._post_init = post_init_name(kind)
         self.has_post_init = self._post_init in members
         self._descriptors = {name for name, value in members.items() if inspect.isdatadescriptor(value)}
-        self._caches_hash = any(_HASH in _names_used(vars(base).get("__hash__")) for base in kind.__mro__)
+        self.caches_hash = any(_HASH in _names_used(vars(base).get("__hash__")) for base in kind.__mro__)
         if is_attrs(kind):
             self.is_frozen, has_eq = kind.__setattr__ is Field.__setattr__, kind.__eq__ is not object.__eq__
         else:
@@ -298,7 +300,7 @@ class Record:
             for name in self.fields.values():
                 self.set(first, name, [None])
         records: list[Any] = [*map(object.__new__, repeat(self.kind, count))]
-        if self._caches_hash:
+        if self.caches_hash:
             deque(map(object.__setattr__, records, repeat(_HASH), repeat(None)), 0)
         return records
 

@@ -7,7 +7,7 @@ Types of values as plain data, so that versions of a machine can be compared.
 | `dict[str, int]` | `["dict", "str", "int"]` |
 | an enum or a literal | `["one of", 1, 2]` |
 | `int | None` | `["|", "int", "none"]` |
-| a dataclass or a struct | `["record", "Point", ["x", "int", true]]`; false: the field has a default |
+| a record | `["record", "Point", ["x", "int", true]]`; false: the field has a default |
 | a named tuple, or a struct that is an array | `["row", ...]`, else like a record |
 | a record or a row inside of itself | its name |
 """
@@ -19,12 +19,14 @@ from typing import Any
 
 from msgspec import inspect
 
+from txraft.typed.values.encoding import type_info
+
 Description = Any
 
 
 def describe(kind: Any) -> Description:
     """Return the description of a type, as in an annotation. Equal types have equal descriptions in all processes."""
-    return _describe(inspect.type_info(kind), ())
+    return _describe(type_info(kind), ())
 
 
 def _describe(kind: Any, outer: tuple[type, ...]) -> Description:

@@ -1,0 +1,218 @@
+"""Records that would arrive with other values, and types that contain themselves."""
+
+import datetime as dt
+import math
+import sys
+import types
+from dataclasses import dataclass, field
+from decimal import Decimal
+from typing import Any, TypedDict
+
+import attrs
+import msgspec
+import pytest
+from twisted.logger import capturedLogs, formatEvent
+
+from txraft import Machine, command, query
+from txraft.parts import Jobs
+from txraft.testing import InMemory
+from txraft.typed.lint.type_warnings import surprises
+
+pytestmark = pytest.mark.filterwarnings("error::RuntimeWarning")
+BERLIN = dt.timezone(dt.timedelta(hours=1))
+
+
+@dataclass
+class Order:
+    cents: int
+
+    def __post_init__(self):
+        self.cents += 5
+
+
+class Cart(msgspec.Struct):
+    items: list[str]
+
+    def __post_init__(self):
+        self.items.append("bag")
+
+
+@dataclass
+class Tidy:
+    weight: float
+    price: Decimal = Decimal(0)
+    at: dt.datetime = dt.datetime(2030, 1, 1, tzinfo=dt.UTC)
+    tags: set[str] = field(default_factory=set)
+
+    def __post_init__(self):
+        self.at = self.at.astimezone(BERLIN)
+
+
+@dataclass(frozen=True)
+class Pet:
+    name: str
+
+
+@dataclass(frozen=True)
+class Dog(Pet):
+    breed: str
+
+
+class Cat(Pet):
+    pass
+
+
+@attrs.define
+class Seat:
+    row: int
+
+
+@attrs.define
+class Booked(Seat):
+    _guest: str
+
+
+class Options(TypedDict):
+    size: int
+
+
+def client(kind, result=None):
+    class Shop(Machine):
+        @command
+        def put(self, item: kind) -> str:
+            return repr(item)
+
+        @query
+        def get(self) -> kind:
+            return result
+
+    return InMemory(Shop).connect()
+
+
+@pytest.mark.parametrize(
+    ("kind", "value", "why"),
+    [
+        (Order, Order(100), "again, which changes Order.cents"),
+        (Order, Order(2**70), "changes Order.cents"),
+        (dict[str, list[Cart | None]], {"a": [None, Cart([])]}, "changes Cart.items"),
+        (Pet, Dog("rex", "pug"), "Dog arrives as Pet, without breed"),
+        (set[Pet], {Pet("a"), Dog("rex", "pug")}, "without breed"),
+        (dict[Pet, int], {Dog("rex", "pug"): 1}, "without breed"),
+        (list[Seat], [Booked(1, "ann")], "without _guest"),
+        (Options, {"size": 1, "color": 2}, "loses the keys"),
+    ],
+)
+def test_the_caller_is_warned_of_an_argument_that_changes(kind, value, why):
+    with pytest.warns(RuntimeWarning, match=rf"Shop.put\(item\): .*{why}") as caught:
+        client(kind).put(value)
+    assert [each.filename for each in caught] == [__file__]
+
+
+@pytest.mark.parametrize(
+    ("kind", "value"),
+    [
+        (Tidy, Tidy(1)),
+        (Tidy, Tidy(math.nan, 0.1, tags=["b", "a"])),
+        (Order, {"cents": 100}),
+        (Pet, Cat("tom")),
+        (tuple[Pet, Any], (Pet("a"), Dog("rex", "pug"))),
+    ],
+)
+def test_a_conversion_to_the_annotated_type_gets_no_warning(kind, value):
+    client(kind).put(value)
+
+
+def test_the_servers_still_run_post_init_as_for_old_entries():
+    with pytest.warns(RuntimeWarning):
+        assert client(Order).put(Order(100)) == "Order(cents=110)"
+
+
+@pytest.mark.parametrize("cents", [100, 2**70])
+def test_a_result_arrives_as_the_server_had_it(cents):
+    result = Order(cents), [Cart([])], Tidy(1.0)
+    assert repr(client(tuple[Order, list[Cart], Tidy], result).get()) == repr(result)
+
+
+def test_the_server_logs_once_that_a_result_loses_fields():
+    shop = client(list[Pet], [Cat("tom"), Dog("rex", "pug")])
+    with capturedLogs() as events:
+        assert shop.get() == shop.get() == [Pet("tom"), Pet("rex")]
+    assert sum("Shop.get: Dog arrives as Pet, without breed" in formatEvent(each) for each in events) == 1
+
+
+class Store(Machine):
+    jobs: Jobs[tuple[Order | None, Pet | None]]
+    sample: Order = Order(100)
+
+
+def test_a_payload_that_changes_is_refused_and_an_initial_value_gets_a_warning():
+    for payload in ((Order(100), None), (None, Dog("rex", "pug"))):
+        with pytest.raises(TypeError, match="would arrive as"):
+            InMemory(Store).connect().jobs.put(payload)
+    [warning] = surprises(Store)
+    assert warning.startswith("Store.sample: ") and "changes Order.cents" in warning
+
+
+SOURCE = """
+from dataclasses import dataclass
+from typing import Union
+from txraft import Machine, query
+from txraft.parts import Jobs
+{}
+@dataclass
+class Node:
+    below: Tree
+class Forest(Machine):
+    {}
+    @query
+    def size(self) -> int: ...
+"""
+
+
+def statement(text):
+    return pytest.param(text, marks=pytest.mark.skipif(sys.version_info < (3, 12), reason="needs `type`"))
+
+
+def serve(monkeypatch, alias, member):
+    monkeypatch.setitem(sys.modules, "forest", module := types.ModuleType("forest"))
+    exec(SOURCE.format(alias, member), vars(module))
+    return InMemory(module.Forest)
+
+
+@pytest.mark.parametrize(
+    "alias",
+    [
+        "Tree = dict[str, 'Tree']",
+        "Tree = Union[int, list['Tree']]",
+        "Tree = 'int | list[Tree]'",
+        statement("type Tree = int | list[Tree]"),
+        statement("type Tree = list[Twig]\ntype Twig = dict[str, Tree]"),
+        statement("type Tree[T] = list[Tree[list[T]]]"),
+    ],
+)
+@pytest.mark.parametrize(
+    ("member", "place"),
+    [
+        ("trees: Tree", "Forest.trees"),
+        ("nodes: list[Node]", "Forest.nodes: Node.below"),
+        ("jobs: Jobs[Tree]", "Forest.jobs"),
+        ("@query\n    def has(self, tree: Tree) -> bool: ...", "Forest.has"),
+        ("@query\n    def first(self) -> Tree: ...", "Forest.first"),
+    ],
+)
+def test_a_recursive_alias_is_refused_with_its_place(monkeypatch, alias, member, place):
+    with pytest.raises(TypeError, match=f"^{place}: .*the type alias .*Tree.* contains itself"):
+        serve(monkeypatch, alias, member)
+
+
+@pytest.mark.parametrize(
+    "alias",
+    [
+        "Tree = list['Node']",
+        statement("type Tree = list[Node]"),
+        statement("type Many[T] = list[T]\ntype Tree = Many[Many[int]]"),
+        statement("import attrs\n@attrs.define\nclass Leaf: up: 'Tree'\ntype Many[T] = list[T]\nTree = Many[Leaf]"),
+    ],
+)
+def test_an_alias_may_repeat_or_lead_through_a_record(monkeypatch, alias):
+    assert serve(monkeypatch, alias, "trees: Tree").machine.trees == []

@@ -1,0 +1,374 @@
+"""
+Lets msgspec encode and decode the records that it would get wrong.
+
+For a class of attrs, msgspec drops private fields, refuses a default with `takes_self`, breaks `cache_hash`, and always
+runs the validators. So msgspec never sees such a class. It decodes a *stand-in*: a class with the same fields and no
+logic. `made` then makes the user's objects, and runs as much of their logic as the value's `Source` asks for. A class
+that contains a class of attrs gets a stand-in, too. All other types go to msgspec as they are.
+"""
+
+from __future__ import annotations
+
+import collections
+import contextlib
+import copy
+import dataclasses
+import enum
+import functools
+import typing
+from collections.abc import Callable, Iterator
+from itertools import repeat
+from types import UnionType
+from typing import Annotated, Any, Literal, TypeVar, Union
+
+import msgspec
+from msgspec import UNSET
+
+from txraft.typed.values.generics import class_of, substitute
+from txraft.typed.values.records import (
+    RECORD,
+    ROW,
+    Field,
+    Record,
+    family_of,
+    field_types,
+    fields_of,
+    is_attrs,
+    is_record,
+    names_of,
+    post_init_of,
+    record_of,
+    unchanged,
+)
+
+ORIGINAL = "__txraft_original__"
+"""The attribute of a stand-in that has the annotation for which it stands."""
+
+_PLAIN = frozenset({type(None), bool, int, float, str, bytes})
+
+
+class Source(enum.Enum):
+    """
+    Where a value comes from. Only `JSON` and `ROW` are new: the other records have been through their constructor.
+
+    | source | converters | validators | `__post_init__` |
+    |---|---|---|---|
+    | `JSON` | run | run | runs |
+    | `ROW`, of a table | | run | runs |
+    | `CALL` | | run | may refuse, but changes no field that was sent |
+    | `STORED`, `STATE`, `RESULT` | | | only adds what is missing |
+
+    `STATE` keeps an `int` in a `float`. `RESULT` also has stand-ins for dataclasses and structs with `__post_init__`.
+    """
+
+    JSON, ROW, CALL, STORED, STATE, RESULT = range(6)
+
+
+# -- types
+
+
+def stand_in(kind: Any, source: Source = Source.STORED) -> Any:
+    """
+    Return the annotation that msgspec should decode. If that isn't `kind` itself, pass the values to `made`.
+
+    :raises TypeError: a type alias contains itself.
+    """
+    try:
+        hash(kind)
+    except TypeError:
+        # `Annotated` may hold anything.
+        return _stand_in.__wrapped__(kind, source) or kind
+    return _stand_in(kind, source) or kind
+
+
+@functools.lru_cache(4096)
+def _stand_in(kind: Any, source: Source) -> Any:
+    return _Rewriter(source).rewrite(kind) if _needs_stand_in(kind, source) else None
+
+
+def _needs_stand_in(kind: Any, source: Source) -> bool:
+    classes = [*_classes(kind, set(), ())]
+    if source in (Source.CALL, Source.STORED):
+        return any(is_attrs(class_of(each)) and not _is_in_old_logs(each) for each in classes)
+    return any(is_attrs(each) or (source is Source.RESULT and post_init_of(each)) for each in map(class_of, classes))
+
+
+def _is_in_old_logs(annotation: Any) -> bool:
+    """
+    Return whether entries of release 0.5 may have this class of attrs. Then msgspec must decode them as it did.
+
+    That release refused classes of attrs, but overlooked those with type arguments, such as `Box[int]`.
+    """
+    if isinstance(annotation, type) or record_of(class_of(annotation)).caches_hash:
+        return False
+    try:
+        msgspec.msgpack.Decoder(annotation)
+    except (NotImplementedError, KeyError):
+        return False
+    return True
+
+
+def has_attrs(kind: Any) -> bool:
+    """Return whether a type has a class of attrs, so that its values must be `opened`."""
+    return stand_in(kind, Source.JSON) is not kind
+
+
+def _classes(kind: Any, seen: set[type], aliases: tuple[Any, ...]) -> Iterator[Any]:
+    """Yield the classes with fields in an annotation. `aliases` are those around it, up to the nearest such class."""
+    origin, arguments = typing.get_origin(kind) or kind, typing.get_args(kind)
+    # `get_type_hints` leaves a name unresolved where it appears in its own value.
+    if isinstance(kind, typing.ForwardRef) or any(origin is each for each in aliases):
+        name = getattr(kind, "__forward_arg__", None) or origin.__name__
+        other = ", or its quotes can't be resolved" if isinstance(kind, typing.ForwardRef) else ""
+        raise TypeError(
+            f"the type alias {name} contains itself{other}; write Any for the inner {name}, or use a dataclass, which "
+            "may contain itself"
+        )
+    for each in () if origin is Literal else arguments[:1] if origin is Annotated else arguments:
+        yield from _classes(each, seen, aliases)
+    if (meaning := _meaning(origin)) is not None:
+        yield from _classes(meaning, seen, (*aliases, origin))
+    elif _has_fields(origin):
+        yield kind
+        types = {} if origin in seen else _known_types(origin)
+        seen.add(origin)
+        for name, each in types.items():
+            try:
+                yield from _classes(each, seen, ())
+            except TypeError as error:
+                raise TypeError(f"{origin.__name__}.{name}: {error}") from None
+
+
+def _known_types(kind: type) -> dict[str, Any]:
+    try:
+        return field_types(kind)
+    except (NameError, TypeError):
+        # msgspec resolves names in its own way, and reports what it can't find.
+        return {}
+
+
+def _meaning(kind: Any) -> Any:
+    """Return what a `NewType`, a `type` statement or a bound type variable stands for. None for other types."""
+    if isinstance(kind, TypeVar):
+        return None if isinstance(kind.__bound__, typing.ForwardRef) else kind.__bound__
+    if isinstance(kind, typing.NewType):
+        return kind.__supertype__
+    return kind.__value__ if type(kind).__name__ == "TypeAliasType" else None
+
+
+def _has_fields(kind: Any) -> bool:
+    if not isinstance(kind, type) or issubclass(kind, enum.Enum):
+        return False
+    return is_record(kind) or family_of(kind) == ROW or (issubclass(kind, dict) and hasattr(kind, "__total__"))
+
+
+class _Rewriter:
+    """Puts stand-ins into one annotation."""
+
+    def __init__(self, source: Source) -> None:
+        self._source = source
+        self._made: list[type] = []
+
+    def rewrite(self, kind: Any) -> Any:
+        origin, arguments = typing.get_origin(kind) or kind, typing.get_args(kind)
+        if kind is float and self._source is Source.STATE:
+            return int | float
+        if origin is Literal or not (
+            _needs_stand_in(kind, self._source) or (self._source is Source.STATE and origin is not Annotated)
+        ):
+            return kind
+        if origin is Annotated:
+            return Annotated[self.rewrite(arguments[0]), *arguments[1:]]
+        if (meaning := _meaning(origin)) is not None:
+            variables = dict(zip(getattr(origin, "__type_params__", ()), arguments, strict=False))
+            return self.rewrite(substitute(meaning, variables))
+        if _has_fields(origin):
+            return next((each for each in self._made if getattr(each, ORIGINAL) == kind), None) or self._class(kind)
+        if not (inner := tuple(map(self.rewrite, arguments))):
+            return kind
+        return (Union if origin is UnionType else origin)[inner if len(inner) > 1 else inner[0]]
+
+    def _class(self, annotation: Any) -> type:
+        types = field_types(annotation)
+        empty = self._without_types(class_of(annotation))
+        setattr(empty, ORIGINAL, annotation)
+        # Set the types after noting the class, since it may contain itself.
+        self._made.append(empty)
+        empty.__annotations__ = {name: self.rewrite(each) for name, each in types.items()}
+        return empty
+
+    def _without_types(self, kind: Any) -> type:
+        name = kind.__name__
+        if family_of(kind) == ROW:
+            return collections.namedtuple(name, kind._fields, defaults=kind._field_defaults.values())
+        if not is_record(kind):
+            empty = typing.cast(Any, typing.TypedDict)(name, {}, total=kind.__total__)
+            empty.__required_keys__ = kind.__required_keys__
+            return typing.cast(type, empty)
+        if family_of(kind) != RECORD:
+            raise TypeError(f"{name} is also an exception or a built-in value; use a class that only has fields")
+        may_compute = self._source in (Source.JSON, Source.ROW) and post_init_of(kind)
+        fields: list[Any] = [
+            (each.name, Any, UNSET) if each.has_default or (may_compute and each.is_computed) else (each.name, Any)
+            for each in fields_of(kind)
+        ]
+        # Without `eq`, each object can be a key.
+        if not issubclass(kind, msgspec.Struct):
+            return dataclasses.make_dataclass(name, fields, kw_only=True, eq=False)
+        options = {each: getattr(kind.__struct_config__, each) for each in _STRUCT_OPTIONS}
+        keys = {field: key for key, field in names_of(kind).items()}
+        return msgspec.defstruct(name, fields, kw_only=True, eq=False, rename=keys, **options)
+
+
+_STRUCT_OPTIONS = "tag", "tag_field", "array_like", "forbid_unknown_fields"
+
+
+def describe_original(part: Any) -> None:
+    """Let a type of `msgspec.inspect` have the user's class and defaults, if it describes a stand-in."""
+    if (original := getattr(getattr(part, "cls", None), ORIGINAL, None)) is None:
+        return
+    part.cls = original
+    described = {each.name: each for each in part.fields}
+    for field in fields_of(class_of(original)):
+        if field.factory or (field.has_default and field.converter):
+            described[field.name].default_factory = field.default_for
+        elif field.default is not UNSET:
+            described[field.name].default = field.default
+
+
+# -- decoding
+
+
+def convert(plain: object, kind: Any, source: Source, **options: Any) -> Any:
+    """Like `msgspec.convert`."""
+    decoded = stand_in(kind, source)
+    value = msgspec.convert(plain, decoded, **options)
+    return value if decoded is kind else made(value, source)
+
+
+def decoder(family: Any, kind: Any, source: Source) -> Callable[[bytes], Any]:
+    """Return a function that decodes values of a type. `family` is `msgspec.msgpack` or `msgspec.json`."""
+    decoded = stand_in(kind, source)
+    decode: Callable[[bytes], Any] = family.Decoder(decoded).decode
+    return decode if decoded is kind else lambda data: made(decode(data), source)
+
+
+def made(value: Any, source: Source) -> Any:
+    """
+    Return a decoded value with the user's records in the place of their stand-ins.
+
+    :raises msgspec.ValidationError: a record has refused its values with a `ValueError` or a `TypeError`.
+    """
+    kind: Any = type(value)
+    if kind in _PLAIN:
+        return value
+    if (original := getattr(kind, ORIGINAL, None)) is not None:
+        if isinstance(value, tuple):
+            return tuple.__new__(class_of(original), map(made, value, repeat(source)))
+        given = {}
+        for name in names_of(kind).values():
+            if (item := getattr(value, name)) is not UNSET:
+                given[name] = item if type(item) in _PLAIN else made(item, source)
+        return _record(original if isinstance(original, type) else class_of(original), given, source)
+    if kind is list or kind is tuple:
+        return kind(map(made, value, repeat(source)))
+    if kind is dict:
+        return dict(zip(map(made, value, repeat(source)), map(made, value.values(), repeat(source)), strict=True))
+    if (kind is set or kind is frozenset) and not _PLAIN.issuperset(map(type, value)):
+        # Stand-ins hash by their address, but all servers must refuse the same item.
+        return kind(map(made, sorted(value, key=repr), repeat(source)))
+    return value
+
+
+def _record(kind: Any, given: dict[str, Any], source: Source) -> Any:
+    about = record_of(kind)
+    if issubclass(kind, msgspec.Struct) and not about.has_post_init:
+        return kind(**given)
+    [record] = about.make(1)
+    try:
+        about.pre_init(record)
+        for field in fields_of(kind):
+            if field.name in given:
+                value = given[field.name]
+                about.set_one(record, field.name, _converted(field, value, record) if source is Source.JSON else value)
+            elif field.has_default:
+                about.set_one(record, field.name, field.default_for(record))
+        for field in about.validated if source in _CHECKED else ():
+            field.validate(record)
+        if about.has_post_init:
+            _finish(about, record, given, source)
+    except (ValueError, TypeError) as error:
+        # The further arguments of attrs' own errors have addresses, which differ between servers.
+        raise msgspec.ValidationError(str(error.args[0]) if error.args else type(error).__name__) from None
+    return record
+
+
+_CHECKED = Source.CALL, Source.JSON, Source.ROW
+
+
+def _converted(field: Field, value: object, record: object) -> object:
+    # The value has the field's type already. A converter such as `date.fromisoformat` only takes another type.
+    with contextlib.suppress(TypeError, AttributeError):
+        return field.converted(value, record)
+    return value
+
+
+def _finish(about: Record, record: Any, given: dict[str, Any], source: Source) -> None:
+    if source in (Source.JSON, Source.ROW):
+        about.post_init(record)
+        for name in about.fields.values():
+            if not hasattr(record, name):
+                raise ValueError(f"Object missing required field {name}, which its class doesn't set")
+        return
+    with unchanged([(about, [record], [*given])]):
+        with contextlib.nullcontext() if source is Source.CALL else contextlib.suppress(Exception):
+            about.post_init(record)
+        assigned = {name: getattr(record, name, UNSET) for name in given} if source is Source.RESULT else {}
+    for name, value in assigned.items():
+        if value is not given[name] and _is_other_form(value, given[name]):
+            about.set_one(record, name, value)
+
+
+def _is_other_form(new: object, old: object) -> bool:
+    """Return whether `__post_init__` has only brought back what the encoding loses, such as a time zone or a tuple."""
+    try:
+        if isinstance(new, set | frozenset) and isinstance(old, list):
+            return new == {*old}
+        return new == old or msgspec.msgpack.encode(new) == msgspec.msgpack.encode(old)
+    except (TypeError, ValueError, ArithmeticError):
+        return type(new) is not type(old)
+
+
+# -- encoding
+
+
+def opened(value: Any) -> Any:
+    """Return a value of which msgspec encodes each field, also the private ones of attrs."""
+    kind: Any = type(value)
+    if kind in _PLAIN:
+        return value
+    if _family_of(kind) != RECORD:
+        if isinstance(value, dict):
+            return dict(zip(map(opened, value), map(opened, value.values()), strict=True))
+        if isinstance(value, list | tuple):
+            return tuple(map(opened, value))
+        return frozenset(map(opened, value)) if isinstance(value, set | frozenset) else value
+    fields = {}
+    for name in names_of(kind).values():
+        if (item := getattr(value, name, UNSET)) is not UNSET:
+            fields[name] = item if type(item) in _PLAIN else opened(item)
+    if not isinstance(value, msgspec.Struct):
+        return _carrier(*fields)(*fields.values())
+    value = copy.copy(value)
+    for name, item in fields.items():
+        msgspec.structs.force_setattr(value, name, item)
+    return value
+
+
+_family_of = functools.cache(family_of)
+
+
+@functools.cache
+def _carrier(*names: str) -> type:
+    """Return a class that encodes like a dict, and whose objects can be keys."""
+    return dataclasses.make_dataclass("Record", names, eq=False)
