@@ -197,7 +197,7 @@ class Shop(Machine):
 
     @query
     def rows(self) -> list[Order]:
-        return self.db.rows("SELECT 100 AS cents", into=Order)
+        return self.db.execute("SELECT 100 AS cents", into=Order)
 
 
 def test_parts_and_initial_values_take_classes_of_attrs():

@@ -1,6 +1,7 @@
 """Records that would arrive with other values, and types that contain themselves."""
 
 import datetime as dt
+import enum
 import math
 import sys
 import types
@@ -17,6 +18,7 @@ from txraft import Machine, command, query
 from txraft.parts import Jobs
 from txraft.testing import InMemory
 from txraft.typed.lint.type_warnings import surprises
+from txraft.typed.snapshots.image import Image, Reader
 
 pytestmark = pytest.mark.filterwarnings("error::RuntimeWarning")
 BERLIN = dt.timezone(dt.timedelta(hours=1))
@@ -131,6 +133,27 @@ def test_the_servers_still_run_post_init_as_for_old_entries():
 def test_a_result_arrives_as_the_server_had_it(cents):
     result = Order(cents), [Cart([])], Tidy(1.0)
     assert repr(client(tuple[Order, list[Cart], Tidy], result).get()) == repr(result)
+
+
+@dataclass
+class Problem(Exception):
+    code: int
+
+    def __post_init__(self):
+        self.code += 1
+
+
+def test_a_result_that_can_have_no_stand_in_still_arrives():
+    assert type(client(Problem, Problem(1)).get()) is Problem
+
+
+def test_a_restore_that_converts_an_attribute_keeps_its_records():
+    before, after = (enum.Enum(name, "RED") for name in ("Color", "Colour"))
+    old, new = (Image(Machine, {"a": tuple[each, Order, Tidy]}, []) for each in (before, after))
+    reader = Reader(new, is_upgrade=True)
+    for chunk in old.write({"a": (before.RED, Order(100), Tidy(1))}):
+        reader.add(chunk)
+    assert repr(reader.finish()["a"]) == repr((after.RED, Order(100), Tidy(1)))
 
 
 def test_the_server_logs_once_that_a_result_loses_fields():

@@ -28,13 +28,14 @@ from txraft.typed.values.encoding import (
     JSON,
     Codec,
     classes_in,
+    decode_unchanged,
     exact,
     inner_values,
     parts_of,
     sorted_items,
 )
 from txraft.typed.values.records import is_record, names_of, post_init_name, post_init_of
-from txraft.typed.values.stand_ins import Source
+from txraft.typed.values.stand_ins import Source, has_attrs
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -202,18 +203,21 @@ class ResultCodec(Codec):
     """
 
     _log = Logger()
-    _careful: Codec | None = None
+    _has_post_init = False
 
     def __init__(self, title: str, kind: Any) -> None:
-        super().__init__(exact(kind, keep_ints=False))
+        if has_attrs(kind):
+            super().__init__(kind, Source.RESULT)
+        else:
+            super().__init__(exact(kind, keep_ints=False))
         self._title, self._count = title, 0
         # `encode_exactly` decodes to choose a format, and must choose the same one in all releases.
         self._encode = vars(self)["encode_exactly"] = copy.copy(self).encode_exactly
         records = [*filter(is_record, classes_in([kind]))]
-        self._careful = Codec(kind, Source.RESULT) if any(map(post_init_of, records)) else None
-        if self._careful:
-            self._decode_quickly = self.decode_plain
-            self.decode_plain = self._careful.decode_plain if self._has_attrs else self._decode_checked
+        self._has_post_init = any(map(post_init_of, records)) and not self._has_attrs
+        if self._has_post_init:
+            self._annotation, self._decode_quickly = kind, self.decode_plain
+            self.decode_plain = self._decode_checked
         self._wider = {sub: each for each in records for sub in _wider_classes(each, each) if sub not in records}
         # In an `Any`, a subclass keeps its fields.
         if self._wider and not any(isinstance(each, msgspec.inspect.AnyType) for each in parts_of(kind)):
@@ -226,12 +230,12 @@ class ResultCodec(Codec):
         with contextlib.suppress(TypeError, ValueError):
             if (again := self.encode(value)) == data or _untyped(again) == _untyped(data):
                 return value
-        assert self._careful
-        return self._careful.decode_plain(data)
+        return decode_unchanged(data, self._annotation, Source.RESULT, value)
 
     def decode_exactly(self, data: bytes) -> Any:
         value = super().decode_exactly(data)
-        return self._careful.decode_exactly(data) if self._careful and data[:1] == JSON else value
+        is_unchecked = self._has_post_init and data[:1] == JSON
+        return decode_unchanged(data, self._annotation, Source.RESULT, value) if is_unchecked else value
 
     def _encode_watched(self, value: object, may_be_json: bool = True) -> bytes:
         data = self._encode(value, may_be_json)

@@ -58,8 +58,7 @@ def _change(value: object, codec: Codec) -> str:
     except (TypeError, ValueError):
         # The server refuses such a value when it starts, so it needs no warning.
         return ""
-    for change in changes(value, after[0]):
-        return f"in its initial value, {change}"
+    [decoded] = after
     while before:
         for old, new in zip(before, after, strict=False):
             # Type checkers accept an int as a float, too.
@@ -71,7 +70,7 @@ def _change(value: object, codec: Codec) -> str:
             if isinstance(old, dt.datetime) and old.utcoffset() != typing.cast(dt.datetime, new).utcoffset():
                 return f"its initial value loses the time zone {old.tzinfo}; write it in UTC"
         before, after = _inner(before), _inner(after)
-    return ""
+    return next((f"in its initial value, {change}" for change in changes(value, decoded)), "")
 
 
 def _inner(values: list[Any]) -> list[Any]:

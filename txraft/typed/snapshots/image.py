@@ -48,7 +48,7 @@ from msgspec import inspect
 
 from txraft.typed.model.parts import layout_of
 from txraft.typed.snapshots.digest import Fields, Progress
-from txraft.typed.values.encoding import StateCodec, classes_in, exact, parts_of, sorted_items
+from txraft.typed.values.encoding import StateCodec, classes_in, decode_unchanged, exact, parts_of, sorted_items
 from txraft.typed.values.records import (
     ENUM,
     RECORD,
@@ -61,6 +61,7 @@ from txraft.typed.values.records import (
     is_attrs,
     record_of,
 )
+from txraft.typed.values.stand_ins import Source
 from txraft.typed.versions.schemas import types_in
 
 CHUNK_BYTES = 1 << 20
@@ -453,12 +454,14 @@ class Reader:
     Makes a state from chunks, one chunk at a time.
 
     :param is_upgrade: the snapshot is of an earlier version of the class. So `__post_init__` may have more to add.
+    :param is_migration: the log has the digest of the outcome, so it must be that of earlier releases. There, a
+        `__post_init__` may change an attribute that is converted to a new type.
     :ivar has_added_fields: whether a record has got a field that the writer's class lacked.
     """
 
-    def __init__(self, image: Image, is_upgrade: bool = False) -> None:
+    def __init__(self, image: Image, is_upgrade: bool = False, is_migration: bool = False) -> None:
         self._image = image
-        self._is_upgrade = is_upgrade
+        self._is_upgrade, self._is_migration = is_upgrade, is_migration
         self.has_added_fields = False
         self._data = bytearray()
         self._state: dict[str, Any] | None = None
@@ -514,7 +517,9 @@ class Reader:
         complete_all(self._incomplete)
         for name in converted:
             codec = StateCodec(exact(self._image.types[name]))
-            state[name] = codec.decode(codec.encode(state[name]))
+            state[name] = codec.decode(data := codec.encode(state[name]))
+            if not self._is_migration:
+                state[name] = decode_unchanged(data, self._image.types[name], Source.SNAPSHOT, state[name])
         self._state = state
         yield
         raise ValueError("the snapshot goes on after its end")

@@ -139,6 +139,22 @@ class Codec:
             raise _as_value_error(error) from None
 
 
+def decode_unchanged(data: bytes, kind: Any, source: Source, decoded: object) -> Any:
+    """
+    Decode a value again, so that no `__post_init__` changes its fields.
+
+    :param decoded: what msgspec has made of `data`. It stays the answer if the type needs no stand-ins, or can't have
+        them, like a dataclass whose field is a property.
+    """
+    with contextlib.suppress(TypeError, ValueError, KeyError, NameError):
+        if stand_in(kind, source) is not kind:
+            return _codec_of(kind, source).decode_exactly(data)
+    return decoded
+
+
+_codec_of = functools.lru_cache(1024)(Codec)
+
+
 def _as_value_error(error: Exception) -> ValueError:
     """Before msgspec 0.21, its errors were no `ValueError`."""
     return error if isinstance(error, ValueError) else ValueError(str(error))

@@ -173,7 +173,8 @@ def field_types(annotation: Any) -> dict[str, Any]:
 
     :raises NameError: a type isn't defined.
     """
-    kind, arguments, found = class_of(annotation), arguments_of(annotation), {}
+    kind, arguments = class_of(annotation), arguments_of(annotation)
+    found: dict[str, Any] = {}
     for base in reversed(kind.__mro__):
         # `attr.ib(type=int)` leaves no annotation.
         own = {it.name: it.type for it in vars(base).get("__attrs_attrs__", ()) if it.type and not it.inherited}
@@ -342,11 +343,11 @@ class Record:
             deque(map(object.__setattr__, records, repeat(name), values), 0)
 
     def set_one(self, record: object, name: str, value: object) -> None:
-        """Like `set`, but faster for one object."""
+        """Give one object an attribute. Like a constructor, and unlike `set`, this calls the setter of a property."""
         if name in self.slots:
             self.slots[name].__set__(record, value)
         else:
-            self.set([record], name, [value])
+            object.__setattr__(record, name, value)
 
     def has_default(self, name: str) -> bool:
         """Return whether a field has a default."""

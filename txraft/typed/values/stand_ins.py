@@ -56,12 +56,20 @@ class Source(enum.Enum):
     | `JSON` | run | run | runs |
     | `ROW`, of a table | | run | runs |
     | `CALL` | | run | may refuse, but changes no field that was sent |
-    | `STORED`, `STATE`, `RESULT` | | | only adds what is missing |
+    | the others | | | only adds what is missing |
 
-    `STATE` keeps an `int` in a `float`. `RESULT` also has stand-ins for dataclasses and structs with `__post_init__`.
+    `STORED` is the default, as for initial values. `STATE` is a whole attribute that gets another type, and `SNAPSHOT`
+    is that at a restore.
     """
 
-    JSON, ROW, CALL, STORED, STATE, RESULT = range(6)
+    JSON, ROW, CALL, RESULT, STORED, STATE, SNAPSHOT = range(7)
+
+
+_CHECKED = Source.CALL, Source.JSON, Source.ROW
+_KEEPS_INTS = Source.STATE, Source.SNAPSHOT
+"""Here, an `int` stays one even if the annotation says `float`."""
+_NOT_REPLAYED = Source.RESULT, Source.SNAPSHOT
+"""No old entry depends on these. So dataclasses and structs with a `__post_init__` get stand-ins, too."""
 
 
 # -- types
@@ -90,7 +98,7 @@ def _needs_stand_in(kind: Any, source: Source) -> bool:
     classes = [*_classes(kind, set(), ())]
     if source in (Source.CALL, Source.STORED):
         return any(is_attrs(class_of(each)) and not _is_in_old_logs(each) for each in classes)
-    return any(is_attrs(each) or (source is Source.RESULT and post_init_of(each)) for each in map(class_of, classes))
+    return any(is_attrs(each) or (source in _NOT_REPLAYED and post_init_of(each)) for each in map(class_of, classes))
 
 
 def _is_in_old_logs(annotation: Any) -> bool:
@@ -171,10 +179,10 @@ class _Rewriter:
 
     def rewrite(self, kind: Any) -> Any:
         origin, arguments = typing.get_origin(kind) or kind, typing.get_args(kind)
-        if kind is float and self._source is Source.STATE:
+        if kind is float and self._source in _KEEPS_INTS:
             return int | float
         if origin is Literal or not (
-            _needs_stand_in(kind, self._source) or (self._source is Source.STATE and origin is not Annotated)
+            _needs_stand_in(kind, self._source) or (self._source in _KEEPS_INTS and origin is not Annotated)
         ):
             return kind
         if origin is Annotated:
@@ -303,9 +311,6 @@ def _record(kind: Any, given: dict[str, Any], source: Source) -> Any:
     return record
 
 
-_CHECKED = Source.CALL, Source.JSON, Source.ROW
-
-
 def _converted(field: Field, value: object, record: object) -> object:
     # The value has the field's type already. A converter such as `date.fromisoformat` only takes another type.
     with contextlib.suppress(TypeError, AttributeError):
@@ -323,7 +328,7 @@ def _finish(about: Record, record: Any, given: dict[str, Any], source: Source) -
     with unchanged([(about, [record], [*given])]):
         with contextlib.nullcontext() if source is Source.CALL else contextlib.suppress(Exception):
             about.post_init(record)
-        assigned = {name: getattr(record, name, UNSET) for name in given} if source is Source.RESULT else {}
+        assigned = {name: getattr(record, name, UNSET) for name in given} if source in _NOT_REPLAYED else {}
     for name, value in assigned.items():
         if value is not given[name] and _is_other_form(value, given[name]):
             about.set_one(record, name, value)
