@@ -25,7 +25,7 @@ from txraft.user_code.loaded import STARTED_NS, globals_of, note_of
 _SCALARS = (bool, int, float, complex, str, bytes, decimal.Decimal, dt.date, dt.timedelta)
 _MAX_DEPTH = 8
 _WITH_OPERAND = {*dis.hasconst, *dis.hasname, *dis.haslocal, *dis.hasfree}
-_OPERATIONS = ("UNARY_", "BINARY_", "BUILD_", "CALL", "FORMAT_", "CONVERT_", "UNPACK_")
+_OPERATIONS = ("UNARY_", "BINARY_", "BUILD_", "CALL", "FORMAT_", "CONVERT_", "UNPACK_", "LOAD_SMALL_INT")
 
 
 def why_stale(module: Module) -> str:

@@ -217,6 +217,8 @@ def _methods(machine: type[Machine]) -> list[Any]:
     return [
         method
         for name, method in inspect.getmembers(machine, callable)
+        # From Python 3.14 on, a class keeps its annotations in a function.
+        if name not in ("__annotate__", "__annotate_func__")
         if inspect.isfunction(method)
         or (getattr(undecorated(method), "__name__", "") == name and not inspect.ismethod(method))
     ]
