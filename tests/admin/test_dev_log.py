@@ -2,6 +2,7 @@
 
 import pytest
 
+from txraft.admin.cli import dev_log
 from txraft.admin.cli.dev_log import ServerLogs
 
 NODE, VERDICT = "txraft.node.node.RaftNode", "txraft.monitoring.monitor.Monitor"
@@ -73,3 +74,21 @@ def test_a_line_that_is_no_event_is_shown_also_without_a_file(shown, tmp_path):
 def test_verbose_shows_each_line_at_once(shown, tmp_path):
     ServerLogs({"n1": str(tmp_path / "n1")}, shown.append, is_verbose=True).add("n1", event(NODE, "info", "follower"))
     assert shown == ["n1| " + event(NODE, "info", "follower")]
+
+
+def test_the_programs_own_format_is_shown_once_and_a_replay_never(logs, shown):
+    logs.release(is_serving=True)
+    logs.add("n1", "2026-12-26 16:07:00,998 INFO paid")
+    logs.add("n2", "2026-12-26 16:07:01,003 INFO paid")
+    logs.add("n1", event("my bank", "warn", "(replay) overdrawn"))
+    logs.add("n1", "\tby 5")
+    assert shown == ["n1| 2026-12-26 16:07:00,998 INFO paid"]
+
+
+@pytest.mark.parametrize(("source", "count"), [("bank", 2), ("txraft.typed.bugs.BugLog", 2), (NODE, 1)])
+def test_a_later_query_at_another_server_is_no_copy(logs, shown, monkeypatch, source, count):
+    monkeypatch.setattr(dev_log, "monotonic", iter([0, dev_log.COPIES_S + 1]).__next__)
+    logs.release(is_serving=True)
+    for name in ("n1", "n2"):
+        logs.add(name, event(source, "warn", "no such account"))
+    assert len(shown) == count

@@ -6,13 +6,21 @@ import collections
 import contextlib
 import re
 from collections.abc import Callable, Mapping
+from time import monotonic
+
+from txraft.util.replay import MARK
 
 FILE = "server.log"
 """Name of the file beside each server's raft.conf."""
 MAX_MESSAGES = 1000
 """So many messages are remembered, to recognize their copies from other servers, or kept back during the start."""
+COPIES_S = 5.0
+"""After this time, the same line of the program is no copy. A query runs on one server, and the next on another."""
 
-_EVENT = re.compile(r"\d{4}-\d\d-\d\dT(?P<time>\S{8})\S* \[(?P<source>\S*)#(?P<level>[a-z]+)\] (?P<text>.*)", re.DOTALL)
+_EVENT = re.compile(r"\d{4}-\d\d-\d\dT(?P<time>\S{8})\S* \[(?P<source>.*?)#(?P<level>[a-z]+)\] (?P<text>.*)", re.DOTALL)
+_TIME = re.compile(r"\d\d:\d\d:\d\d([.,]\d+)?")
+_OURS = ("txraft.", "twisted.", "-")
+_BUGS = "txraft.typed.bugs."
 _VERDICT = "txraft.monitoring.monitor."
 _LINKS = "txraft.net.connections"
 _LEADERSHIP = "txraft.node.leadership."
@@ -39,7 +47,8 @@ class ServerLogs:
         self._held: collections.deque[str] | None = collections.deque(maxlen=MAX_MESSAGES)
         self._is_serving = False
         self._health = "Healthy"  # The first word of the last verdict that was shown.
-        self._counts: dict[str, collections.Counter[str]] = {}  # How often each server has logged a message.
+        # When a message was last logged, and how often by each server.
+        self._counts: dict[str, tuple[float, collections.Counter[str]]] = {}
         self._shows_rest: dict[str, bool] = {}  # For the further lines of each server's last event, as a traceback.
 
     def add(self, name: str, line: str) -> None:
@@ -65,12 +74,15 @@ class ServerLogs:
     def _shown(self, name: str, line: str) -> str | None:
         event = _EVENT.fullmatch(line)
         if event is None:
-            return None if line.startswith("\t") and not self._shows_rest.get(name, True) else line
+            if line.startswith("\t"):
+                return line if self._shows_rest.get(name, True) else None
+            # The program's own log handlers write such lines.
+            return line if not self._is_serving or self._is_first(name, "", line) else None
         source, level, text = event["source"], event["level"], event["text"]
         if source.startswith(_VERDICT) and level != "critical":
             self._shows_rest[name] = self._is_news(text)
         else:
-            self._shows_rest[name] = self._matters(source, level, text) and self._is_first(name, text)
+            self._shows_rest[name] = self._matters(source, level, text) and self._is_first(name, source, text)
         if not self._shows_rest[name]:
             return None
         # twistd gives all that a program writes to stderr the level of an error. A recovery has the level of a warning,
@@ -87,19 +99,26 @@ class ServerLogs:
         return True
 
     def _matters(self, source: str, level: str, text: str) -> bool:
+        if text.startswith(MARK):
+            return False
         if source == _LINKS and level == "warn":
             # Links come and go with the servers. The verdict says if one is missing for long.
             return False
         if source.startswith(_LEADERSHIP) and level == "warn":
             # When all servers stop, the last leader finds no successor.
             return self._is_serving
-        if level in _LEVELS or source == _MIGRATIONS or not source.startswith(("txraft.", "twisted.", "-")):
+        if level in _LEVELS or source == _MIGRATIONS or not source.startswith(_OURS):
             return True
         return self._is_serving and text.startswith(_NEW_LEADER)
 
-    def _is_first(self, name: str, text: str) -> bool:
-        """Count a message. Return whether no other server has logged it as often."""
-        counts = self._counts[text] = self._counts.pop(text, collections.Counter())
+    def _is_first(self, name: str, source: str, text: str) -> bool:
+        """Count a message. Return whether no other server has logged it as often, apart from a time in it."""
+        text, now_s = _TIME.sub("", text), monotonic()
+        last_s, counts = self._counts.pop(text, (now_s, collections.Counter()))
+        is_of_program = source.startswith(_BUGS) or not source.startswith(_OURS)
+        if is_of_program and self._is_serving and now_s - last_s > COPIES_S:
+            counts.clear()
+        self._counts[text] = now_s, counts
         if len(self._counts) > MAX_MESSAGES:
             del self._counts[next(iter(self._counts))]
         most = max(counts.values(), default=0)
