@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import gc
+import io
+import logging
 import os
 import signal
 import socket
+import sys
 import tempfile
 import threading
 import time
@@ -17,12 +20,14 @@ import pytest
 from twisted.internet import reactor as installed_reactor
 from twisted.internet.defer import CancelledError
 from twisted.internet.task import LoopingCall, deferLater
+from twisted.logger import Logger, capturedLogs, formatEvent
 from twisted.trial.unittest import TestCase
 from zope.interface.verify import verifyObject
 
 from tests.support.processes import children
 from txraft.errors import ChildFailed
-from txraft.node.forking import Forker, IForker, has_children
+from txraft.node import child_output
+from txraft.node.forking import Bounded, Forker, IForker, has_children
 
 reactor: Any = installed_reactor
 
@@ -98,7 +103,7 @@ class ForkerTests(TestCase):
             await Forker(reactor, silence_s=0.5).run(lambda alive: lock.acquire() or None)
 
     async def test_a_limit_of_a_billion_open_files_does_not_delay_a_child(self) -> None:
-        """Containers often have it. Without close_range(), as on Alpine, Python closes each number by itself."""
+        """Containers often have it. Without close_range(), as on Alpine, each number takes a system call."""
         self.patch(os, "sysconf", lambda name: 1 << 30)
         self.patch(os, "closerange", lambda first, stop: None if stop - first < 1 << 20 else os._exit(1))
         await self.forker.run(lambda alive: None)
@@ -174,3 +179,57 @@ class ForkerTests(TestCase):
             signal.signal(signal.SIGUSR2, old)
         self.assertFalse(self.path.exists())
         self.assertEqual(signal.pthread_sigmask(signal.SIG_BLOCK, ()), set())
+
+    async def test_a_write_to_a_file_of_the_parent_lands_in_no_file_or_pipe_of_the_child(self) -> None:
+        held = self.path.with_name("held").open("w+b", buffering=0)
+
+        def job(alive: Callable[[], None]) -> bytes:
+            for _ in range(held.fileno()):
+                os.open(self.path, os.O_WRONLY | os.O_CREAT)
+            held.write(b"the user's")
+            self.assertRaises(OSError, held.read)
+            return b"done"
+
+        with held:
+            self.assertEqual((await self.forker.run(job), self.path.read_bytes()), (b"done", b""))
+
+    async def test_the_parent_prints_and_logs_for_a_child_even_if_that_fails(self) -> None:
+        def job(alive: Callable[[], None]) -> None:
+            log.warning("%s%%", 5, extra={"path": Path("p")}, exc_info=KeyError(7))
+            Logger("plugin").warn("{text}", text="{x}")
+            print("one\nunfinished", end="")
+            raise ValueError("late")
+
+        log, handler = logging.getLogger(self.id()), logging.FileHandler(self.path)
+        handler.setFormatter(logging.Formatter("%(levelname)s %(funcName)s %(path)s %(message)s"))
+        self.patch(log, "handlers", [handler])
+        self.patch(sys, "stdout", printed := io.StringIO())
+        with capturedLogs() as events, self.assertRaisesRegex(ChildFailed, "^ValueError: late$"):
+            await self.forker.run(job)
+        handler.close()
+        self.assertEqual(self.path.read_text(), "WARNING job p 5%\nKeyError: 7\n")
+        self.assertEqual(printed.getvalue(), "one\nunfinished\n")
+        self.assertEqual([formatEvent(each) for each in events if each["log_namespace"] == "plugin"], ["{x}"])
+
+    async def test_long_output_arrives_whole_between_signs_of_life_up_to_a_limit(self) -> None:
+        def work() -> bytes:
+            signal.setitimer(signal.ITIMER_REAL, 0.001, 0.001)
+            print(line * 5)
+            return b"done"
+
+        line = "!>?" * 300_000 + "\n"
+        self.patch(child_output, "MAX_MESSAGES", 3)
+        self.patch(sys, "stdout", printed := io.StringIO())
+        with capturedLogs() as events:
+            self.assertEqual(await self.forker.run(Bounded(work, 1 << 30)), b"done")
+        self.assertTrue(printed.getvalue() == line * 3)
+        self.assertEqual(sum("the rest is left out" in formatEvent(each) for each in events), 1)
+
+    async def test_an_endless_loop_that_prints_is_killed(self) -> None:
+        def job(alive: Callable[[], None]) -> None:
+            while True:
+                print("again")
+                time.sleep(0.03)
+
+        with self.assertRaisesRegex(ChildFailed, "^killed: silent"):
+            await Forker(reactor, silence_s=0.2).run(job)

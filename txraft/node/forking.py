@@ -18,6 +18,7 @@ import os
 import resource
 import select
 import signal
+import sys
 import threading
 import warnings
 from collections.abc import Callable, Collection
@@ -233,9 +234,9 @@ def _keep_only(kept: Collection[int]) -> None:
 def _open_descriptors() -> set[int]:
     try:
         # To try all numbers up to the limit could take minutes.
-        return {*filter(_is_open, map(int, os.listdir("/proc/self/fd")))}
+        return {*filter(_is_open, map(int, os.listdir("/dev/fd" if sys.platform == "darwin" else "/proc/self/fd")))}
     except OSError:
-        # Only Linux has this directory.
+        # Other systems have no complete list.
         return {*filter(_is_open, range(os.sysconf("SC_OPEN_MAX")))}
 
 

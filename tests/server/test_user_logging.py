@@ -1,0 +1,43 @@
+"""Python's `logging` beside the log of `twistd`. Each case needs a process, since the setup is global."""
+
+import sys
+
+import pytest
+
+from tests.support.processes import run
+
+PROGRAM = """
+import logging, logging.config, sys
+from twisted.logger import globalLogBeginner, textFileLogObserver
+from txraft.server.process.user_logging import adopt_logging
+adopt_logging()
+log = logging.getLogger("bank")
+log.info("{early}")
+logging.warning("root")
+%s
+globalLogBeginner.beginLoggingTo([textFileLogObserver(sys.stdout, None)], redirectStandardIO=False)
+log.debug("d"), log.info("i"), log.warning("w")
+"""
+HANDLER = {"version": 1, "disable_existing_loggers": False, "handlers": {"h": {"class": "logging.StreamHandler"}}}
+
+
+@pytest.mark.parametrize(
+    ("setup", "ours", "own"),
+    [
+        ("", "[bank#info] i [bank#warn] w", ""),
+        ("log.setLevel('DEBUG')", "[bank#debug] d [bank#info] i [bank#warn] w", ""),
+        ("logging.root.setLevel('WARNING')", "[bank#warn] w", ""),
+        ("logging.basicConfig()", "", "WARNING:bank:w"),
+        ("log.addHandler(logging.StreamHandler())", "", "w"),
+        (f"logging.config.dictConfig({HANDLER | {'root': {'handlers': ['h'], 'level': 'INFO'}}})", "", "i w"),
+    ],
+    ids=["none", "debug", "warning", "basicConfig", "handler", "dictConfig"],
+)
+def test_the_servers_log_gets_what_no_handler_of_the_program_gets(tmp_path, setup, ours, own):
+    done = run([sys.executable, "-c", PROGRAM % setup], tmp_path)
+    assert done.stderr.split() == own.split()
+    assert done.stdout.replace("- ", "").split() == f"[bank#info] {{early}} [root#warn] root {ours}".split()
+
+
+def test_a_warning_is_printed_if_the_log_is_never_opened(tmp_path):
+    assert run([sys.executable, "-c", PROGRAM % "sys.exit(1)"], tmp_path).stderr == "root\n"
