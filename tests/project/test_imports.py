@@ -57,8 +57,9 @@ RULES = {
     "parts.database": "Machine errors typed.versions.scripts util.space",
     "parts.database.exporting": "errors parts.database storage.backup_file typed",
     "parts.database.operators": "errors parts.database typed",
+    "parts.database.values": "errors typed.values",
     "parts.jobs": "Machine command helper query client.Remote compat.moved errors parts typed.calls.round_trip "
-    "typed.model.hooks typed.model.parts typed.values.encoding",
+    "typed.model.hooks typed.model.parts typed.values.encoding typed.values.records",
     "kv": "compat.moved errors frontend interfaces net.addresses net.tcp reason_codes sessions.users",
     "kv.store": "errors interfaces machine_extras sessions.users",
     "config": "config_values core.machine_id errors frontend interfaces net.addresses typed util",

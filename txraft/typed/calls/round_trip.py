@@ -12,7 +12,6 @@ warning. A result isn't in the log, so its `__post_init__` changes nothing.
 from __future__ import annotations
 
 import contextlib
-import copy
 import datetime as dt
 import reprlib
 import sys
@@ -25,7 +24,6 @@ import msgspec
 from twisted.logger import Logger
 
 from txraft.typed.values.encoding import (
-    JSON,
     Codec,
     classes_in,
     decode_unchanged,
@@ -119,10 +117,8 @@ def warn_of_changes(title: str, codec: Codec, call: bytes, sent: Any, arrived: A
     :param title: the method's name.
     :param call: the encoded `sent`, which is a struct with the arguments. The servers decode it to `arrived`.
     """
-    with contextlib.suppress(Exception):
-        # The bytes also differ if an `int` has become a `float`.
-        if (again := codec.encode_exactly(arrived)) == call or _untyped(again) == _untyped(call):
-            return
+    if _encodes_as(codec, arrived, call):
+        return
     frame, level = sys._getframe(), 1
     while frame.f_back and frame.f_globals.get("__name__", "").startswith("txraft."):
         frame, level = frame.f_back, level + 1
@@ -130,6 +126,15 @@ def warn_of_changes(title: str, codec: Codec, call: bytes, sent: Any, arrived: A
         # The text has no values, so Python shows it once for each calling line.
         for change in dict.fromkeys(changes(getattr(sent, name), getattr(arrived, name))):
             warnings.warn(f"{title}({name}): {change}", RuntimeWarning, stacklevel=level)
+
+
+def _encodes_as(codec: Codec, value: object, data: bytes) -> bool:
+    try:
+        # The bytes also differ if an `int` has become a `float`.
+        return (again := codec.encode_exactly(value)) == data or bool(_untyped(again) == _untyped(data))
+    except Exception:
+        # A `__post_init__` may have stored anything.
+        return False
 
 
 def changes(sent: Any, arrived: Any, blame: str = "") -> Iterator[str]:
@@ -203,42 +208,32 @@ class ResultCodec(Codec):
     """
 
     _log = Logger()
-    _has_post_init = False
 
     def __init__(self, title: str, kind: Any) -> None:
-        if has_attrs(kind):
-            super().__init__(kind, Source.RESULT)
-        else:
-            super().__init__(exact(kind, keep_ints=False))
-        self._title, self._count = title, 0
-        # `encode_exactly` decodes to choose a format, and must choose the same one in all releases.
-        self._encode = vars(self)["encode_exactly"] = copy.copy(self).encode_exactly
+        decoded, source = (kind, Source.RESULT) if has_attrs(kind) else (exact(kind, keep_ints=False), Source.STORED)
+        super().__init__(decoded, source)
+        self._usual = Codec(decoded, source)
+        self._title, self._annotation, self._count = title, kind, 0
         records = [*filter(is_record, classes_in([kind]))]
         self._has_post_init = any(map(post_init_of, records)) and not self._has_attrs
         if self._has_post_init:
-            self._annotation, self._decode_quickly = kind, self.decode_plain
-            self.decode_plain = self._decode_checked
+            self.decode_plain = self.decode_exactly
         self._wider = {sub: each for each in records for sub in _wider_classes(each, each) if sub not in records}
         # In an `Any`, a subclass keeps its fields.
         if self._wider and not any(isinstance(each, msgspec.inspect.AnyType) for each in parts_of(kind)):
             self.is_plain = False
-            vars(self)["encode_exactly"] = self._encode_watched
-
-    def _decode_checked(self, data: bytes) -> Any:
-        """Stand-ins are much slower, so use them only if a `__post_init__` has changed something."""
-        value = self._decode_quickly(data)
-        with contextlib.suppress(TypeError, ValueError):
-            if (again := self.encode(value)) == data or _untyped(again) == _untyped(data):
-                return value
-        return decode_unchanged(data, self._annotation, Source.RESULT, value)
+        else:
+            self.encode_exactly = self._usual.encode_exactly  # type: ignore[method-assign]
 
     def decode_exactly(self, data: bytes) -> Any:
-        value = super().decode_exactly(data)
-        is_unchecked = self._has_post_init and data[:1] == JSON
-        return decode_unchanged(data, self._annotation, Source.RESULT, value) if is_unchecked else value
+        value = self._usual.decode_exactly(data)
+        # Stand-ins are much slower, so use them only if a `__post_init__` has changed something.
+        if not self._has_post_init or _encodes_as(self._usual, value, data):
+            return value
+        return decode_unchanged(data, self._annotation, Source.RESULT, value)
 
-    def _encode_watched(self, value: object, may_be_json: bool = True) -> bytes:
-        data = self._encode(value, may_be_json)
+    def encode_exactly(self, value: object, may_be_json: bool = True) -> bytes:
+        data = self._usual.encode_exactly(value, may_be_json)
         self._count += 1
         # A search takes longer than the encoding. So search the first results, and then a sample.
         level = [value] if self._wider and (self._count <= 100 or self._count % 101 == 0) else []
