@@ -5,7 +5,6 @@ from __future__ import annotations
 import ast
 import inspect
 import re
-import typing
 from collections.abc import Collection, Iterator, Mapping
 from types import FunctionType
 from typing import Any
@@ -19,7 +18,7 @@ from txraft.typed.lint.determinism import ALLOWED, mistake_at, source_of
 from txraft.typed.model.machine import OF_ENTRY, OWN_PARTS, Machine
 from txraft.typed.model.parts import WRAPS, Part, layout_of, why_hidden
 from txraft.typed.values.encoding import classes_in, parts_of, type_info
-from txraft.typed.values.records import RECORD, family_of, record_of
+from txraft.typed.values.records import RECORD, family_of, field_types, record_of
 
 _MARKS = {
     "txraft_kind": "",
@@ -88,7 +87,7 @@ def _caches(part: Part) -> Iterator[str]:
     yield from _caches_in(part.machine, {*part.attributes, *part.parts, *OF_ENTRY, "version"})
     for kind in classes_in(part.attributes.values()):
         if family_of(kind) == RECORD:
-            types, names = typing.get_type_hints(kind), [*record_of(kind).fields.values()]
+            types, names = field_types(kind), [*record_of(kind).fields.values()]
             if _is_frozen(kind):
                 names = [name for name in names if _can_change(types.get(name, Any))]
             yield from _caches_in(kind, names)
@@ -160,7 +159,7 @@ def _unfit_fields(part: Part) -> Iterator[str]:
         if family_of(kind) == RECORD and record_of(kind).has_post_init:
             continue
         for field in getattr(type_info(kind), "fields", ()):
-            annotation = typing.get_type_hints(kind, include_extras=True).get(field.name, Any)
+            annotation = field_types(kind).get(field.name, Any)
             if field.default is not NODEFAULT and not fits(field.default, annotation):
                 yield (
                     f"the default {field.default!r} of {kind.__name__}.{field.name} doesn't fit its type, so a call "
