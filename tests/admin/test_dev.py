@@ -27,7 +27,7 @@ KV = find_checked("kv")
 
 
 def test_each_server_gets_the_next_api_port_that_is_free(monkeypatch):
-    monkeypatch.setattr("txraft.admin.cli.dev._why_taken", lambda port: "in use" if port in (8081, 9300) else "")
+    monkeypatch.setattr("txraft.admin.cli.dev.why_taken", lambda port: "in use" if port in (8081, 9300) else "")
 
     def ports(base_port, *settings):
         return [server.api_port for server in with_api_ports(plan_servers("d", 3, base_port), settings)]

@@ -4,9 +4,11 @@ from unittest.mock import Mock
 
 import pytest
 from twisted.internet.error import ProcessTerminated
+from twisted.internet.task import Clock
 from twisted.python.failure import Failure
 
 from txraft.admin.cli.dev import DevCluster, find_checked, plan_servers
+from txraft.admin.cli.dev_cluster import LEADER_TIMEOUT_S
 from txraft.errors import ConfigError, TxraftError
 
 
@@ -21,6 +23,8 @@ def last_words(directory, answering_ports):
     said, reactor = [], Mock()
     cluster = DevCluster(reactor, plan_servers(str(directory), 3, 9000), Mock(ask=ask), said.append, "")
     cluster._has_leader = True
+    for process in cluster._processes:
+        process.makeConnection(Mock())
     for process in cluster._processes:
         reactor.stop.assert_not_called()
         said.clear()
@@ -39,6 +43,38 @@ def test_the_last_step_of_a_rolling_upgrade_has_its_command_too(tmp_path):
 
 def test_the_cluster_cannot_run_if_no_server_answers(tmp_path):
     assert "the cluster cannot run" in last_words(tmp_path, [])[-1]
+
+
+def after_the_deadline(directory, status):
+    """Start a server that answers with this status. Return the reactor, and the lines so far."""
+
+    async def ask(*_, **__):
+        return status
+
+    said, reactor = [], Clock()
+    reactor.stop, reactor.spawnProcess = Mock(), lambda process, *_: process.makeConnection(Mock(pid=1))
+    DevCluster(reactor, plan_servers(str(directory), 1, 9000), Mock(ask=ask), said.append, "ready").start()
+    reactor.pump([LEADER_TIMEOUT_S] * 3)
+    return reactor, said
+
+
+SERVING = {"role": "leader", "leader_id": "a", "last_index": 9, "applied_index": 9, "members": []}
+SERVING |= {"verdict": {"problems": []}}
+
+
+@pytest.mark.parametrize("busy", [SERVING | {"applied_index": 3}, {}], ids=["answering", "silent"])
+def test_a_slow_replay_is_waited_for(tmp_path, busy):
+    reactor, said = after_the_deadline(tmp_path, status := dict(busy))
+    assert "ready" not in said and "still waiting" in said[-1]
+    status.update(SERVING)
+    reactor.pump([1, 1])
+    assert said[-1] == "ready"
+    reactor.stop.assert_not_called()
+
+
+def test_idle_servers_without_a_leader_are_given_up(tmp_path):
+    reactor, _ = after_the_deadline(tmp_path, SERVING | {"role": "candidate", "leader_id": None})
+    reactor.stop.assert_called_once()
 
 
 def test_a_refused_line_says_that_nothing_runs_and_how_to_allow_it(tmp_path, monkeypatch):

@@ -22,7 +22,7 @@ RULES = {
     "util": "",
     "errors": "",
     "reason_codes": "",
-    "user_code": "errors",
+    "user_code": "errors util.breakpoints",
     "machine_extras": "core.levels user_code",
     "core": "",
     "compat": "core seams",
@@ -38,7 +38,7 @@ RULES = {
     "net.tcp": "net.addresses",
     "node": "__version__ compat core errors user_code interfaces machine_extras reason_codes seams sessions util",
     "node.child_output": "",
-    "node.forking": "errors node.child_output",
+    "node.forking": "errors node.child_output util.breakpoints",
     "monitoring": "__version__ compat core interfaces machine_extras reason_codes seams node util",
     "config_values": "errors net.addresses",
     "frontend": "config_values core.levels errors interfaces net.addresses net.listening net.open_files net.tcp node "
@@ -54,7 +54,7 @@ RULES = {
     "typed.calls.wire": "errors formats.framing",
     "api": "errors frontend net.http_heads net.origins node.requests.tunnels sessions.idempotency typed util.presence",
     "parts": "Machine before_sending command helper on_leader query client.Remote compat.moved errors",
-    "parts.database": "Machine errors typed.versions.scripts util.space",
+    "parts.database": "Machine errors typed.versions.scripts util.breakpoints util.space",
     "parts.database.exporting": "errors parts.database storage.backup_file typed",
     "parts.database.operators": "errors parts.database typed",
     "parts.database.values": "errors typed.values",
@@ -77,6 +77,7 @@ RULES = {
     "admin.operations.sql": "admin.answers admin.problems errors frontend interfaces parts.database typed",
     "admin.operations.watching": "frontend util.presence",
     "admin.cli.copy_code": "admin.cli.mistakes config.plugins errors user_code typed",
+    "admin.cli.dev_reload": "admin user_code.watching",
     "admin.cli.client_port": "admin client errors net.addresses typed",
     "server": "__version__ admin client compat config config_values errors frontend interfaces machine_extras "
     "monitoring net node reason_codes seams storage typed util",
@@ -87,6 +88,7 @@ RULES = {
     "storage.files storage.history storage.writer typed util",
     "server.history": "admin.operations.entries config.keys core errors machine_extras node server.kept_source "
     "server.plan sessions storage user_code util",
+    "server.dev_server": "config.plugins errors server typed user_code util",
     "server.collector": "core.leader core.raft node util",
     "server.new_version": "config core.log errors server.plan storage typed",
     "server.tap": "__version__ compat.abbreviations config errors net.open_files server storage.writer util",

@@ -6,6 +6,8 @@ Follows a page like a reader: saves its files, types its commands, and compares 
 | a `python` block that begins with `# NAME.py` | it is saved under that name |
 | a `diff` block | it is applied to the one saved file that it fits |
 | `$ COMMAND` in a `console` block | it runs, and must print the lines below it. `...` stands for any lines |
+| a `text` block | the terminal of `raftctl dev` must show it, after what the last such block has shown |
+| "Press Ctrl-C in the third terminal" | the newest program stops |
 
 Servers and workers get a terminal of their own. Each `raftctl dev` first stops them all with Ctrl-C. Only the ports
 differ from the page's, and what differs for each reader: who leads, ids, times, sizes and positions in the log.
@@ -35,6 +37,8 @@ VARYING = {
     r"\b(887|897|907|808)[0-27-9]\b": r"\1_",
     r"(?m)^n\d +(leader|follower) (.*) \d+$": r"SERVER \2 PID",
     r"(?m)^n\d\| [\d:]+": "SERVER| TIME",
+    r"\bpid \d+": "pid N",
+    r"raft-dev/n\d/": "raft-dev/SERVER/",
     r"\bentry \d+": "entry N",
     r"of cluster \S+: [\d,]+ bytes": "of cluster ID: N bytes",
     r"can't replace version [12]": "can't replace the version of the newest snapshot",
@@ -56,14 +60,19 @@ class Reader:
         self._running: list[subprocess.Popen[bytes]] = []
         self._numbers = itertools.count()
         self._cluster_output = self._terminals
+        self._watched = 0
         self._base_port = base = free_base_port(calls_over_http=True)
         firsts = {8877: base, 8977: base + 100, 9077: base + 200, 8080: base + 300}
         self._ports = {str(shown + n): str(real + n) for shown, real in firsts.items() for n in range(3)}
 
     def follow(self, text: str) -> None:
         """Do all that the blocks of `text` say, in order."""
-        for language, block in re.findall(r"(?ms)^```(\w+)\n(.*?)^```$", text):
-            if name := re.match(r"# (\w+\.py)\n", block):
+        for language, block in re.findall(r"(?ms)^```(\w+)\n(.*?)^```$|^Press Ctrl-C in the third terminal", text):
+            if not language:
+                self.press_ctrl_c(spared=len(self._running) - 1)
+            elif language == "text":
+                self._watch(block)
+            elif name := re.match(r"# (\w+\.py)\n", block):
                 (self.directory / name[1]).write_text(self.with_real_ports(block))
             elif language == "diff":
                 self._patch(block)
@@ -75,12 +84,19 @@ class Reader:
     def with_real_ports(self, text: str) -> str:
         return re.sub(r"\d+", lambda number: self._ports.get(number[0], number[0]), text)
 
-    def press_ctrl_c(self) -> None:
-        """Stop all that runs, the newest first."""
-        while self._running:
+    def press_ctrl_c(self, spared: int = 0) -> None:
+        """Stop all that runs, the newest first, except for the oldest `spared`."""
+        while len(self._running) > spared:
             process = self._running.pop()
             process.send_signal(signal.SIGINT)
             process.wait(DEADLINE_S)
+
+    def _watch(self, shown: str) -> None:
+        deadline = time.monotonic() + DEADLINE_S
+        while not self._agrees(printed := self._cluster_output.read_text()[self._watched :], f"...\n{shown}...\n"):
+            assert time.monotonic() < deadline, f"raftctl dev prints:\n{printed}\nbut the page shows:\n{shown}"
+            time.sleep(0.05)
+        self._watched += len(printed)
 
     def _patch(self, diff: str) -> None:
         old, new = ("".join(line[1:] for line in diff.splitlines(True) if line[0] != other) for other in "+-")

@@ -32,6 +32,7 @@ from zope.interface import Interface, implementer
 
 from txraft.errors import ChildFailed
 from txraft.node.child_output import Capture, deliver
+from txraft.util.breakpoints import skip_in_child
 
 Job = Callable[[Callable[[], None]], bytes | None]
 
@@ -182,6 +183,7 @@ def _be_child(
     try:
         # Close the lock file first. If the parent were killed now, its successor couldn't lock the data directory.
         _keep_only({pipe.open(), *kept})
+        skip_in_child()
         signal.set_wakeup_fd(-1)
         for number in signal.valid_signals() - {signal.SIGKILL, signal.SIGSTOP}:
             signal.signal(number, signal.SIG_DFL)

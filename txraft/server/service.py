@@ -116,6 +116,7 @@ class ServerProcess(ServerService):
     way if a stop has waited too long for the state machine.
 
     :param join_process: called with the `Application` of the process, before `twistd` begins to log.
+    :ivar handles_breakpoints: False if the process belongs to another program, or to a debugger.
     """
 
     def __init__(
@@ -124,6 +125,7 @@ class ServerProcess(ServerService):
         super().__init__(node, parts, self._end_process)
         self._reactor = reactor
         self._join_process = join_process
+        self.handles_breakpoints = False
 
     def setServiceParent(self, parent: Any) -> None:
         """Become a part of `parent`. `twistd` calls this before it begins to log, or forks."""
@@ -138,6 +140,11 @@ class ServerProcess(ServerService):
 
     def startService(self) -> None:
         """Start all parts. Tell systemd when the ports accept clients."""
+        if self.handles_breakpoints:
+            # Only now, since this imports pdb.
+            from txraft.server.process.debugger import Breakpoints
+
+            Breakpoints(self._node, self._hangs).install()
         self._try(super().startService)
         accepting = [part.accepting for part in self if isinstance(part, FrontEnd)]
         gatherResults(accepting).addCallback(lambda _: self._reactor.callWhenRunning(notify, "READY=1"))

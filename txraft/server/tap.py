@@ -181,7 +181,9 @@ def makeService(options: Options) -> IService:
     join = functools.partial(join_process, reactor, options.parent, options.plan.config, reload)
     # Without a parent, another program runs this server.
     parts = with_collector(server, options.plan.config, reactor, by_default=options.parent is not None)
-    return ServerProcess(reactor, server.node, parts, join)
+    process = ServerProcess(reactor, server.node, parts, join)
+    process.handles_breakpoints = options.parent is not None and not options.parent.get("debug")
+    return process
 
 
 def config_reader(options: Options, reactor: Any) -> Callable[[], Deferred[Config]]:

@@ -43,6 +43,7 @@ from txraft.user_code.survey import (
     Request,
     Surroundings,
 )
+from txraft.util.breakpoints import skip_in_child
 
 _EFFECTS = {
     **dict.fromkeys(("socket.connect", "socket.sendto", "socket.sendmsg"), "uses the network"),
@@ -58,6 +59,7 @@ def main() -> NoReturn:
     """Answer the request in the directory that the first argument names."""
     scratch = sys.argv[1]
     del sys.argv[1:]
+    skip_in_child()
     signal.signal(signal.SIGALRM, signal.SIG_DFL)
     signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGALRM])
     surveyor = _Surveyor(scratch, msgspec.msgpack.decode(read_real(f"{scratch}/request"), type=Request))

@@ -10,6 +10,8 @@ from twisted.application.service import Service
 from twisted.internet.base import DelayedCall, ReactorBase
 from twisted.internet.task import LoopingCall
 
+from txraft.util import breakpoints
+
 
 class Periodic(Service):
     """Calls `work` every `interval_s`, and with `now` also at the start. Unlike `TimerService`, it stops at once."""
@@ -44,10 +46,10 @@ def use_monotonic_clock(reactor: Any, monotonic: Callable[[], float] = time.mono
     """
     if not isinstance(reactor, ReactorBase):
         return
-    shift = reactor.seconds() - monotonic()
+    shift = reactor.seconds() - monotonic() + breakpoints.paused_s
 
     def seconds() -> float:
-        return monotonic() + shift
+        return monotonic() + shift - breakpoints.paused_s
 
     for call in reactor.getDelayedCalls():
         assert isinstance(call, DelayedCall)

@@ -1,4 +1,19 @@
-"""Whether this process is a server of `raftctl dev`."""
+"""
+Whether this process is a server of `raftctl dev`, and how the two talk.
+
+The server's messages are marked lines in its output, so they keep their order with its log. Each answer is a line of
+JSON on its input.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import enum
+import json
+import os
+import select
+from collections.abc import Callable
+from typing import Any
 
 is_on = False
 """
@@ -6,3 +21,48 @@ is_on = False
 
 It isn't a key or a variable of the environment, so it can't reach production with a copied configuration.
 """
+
+MARK = b"\0txraft "
+_POLL_MS = 100
+
+
+class Message(enum.StrEnum):
+    """What a server tells `raftctl dev`."""
+
+    FILE = enum.auto()  # The path and the digest of a file that the code depends on. With None, it no longer does.
+    SLOW = enum.auto()  # The stack of an import that takes long.
+    REFUSED = enum.auto()  # Why the code can't serve.
+    LOADED = enum.auto()  # The code's identity and version. True is the answer that starts the server.
+    PAUSE = enum.auto()  # A breakpoint. The answer is True for a prompt, False for advice, and None for neither.
+    SHOW = enum.auto()  # A text of the debugger.
+    READ = enum.auto()  # The answer is a line of the user's, or empty at the end of the input.
+    RESUME = enum.auto()  # The prompt has closed.
+
+
+class Channel:
+    """The server's end. It takes stdin away from the user's code."""
+
+    def __init__(self) -> None:
+        self._input, self._output = os.dup(0), os.dup(1)
+        with open(os.devnull, "rb") as null:
+            os.dup2(null.fileno(), 0)
+
+    def tell(self, kind: Message, *values: object) -> None:
+        """Send a message, unless `raftctl dev` has ended."""
+        data = MARK + json.dumps([kind, *values]).encode() + b"\n"
+        with contextlib.suppress(OSError):
+            while data:
+                data = data[os.write(self._output, data) :]
+
+    def ask(self, kind: Message, *values: object, gives_up: Callable[[], bool] = bool) -> Any:
+        """Send a message, and block for its answer. Return None if `raftctl dev` has ended, or `gives_up` says so."""
+        self.tell(kind, *values)
+        poll, line = select.poll(), b""
+        poll.register(self._input, select.POLLIN)
+        while not gives_up():
+            if poll.poll(_POLL_MS):
+                if not (data := os.read(self._input, 4096)):
+                    break
+                if (line := line + data).endswith(b"\n"):
+                    return json.loads(line)
+        return None

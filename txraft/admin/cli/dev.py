@@ -3,34 +3,30 @@
 from __future__ import annotations
 
 import argparse
-import contextlib
+import functools
 import itertools
 import os
 import pathlib
 import shlex
 import signal
-import socket
 import sys
 from collections.abc import Callable, Sequence
 from typing import Any
 
 import attrs
-from twisted.internet.defer import Deferred, DeferredList
-from twisted.internet.error import ProcessDone
-from twisted.internet.protocol import ProcessProtocol
-from twisted.internet.task import deferLater
-from twisted.python.failure import Failure
 
-from txraft import reason_codes
 from txraft.admin.cli import connection, dev_log
 from txraft.admin.cli.certs import write_certificates
-from txraft.admin.client.asking import Answer, Asker
+from txraft.admin.cli.dev_cluster import DevCluster, Server, afresh_advice, why_taken
+from txraft.admin.cli.dev_reload import ReloadingCluster
+from txraft.admin.cli.dev_terminal import Terminal
+from txraft.admin.client.asking import Asker
 from txraft.admin.private_files import read_token
 from txraft.config.keys import KEYS
 from txraft.config.plugins import find_state_machine
 from txraft.config.reading import load_config
-from txraft.config.sources import PREFIX, plain_name
-from txraft.errors import ConfigError, TxraftError
+from txraft.config.sources import plain_name
+from txraft.errors import ConfigError
 from txraft.interfaces import IStateMachinePlugin
 from txraft.net.client_tls import own_files
 from txraft.typed.calls.methods import is_command
@@ -43,30 +39,6 @@ LAST_PORT = 65535
 BASE_PORT, API_PORT = 8877, 8080
 OPERATOR = "operator"
 """Name of the certificate for clients and operators."""
-POLL_S = 0.1
-LEADER_TIMEOUT_S = 30.0
-REFUSAL_S = 2.0
-"""Changed code is refused if all servers say so for this long. At first, they haven't heard from each other."""
-SLOW_STOP_S = 5.0
-"""After this time, a second Ctrl-C kills the servers. An earlier one is more likely a habit."""
-STOP_TIMEOUT_S = 300.0
-
-_CANNOT_RUN = "stopping, because the cluster cannot run; see the servers' log lines above"
-
-# Each server gets its own process group. So Ctrl-C reaches only raftctl, which stops each server once. On Linux, the
-# kernel sends the server a SIGTERM when raftctl dies (PR_SET_PDEATHSIG, 1), so that no server outlives it.
-_TWISTD = """
-import ctypes, os, signal, sys
-signal.signal(signal.SIGHUP, signal.SIG_IGN)
-signal.signal(signal.SIGUSR1, signal.SIG_IGN)
-os.setpgrp()
-if sys.platform == "linux":
-    ctypes.CDLL(None).prctl(1, 15)
-from txraft.util import development
-development.is_on = True
-from twisted.scripts.twistd import run
-sys.exit(run())
-"""
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -81,6 +53,9 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         "bank.py of this directory (default: kv, the key-value store); or coordinator, for locks and jobs",
     )
     parser.add_argument("--nodes", type=int, default=3, metavar="N", help="number of servers, 1 to 99 (default: 3)")
+    parser.add_argument(
+        "--reload", action="store_true", help="restart the servers when the class's files change, and keep the data"
+    )
     parser.add_argument(
         "--dir",
         type=connection.new_path,
@@ -124,6 +99,8 @@ def run(options: argparse.Namespace) -> int:
     signal.signal(signal.SIGHUP, signal.SIG_IGN)
     from twisted.internet import reactor
 
+    if options.reload and options.machine in ("kv", "coordinator"):
+        raise ConfigError(f"--reload has no files to watch for {options.machine}; add --machine module:Class")
     try:
         plugin = find_checked(options.machine)
         servers = plan_servers(options.dir, options.nodes, options.base_port)
@@ -140,9 +117,10 @@ def run(options: argparse.Namespace) -> int:
         raise ConfigError(str(error)) from None
     use_monotonic_clock(reactor)
     asker = Asker(make_http(reactor), reactor, _admin_token(servers[0], settings))
-    advice = how_to_connect(options.machine, plugin, servers, tls_dir)
-    afresh = f"to start afresh, and lose this cluster's data: rm -r {shlex.quote(options.dir)}" if is_used else ""
-    cluster = DevCluster(reactor, servers, asker, _say, advice, afresh, settings, options.verbose)
+    advice = how_to_connect(options.machine, plugin, servers, tls_dir, options.reload)
+    afresh, terminal = afresh_advice(options.dir) if is_used else "", Terminal(reactor)
+    kind = functools.partial(ReloadingCluster, options.machine) if options.reload else DevCluster
+    cluster = kind(reactor, servers, asker, terminal.say, advice, afresh, settings, options.verbose, terminal)
     stop_with_terminal(reactor)
     reactor.callWhenRunning(handle_ctrl_c, reactor, cluster.interrupt)
     reactor.callWhenRunning(cluster.start)
@@ -163,12 +141,6 @@ def _admin_token(server: Server, settings: Sequence[str]) -> str:
         return ""
 
 
-def _say(line: str) -> None:
-    # With `| tee`, Ctrl-C ends the reader first. The servers must still get the time for their snapshots.
-    with contextlib.suppress(OSError):
-        print(line, flush=True)
-
-
 def find_checked(machine: str) -> IStateMachinePlugin:
     """
     Return the plugin of a state machine.
@@ -186,7 +158,11 @@ def find_checked(machine: str) -> IStateMachinePlugin:
 
 
 def how_to_connect(
-    machine: str, plugin: IStateMachinePlugin, servers: Sequence[Server], tls_dir: str | None = None
+    machine: str,
+    plugin: IStateMachinePlugin,
+    servers: Sequence[Server],
+    tls_dir: str | None = None,
+    reloads: bool = False,
 ) -> str:
     """
     Return a text that shows how clients and operators connect.
@@ -196,7 +172,10 @@ def how_to_connect(
     texts = []
     operator = f"raftctl members --server 127.0.0.1:{servers[0].http_port}"
     if isinstance(plugin, TypedPlugin):
-        texts += [*how_to_call_over_http(plugin, servers, tls_dir), how_to_call(machine, plugin, servers, tls_dir)]
+        texts += [
+            *how_to_call_over_http(plugin, servers, tls_dir),
+            how_to_call(machine, plugin, servers, tls_dir, reloads),
+        ]
     elif tls_dir is not None and plugin.name == "kv":
         certificate, key, authority = map(shlex.quote, own_files(tls_dir))
         texts.append(
@@ -210,7 +189,9 @@ def how_to_connect(
     return "\n".join([*texts, f"The cluster is ready. Look at it with `{operator}`. Ctrl-C stops it."])
 
 
-def how_to_call(machine: str, plugin: TypedPlugin, servers: Sequence[Server], tls_dir: str | None) -> str:
+def how_to_call(
+    machine: str, plugin: TypedPlugin, servers: Sequence[Server], tls_dir: str | None, reloads: bool = False
+) -> str:
     """Return a text that shows how to call a typed machine."""
     if machine == "coordinator":
         module, name, example = "txraft.parts", "Coordinator", "jobs.put"
@@ -219,7 +200,7 @@ def how_to_call(machine: str, plugin: TypedPlugin, servers: Sequence[Server], tl
         module, _, name = machine.partition(":")
         # The first command, or the first query if there is no command.
         example = max(methods_of(plugin.machine), key=is_command).__name__
-        then = f"After a change of {name}, stop the servers with Ctrl-C, and start them again."
+        then = f"{'The' if reloads else 'With --reload, the'} servers restart after each change of {name}."
     addresses = ",".join(f"127.0.0.1:{server.client_port}" for server in servers[:3])
     more = f", tls_dir={tls_dir!r}" if tls_dir is not None else ""
     return (
@@ -268,23 +249,6 @@ def stop_with_terminal(reactor: Any) -> None:
 # -- configuration
 
 
-@attrs.frozen
-class Server:
-    """One server of the cluster. All of its ports are on 127.0.0.1. `api_port` is 0 if it has none."""
-
-    name: str
-    config_path: str
-    client_port: int
-    rpc_port: int
-    http_port: int
-    api_port: int = 0
-
-    @property
-    def log_path(self) -> str:
-        """Where all its log lines go."""
-        return os.path.join(os.path.dirname(self.config_path), dev_log.FILE)
-
-
 def plan_servers(directory: str, count: int, base_port: int) -> list[Server]:
     """
     Return `count` servers, named n1, n2 and so on.
@@ -316,7 +280,7 @@ def with_api_ports(servers: Sequence[Server], settings: Sequence[str]) -> list[S
     if chosen and not (first := KEYS["api_port"].parse("api_port", chosen[-1] or "off")):
         return [*servers]
     own = {port for server in servers for port in (server.client_port, server.rpc_port, server.http_port)}
-    free = (port for port in range(first, LAST_PORT + 1) if port not in own and not _why_taken(port))
+    free = (port for port in range(first, LAST_PORT + 1) if port not in own and not why_taken(port))
     ports = [*itertools.islice(free, len(servers))]
     if len(ports) < len(servers) or (chosen and ports[0] != first):
         raise ValueError(f"api_port={first} is in use, or too high; choose another one with --set api_port=PORT")
@@ -399,243 +363,5 @@ def check_ports(servers: Sequence[Server]) -> None:
     """
     for server in servers:
         for port in (server.client_port, server.rpc_port, server.http_port):
-            if reason := _why_taken(port):
+            if reason := why_taken(port):
                 raise ValueError(f"port {port}, for {server.name}: {reason}; choose another --base-port")
-
-
-def _why_taken(port: int) -> str:
-    try:
-        socket.create_server(("127.0.0.1", port)).close()
-    except OSError as error:
-        return os.strerror(error.errno or 0)
-    return ""
-
-
-# -- processes
-
-
-class ServerProcess(ProcessProtocol):
-    """The twistd process of one server. `ended` fires when the process has exited."""
-
-    transport: Any
-
-    def __init__(self, server: Server, logs: dev_log.ServerLogs, when_ended: Callable[[ServerProcess], None]) -> None:
-        self.server = server
-        self.how_it_ended = ""
-        self.ended: Deferred[None] = Deferred()
-        self._logs = logs
-        self._when_ended = when_ended
-        self._partial = {1: b"", 2: b""}
-
-    @property
-    def is_running(self) -> bool:
-        return not self.how_it_ended
-
-    def childDataReceived(self, childFD: int, data: bytes) -> None:
-        *lines, self._partial[childFD] = (self._partial[childFD] + data).split(b"\n")
-        for line in lines:
-            self._logs.add(self.server.name, line.decode("utf-8", "replace"))
-
-    def processEnded(self, reason: Failure) -> None:
-        value: Any = reason.value
-        if reason.check(ProcessDone):
-            self.how_it_ended = "exited with status 0"
-        elif value.signal is not None:
-            self.how_it_ended = f"was killed by signal {value.signal}"
-        else:
-            self.how_it_ended = f"exited with status {value.exitCode}"
-        for channel, rest in self._partial.items():
-            if rest:
-                self.childDataReceived(channel, b"\n")
-        self._when_ended(self)
-        self.ended.callback(None)
-
-
-class DevCluster:
-    """
-    Runs `servers` from `start` to `stop`. `say` prints a line, and `advice` is what it prints when all is ready.
-
-    `exit_status` is 0 only if a leader was elected, and no server ended by itself.
-
-    :param afresh: how to get rid of the data of an earlier run; empty if there is none.
-    :param settings: `key=value` for all servers.
-    :param is_verbose: show all log lines of the servers.
-    """
-
-    def __init__(
-        self,
-        reactor: Any,
-        servers: Sequence[Server],
-        asker: Asker,
-        say: Callable[[str], None],
-        advice: str,
-        afresh: str = "",
-        settings: Sequence[str] = (),
-        is_verbose: bool = False,
-    ) -> None:
-        self._afresh = afresh
-        self._settings = [word for setting in settings for word in ("--set", setting)]
-        self._may_kill = False
-        self._last_words: list[str] = []
-        self.exit_status = 0
-        self._asker = asker
-        self._advice = advice
-        self._reactor = reactor
-        self._say = say
-        self._is_stopping = False
-        self._has_leader = False
-        self._logs = dev_log.ServerLogs({server.name: server.log_path for server in servers}, say, is_verbose)
-        self._log_files = os.path.join(os.path.dirname(os.path.dirname(servers[0].log_path)), "*", dev_log.FILE)
-        self._processes = [ServerProcess(server, self._logs, self._server_ended) for server in servers]
-
-    def start(self) -> Deferred[None]:
-        """Start all servers. Print the table as soon as all of them know a leader, and can serve."""
-        self._say(f"Starting the servers. Their full logs are in {self._log_files}.")
-        # A variable such as TXRAFT_DATA_DIR would give all servers the same value.
-        environment = {name: value for name, value in os.environ.items() if not name.startswith(PREFIX)}
-        for process in self._processes:
-            command = [sys.executable, "-c", _TWISTD, *self._arguments(process)]
-            self._reactor.spawnProcess(process, sys.executable, command, environment)
-        return Deferred.fromCoroutine(self._show_leader())
-
-    def _arguments(self, process: ServerProcess) -> list[str]:
-        server = process.server
-        # Not in raft.conf, which must stay the same from run to run.
-        api_port = ["--set", f"api_port={server.api_port}"] if server.api_port else []
-        return ["-n", "--pidfile=", "raftcore", "--config", server.config_path, *self._settings, *api_port]
-
-    async def _show_leader(self) -> None:
-        deadline = self._reactor.seconds() + LEADER_TIMEOUT_S
-        goal_index, refused_since = 0, None
-        while not self._is_stopping:
-            answers = [await self._ask(process) for process in self._processes]
-            now, refusal = self._reactor.seconds(), _refusal_in(answers)
-            refused_since = (refused_since or now) if refusal else None
-            if self._is_stopping:
-                return
-            if refused_since is not None and now >= refused_since + REFUSAL_S:
-                self._give_up(refusal, self._afresh)
-            elif all(each.get("leader_id") for each in answers) and any(each["role"] == "leader" for each in answers):
-                # Only a server that has applied its log knows whether the code has changed.
-                goal_index = goal_index or max(each["last_index"] for each in answers)
-                if now >= deadline or all(_serves(each, goal_index) for each in answers):
-                    self._has_leader = True
-                    self._show_table(answers)
-                    return
-            elif now >= deadline:
-                self._give_up(f"no leader was elected within {LEADER_TIMEOUT_S:.0f} s; see {self._log_files}")
-            await deferLater(self._reactor, POLL_S)
-
-    async def _ask(self, process: ServerProcess) -> Answer:
-        """Return the server's status, or nothing if it doesn't answer."""
-        try:
-            return await self._asker.ask(f"127.0.0.1:{process.server.http_port}", "GET", "/v1/status", timeout_s=1.0)
-        except TxraftError:
-            return {}
-
-    def _show_table(self, answers: Sequence[Answer]) -> None:
-        self._say(f"{'':4}{'role':10}{'clients':17}{'servers':17}{'raftctl':17}{'pid':>7}")
-        for process, answer in zip(self._processes, answers, strict=True):
-            server = process.server
-            role = "leader" if answer["role"] == "leader" else "follower"
-            ports = (server.client_port, server.rpc_port, server.http_port)
-            addresses = "".join(f"{f'127.0.0.1:{port}':17}" for port in ports)
-            self._say(f"{server.name:4}{role:10}{addresses}{process.transport.pid:>7}")
-        self._say(self._advice)
-        self._logs.release(is_serving=True)
-
-    def _server_ended(self, process: ServerProcess) -> None:
-        if self._is_stopping:
-            return
-        self.exit_status = 1
-        self._logs.release(is_serving=self._has_leader)
-        self._say(f"raftctl: {process.server.name} {process.how_it_ended}")
-        if not self._has_leader:
-            self._give_up(_CANNOT_RUN, self._afresh)
-            return
-        self._say(f"raftctl: to start it again: {shlex.join(['twistd', *self._arguments(process)])}")
-        if not any(other.is_running for other in self._processes):
-            Deferred.fromCoroutine(self._leave())
-
-    async def _leave(self) -> None:
-        """Exit after the last own server. The user may have started others again, as in a rolling upgrade."""
-        if names := [process.server.name for process in self._processes if await self._ask(process)]:
-            self._give_up(f"exiting, because its own servers have ended. Still running: {', '.join(names)}")
-        else:
-            self._give_up(_CANNOT_RUN, self._afresh)
-
-    def interrupt(self) -> None:
-        """Handle Ctrl-C."""
-        if self._may_kill:
-            self._kill()
-        elif not self._is_stopping:
-            self._is_stopping = True
-            self._reactor.stop()
-
-    def _give_up(self, *lines: str) -> None:
-        """Stop. The lines come after those of the servers, where the user looks."""
-        self._last_words = [f"raftctl: {line}" for line in lines if line]
-        self.exit_status = 1
-        if not self._is_stopping:
-            self._is_stopping = True
-            self._reactor.stop()
-
-    def stop(self) -> Deferred[None]:
-        """Stop every server, and give it the time for its snapshot. Fires when all have exited."""
-        self._is_stopping = True
-        if not self._has_leader:
-            self.exit_status = 1
-        self._logs.release(is_serving=False)
-        if not self._last_words:
-            self._say("raftctl: stopping the servers")
-        self._signal("TERM")
-        timers = [self._reactor.callLater(*each) for each in ((SLOW_STOP_S, self._wait), (STOP_TIMEOUT_S, self._kill))]
-        gone = DeferredList([process.ended for process in self._processes])
-
-        def stopped(_: object) -> None:
-            for timer in timers:
-                if timer.active():
-                    timer.cancel()
-            for line in self._last_words:
-                self._say(line)
-
-        return gone.addCallback(stopped)
-
-    def _signal(self, name: str) -> None:
-        for process in self._processes:
-            if process.is_running:
-                process.transport.signalProcess(name)
-
-    def _wait(self) -> None:
-        self._may_kill = True
-        self._say("raftctl: waiting for the servers' snapshots. Ctrl-C kills them, and their next start takes longer")
-
-    def _kill(self) -> None:
-        self.exit_status = 1
-        self._say("raftctl: killing the servers that are still running")
-        self._signal("KILL")
-
-
-def _serves(status: Answer, goal_index: int) -> bool:
-    """Return whether the server with this status has applied the log up to an entry, and isn't on standby."""
-    is_active = all(member["has_active_code"] is not False for member in status["members"])
-    return (
-        is_active
-        and status["applied_index"] >= goal_index
-        and not _problem(status, reason_codes.CONFIRMING, reason_codes.PAST_UNCONFIRMED)
-    )
-
-
-def _refusal_in(answers: Sequence[Answer]) -> str:
-    """Return why the servers with these statuses refuse changed code; empty unless all of them do."""
-    sentences = [
-        _problem(status, reason_codes.PAST_UNCONFIRMED, reason_codes.NO_COMMON_CODE) if status else ""
-        for status in answers
-    ]
-    return sentences[0] if all(sentences) else ""
-
-
-def _problem(status: Answer, *codes: str) -> str:
-    """Return the sentence of a problem of this server itself that has one of these codes, or an empty one."""
-    own = (each for each in status["verdict"]["problems"] if status["server_id"] in each["server_ids"])
-    return next((each["sentence"] for each in own if each["code"] in codes), "")

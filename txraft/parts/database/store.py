@@ -26,6 +26,7 @@ from txraft.parts.database.pages import PAGE_BYTES, File, MemoryFile, Pages, Rec
 from txraft.parts.database.tokens import shown
 from txraft.parts.database.values import checked
 from txraft.typed.versions.scripts import Script
+from txraft.util.breakpoints import running_s
 
 QUERY_S = 0.05
 """A query is interrupted after this much processor time in SQL. That is a third of the default election timeout."""
@@ -400,7 +401,7 @@ class Store:
         """
         connection = self.connection
         connection.sort_in_memory(True)
-        self._patient_until = time.monotonic() + limit_s
+        self._patient_until = running_s() + limit_s
         try:
             yield
         except (Stopped, DatabaseFailed) as error:
@@ -426,7 +427,7 @@ class Store:
         """
         if not (self._is_query or self._depth) or self._connection is None:
             return False
-        cpu_s, wall_s = time.thread_time(), time.monotonic()
+        cpu_s, wall_s = time.thread_time(), running_s()
         self._began = self._began or (cpu_s, wall_s)
         if self._is_query and self._patient_until is not None:
             return wall_s > self._patient_until

@@ -31,6 +31,7 @@ from txraft.server.machine_files import files_of
 from txraft.user_code.fingerprint import fingerprint_of, use_copy
 from txraft.user_code.places import Places
 from txraft.user_code.references import resolve
+from txraft.util.breakpoints import skip_in_child
 
 _ALIVE_S = 0.02
 """The least time between two signs of life."""
@@ -56,6 +57,7 @@ def join_parent() -> tuple[socket.socket, str, str]:
     """Tie this process to its parent. Return the connection to it, the path of the copy, and the scratch directory."""
     descriptor, parent, copy, scratch = sys.argv[1:5]
     del sys.argv[1:]
+    skip_in_child()
     _die_with(int(parent))
     # Signals for the server may reach its child, too. The server decides what becomes of the child.
     for number in (signal.SIGHUP, signal.SIGUSR1, signal.SIGINT, signal.SIGTERM):

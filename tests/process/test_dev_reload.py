@@ -1,0 +1,173 @@
+"""`raftctl dev --reload` follows a developer's saves, and keeps the data."""
+
+from __future__ import annotations
+
+import os
+import signal
+import socket
+import types
+
+import pytest
+
+from tests.support.deployed import LIMITED, OLD, Load, balance, deposit_5020
+from tests.support.developer import Developer
+from tests.support.processes import RAFTCTL, run
+
+pytestmark = [pytest.mark.process, pytest.mark.long]
+
+TALLY = """\
+from txraft import Machine, command, migration
+# imports
+
+class Tally(Machine):
+    total: int = 0
+    # more
+
+    @command
+    def add(self) -> int:
+        self.total += 1
+        return self.total
+"""
+TAKEN, REFUSED = "raftctl: reloaded in", "the old code serves on"
+
+
+def tally(step=1, imports="", more=""):
+    return TALLY.replace("+= 1", f"+= {step}").replace("# imports", imports).replace("# more", more)
+
+
+def running(tmp_path, stack, source, nodes=1):
+    dev = Developer(tmp_path, stack, nodes=nodes)
+    dev.save("tally.py", source)
+    dev.start("--reload")
+    assert dev.call("add") == 1
+    return dev
+
+
+def test_good_saves_are_taken_and_bad_ones_leave_the_server_alone(tmp_path, stack):
+    dev = running(tmp_path, stack, tally())
+    dev.save("tally.py", tally(5))
+    dev.sees(TAKEN)
+    assert dev.call("add") == 6
+    for source, words in [
+        (tally("("), ['tally.py", line 10', "SyntaxError"]),
+        (tally(more="count: int = 0"), ["doesn't fit the data", "version", "rm -r raft-dev"]),
+    ]:
+        dev.save("tally.py", source)
+        shown = dev.sees(REFUSED)
+        assert all(word in shown for word in words), shown
+    os.kill(dev.pid, 0)
+    assert dev.call("add") == 11
+    dev.save("tally.py", tally())
+    dev.sees(TAKEN)
+    assert dev.call("add") == 12
+    assert dev.stop() == 0 and "warning" not in dev.output
+
+
+@pytest.mark.soak
+def test_an_import_that_exits_or_hangs_is_shown_and_the_next_save_is_taken(tmp_path, stack):
+    dev = running(tmp_path, stack, tally())
+    for source, text in [
+        (tally(imports="raise SystemExit(0)"), "line 2"),
+        (tally(imports="import os; os._exit(7)"), "status 7"),
+        (tally("int(time.time())", "import time"), "self.now"),
+        ("", "Tally"),
+    ]:
+        dev.save("tally.py", source)
+        assert text in dev.sees(REFUSED)
+    hanging = tally(imports="import signal; signal.signal(15, signal.SIG_IGN); print('hanging'); signal.pause()")
+    dev.save("tally.py", hanging)
+    dev.sees("signal.pause()")
+    assert dev.call("add") == 2
+    dev.save("tally.py", tally(5))
+    dev.sees(TAKEN)
+    assert dev.call("add") == 7
+    dev.save("tally.py", hanging)
+    dev.sees("hanging")
+    assert dev.stop() == 0
+
+
+@pytest.mark.soak
+def test_a_package_is_followed_with_its_helpers_new_files_and_tables(tmp_path, stack):
+    imports = "from importlib.resources import files\nfrom txraft.parts import Database\nfrom . import prices"
+    database = "db: Database = Database((files('shop') / 'schema.sql').read_text())"
+    dev = Developer(tmp_path, stack, "shop.tally:Tally")
+    dev.save("shop/__init__.py", "")
+    dev.save("shop/tally.py", tally("prices.step()", imports, database))
+    dev.save("shop/prices.py", "def step(): return 1")
+    dev.save("shop/schema.sql", "CREATE TABLE t (a, b)")
+    dev.start("--reload")
+    total = dev.call("add")
+    for name, text, shown, step in [
+        ("prices.py", "def step(): return 2", TAKEN, 2),
+        ("prices.py", "from .rates import step", "No module named 'shop.rates'", 2),
+        ("rates.py", "def step(:", "SyntaxError", 2),
+        ("rates.py", "def step():\n    from . import late\n    return late.STEP", TAKEN, None),
+        ("late.py", "STEP = 3", TAKEN, 3),
+        ("late.py", "STEP = (", "SyntaxError", 3),
+        ("late.py", "STEP = 4", TAKEN, 4),
+        ("schema.sql", "CREATE TABLE t (a)", "doesn't fit the data", 4),
+    ]:
+        dev.save(f"shop/{name}", text)
+        dev.sees(shown)
+        assert step is None or dev.call("add") == (total := total + step)
+    cure = ["sql", "--write", "ALTER TABLE t DROP COLUMN b", "--server", f"127.0.0.1:{dev.port + 200}"]
+    assert (done := run([*RAFTCTL, *cure], tmp_path)).returncode == 0, done.stderr
+    dev.save("shop/schema.sql", "CREATE TABLE t (a)")
+    dev.sees(TAKEN)
+    assert dev.stop() == 0
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("nodes", [1, 3])
+def test_code_that_fails_only_at_its_start_gives_way_to_the_old_code(tmp_path, stack, nodes):
+    dev = running(tmp_path, stack, tally(), nodes)
+    failing = "import os\nfrom twisted.internet import reactor\nreactor.callWhenRunning(os._exit, 3)"
+    for total in (2, 3):
+        dev.save("tally.py", tally(total, failing))
+        assert "status 3" in dev.sees(REFUSED)
+        assert dev.call("add") == total
+    dev.save("tally.py", tally(5))
+    dev.sees(TAKEN)
+    assert dev.call("add") == 8
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("nodes", [1, 3])
+def test_a_failed_migration_is_no_reload(tmp_path, stack, nodes):
+    dev = running(tmp_path, stack, tally(), nodes)
+    dev.save("old.py", tally())
+    method = "version = 2\n    @migration\n    def up(self, was: old.Tally) -> None: breakpoint(); self.total = 100 // "
+    dev.save("tally.py", tally(5, "import old", method + "0"))
+    shown = dev.sees(REFUSED)
+    assert "ZeroDivisionError" in shown and TAKEN not in shown
+    assert dev.call("add") == 2
+    dev.save("tally.py", tally(5, "import old", method + "was.total"))
+    dev.sees(TAKEN)
+    assert dev.call("add") == 55
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("nodes", [1, 3])
+def test_writes_survive_a_crash_and_saves_during_a_reload_under_load(tmp_path, stack, nodes):
+    dev = Developer(tmp_path, stack, "bank:Bank", nodes)
+    servers = [types.SimpleNamespace(client_port=dev.port + number) for number in range(nodes)]
+    dev.save("bank.py", OLD)
+    dev.start("--reload")
+    deposit_5020(*servers)
+    load = Load(stack, servers, threads=2)
+    load.goes_on()
+    os.kill(dev.pid, signal.SIGKILL)
+    dev.sees("to start it again")
+    with socket.create_server(("127.0.0.1", dev.port + 100)):
+        dev.save("bank.py", LIMITED)
+        dev.sees("the ports of n1")
+    dev.sees(TAKEN)
+    load.goes_on()
+    dev.save("bank.py", OLD + "\nfrom twisted.internet import reactor\nreactor.callWhenRunning(print, 'starting')")
+    dev.sees("starting")
+    dev.save("bank.py", LIMITED)
+    dev.sees("reloading for bank.py")
+    dev.sees(TAKEN)
+    load.goes_on()
+    load.end()
+    assert balance(*servers) == 5020 and "may have changed" not in dev.output

@@ -1,0 +1,458 @@
+"""The processes of `raftctl dev`: their start, their output, and their stop."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import shlex
+import socket
+import sys
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import attrs
+from twisted.internet.defer import CancelledError, Deferred, DeferredList
+from twisted.internet.error import ProcessDone, ProcessExitedAlready
+from twisted.internet.protocol import ProcessProtocol
+from twisted.internet.task import deferLater
+from twisted.python.failure import Failure
+
+from txraft import reason_codes
+from txraft.admin.cli import dev_log
+from txraft.admin.cli.dev_terminal import Terminal
+from txraft.admin.client.asking import Answer, Asker
+from txraft.config.sources import PREFIX
+from txraft.errors import TxraftError
+from txraft.util.development import MARK, Message
+
+POLL_S = 0.1
+LEADER_TIMEOUT_S = 30.0
+SLOW_START_S = 10.0
+"""After this time, the user is told what the start waits for."""
+REFUSAL_S = 2.0
+"""Changed code is refused if all servers say so for this long. At first, they haven't heard from each other."""
+SLOW_STOP_S = 5.0
+"""After this time, a second Ctrl-C kills the servers. An earlier one is more likely a habit."""
+STOP_TIMEOUT_S = 300.0
+KILL_S = 1.0
+"""How long a process that only loads code may take to exit. It has opened no data."""
+
+_CANNOT_RUN = "stopping, because the cluster cannot run; see the servers' log lines above"
+
+# Each server gets its own process group. So Ctrl-C reaches only raftctl, which stops each server once. On Linux, the
+# kernel sends the server a SIGTERM when raftctl dies (PR_SET_PDEATHSIG, 1), so that no server outlives it.
+_TWISTD = """
+import ctypes, os, signal, sys
+signal.signal(signal.SIGHUP, signal.SIG_IGN)
+signal.signal(signal.SIGUSR1, signal.SIG_IGN)
+os.setpgrp()
+if sys.platform == "linux":
+    ctypes.CDLL(None).prctl(1, 15)
+from txraft.server.dev_server import main
+main()
+"""
+
+
+class NotServing(Exception):
+    """The servers can't serve with this code. The text says why."""
+
+
+@attrs.frozen
+class Server:
+    """One server of the cluster. All of its ports are on 127.0.0.1. `api_port` is 0 if it has none."""
+
+    name: str
+    config_path: str
+    client_port: int
+    rpc_port: int
+    http_port: int
+    api_port: int = 0
+
+    @property
+    def log_path(self) -> str:
+        """Where all its log lines go."""
+        return os.path.join(os.path.dirname(self.config_path), dev_log.FILE)
+
+
+def why_taken(port: int) -> str:
+    """Return why a port can't be opened; empty if it is free."""
+    try:
+        socket.create_server(("127.0.0.1", port)).close()
+    except OSError as error:
+        return os.strerror(error.errno or 0)
+    return ""
+
+
+def afresh_advice(directory: str) -> str:
+    """Return how to get rid of a cluster's data."""
+    return f"to start afresh, and lose this cluster's data: rm -r {shlex.quote(directory)}"
+
+
+class ServerProcess(ProcessProtocol):
+    """
+    The twistd process of one server. `ended` fires when the process has exited.
+
+    :param when_told: gets the messages that need the terminal.
+    :ivar has_begun: whether it may have opened its data. With --reload, it first loads the code, and waits for `begin`.
+    :ivar files: see `Message` for this, and for `refusal`, `code` and `version`.
+    :ivar is_paused: whether its debugger has a prompt.
+    """
+
+    transport: Any
+
+    def __init__(
+        self,
+        server: Server,
+        logs: dev_log.ServerLogs,
+        when_ended: Callable[[ServerProcess], None],
+        when_told: Callable[[ServerProcess, list[Any]], None],
+    ) -> None:
+        self.server = server
+        self.how_it_ended = self.refusal = self.code = ""
+        self.ended: Deferred[None] = Deferred()
+        self.files: dict[str, str | None] = {}
+        self.version = 0
+        self.has_begun = self.is_loaded = self.is_paused = self._is_terminated = False
+        self._logs = logs
+        self._when_ended, self._when_told = when_ended, when_told
+        self._partial = {1: b"", 2: b""}
+
+    @property
+    def is_running(self) -> bool:
+        return self.transport is not None and not self.how_it_ended
+
+    def begin(self) -> None:
+        """Let a process that has loaded the code start its server."""
+        self.has_begun = True
+        self.answer(True)
+
+    def answer(self, value: object) -> None:
+        """Answer its last message."""
+        if self.is_running and not self._is_terminated:
+            self.transport.write(json.dumps(value).encode() + b"\n")
+
+    def terminate(self) -> None:
+        """Ask it to stop, once. That also ends its prompt."""
+        if self.is_running and not self._is_terminated:
+            self._is_terminated = True
+            self.signal("TERM")
+            self.transport.closeStdin()
+
+    def signal(self, name: str) -> None:
+        """Send a signal, unless it has exited."""
+        if self.is_running:
+            with contextlib.suppress(ProcessExitedAlready):
+                self.transport.signalProcess(name)
+
+    def childDataReceived(self, childFD: int, data: bytes) -> None:
+        *lines, self._partial[childFD] = (self._partial[childFD] + data).split(b"\n")
+        for line in lines:
+            text, mark, message = line.partition(MARK)
+            if text or not mark:
+                self._logs.add(self.server.name, text.decode("utf-8", "replace"))
+            if mark:
+                # A process may be killed in the middle of a line.
+                with contextlib.suppress(json.JSONDecodeError):
+                    self._take(json.loads(message))
+
+    def _take(self, message: list[Any]) -> None:
+        match message:
+            case [Message.FILE, path, digest]:
+                self.files[path] = digest
+            case [Message.REFUSED, text]:
+                self.refusal = text
+            case [Message.LOADED, code, version]:
+                self.is_loaded, self.code, self.version = True, code, version
+            case [Message.RESUME]:
+                self.is_paused = False
+            case _ if not self._is_terminated:
+                self._when_told(self, message)
+
+    def processEnded(self, reason: Failure) -> None:
+        value: Any = reason.value
+        if reason.check(ProcessDone):
+            self.how_it_ended = "exited with status 0"
+        elif value.signal is not None:
+            self.how_it_ended = f"was killed by signal {value.signal}"
+        else:
+            self.how_it_ended = f"exited with status {value.exitCode}"
+        for channel, rest in self._partial.items():
+            if rest:
+                self.childDataReceived(channel, b"\n")
+        self.is_paused = False
+        self._when_ended(self)
+        self.ended.callback(None)
+
+
+class DevCluster:
+    """
+    Runs `servers` from `start` to `stop`. `say` prints a line, and `advice` is what it prints when all is ready.
+
+    `exit_status` is 0 only if a leader was elected, and no server ended by itself.
+
+    :param afresh: how to get rid of the data of an earlier run; empty if there is none.
+    :param settings: `key=value` for all servers.
+    :param is_verbose: show all log lines of the servers.
+    :param terminal: for the prompts of a single server.
+    """
+
+    def __init__(
+        self,
+        reactor: Any,
+        servers: Sequence[Server],
+        asker: Asker,
+        say: Callable[[str], None],
+        advice: str,
+        afresh: str = "",
+        settings: Sequence[str] = (),
+        is_verbose: bool = False,
+        terminal: Terminal | None = None,
+    ) -> None:
+        self._terminal = terminal if len(servers) == 1 else None
+        self._may_prompt = True
+        self._afresh = afresh
+        self._settings = [word for setting in settings for word in ("--set", setting)]
+        self._may_kill = False
+        self._last_words: list[str] = []
+        self.exit_status = 0
+        self._asker = asker
+        self._advice = advice
+        self._reactor = reactor
+        self._say = say
+        self._is_stopping = False
+        self._has_leader = False
+        self._logs = dev_log.ServerLogs({server.name: server.log_path for server in servers}, say, is_verbose)
+        self._directory = os.path.dirname(os.path.dirname(servers[0].log_path))
+        self._log_files = os.path.join(self._directory, "*", dev_log.FILE)
+        self._processes = [*map(self._new_process, servers)]
+        # Also those that only load code.
+        self._spawned: list[ServerProcess] = []
+
+    def start(self) -> Deferred[None]:
+        """Start all servers. Print the table as soon as all of them know a leader, and can serve."""
+        self._say(f"Starting the servers. Their full logs are in {self._log_files}.")
+        return Deferred.fromCoroutine(self._run()).addErrback(self._failed)
+
+    async def _run(self) -> None:
+        for process in self._processes:
+            self._spawn(process)
+        self._show_table(await self._until_serving())
+
+    def _failed(self, failure: Failure) -> None:
+        if self._is_stopping:
+            return
+        if failure.check(NotServing):
+            self._give_up(failure.getErrorMessage(), self._afresh)
+        else:
+            self._give_up(failure.getTraceback())
+
+    async def _pause(self, seconds: float = POLL_S) -> None:
+        """:raises CancelledError: the cluster stops."""
+        await deferLater(self._reactor, seconds)
+        if self._is_stopping:
+            raise CancelledError
+
+    def _new_process(self, server: Server) -> ServerProcess:
+        return ServerProcess(server, self._logs, self._server_ended, self._told)
+
+    def _spawn(self, process: ServerProcess, order: dict[str, Any] | None = None) -> None:
+        """:param order: see `txraft.server.dev_server`. None starts the server at once."""
+        # A variable such as TXRAFT_DATA_DIR would give all servers the same value.
+        environment = {name: value for name, value in os.environ.items() if not name.startswith(PREFIX)}
+        command = [sys.executable, "-u", "-c", _TWISTD, json.dumps(order), *self._arguments(process)]
+        process.has_begun = order is None
+        self._reactor.spawnProcess(process, sys.executable, command, environment)
+        self._spawned = [each for each in (*self._spawned, process) if each.is_running]
+
+    def _discard(self, processes: Sequence[ServerProcess]) -> None:
+        """End those that only load code, whatever their import does."""
+        for process in processes:
+            if not process.has_begun:
+                process.terminate()
+                self._reactor.callLater(KILL_S, process.signal, "KILL")
+
+    def _told(self, process: ServerProcess, message: list[Any]) -> None:
+        terminal = self._terminal
+        match message:
+            case [Message.SLOW, stack] if process.server is self._processes[0].server:
+                self._say(f"raftctl: the import takes long. If it hangs, correct it and save. It is at:\n{stack}")
+            case [Message.PAUSE] if self._may_prompt:
+                process.is_paused = terminal is not None and terminal.has_input
+                process.answer(process.is_paused)
+            case [Message.PAUSE]:
+                process.answer(None)
+            case [Message.SHOW, text] if terminal:
+                terminal.show(text)
+            case [Message.READ] if terminal:
+                terminal.read(process.answer)
+
+    def _arguments(self, process: ServerProcess) -> list[str]:
+        server = process.server
+        # Not in raft.conf, which must stay the same from run to run.
+        api_port = ["--set", f"api_port={server.api_port}"] if server.api_port else []
+        return ["-n", "--pidfile=", "raftcore", "--config", server.config_path, *self._settings, *api_port]
+
+    async def _until_serving(self, gives_up: Callable[[], bool] = bool) -> list[Answer]:
+        """
+        Return the servers' statuses as soon as all can serve, however long they replay; none if `gives_up` says so.
+
+        :raises NotServing: they never will.
+        """
+        busy_at = accepted_at = self._reactor.seconds()
+        goal_index, tell_at = 0, busy_at + SLOW_START_S
+        while not gives_up():
+            answers = [await self._ask(process) for process in self._processes]
+            await self._pause(0)
+            for each in self._processes:
+                if each.how_it_ended:
+                    raise NotServing(f"{each.server.name} {each.how_it_ended}; see its log lines above")
+            now, refusal = self._reactor.seconds(), _refusal_in(answers)
+            if not refusal:
+                accepted_at = now
+            elif now >= accepted_at + REFUSAL_S:
+                raise NotServing(refusal)
+            if all(each.get("leader_id") for each in answers) and any(each["role"] == "leader" for each in answers):
+                # Only a server that has applied its log knows whether the code has changed.
+                goal_index, busy_at = goal_index or max(each["last_index"] for each in answers), now
+                if all(_serves(each, goal_index) for each in answers) and self._has_version(answers):
+                    return answers
+            elif any(not each or _problem(each, reason_codes.RESTORING) for each in answers):
+                # A server answers nothing while it reads its log, or applies a slow command.
+                busy_at = now
+            elif now >= busy_at + LEADER_TIMEOUT_S:
+                raise NotServing(f"no leader was elected within {LEADER_TIMEOUT_S:.0f} s; see {self._log_files}")
+            if now >= tell_at and not any(each.is_paused for each in self._processes):
+                tell_at = now + LEADER_TIMEOUT_S
+                self._explain_wait(answers)
+            await self._pause()
+        return []
+
+    def _has_version(self, answers: Sequence[Answer]) -> bool:
+        """Return whether the version of the loaded class is active, or its migration has failed."""
+        version = self._processes[0].version
+        actives = (each["machine"]["version"].partition(",")[0] for each in answers)
+        return not version or {*actives} == {str(version)} or bool(failed_migration(answers))
+
+    def _explain_wait(self, answers: Sequence[Answer]) -> None:
+        self._logs.release(is_serving=False)
+        reasons = (sentence for each in answers for sentence in each.get("waiting_for", ()))
+        self._say(f"raftctl: still waiting for the servers. {next(reasons, f'See {self._log_files}.')}")
+
+    async def _ask(self, process: ServerProcess) -> Answer:
+        """Return the server's status, or nothing if it doesn't answer."""
+        try:
+            return await self._asker.ask(f"127.0.0.1:{process.server.http_port}", "GET", "/v1/status", timeout_s=1.0)
+        except TxraftError:
+            return {}
+
+    def _show_table(self, answers: Sequence[Answer]) -> None:
+        self._has_leader = True
+        self._say(f"{'':4}{'role':10}{'clients':17}{'servers':17}{'raftctl':17}{'pid':>7}")
+        for process, answer in zip(self._processes, answers, strict=True):
+            server = process.server
+            role = "leader" if answer["role"] == "leader" else "follower"
+            ports = (server.client_port, server.rpc_port, server.http_port)
+            addresses = "".join(f"{f'127.0.0.1:{port}':17}" for port in ports)
+            self._say(f"{server.name:4}{role:10}{addresses}{process.transport.pid:>7}")
+        self._say(self._advice)
+        self._logs.release(is_serving=True)
+
+    def _server_ended(self, process: ServerProcess) -> None:
+        if self._is_stopping:
+            return
+        self.exit_status = 1
+        self._logs.release(is_serving=self._has_leader)
+        self._say(f"raftctl: {process.server.name} {process.how_it_ended}")
+        if not self._has_leader:
+            self._give_up(_CANNOT_RUN, self._afresh)
+            return
+        self._say(f"raftctl: to start it again: {shlex.join(['twistd', *self._arguments(process)])}")
+        if not any(other.is_running for other in self._processes):
+            Deferred.fromCoroutine(self._leave())
+
+    async def _leave(self) -> None:
+        """Exit after the last own server. The user may have started others again, as in a rolling upgrade."""
+        if names := [process.server.name for process in self._processes if await self._ask(process)]:
+            self._give_up(f"exiting, because its own servers have ended. Still running: {', '.join(names)}")
+        else:
+            self._give_up(_CANNOT_RUN, self._afresh)
+
+    def interrupt(self) -> None:
+        """Handle Ctrl-C."""
+        if self._may_kill:
+            self._kill()
+        elif not self._is_stopping:
+            self._is_stopping = True
+            self._reactor.stop()
+
+    def _give_up(self, *lines: str) -> None:
+        """Stop. The lines come after those of the servers, where the user looks."""
+        self._last_words = [f"raftctl: {line}" for line in lines if line]
+        self.exit_status = 1
+        if not self._is_stopping:
+            self._is_stopping = True
+            self._reactor.stop()
+
+    def stop(self) -> Deferred[None]:
+        """Stop every server, and give it the time for its snapshot. Fires when all have exited."""
+        self._is_stopping = True
+        if not self._has_leader:
+            self.exit_status = 1
+        self._logs.release(is_serving=False)
+        if not self._last_words:
+            self._say("raftctl: stopping the servers")
+        self._discard(self._spawned)
+        for process in self._spawned:
+            process.terminate()
+        timers = [self._reactor.callLater(*each) for each in ((SLOW_STOP_S, self._wait), (STOP_TIMEOUT_S, self._kill))]
+        gone = DeferredList([process.ended for process in self._spawned])
+
+        def stopped(_: object) -> None:
+            for timer in timers:
+                if timer.active():
+                    timer.cancel()
+            for line in self._last_words:
+                self._say(line)
+
+        return gone.addCallback(stopped)
+
+    def _wait(self) -> None:
+        self._may_kill = True
+        self._say("raftctl: waiting for the servers' snapshots. Ctrl-C kills them, and their next start takes longer")
+
+    def _kill(self) -> None:
+        self.exit_status = 1
+        self._say("raftctl: killing the servers that are still running")
+        for process in self._spawned:
+            process.signal("KILL")
+
+
+def _serves(status: Answer, goal_index: int) -> bool:
+    """Return whether the server with this status has applied the log up to an entry, and isn't on standby."""
+    is_active = all(member["has_active_code"] is not False for member in status["members"])
+    return (
+        is_active
+        and status["applied_index"] >= goal_index
+        and not _problem(status, reason_codes.CONFIRMING, reason_codes.PAST_UNCONFIRMED)
+    )
+
+
+def failed_migration(answers: Sequence[Answer]) -> str:
+    """Return why the servers with these statuses go on with an old class; empty if no migration has failed."""
+    return next(filter(None, (_problem(each, reason_codes.MIGRATION_FAILED) for each in answers)), "")
+
+
+def _refusal_in(answers: Sequence[Answer]) -> str:
+    """Return why the servers with these statuses refuse changed code; empty unless all of them do."""
+    sentences = [
+        _problem(status, reason_codes.PAST_UNCONFIRMED, reason_codes.NO_COMMON_CODE) if status else ""
+        for status in answers
+    ]
+    return sentences[0] if all(sentences) else ""
+
+
+def _problem(status: Answer, *codes: str) -> str:
+    """Return the sentence of a problem of this server itself that has one of these codes, or an empty one."""
+    own = (each for each in status["verdict"]["problems"] if status["server_id"] in each["server_ids"])
+    return next((each["sentence"] for each in own if each["code"] in codes), "")

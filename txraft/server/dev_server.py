@@ -1,0 +1,143 @@
+"""
+The program of each server of `raftctl dev`: `twistd raftcore`, with a channel to that command.
+
+With --reload, it loads and checks the code while the old server still runs, and then waits for its turn. So the code
+that starts is the code that was checked, whatever is saved meanwhile.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import json
+import os
+import pathlib
+import signal
+import sys
+import threading
+import traceback
+from collections.abc import Iterable
+from importlib.machinery import SourceFileLoader
+from typing import Any
+
+import twisted
+from twisted.scripts import twistd
+
+from txraft.config.plugins import find_state_machine
+from txraft.errors import ConfigError, TxraftError
+from txraft.server.assembly import make_server
+from txraft.server.check_config import check_fit
+from txraft.server.kept_source.collecting import codes_of, collect
+from txraft.server.plan import Plan
+from txraft.server.process import debugger
+from txraft.typed.lint.determinism import ALLOWED, require_deterministic
+from txraft.typed.plugin import TypedPlugin
+from txraft.typed.versions.migration import version_of
+from txraft.user_code.further import Source
+from txraft.user_code.watching import ImportWatch
+from txraft.util import breakpoints, development
+from txraft.util.development import Channel, Message
+
+SLOW_IMPORT_S = 5.0
+
+_TXRAFT = os.path.dirname(os.path.dirname(__file__)) + os.sep
+
+
+def main() -> None:
+    """Run a server. The first argument has those of `_load` as JSON, or null. The others are for `twistd`."""
+    order = json.loads(sys.argv.pop(1))
+    development.is_on = True
+    channel = debugger.channel = Channel()
+    # For the import. The server handles the later ones.
+    advise = functools.cache(lambda: print(f"during the import, {breakpoints.ADVICE}", flush=True))
+    breakpoints.divert(lambda frame: advise())
+    if order is None:
+        twistd.run()
+        return
+    options = twistd.ServerOptions()  # type: ignore[attr-defined]
+    try:
+        loaded = _load(channel, options, **order)
+    except BaseException as error:
+        channel.tell(Message.REFUSED, _explain(error))
+        # The import may have started threads.
+        os._exit(1)
+    if not channel.ask(Message.LOADED, *loaded):
+        os._exit(1)
+    twistd.runApp(options)
+
+
+def _load(
+    channel: Channel, options: Any, machine: str, checks_fit: bool, copy_to: str, import_from: str
+) -> tuple[str, int]:
+    """
+    Import and check the code. Return its identity, which is empty if it has no source, and a typed machine's version.
+
+    :param copy_to: a directory for a copy of its files, or empty.
+    :param import_from: such a directory, to run that code; or empty.
+    """
+    from twisted.internet import reactor
+
+    sys.path[:0] = filter(None, [import_from])
+    watch = ImportWatch(functools.partial(channel.tell, Message.FILE))
+    alarm = threading.Timer(SLOW_IMPORT_S, _tell_stack, [channel, threading.get_ident()])
+    alarm.start()
+    with watch:
+        find_state_machine(machine)
+    alarm.cancel()
+    # A survey removes its temporary files at an exception.
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
+    options.parseOptions()
+    plan: Plan = options.subOptions.plan
+    built, identity = make_server(plan, reactor).node.machine, ""
+    signal.signal(signal.SIGTERM, signal.SIG_DFL)
+    if codes := codes_of(plan.plugin, built):
+        _, source = collect(plan.plugin, codes, plan.config.machine_options)
+        watch.add_source(source)
+        _require_syntax(source)
+        identity = f"{codes[0].fingerprint} {sorted(codes[0].further.items())}"
+        if copy_to:
+            _copy(source, copy_to)
+    if checks_fit:
+        check_fit(plan, built)
+    if not isinstance(plan.plugin, TypedPlugin):
+        return identity, 0
+    try:
+        require_deterministic(plan.plugin.machine)
+    except ConfigError as error:
+        raise ConfigError(f"{error}\nCorrect the line, or end it with `{ALLOWED}` if it is right") from None
+    return identity, version_of(plan.plugin.machine)
+
+
+def _require_syntax(source: Source) -> None:
+    """:raises SyntaxError: in a module that only a command imports. That command would fail halfway."""
+    for name, module in source.modules.items():
+        if name not in sys.modules and module.path.endswith(".py"):
+            SourceFileLoader(name, module.path).source_to_code(module.data, module.path)
+
+
+def _copy(source: Source, directory: str) -> None:
+    files = {each.relative_path: each.data for each in (source.modules | source.spare).values()}
+    for name, data in (files | {each.name: each.data for each in source.files}).items():
+        # An incomplete copy has another identity, and never starts.
+        with contextlib.suppress(OSError):
+            (path := pathlib.Path(directory, name)).parent.mkdir(parents=True, exist_ok=True)
+            path.write_bytes(data)
+
+
+def _tell_stack(channel: Channel, thread_id: int) -> None:
+    if lines := _users_lines(traceback.extract_stack(sys._current_frames()[thread_id])):
+        channel.tell(Message.SLOW, lines.rstrip())
+
+
+def _users_lines(stack: Iterable[traceback.FrameSummary]) -> str:
+    others = (_TXRAFT, "<", os.path.dirname(os.__file__) + "/importlib/", os.path.dirname(twisted.__file__))
+    return "".join(traceback.format_list([each for each in stack if not each.filename.startswith(others)]))
+
+
+def _explain(error: BaseException) -> str:
+    """Return the traceback of an error in the user's code, or else txraft's message."""
+    cause = error.__cause__ or error
+    lines = _users_lines(traceback.extract_tb(cause.__traceback__))
+    if lines or isinstance(cause, SyntaxError) or not isinstance(error, TxraftError | SystemExit):
+        return (lines + "".join(traceback.format_exception_only(cause))).rstrip()
+    return str(error)

@@ -1,0 +1,172 @@
+"""
+What a breakpoint does in a server's own process: it opens pdb in the terminal of `raftctl dev`, or is skipped.
+
+A command is in the log before it runs, and a replay would run all of it. So nothing at the prompt may abort it.
+"""
+
+from __future__ import annotations
+
+import bdb
+import contextlib
+import io
+import os
+import pdb
+import sys
+import threading
+import traceback
+from collections.abc import Callable
+from types import FrameType
+from typing import Any, cast
+
+from twisted.logger import Logger
+
+from txraft.node import RaftNode
+from txraft.server.process.hangs import HangWatch
+from txraft.util import breakpoints
+from txraft.util.development import Channel, Message
+
+_NOT_USERS = {"txraft", "twisted", "__main__", *sys.stdlib_module_names}
+_PIECE = 256
+"""So many characters fit into one atomic write to a pipe, however JSON escapes them."""
+
+channel: Channel | None = None
+"""The way to the terminal of `raftctl dev`, if that runs this server."""
+
+_log = Logger()
+
+
+class Breakpoints:
+    """Handles the breakpoints of this process."""
+
+    def __init__(self, node: RaftNode, hangs: HangWatch) -> None:
+        self._node, self._hangs = node, hangs
+        self._debugger: _Debugger | None = None
+        self._has_advised = False
+
+    def install(self) -> None:
+        """Take them over, for the rest of the process."""
+        breakpoints.divert(self._reached)
+
+    def _is_replaying(self) -> bool:
+        raft = self._node.raft
+        return raft is None or not raft.is_restored or self._node.applier.watch is not None
+
+    def _wants_stop(self) -> bool:
+        return self._hangs.signals is not None and self._hangs.signals.wants_stop
+
+    def _reached(self, frame: FrameType) -> None:
+        if self._is_replaying() or (self._debugger is not None and self._debugger.ignores(frame)):
+            return
+        if channel is None or threading.current_thread() is not threading.main_thread():
+            self._advise(frame)
+            return
+        self._debugger = self._debugger or _Debugger(_Console(channel, self._wants_stop), self._advise)
+        self._debugger.begin(frame)
+
+    def _advise(self, frame: FrameType) -> None:
+        if not self._has_advised:
+            self._has_advised = True
+            file = os.path.basename(frame.f_code.co_filename)
+            _log.warn("{file}:{line}: {advice}", file=file, line=frame.f_lineno, advice=breakpoints.ADVICE)
+
+
+class _Console(io.TextIOBase):
+    """The terminal of `raftctl dev`, as a file."""
+
+    def __init__(self, channel: Channel, wants_stop: Callable[[], bool]) -> None:
+        self.tell_dev, self._channel, self._wants_stop, self._pid = channel.tell, channel, wants_stop, os.getpid()
+
+    def ask(self, kind: Message) -> Any:
+        # A forked child inherits the breakpoints that were set at the prompt, but not the channel.
+        if os.getpid() != self._pid or self._wants_stop():
+            return None
+        return self._channel.ask(kind, gives_up=self._wants_stop)
+
+    def write(self, text: str) -> int:
+        for at in range(0, len(text) if os.getpid() == self._pid else 0, _PIECE):
+            self._channel.tell(Message.SHOW, text[at : at + _PIECE])
+        return len(text)
+
+    def readline(self, size: int | None = -1) -> Any:
+        return self.ask(Message.READ) or ""
+
+    def close(self) -> None:
+        """Stay open. `exit()` closes stdin."""
+
+
+class _Debugger(pdb.Pdb):
+    """A pdb that raises nothing into the user's method, and doesn't step beyond that method's end."""
+
+    def __init__(self, console: _Console, advise: Callable[[FrameType], None]) -> None:
+        super().__init__(stdin=cast(Any, console), stdout=cast(Any, console), nosigint=True)
+        self._console, self._advise = console, advise
+        self._is_open = False
+        self._call: FrameType | None = None
+        self._left_call: FrameType | None = None
+
+    def ignores(self, frame: FrameType) -> bool:
+        """Return whether the user has quit in this call, or has made the call at the prompt."""
+        return self._is_open or _call_of(frame) is self._left_call
+
+    def begin(self, frame: FrameType) -> None:
+        """Stop in this frame, if a prompt is possible."""
+        if self._may_pause(frame):
+            self._console.tell_dev(Message.RESUME)
+            bdb.Bdb.set_trace(self, frame)
+
+    def _may_pause(self, frame: FrameType) -> bool:
+        if (answer := self._console.ask(Message.PAUSE)) is False:
+            self._advise(frame)
+        return bool(answer)
+
+    def stop_here(self, frame: FrameType) -> bool:
+        return not _is_ours(frame) and super().stop_here(frame)
+
+    def dispatch_return(self, frame: FrameType, arg: Any) -> Any:
+        tracer = super().dispatch_return(frame, arg)
+        if frame is self._call:
+            self._call = None
+            self.set_continue()
+        return tracer
+
+    def interaction(self, frame: Any, traceback: Any) -> None:
+        self._call = _call_of(frame)
+        if not self._may_pause(frame):
+            self.set_quit()
+            return
+        streams, self._is_open = (sys.stdin, sys.stdout, sys.stderr), True
+        # The commands `interact` and `debug` use these.
+        sys.stdin = sys.stdout = sys.stderr = cast(Any, self._console)
+        try:
+            with breakpoints.paused():
+                super().interaction(frame, traceback)
+        finally:
+            (sys.stdin, sys.stdout, sys.stderr), self._is_open = streams, False
+            self._console.tell_dev(Message.RESUME)
+
+    def onecmd(self, line: str) -> bool:
+        try:
+            with contextlib.suppress(SystemExit):
+                return super().onecmd(line)
+        except pdb.Restart:
+            self.error("a call can't be restarted; type c, and call it again")
+        except BaseException as error:
+            self.error(f"{type(error).__name__}: {error}")
+        return False
+
+    def set_quit(self) -> None:
+        """Let the call run to its end, without further prompts."""
+        self._left_call = self._call
+        self.clear_all_breaks()
+        self.set_continue()
+
+
+def _is_ours(frame: FrameType) -> bool:
+    return str(frame.f_globals.get("__name__")).startswith(("txraft.", "twisted."))
+
+
+def _call_of(frame: FrameType) -> FrameType:
+    """Return the outermost frame of the user's code, which lives as long as the call."""
+    frames = (each for each, _ in traceback.walk_stack(frame))
+    users = [each for each in frames if str(each.f_globals.get("__name__")).partition(".")[0] not in _NOT_USERS]
+    return users[-1] if users else frame

@@ -1,0 +1,145 @@
+"""
+Finds the files that `raftctl dev --reload` watches, and tells whether they have changed.
+
+Only contents are compared. So it doesn't matter how an editor saves, or whether it does so during the import.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import importlib.util
+import os
+import re
+import sys
+import time
+from collections.abc import Callable, Iterable, Sequence
+from typing import Any
+
+from txraft.user_code.further import Source
+from txraft.user_code.libraries import directory_of
+from txraft.user_code.overlay import is_below
+from txraft.user_code.places import mark_of
+from txraft.user_code.survey import MISSING
+
+COARSE_S = 3.0
+"""Some file systems have coarse times. A file that is younger than this may change, and keep its time."""
+
+_PLATFORM = [os.path.dirname(os.__file__), os.path.dirname(os.path.dirname(__file__))]
+_NO_CODE = re.compile(r"^[.#]|~$|^__pycache__$")
+
+
+def digest_of(path: str) -> str:
+    """Return a hash of a file, or of the names in a directory. Empty: it is missing, or can't be read."""
+    if os.path.isfile(path):
+        return mark_of(path)
+    try:
+        return _hash(ascii(sorted(name for name in os.listdir(path) if not _NO_CODE.search(name))).encode())
+    except (OSError, ValueError):
+        return ""
+
+
+def stamps_of(paths: Iterable[str]) -> dict[str, int]:
+    """Return when each existing file was last saved."""
+    stamps = {}
+    for path in filter(os.path.isfile, paths):
+        with contextlib.suppress(OSError):
+            stamps[path] = os.stat(path).st_ctime_ns
+    return stamps
+
+
+def _hash(data: bytes) -> str:
+    return hashlib.sha256(data).hexdigest()[:16]
+
+
+class Digests:
+    """Gives `digest_of`, and reads only the files that may have changed since the last call."""
+
+    def __init__(self) -> None:
+        self._known: dict[str, tuple[object, str]] = {}
+
+    def of(self, path: str) -> str:
+        """See `digest_of`."""
+        try:
+            found = os.stat(path)
+        except (OSError, ValueError):
+            return ""
+        stamp = found.st_ino, found.st_size, found.st_mtime_ns, found.st_ctime_ns
+        if path not in self._known or self._known[path][0] != stamp:
+            self._known[path] = stamp if time.time() - found.st_ctime > COARSE_S else None, digest_of(path)
+        return self._known[path][1]
+
+
+class ImportWatch:
+    """
+    Reports each file of the user's that an import in its `with` block reads or misses.
+
+    It reports at once, since the import may hang or end the process. It also deletes the bytecode of these files:
+    Python would use that after a second save in one second, if the size is the same.
+
+    :param report: gets a path and its digest; or None if the import writes that file, which is then no code.
+    """
+
+    def __init__(self, report: Callable[[str, str | None], None]) -> None:
+        self._report = report
+        self._seen: set[str] = set()
+        self._folders = {os.getcwd()} - {"/"}
+        self._is_on = False
+
+    def __enter__(self) -> None:
+        self._is_on = True
+        sys.addaudithook(self._audit)
+        sys.meta_path.append(self)
+
+    def __exit__(self, *_: object) -> None:
+        self._is_on = False
+        sys.meta_path = [each for each in sys.meta_path if each is not self]
+
+    def find_spec(self, name: str, path: Sequence[str] | None, target: object = None) -> None:
+        """See `importlib.abc.MetaPathFinder`. As the last finder, this one hears of the missing modules."""
+        self._add_missing(name.rpartition(".")[2], path or sys.path)
+
+    def _add_missing(self, name: str, places: Iterable[str]) -> None:
+        for place in places:
+            stem = os.path.abspath(os.path.join(place, *name.split(".")))
+            if not is_below(stem, _PLATFORM):
+                self._add(f"{stem}.py")
+                self._add(f"{stem}/__init__.py")
+
+    def _audit(self, event: str, arguments: tuple[Any, ...]) -> None:
+        if not self._is_on or event not in ("open", "os.rename") or isinstance(arguments[0], int):
+            return
+        path = os.path.abspath(os.fsdecode(arguments[0 if event == "open" else 1]))
+        if "-packages/" in path or is_below(path, _PLATFORM) or os.path.isdir(path):
+            return
+        if event != "open" or arguments[2] & (os.O_WRONLY | os.O_RDWR):
+            self._seen.add(path)
+            self._report(path, None)
+        elif path.endswith(".pyc"):
+            with contextlib.suppress(ValueError):
+                self._add(source := importlib.util.source_from_cache(path))
+                self._folders.add(os.path.dirname(source))
+        elif path.endswith(".py") or is_below(path, self._folders):
+            self._add(path)
+
+    def _add(self, path: str, data: bytes | None = None) -> None:
+        if path not in self._seen:
+            self._seen.add(path)
+            self._report(path, digest_of(path) if data is None else _hash(data))
+            if path.endswith(".py"):
+                with contextlib.suppress(OSError, ValueError):
+                    os.unlink(importlib.util.cache_from_source(path))
+
+    def add_source(self, source: Source) -> None:
+        """Also report the modules that only a command imports, and the places where a new file would count."""
+        files: list[Any] = [*source.modules.values(), *source.spare.values(), *source.files]
+        for each in files:
+            # A file in a zip archive can't be watched.
+            if os.path.isdir(os.path.dirname(each.path)):
+                self._add(each.path, each.data)
+        roots = {directory_of(each.spec) for each in source.modules.values()}
+        for name in source.absent:
+            self._add_missing(name, roots)
+        if (around := source.surroundings) is not None:
+            for path in (*around.listings, *(path for path, mark in around.marks.items() if mark == MISSING)):
+                self._add(path)

@@ -1,0 +1,96 @@
+"""
+Keeps pdb away from the stdin of a process that runs a state machine.
+
+There, pdb would wait for a terminal that nobody sees. At the end of the input it would raise `BdbQuit`, and so leave a
+command half applied.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import os
+import sys
+import time
+from collections.abc import Callable, Iterator
+from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
+from types import FrameType, ModuleType
+from typing import Any
+
+ADVICE = (
+    "a breakpoint is skipped. For a prompt in a command, query or timer, run `raftctl dev --nodes 1` in a terminal, "
+    "with another --dir if yours has more servers"
+)
+
+paused_s = 0.0
+
+
+@contextlib.contextmanager
+def paused() -> Iterator[None]:
+    """Leave the time at a debugger's prompt out of `running_s` and the reactor's clock, so that nothing times out."""
+    global paused_s
+    began = time.monotonic()
+    try:
+        yield
+    finally:
+        paused_s += time.monotonic() - began
+
+
+def running_s() -> float:
+    """Return `time.monotonic()`, without the pauses."""
+    return time.monotonic() - paused_s
+
+
+def divert(handle: Callable[[FrameType], None]) -> None:
+    """
+    Let `breakpoint()` and `pdb.set_trace()` call `handle` with their frame.
+
+    A debugger with its own input, such as a socket or an IDE, works as before.
+    """
+    import pdb
+
+    # The method, since a module may have imported the function `set_trace` already.
+    kind: Any = pdb.Pdb
+    original = kind.set_trace
+
+    def set_trace(debugger: Any, frame: FrameType | None = None, **options: Any) -> None:
+        if debugger.use_rawinput:
+            handle(frame or sys._getframe(1))
+        else:
+            original(debugger, frame or sys._getframe(1), **options)
+
+    kind.set_trace = set_trace
+
+
+def skip_in_child() -> None:
+    """Skip all breakpoints of this process, and say so once on stderr. This imports nothing, so a fork may call it."""
+
+    @functools.cache
+    def advise() -> None:
+        # Not `sys.stderr`, whose lock another thread may have held at the fork.
+        with contextlib.suppress(OSError):
+            os.write(2, f"in a child process, {ADVICE}\n".encode())
+
+    sys.breakpointhook = lambda *_, **__: advise()
+    if hasattr(sys.modules.get("pdb"), "set_trace"):
+        divert(lambda frame: advise())
+    else:
+        sys.meta_path.insert(0, _PdbLoader(advise))
+
+
+class _PdbLoader(SourceFileLoader):
+    """Diverts Python's pdb if the user's code imports it."""
+
+    def __init__(self, advise: Callable[[], None]) -> None:
+        super().__init__("pdb", os.path.join(os.path.dirname(os.__file__), "pdb.py"))
+        self._advise = advise
+
+    def find_spec(self, name: str, path: object, target: object = None) -> ModuleSpec | None:
+        if name != self.name or (spec := PathFinder.find_spec(name)) is None or spec.origin != self.path:
+            return None
+        spec.loader = self
+        return spec
+
+    def exec_module(self, module: ModuleType) -> None:
+        super().exec_module(module)
+        divert(lambda frame: self._advise())
