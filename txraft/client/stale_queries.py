@@ -84,7 +84,7 @@ def with_bound(query: Method, bound_ms: int) -> Method:
 
     if getattr(query, "__annotate__", None) is None:
         # From Python 3.14 on, `wraps` drops annotations that were assigned, as those of a part's methods are.
-        named.__annotations__ = query.__annotations__
+        named.__annotations__ = inspect.get_annotations(query)
     vars(named).update(txraft_original=original(query), txraft_max_age_ms=bound_ms)
     return named
 
