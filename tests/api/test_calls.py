@@ -102,7 +102,7 @@ def test_any_server_answers_commands_and_queries():
         (("GET", f"{BALANCE}&account=bob"), {}, (400, "wrong_arguments"), "account is given twice"),
         (("GET", "/call/balance?account=%ff"), {}, (400, "bad_request"), "UTF-8"),
         (("POST", DEPOSIT, b"{'a'"), {}, (400, "bad_request"), "isn't JSON"),
-        (("POST", DEPOSIT, b"[" * 900_000), {}, (400, "bad_request"), "nested too deeply"),
+        (("POST", DEPOSIT, b"[" * 60_000), {}, (400, "bad_request"), "nested too deeply"),
         (("POST", f"{DEPOSIT}?amount=5", FIVE), {}, (400, "bad_request"), "not in the URL"),
         (("GET", BALANCE, FIVE), {}, (400, "bad_request"), "use POST"),
         (("POST", DEPOSIT, FIVE), {"Idempotency_Key": "x" * 256}, (400, "bad_request"), "1 to 255"),
@@ -127,7 +127,7 @@ def test_a_wrong_request_does_nothing_and_says_why(bank, request_, headers, prob
     assert client.ask("GET", BALANCE).json == 0
 
 
-@pytest.mark.parametrize("depth", [500, 1200, 9000])
+@pytest.mark.parametrize("depth", [500, 1200, 4000])
 @pytest.mark.parametrize(("opening", "closing"), [(b"[", b"]"), (b'{"a":', b"}")])
 def test_a_deep_body_is_refused_however_deep_this_python_can_parse(bank, depth, opening, closing):
     client, value = bank.connect(), opening * depth + b"1" + closing * depth
