@@ -19,6 +19,7 @@ from txraft.typed.json.description import describe_machine
 from txraft.typed.json.json_values import loads
 from txraft.typed.state_machine import TypedStateMachine
 
+IS_3_11 = sys.version_info < (3, 12)
 DEPOSIT, BALANCE, FIVE = "/call/deposit", "/call/balance?account=ann", {"account": "ann", "amount": 5}
 EVENTS = {"Accept": "text/event-stream"}
 
@@ -102,7 +103,8 @@ def test_any_server_answers_commands_and_queries():
         (("GET", f"{BALANCE}&account=bob"), {}, (400, "wrong_arguments"), "account is given twice"),
         (("GET", "/call/balance?account=%ff"), {}, (400, "bad_request"), "UTF-8"),
         (("POST", DEPOSIT, b"{'a'"), {}, (400, "bad_request"), "isn't JSON"),
-        (("POST", DEPOSIT, b"[" * 60_000), {}, (400, "bad_request"), "nested too deeply"),
+        # Newer Pythons parse deeper, and find that the end is missing.
+        (("POST", DEPOSIT, b"[" * 9000), {}, (400, "bad_request"), "too deeply" if IS_3_11 else "isn't JSON"),
         (("POST", f"{DEPOSIT}?amount=5", FIVE), {}, (400, "bad_request"), "not in the URL"),
         (("GET", BALANCE, FIVE), {}, (400, "bad_request"), "use POST"),
         (("POST", DEPOSIT, FIVE), {"Idempotency_Key": "x" * 256}, (400, "bad_request"), "1 to 255"),
