@@ -12,7 +12,7 @@ import types
 
 import pytest
 
-from tests.support.deployed import LIMITED, OLD, Load, balance, deposit_5020
+from tests.support.deployed import LIMITED, OLD, Load, balance, client_of, deposit_5020
 from tests.support.processes import DEADLINE_S, free_base_port, started, wait_until
 
 pytestmark = [pytest.mark.process, pytest.mark.long]
@@ -106,3 +106,15 @@ def test_a_refusal_after_a_kill_without_the_old_code_says_how_to_go_on(tmp_path,
     assert "The cluster is ready" not in dev.output
     dev.start(LIMITED, *re.findall(r"`(--set) (accept_changed_code=\w+)`", dev.output)[-1])
     assert balance(*dev.servers) == 20
+
+
+@pytest.mark.soak
+def test_raftctl_dev_shows_a_line_and_a_traceback_once(tmp_path, stack):
+    dev = Dev(tmp_path, stack, 3)
+    dev.start(OLD.replace("if amount < 0:", "logging.info('paying')\n        if {}[amount]:") + "\nimport logging\n")
+    with client_of(*dev.servers) as bank, pytest.raises(KeyError):
+        bank.deposit("ann", 7)
+    wait_until(lambda: sum("paying" in each.read_text() for each in tmp_path.rglob("server.log")) == 3, "all apply it")
+    dev.ctrl_c()
+    assert dev.wait() == 0
+    assert [*map(dev.output.count, ("paying", "like a bug", "Traceback", "if {}[amount]:"))] == [1] * 4, dev.output

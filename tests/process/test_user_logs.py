@@ -1,14 +1,16 @@
 """What real servers make of a class that prints, logs and has bugs."""
 
+import asyncio
 import json
+import logging
 import pathlib
 
 import pytest
 
-from tests.process.test_dev_changes import Dev
+import txraft
 from tests.support import reports
-from tests.support.deployed import OLD, client_of, deploy, stop
-from tests.support.processes import wait_until
+from tests.support.deployed import OLD, deploy, stop
+from tests.support.processes import free_ports
 
 pytestmark = [pytest.mark.process, pytest.mark.long]
 
@@ -94,13 +96,23 @@ def test_a_migration_prints_logs_and_fails_in_the_servers_log(tmp_path, stack):
         assert server.output.count(text) == 1
 
 
-@pytest.mark.soak
-def test_raftctl_dev_shows_a_line_and_a_traceback_once(tmp_path, stack):
-    dev = Dev(tmp_path, stack, 3)
-    dev.start(OLD.replace("if amount < 0:", "logging.info('paying')\n        if {}[amount]:") + "\nimport logging\n")
-    with client_of(*dev.servers) as bank, pytest.raises(KeyError):
-        bank.deposit("ann", 7)
-    wait_until(lambda: sum("paying" in each.read_text() for each in tmp_path.rglob("server.log")) == 3, "all apply it")
-    dev.ctrl_c()
-    assert dev.wait() == 0
-    assert [*map(dev.output.count, ("paying", "like a bug", "Traceback", "if {}[amount]:"))] == [1] * 4, dev.output
+class Embedded(reports.Reports):
+    @txraft.query
+    def slowly(self) -> int:
+        rows = self.report()
+        logging.getLogger("shop").warning("reported")
+        return {}[rows]
+
+
+def test_an_embedded_server_gives_a_childs_lines_to_the_programs_handlers(tmp_path, caplog):
+    rpc_port, client_port = free_ports(2)
+    settings = {"rpc_port": rpc_port, "client_port": client_port, "http_server_port": None, "query_timeout": "1min"}
+
+    async def main():
+        async with txraft.serve(Embedded, data_dir=tmp_path, servers=f"127.0.0.1:{rpc_port}", **settings) as server:
+            await server.call(Embedded.add)
+            with pytest.raises(KeyError):
+                await server.call(Embedded.slowly)
+
+    asyncio.run(main())
+    assert caplog.record_tuples.count(("shop", logging.WARNING, "reported")) == 1

@@ -91,7 +91,7 @@ def test_only_the_server_that_answers_logs_the_traceback(traced):
     for count, node in enumerate(cluster.running(), 1):
         node.propose_many([REFUSE, BUY])
         cluster.run(1)
-        assert traced("log_source")[count - 1 :] == [node.machine.bug_log]
+        assert traced("log_source")[count - 1 :] == [cluster.servers[node.raft.server_id].machine.bug_log]
 
 
 def test_a_circle_of_causes_and_a_group_are_shown_once():
