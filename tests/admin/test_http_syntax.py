@@ -33,6 +33,22 @@ def test_close_may_be_one_of_several_options():
     assert (exchange.answer.headers["Connection"], exchange.transport.disconnecting) == ("close", True)
 
 
+@pytest.mark.parametrize(
+    ("rest", "count"),
+    [
+        (b"Transfer-Encoding: identity\r\n\r\n", 1),
+        (b"Transfer-Encoding: Identity\r\nContent-Length: 2\r\n\r\n{}", 1),
+        (b"Transfer-Encoding: chunked\r\nTransfer-Encoding: identity\r\n\r\n0\r\n\r\n", 1),
+        (b"Transfer-Encoding: Chunked\r\n\r\n0\r\n\r\n", 2),
+    ],
+)
+def test_a_request_with_the_coding_identity_is_the_last_of_its_connection(rest, count):
+    _, admin = started(size=1)
+    head = b"GET /livez HTTP/1.1\r\nHost: localhost\r\n"
+    transport = admin.send(head + rest + head + b"\r\n").transport
+    assert (transport.value().count(b"HTTP/1.1 200"), transport.disconnecting) == (count, count == 1)
+
+
 @pytest.mark.parametrize("count", [0, 1, 2])
 def test_a_client_that_has_closed_its_side_gets_its_responses(count):
     cluster, admin = started(size=1)

@@ -87,7 +87,6 @@ SEVEN = b'Content-Length: 11\r\n\r\n{"value":7}'
     [
         b"\r\n" + CALL + SEVEN,
         CALL + b"Connection: Upgrade, HTTP2-Settings\r\nUpgrade: h2c\r\nHTTP2-Settings: AA\r\n" + SEVEN,
-        CALL + b"Transfer-Encoding: identity\r\n" + SEVEN,
         CALL.replace(b": ", b":\r\n\t") + SEVEN,
         CALL + b"Connection: closed\r\n" + SEVEN,
         CALL + b'Transfer-Encoding: chunked\r\n\r\nf;a=b\r\n{"value":\r\n\r\n7}\r\n0\r\nOrigin: null\r\n\r\n',
@@ -96,7 +95,7 @@ SEVEN = b'Content-Length: 11\r\n\r\n{"value":7}'
         CALL + b"Cookie: a\x01\x1b\x7f\r\n" + SEVEN,
         CHUNKS.replace(b"chunked", b"Chunked\t") + b'0B; a = b\r\n{"value":7}\r\n0;\r\nContent-Length: 11\r\n\r\n',
     ],
-    ids=["empty line", "upgrade", "identity", "folded", "no close", "trailer", "whole URL", "dot", "control", "spaces"],
+    ids=["empty line", "upgrade", "folded", "no close", "trailer", "whole URL", "dot", "control", "spaces"],
 )
 def test_a_request_in_a_rare_form_is_answered_wherever_it_is_cut_and_so_is_the_next(ports, request_):
     for cut in range(len(request_)):
@@ -105,6 +104,23 @@ def test_a_request_in_a_rare_form_is_answered_wherever_it_is_cut_and_so_is_the_n
         client.connection.dataReceived(request_[cut:] + call(b"8"))
         assert ports.cluster.run_until(lambda client=client: len(results(client)) == 2, 5)
         assert results(client) == [7, 8]
+
+
+@pytest.mark.parametrize(
+    "request_",
+    [
+        CALL + b"Transfer-Encoding: identity\r\n" + SEVEN,
+        CALL + SEVEN.replace(b"11", b"11\r\ntransfer-encoding:\r\n Identity "),
+        CHUNKS.replace(b"chunked", b"chunked\r\nTransfer-Encoding: identity") + b'b\r\n{"value":7}\r\n0\r\n\r\n',
+    ],
+    ids=["before a length", "after a length", "after chunked"],
+)
+def test_a_request_with_the_coding_identity_is_answered_wherever_it_is_cut_and_is_the_last(ports, request_):
+    for cut in range(len(request_)):
+        client = ports.connect()
+        client.connection.dataReceived(request_[:cut])
+        client.connection.dataReceived(request_[cut:] + call(b"8"))
+        assert (client.wait().headers["connection"], client.is_closed, results(client)) == ("close", True, [7])
 
 
 def results(client):
@@ -146,6 +162,7 @@ def test_a_watch_ends_after_a_result_if_the_client_may_have_left(ports, seconds)
         b"GET /openapi.json HTTP/1.0\r\n\r\n",
         CALL + b"Connection: close\r\n\r\n",
         CALL + b"Connection: close, TE\r\n\r\n",
+        CALL + b"Transfer-Encoding: identity\r\n\r\n",
         CALL + b"Connection: TE\r\nConnection: a,Close\r\n\r\n",
     ],
 )
@@ -181,9 +198,12 @@ def test_long_bodies_have_a_common_limit(monkeypatch, ports):
     request = call(b"1" * 200)
     for client in answered, lost, late:
         client.connection.dataReceived(request[:-1])
-    assert late.response.problem == (503, "not_done")
+    assert not late.is_closed, "a client that is still sending would get a broken pipe"
+    assert not late.connection._arriving.pieces
     answered.connection.dataReceived(request[-1:])
     answered.wait()
+    late.connection.dataReceived(request[-1:])
+    assert late.response.problem == (503, "not_done"), "a place is free by now, but the body is gone"
     lost.connection.connectionLost()
     for client in later, last:
         client.connection.dataReceived(request)

@@ -267,10 +267,18 @@ class HttpConnection(Connection):
             if request.size > MAX_DISCARDED_BYTES:
                 raise self._too_large()
         elif request.size > LONG_BODY_BYTES and self not in self._uploading:
-            if len(self._uploading) >= MAX_LONG_BODIES:
-                raise Problem(Kind.NOT_DONE, f"this server has {MAX_LONG_BODIES} long requests, its limit")
-            self._uploading.add(self)
+            self._admit_long_body(request)
         return request if request.is_complete else None
+
+    def _admit_long_body(self, request: Request) -> None:
+        """:raises Problem: there was no place for it. Only at its end, since most clients read nothing before that."""
+        request.is_refused |= len(self._uploading) >= MAX_LONG_BODIES
+        if not request.is_refused:
+            self._uploading.add(self)
+            return
+        request.pieces.clear()
+        if request.is_complete:
+            raise Problem(Kind.NOT_DONE, f"this server has {MAX_LONG_BODIES} long requests, its limit")
 
     def _too_large(self) -> Problem:
         limit = self.limits.request_bytes

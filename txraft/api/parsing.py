@@ -33,11 +33,14 @@ class Request:
     :ivar uri: the path and the query.
     :ivar headers: the values of each header, by its name as in `Content-Type`.
     :ivar is_modern: whether it is HTTP/1.1, and not 1.0.
-    :ivar is_last: whether the client wants no further response on this connection.
+    :ivar is_last: whether the connection ends after the response.
+    :ivar is_refused: whether the caller has no space for the body, and reads it only to discard it.
     :ivar length: what the head says of the body's size. None if the body comes in chunks.
     :ivar size: how much of the body has arrived.
     :ivar pieces: the body so far. The caller may empty this list.
     """
+
+    is_refused = False
 
     def __init__(self, head: bytes) -> None:
         """:raises HttpParserError, Problem:"""
@@ -157,7 +160,10 @@ def _parse(head: bytes) -> Request:
     except HttpParserError:
         first, _, headers = head.partition(b"\r\n")
         headers = b"\r\n" + _CONTROL.sub(b"\xff", _FOLD.sub(b" ", headers))
-        return Request(first + _CODING.sub(lambda found: b"" if found[2] else found[1], headers))
+        request = Request(first + _CODING.sub(lambda found: b"" if found[2] else found[1], headers))
+        # After `identity`, a proxy may see another end of the body, and so another next request (RFC 9112 §6.3).
+        request.is_last |= any(found[2] for found in _CODING.finditer(headers))
+        return request
 
 
 def _malformed(why: object, advice: str = "") -> Problem:

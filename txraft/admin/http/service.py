@@ -322,7 +322,9 @@ class _Request(SiteRequest):
         host, path = split_target(path)
         if host is not None:
             self.requestHeaders.setRawHeaders(b"Host", [host])
-        if asks_to_close(self.requestHeaders.getRawHeaders(b"Connection", [])):
+        # After `identity`, a proxy may see another end of the body, and so another next request (§6.3).
+        codings = [each.lower() for each in self.requestHeaders.getRawHeaders(b"Transfer-Encoding", [])]
+        if b"identity" in codings or asks_to_close(self.requestHeaders.getRawHeaders(b"Connection", [])):
             self.channel.persistent = False
             self.setHeader(b"Connection", b"close")
         super().requestReceived(command, path, version)
