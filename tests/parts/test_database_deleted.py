@@ -13,6 +13,7 @@ from tests.support.snapshot_cases import encoded, meta
 from txraft import Machine, command
 from txraft.parts import Database
 from txraft.parts.database import exporting
+from txraft.parts.database.connection import Connection
 from txraft.parts.database.pages import PAGE_BYTES, MemoryFile, Pages, Receiver
 from txraft.typed.calls.methods import decode_outcome, encode_call
 from txraft.typed.state_machine import TypedStateMachine
@@ -224,3 +225,12 @@ def test_an_export_needs_no_apsw(tmp_path, shrunk):
     backup = backup_of(shrunk.snapshot(is_sparse=True), tmp_path)
     subprocess.run([sys.executable, "-c", program, "export", backup, tmp_path / "out"], check=True, capture_output=True)
     assert names_in((tmp_path / "out").read_bytes()) == {b"<00007>", b"<02000>"}
+
+
+def test_auto_vacuum_is_off_and_a_new_connection_changes_no_byte(tmp_path):
+    replica = Replica(tmp_path)
+    replica.run("INSERT INTO plain VALUES ('ann', 30)")
+    pages = replica.store.freeze().copy_to(MemoryFile())
+    with contextlib.closing(Connection(pages)) as connection:
+        assert connection.own("PRAGMA auto_vacuum") == [(0,)]
+    assert pages.file.data == replica.working_copy()

@@ -141,6 +141,8 @@ class Connection:
         for option, value in {"DEFENSIVE": 1, "ENABLE_QPSG": 1, "DQS_DDL": 0, "DQS_DML": 0}.items():
             raw.config(getattr(apsw, f"SQLITE_DBCONFIG_{option}"), value)
         settings = f"page_size={PAGE_BYTES} locking_mode=EXCLUSIVE synchronous=OFF journal_mode=MEMORY foreign_keys=ON"
+        # A build of SQLite may have another default, but `blanking` knows no pointer maps. This writes nothing.
+        settings += " auto_vacuum=NONE"
         # In memory, equal histories give equal bytes, which the simulator compares.
         is_exact = isinstance(self.pages.file, MemoryFile)
         settings += " secure_delete=ON cache_spill=OFF" if is_exact else " secure_delete=OFF"

@@ -397,7 +397,13 @@ class Store:
         """
         Let queries take this long in all. See `Store`.
 
-        A child can go on with the server's connection, since it only reads: `freeze` has ended the transaction.
+        A forked child goes on with the server's connection. SQLite forbids that with its own VFS, where the child lacks
+        the parent's file locks, and may roll back or delete the parent's journal. It is safe with ours:
+
+        - There are no file locks, no shared memory, and no files with names. `pread` shares no offset with the server.
+        - The child writes to no file: `freeze` has ended the transaction, a query only reads, and sorts stay in memory.
+        - The server overwrites no page that the child may read, as long as it holds the frozen view.
+        - `engine.forking` sees to it that the child inherits no locked mutex.
         """
         connection = self.connection
         connection.sort_in_memory(True)
