@@ -217,6 +217,20 @@ def test_a_stop_waits_for_a_slow_command_and_a_suspension_does_not_count(server)
     assert os.listdir(server.directory / "raft-data" / "snapshots")
 
 
+def test_further_signals_during_a_stop_are_quiet(server):
+    (server.directory / "stuck.py").write_text(f"{STUCK}\nhangs.STOP_S = 600.0\n")
+    server.start()
+    server.send("c.run('file')")
+    server.says("has run for")
+    for count in (1, 2):
+        server.process.terminate()
+        server.says(rf"(?s)(Received SIGTERM.*){{{count}}}")
+    (server.directory / "go").touch()
+    assert server.process.wait(DEADLINE_S) == -signal.SIGTERM
+    assert "Traceback" not in server.output
+    assert os.listdir(server.directory / "raft-data" / "snapshots")
+
+
 @pytest.mark.soak
 def test_a_signal_for_a_forked_child_is_no_stop(server):
     (server.directory / "stuck.py").write_text(f"{STUCK}\nhangs.REPEAT_S = 1.0\n")

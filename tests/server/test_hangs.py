@@ -18,6 +18,7 @@ from txraft.machine_extras import extras_of
 from txraft.node.state import State
 from txraft.server.process import hangs
 from txraft.server.process.hangs import Call, call_in
+from txraft.server.process.signals import YIELD_S
 from txraft.sessions.table import Opening, SessionPack
 from txraft.typed.calls.methods import encode_call
 from txraft.typed.calls.packs import encode_pack
@@ -132,3 +133,9 @@ def test_a_command_that_waits_in_a_debugger_is_left_alone():
     STACKS.clear()
     State(SimpleNamespace(apply=apply)).apply(run(1, [b"a"]))
     assert STACKS == [None]
+
+
+def test_a_late_look_counts_in_full_on_a_busy_host_but_not_after_a_suspension():
+    assert hangs.running_time(4.0, cpu_s=YIELD_S) == 4.0
+    assert hangs.running_time(60.0, cpu_s=hangs.LOOK_S) == 2 * hangs.LOOK_S
+    assert hangs.running_time(hangs.LOOK_S, cpu_s=0.0) == hangs.LOOK_S

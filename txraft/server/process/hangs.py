@@ -153,6 +153,16 @@ def _stack_of(thread_id: int) -> list[FrameType]:
     return [frame for frame, _ in traceback.walk_stack(innermost)][::-1] if innermost else []
 
 
+def running_time(passed_s: float, cpu_s: float) -> float:
+    """
+    Return how much of the time between two looks counts for a call.
+
+    A look is late if the process was suspended, or if a call has held the GIL. Only the latter counts, and shows as
+    more CPU time than fits between two punctual looks. On a busy host, that is a small share of the time that passes.
+    """
+    return passed_s if cpu_s > 1.5 * LOOK_S else min(passed_s, 2 * LOOK_S)
+
+
 class HangWatch:
     """
     Watches the state machine of one node.
@@ -201,9 +211,7 @@ class HangWatch:
         while not self._is_over.is_set():
             began_s, cpu_s = time.monotonic(), time.process_time()
             wait(LOOK_S)
-            # A late look means that the process was suspended, or that a call has held the GIL. Count only the latter,
-            # which shows as CPU time.
-            self.look(min(time.monotonic() - began_s, max(2 * LOOK_S, time.process_time() - cpu_s)))
+            self.look(running_time(time.monotonic() - began_s, time.process_time() - cpu_s))
 
     def look(self, passed_s: float) -> None:
         """Check the reactor's progress, and log a slow call. `passed_s` is the time since the last look."""

@@ -21,6 +21,7 @@ from typing import Any
 
 import attrs
 from twisted.internet.defer import Deferred
+from twisted.internet.error import ReactorNotRunning
 from twisted.logger import ILogObserver, Logger
 
 from txraft.config.keys import KEYS, Config
@@ -166,6 +167,18 @@ def handle_signals(reactor: Any, log_file: LogFile | None, reload: Callable[[], 
 
     install(signal.SIGHUP, hang_up)
     install(signal.SIGUSR1, reopen)
+    _allow_repeated_stops(reactor)
+
+
+def _allow_repeated_stops(reactor: Any) -> None:
+    """Each SIGTERM, SIGINT or failure of the node calls `reactor.stop`. A second call would log a traceback."""
+    stop = reactor.stop
+
+    def stop_quietly() -> None:
+        with suppress(ReactorNotRunning):
+            stop()
+
+    reactor.stop = stop_quietly
 
 
 class StopSignals:
