@@ -7,11 +7,11 @@ COPY LICENSE README.md pyproject.toml setup.cfg /src/
 COPY twisted /src/twisted
 COPY txraft /src/txraft
 # The first run of twistd writes its list of plugins, which the server's user may not do.
-RUN pip install --no-cache-dir '/src[tls]' \
+RUN pip install --no-cache-dir '/src[sql,tls]' \
     && twistd raftcore --list-state-machines \
     && install -d -o 10001 -g 10001 /data
 
-# For a state machine of your own, copy its module here, and set TXRAFT_STATE_MACHINE=bank:Bank.
+# The server finds the module of your own class here. See docs/containers.md#run-your-own-class.
 WORKDIR /app
 USER 10001:10001
 VOLUME /data
@@ -19,4 +19,5 @@ ENV TXRAFT_DATA_DIR=/data/raft
 ENV TXRAFT_METRICS_PORT=29923
 EXPOSE 8877 29921 29922 29923 29998
 HEALTHCHECK CMD ["python", "-m", "txraft.server.health_check"]
-CMD ["twistd", "-n", "--pidfile=", "raftcore"]
+# Process 1 would lose a SIGTERM that comes while Python starts. A blocked signal waits until txraft handles it.
+CMD ["env", "--block-signal=TERM", "twistd", "-n", "--pidfile=", "raftcore"]

@@ -19,8 +19,9 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID
 
-from tests.support.containers import DEPLOY, HEALTH_CHECK, IMAGE_ENV, Container, Engine, why_not_possible
+from tests.support.containers import DEPLOY, HEALTH_CHECK, IMAGE_ENV, WORKDIR, Container, Engine, why_not_possible
 from tests.support.processes import DEADLINE_S, ROOT, ask, free_ports, run, started, terminate, wait_until
+from tests.support.readme import blocks
 from txraft.net.certificates import make_authority
 
 pytestmark = pytest.mark.process
@@ -267,11 +268,32 @@ def test_the_health_check_finds_a_server_that_listens_on_one_address(engine, tmp
     assert checked.returncode == 1 and "belongs to no cluster" in checked.stderr
 
 
+@pytest.mark.parametrize("moment", ["before Python imports Twisted", "while the server waits for an address"])
+def test_process_1_stops_during_its_start(engine, tmp_path, moment):
+    env = {"TXRAFT_INTERFACE": "unpublished", "TXRAFT_SERVERS": "unpublished", "TXRAFT_ACCEPT_NO_TLS": "yes"}
+    server = Container("n1", env, {"/data": (tmp_path / "data", False)})
+    if moment.startswith("before"):
+        (tmp_path / "sitecustomize.py").write_text("import os, signal; os.kill(os.getpid(), signal.SIGTERM)")
+        env["PYTHONPATH"] = f"{ROOT}:{tmp_path}"
+        status = engine.run(server, *server.command).returncode
+    else:
+        server.command = server.command[server.command.index("twistd") :]
+        engine.start(server)
+        engine.wait_for_line(server, "trying again")
+        status = engine.stop(server)
+    assert status == 128 + signal.SIGTERM
+
+
 # -- Compose
 
 
-def service(directory, name):
-    described = yaml.safe_load((DEPLOY / "compose.yaml").read_text())["services"][name]
+def described_service(name, machine="kv"):
+    text = (DEPLOY / "compose.yaml").read_text().replace("MACHINE: kv", f"MACHINE: {machine}")
+    return yaml.safe_load(text.replace("$$", "$"))["services"][name]
+
+
+def service(directory, name, machine="kv"):
+    described = described_service(name, machine)
     volumes = [f"{volume}:rw".split(":") for volume in described["volumes"]]
     mounts = {inside: (directory / volume, mode == "ro") for volume, inside, mode, *_ in volumes}
     container = Container(name, described.get("environment", {}), mounts)
@@ -307,6 +329,38 @@ def test_the_compose_file_makes_a_cluster_that_survives_a_kill_of_all_containers
     assert engine.output(servers[0], "raftctl", "members").count(":29922") == 3
 
 
+TICKETS_CLIENT = """
+import sys
+from tickets import Tickets
+from txraft.client import connect
+print(connect(Tickets, sys.argv[1], tls_dir="/setup/certs/client").book(sys.argv[2], "ann"))
+"""
+
+
+@pytest.mark.long
+def test_the_compose_file_serves_the_class_of_the_tutorial_at_its_published_ports(engine, tmp_path):
+    setup, *servers = (service(tmp_path, name, "tickets:Tickets") for name in ("setup", "n1", "n2", "n3"))
+    (app := tmp_path / "app").mkdir()
+    (app / "tickets.py").write_text(next(each for each in blocks("python", "tutorial.md") if "db: Database" in each))
+    for each in (setup, *servers):
+        each.mounts[WORKDIR] = app, True
+        engine.publish(each.name, each.name)
+    engine.output(setup, *setup.command)
+    for each in servers:
+        engine.start(each)
+    for each in servers:
+        engine.wait_for_line(each, "Healthy")
+    for number, each in enumerate(servers, 1):
+        # As on the host: the server is 127.0.0.1, and the names of the containers are unknown.
+        (app / "hosts").write_text("127.0.0.1 localhost\n")
+        on_host = "sh", "-ec", 'mount --bind hosts /etc/hosts; exec "$@"', "sh"
+        host, _, port = described_service(each.name)["ports"][1].split(":")
+        assert f"0.0.0.0:{port} for clients" in engine.log(each)
+        client = "python", "-c", TICKETS_CLIENT, f"{host}:{port}", f"A{number}"
+        assert engine.output(Container(each.name, {}, setup.mounts), *on_host, *client) == f"{number}\n"
+    assert engine.stop(servers[0]) == 0
+
+
 # -- systemd
 
 
@@ -322,6 +376,9 @@ def test_the_units_start_reload_back_up_and_stop_a_server(tmp_path, shell, stack
     (tmp_path / "raft.conf").write_text(
         f"servers=127.0.0.1\nrpc_port={rpc_port}\nkv_port={port}\nhttp_server_port={http_port}"
     )
+    # The unit's user can't write the list of plugins. Not even root can write this one.
+    (tmp_path / "twisted" / "plugins" / "dropin.cache").mkdir(parents=True)
+    (tmp_path / "twisted" / "plugins" / "upgraded.py").touch()
     systemd = stack.enter_context(socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM))
     systemd.settimeout(DEADLINE_S)
     systemd.bind(f"\0txraft-test-{port}")
@@ -336,3 +393,8 @@ def test_the_units_start_reload_back_up_and_stop_a_server(tmp_path, shell, stack
         assert (saved.returncode, len([*tmp_path.glob("*.backup")])) == (0, 1), saved.stderr
         assert terminate(process) == -signal.SIGTERM, "which systemd takes for a success"
         assert systemd.recv(100) == b"STOPPING=1"
+    assert "plugin cache" not in (tmp_path / "output").read_text()
+
+
+def test_the_unit_goes_on_if_the_kernel_kills_a_child():
+    assert line_of("txraft.service", "OOMPolicy", "") == "continue"

@@ -1,5 +1,6 @@
 """Registers `twistd raftcore`. Twisted imports this file often, so it must import little."""
 
+import os
 import signal
 from typing import Any
 
@@ -7,13 +8,18 @@ from twisted.application.service import ServiceMaker
 
 
 class Raftcore(ServiceMaker):
-    """Ignores SIGHUP and SIGUSR1, which would end the process, until `txraft.server.process.signals` handles them."""
+    """Until the server has its own handlers, SIGTERM ends the process, and SIGHUP and SIGUSR1 don't."""
 
     @property
     def options(self) -> Any:
         """Import the server, which takes most of the start."""
         signal.signal(signal.SIGHUP, signal.SIG_IGN)
         signal.signal(signal.SIGUSR1, signal.SIG_IGN)
+        if os.getpid() == 1:
+            # In a container. The kernel drops a signal for which process 1 has no handler.
+            signal.signal(signal.SIGTERM, lambda number, _: os._exit(128 + number))
+        # Our image starts Python with this signal blocked, so that an even earlier one waits until here.
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGTERM])
         return super().options
 
 

@@ -25,6 +25,8 @@ from txraft.util.tracebacks import traceback_of
 _NOISE = re.compile(
     r".* starting on \S+|\((TCP|TLS|UNIX) Port .* Closed\)|(Starting|Stopping) factory .*|twistd .* starting up\."
     r"|reactor class: .*|Main loop terminated\."
+    # The server's user seldom owns the installation. Twisted finds the same plugins without its cache.
+    r"|Unable to write to plugin cache .*"
 )
 """Twisted's routine messages. Those about ports aren't needed, since the server logs its ports at the start."""
 
