@@ -3,6 +3,8 @@
 #   kubectl apply -f kubernetes.yaml
 #   kubectl exec txraft-0 -- raftctl health
 #
+# After a change, such as a new tag of the image, apply the file again, and run `python3 rollout.py`.
+#
 # The certificate has the name of the namespace. For another one than `default`, such as `shop`:
 #
 #   sed 's/\.default\b/.shop/g' kubernetes.yaml | kubectl apply -n shop -f -
@@ -15,8 +17,8 @@ spec:
   serviceName: txraft
   # No pod is ready before all three have started. By default, Kubernetes would wait for the first one for ever.
   podManagementPolicy: Parallel
-  # A rollout replaces one pod at a time. It stops at a pod that doesn't pass its readiness probe.
-  updateStrategy: {type: RollingUpdate}
+  # With Parallel, a RollingUpdate may delete a pod while another one is down. So rollout.py replaces the pods.
+  updateStrategy: {type: OnDelete}
   minReadySeconds: 10
   selector:
     matchLabels: {app: txraft}

@@ -20,6 +20,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID
 
 from tests.support.containers import DEPLOY, HEALTH_CHECK, IMAGE_ENV, WORKDIR, Container, Engine, why_not_possible
+from tests.support.kubectl import Kubectl
 from tests.support.processes import DEADLINE_S, ROOT, ask, free_ports, run, started, terminate, wait_until
 from tests.support.readme import blocks
 from txraft.net.certificates import make_authority
@@ -72,7 +73,7 @@ def test_the_pods_meet_the_pod_security_level_restricted():
 
 
 def test_a_rollout_waits_until_each_server_is_ready():
-    assert STATEFUL_SET["updateStrategy"] == {"type": "RollingUpdate"}
+    assert STATEFUL_SET["updateStrategy"] == {"type": "OnDelete"}, "only rollout.py deletes pods"
     assert POD["readinessProbe"]["httpGet"]["path"] == "/readyz"
     assert STATEFUL_SET["minReadySeconds"] > POD["readinessProbe"]["periodSeconds"] * 3, (
         "three failures make it unready"
@@ -244,6 +245,68 @@ def test_each_state_machine_serves_clients_in_another_namespace(engine, tmp_path
         assert output("raftctl", "lock", *operator, "nightly", "--", "echo", "held") == "held\n"
     else:
         assert output("python", "-c", TYPED_CLIENT, f"{service}:{port}", tls_dir) == "20\n"
+
+
+COUNTER = """
+import txraft
+
+class Counter(txraft.Machine):
+    total: int = 0
+
+    @txraft.command
+    def add(self) -> int:
+        self.total += {step}
+        return self.total
+"""
+
+
+class RealPods(Kubectl):
+    """The new code computes another state, and the old code has no copy. So no standby becomes ready."""
+
+    def __init__(self, engine):
+        super().__init__()
+        self.engine, self.answers, self.results = engine, "", []
+        self.containers = {name: pod(engine.directory, at, "counter:Counter") for at, name in enumerate(self.pods)}
+        for name, each in self.containers.items():
+            publish(engine, f"{name}.txraft", each)
+            self.start(each, step=1)
+        wait_until_ready(engine, *self.containers.values())
+
+    def start(self, container, step):
+        (app := self.engine.directory / f"app-{container.name}-{step}").mkdir()
+        (app / "counter.py").write_text(COUNTER.format(step=step))
+        container.mounts[WORKDIR] = app, True
+        self.engine.start(container)
+
+    def add(self):
+        self.results.append(int(self.engine.output(self.containers["txraft-0"], "raftctl", "call", "add")))
+
+    def is_ready(self, name):
+        return passes(self.engine, self.containers[name], "readinessProbe")
+
+    def execute(self, name, command):
+        done = self.engine.run(self.containers[name], *command)
+        self.answers += done.stdout
+        return done
+
+    def replace(self, name):
+        container = self.containers[name]
+        assert self.engine.stop(container) == 0
+        if name != "txraft-0":
+            shutil.rmtree(container.mounts["/data"][0] / "raft" / "kept-source")
+            self.add()
+        self.start(container, step=100)
+
+
+@pytest.mark.soak
+def test_the_rollout_deploys_code_whose_standbys_are_not_ready(engine, tmp_path):
+    issue(tmp_path / "secret", make_authority(), 1)
+    pods = RealPods(engine)
+    pods.stateful_set["spec"]["minReadySeconds"] = 1
+    pods.roll_out()
+    pods.add()
+    assert "code_differs" in pods.answers
+    assert pods.results == [1, 2, 102]
 
 
 # -- the image

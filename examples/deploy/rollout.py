@@ -1,0 +1,125 @@
+"""
+Replaces the pods of kubernetes.yaml that don't have its newest template, one at a time.
+
+    kubectl apply -f kubernetes.yaml
+    python3 rollout.py              # further arguments go to kubectl, such as: -n shop
+
+A pod is deleted only while all other servers are in order. You can interrupt this script, and run it again.
+Run only one at a time. It needs kubectl, but not txraft.
+"""
+
+from __future__ import annotations
+
+import json
+import subprocess
+import sys
+import time
+from collections.abc import Iterator
+from typing import Any
+
+NAME = "txraft"
+"""The name of the StatefulSet, and the label `app` of its pods."""
+PATIENCE_S = 900
+"""How long to wait before each step. Raise it for a large state."""
+POLL_S = 2
+NEEDS_THE_SWITCH = "code_differs"
+"""A standby with this problem votes, but isn't ready until the last old server has stopped."""
+NEEDS_THE_LEADER = "link_down"
+"""Two followers with this problem are ready, but can't elect one of them."""
+
+
+def kubectl(*words: str) -> subprocess.CompletedProcess[str]:
+    command = ["kubectl", *sys.argv[1:], *words]
+    return subprocess.run(command, capture_output=True, text=True, timeout=PATIENCE_S, check=False)
+
+
+def output(*words: str) -> str:
+    done = kubectl(*words)
+    if done.returncode:
+        sys.exit(f"kubectl {' '.join(words)} has failed: {done.stderr.strip()}")
+    return done.stdout
+
+
+def pod_of(server_id: str) -> str:
+    return server_id.partition(".")[0]
+
+
+def troubles_in(name: str, pod: Any, health: Any) -> Iterator[tuple[str, str]]:
+    """Yield each pod on which the cluster can't rely, and why, as far as this pod knows."""
+    verdict = health["verdict"]
+    if verdict["state"] == "unavailable":
+        # This server may be cut off, and then its word about the others is wrong.
+        yield name, verdict["summary"]
+        return
+    is_ready = any(each["type"] == "Ready" and each["status"] == "True" for each in pod["status"].get("conditions", ()))
+    for problem in verdict["problems"]:
+        about = [*map(pod_of, problem["server_ids"])]
+        if problem["code"] == NEEDS_THE_SWITCH:
+            is_ready |= name in about
+        elif problem["is_out"] or problem["code"] == NEEDS_THE_LEADER:
+            yield from ((each, problem["sentence"]) for each in about)
+    yield from ((pod_of(each["server_id"]), "down") for each in health["servers"] if each["state"] == "down")
+    if not is_ready:
+        yield name, "not ready"
+
+
+def look(stateful_set: Any) -> tuple[str, dict[str, str]]:
+    """Return the next pod to replace, or "" if all are new. Also return what to wait for first, by pod."""
+    status = stateful_set["status"]
+    if status.get("observedGeneration") != stateful_set["metadata"]["generation"]:
+        return "", {NAME: "Kubernetes has yet to see the change"}
+    listed = json.loads(output("get", "pods", "-l", f"app={NAME}", "-o", "json"))["items"]
+    pods = {each["metadata"]["name"]: each for each in listed}
+    old, learners, troubles, warnings = [], set(), {}, {}
+    for number in reversed(range(stateful_set["spec"]["replicas"])):
+        pod = pods.get(name := f"{NAME}-{number}")
+        if pod is None or "deletionTimestamp" in pod["metadata"]:
+            troubles[name] = "not running"
+            continue
+        if pod["metadata"]["labels"]["controller-revision-hash"] != status["updateRevision"]:
+            old.append(name)
+        asked = kubectl("exec", name, "--", "raftctl", "health", "--json")
+        try:
+            health = json.loads(asked.stdout)
+            learners |= {pod_of(each["server_id"]) for each in health["servers"] if each["role"] == "learner"}
+        except (ValueError, KeyError):
+            troubles[name] = (asked.stdout + asked.stderr).strip()
+            continue
+        troubles.update(troubles_in(name, pod, health))
+        if health["verdict"]["state"] != "healthy":
+            warnings[name] = health["verdict"]["summary"]
+    if not old:
+        return "", {**troubles, **warnings}
+    # A pod that is out anyway comes first, so that you can roll back an image that doesn't start.
+    chosen = min(old, key=lambda name: (name not in troubles, name not in learners))
+    return chosen, {name: why for name, why in troubles.items() if name != chosen}
+
+
+def wait_for_step() -> str:
+    """Return the pod that `look` has allowed for `minReadySeconds`, or "" at the end."""
+    began = since = time.monotonic()
+    last = None
+    while time.monotonic() - began < PATIENCE_S:
+        stateful_set = json.loads(output("get", "statefulset", NAME, "-o", "json"))
+        if stateful_set["spec"]["updateStrategy"]["type"] != "OnDelete":
+            sys.exit("Kubernetes replaces these pods by itself; set updateStrategy to OnDelete, as in kubernetes.yaml")
+        chosen, troubles = seen = look(stateful_set)
+        if seen != last:
+            last, since = seen, time.monotonic()
+            for name, why in troubles.items():
+                print(f"Waiting for {name}: {why}", flush=True)
+        if not troubles and time.monotonic() - since >= stateful_set["spec"].get("minReadySeconds", 0):
+            return chosen
+        time.sleep(POLL_S)
+    sys.exit(f"Gave up after {PATIENCE_S} s. Solve the problem above, or apply the old file. Then run this again.")
+
+
+def main() -> None:
+    while name := wait_for_step():
+        print(f"Replacing {name}", flush=True)
+        output("delete", "pod", name)
+    print("All pods are up to date, and the cluster is healthy.")
+
+
+if __name__ == "__main__":
+    main()

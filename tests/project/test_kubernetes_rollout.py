@@ -1,0 +1,124 @@
+"""The decisions of examples/deploy/rollout.py. tests/process/test_deploy_examples.py runs it with real servers."""
+
+import json
+from subprocess import CompletedProcess
+
+import attrs
+import pytest
+
+from tests.support.kubectl import Kubectl
+from txraft import reason_codes
+from txraft.monitoring.verdict import DEGRADED, HEALTHY, UNAVAILABLE, Problem, Verdict
+
+ALL = ["txraft-2", "txraft-1", "txraft-0"]
+
+
+class Pods(Kubectl):
+    def __init__(self):
+        super().__init__()
+        self.unready, self.crashed, self.cut_off, self.down, self.learners = set(), set(), set(), set(), set()
+        self.problems = []
+        self.replace = lambda name: None
+
+    def is_ready(self, name):
+        return name not in self.unready
+
+    def report(self, name, code, is_out=True):
+        self.problems.append(Problem(code, code, "", (f"{name}.txraft:29922",), is_out))
+
+    def execute(self, name, command):
+        if name in self.crashed:
+            return CompletedProcess(command, 1, "", "container not found")
+        state = UNAVAILABLE if name in self.cut_off else DEGRADED if self.problems else HEALTHY
+        servers = [
+            {
+                "server_id": f"{each}.txraft:29922",
+                "role": "learner" if each in self.learners else "voter",
+                "state": "down" if each in self.down else "up",
+            }
+            for each in ALL
+        ]
+        health = {"verdict": attrs.asdict(Verdict(state, state, "", 0, (*self.problems,))), "servers": servers}
+        return CompletedProcess(command, int(state != HEALTHY), json.dumps(health), "")
+
+
+@pytest.fixture
+def pods():
+    return Pods()
+
+
+def test_each_pod_is_replaced_once_and_learners_come_first(pods):
+    pods.learners.add("txraft-1")
+    pods.roll_out()
+    pods.roll_out()
+    assert pods.deleted == ["txraft-1", "txraft-2", "txraft-0"]
+
+
+FAULTS = {
+    "not ready": lambda pods, name: pods.unready.add(name),
+    "crashed": lambda pods, name: pods.crashed.add(name),
+    "cut off": lambda pods, name: pods.cut_off.add(name),
+    "down": lambda pods, name: pods.down.add(name),
+    "full disk": lambda pods, name: pods.report(name, reason_codes.DISK_FULL),
+    "no link": lambda pods, name: pods.report(name, reason_codes.LINK_DOWN, is_out=False),
+    "missing": lambda pods, name: pods.pods.pop(name),
+    "evicted": lambda pods, name: pods.pods[name].update(deletionTimestamp="now"),
+}
+
+
+@pytest.mark.parametrize("fault", FAULTS)
+def test_no_other_pod_is_deleted_while_one_is_out(pods, fault, capsys):
+    FAULTS[fault](pods, "txraft-0")
+    with pytest.raises(SystemExit, match="Gave up"):
+        pods.roll_out()
+    assert {*pods.deleted} <= {"txraft-0"}
+    assert "Waiting for txraft-0" in capsys.readouterr().out
+
+
+def test_a_pod_that_is_ready_only_for_moments_stops_the_rollout(pods):
+    period_s = pods.stateful_set["spec"]["minReadySeconds"]
+    pods.is_ready = lambda name: name not in pods.deleted or pods.now_s % period_s > 0
+    with pytest.raises(SystemExit, match="Gave up"):
+        pods.roll_out()
+    assert pods.deleted == ["txraft-2"]
+
+
+def test_an_image_that_does_not_start_costs_one_pod_and_can_be_rolled_back(pods):
+    pods.replace = pods.crashed.add
+    with pytest.raises(SystemExit, match="Gave up"):
+        pods.roll_out()
+    pods.replace, pods.stateful_set["status"]["updateRevision"] = pods.crashed.remove, "old"
+    pods.roll_out()
+    assert pods.deleted == ["txraft-2", "txraft-2"]
+
+
+def test_the_rollout_passes_standbys_that_are_not_ready_before_the_switch(pods):
+    def replace(name):
+        pods.unready.add(name)
+        pods.report(name, reason_codes.CODE_DIFFERS)
+        if pods.deleted == ALL:
+            pods.unready, pods.problems = set(), []
+
+    pods.replace = replace
+    pods.roll_out()
+    assert pods.deleted == ALL
+
+
+def test_a_warning_lets_new_code_in_but_the_end_must_be_healthy(pods):
+    pods.report("txraft-0", reason_codes.TIMER_FAILED, is_out=False)
+    with pytest.raises(SystemExit, match="Gave up"):
+        pods.roll_out()
+    assert pods.deleted == ALL
+
+
+def test_a_change_that_the_controller_has_not_seen_is_not_finished(pods):
+    pods.stateful_set["status"] = {"observedGeneration": 1, "updateRevision": "old"}
+    with pytest.raises(SystemExit, match="Gave up"):
+        pods.roll_out()
+
+
+def test_the_script_does_not_compete_with_a_rolling_update(pods):
+    pods.stateful_set["spec"]["updateStrategy"]["type"] = "RollingUpdate"
+    with pytest.raises(SystemExit, match="set updateStrategy"):
+        pods.roll_out()
+    assert pods.deleted == []
