@@ -1,4 +1,4 @@
-"""Signals of operators: SIGHUP, SIGUSR1 and logrotate. See docs/daemon.md, "Rotate the log file"."""
+"""Signals of operators: SIGHUP, SIGUSR1 and logrotate. See docs/operate.md, "Without systemd"."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from tests.support.readme import Shell, blocks, command
 pytestmark = pytest.mark.process
 
 ROTATED = ("/run/txraft.pid", "/var/log/txraft.log", "/etc/txraft/raft.conf")
-"""The files in docs/daemon.md. The test has them in a directory of its own."""
+"""The files in docs/operate.md. The test has them in a directory of its own."""
 
 
 def write_config(directory: pathlib.Path) -> int:
@@ -62,7 +62,7 @@ def test_no_signal_for_logs_ends_a_server_while_it_starts(tmp_path: pathlib.Path
 
 def test_the_start_script_keeps_the_server_from_the_first_moment(tmp_path: pathlib.Path, shell: Shell) -> None:
     port = write_config(tmp_path)
-    [script] = blocks("sh", "daemon.md")
+    [script] = blocks("sh", "operate.md")
     for path in ROTATED:
         script = script.replace(path, str(tmp_path / path.rpartition("/")[2]))
     (tmp_path / "start").write_text(script.replace("exec ", "touch ready\nexec "))
@@ -99,7 +99,7 @@ def test_no_signal_for_logs_ends_raftctl_dev(tmp_path: pathlib.Path) -> None:
 @pytest.mark.skipif(shutil.which("logrotate") is None, reason="logrotate is not installed")
 def test_the_recipe_for_logrotate_keeps_the_server_and_its_log(tmp_path: pathlib.Path, shell: Shell) -> None:
     port = write_config(tmp_path)
-    [recipe] = blocks("logrotate", "daemon.md")
+    [recipe] = blocks("logrotate", "operate.md")
     start = command("twistd --pidfile /run/txraft.pid")
     for path in ROTATED:
         own = str(tmp_path / path.rpartition("/")[2])
