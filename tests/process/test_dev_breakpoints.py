@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import os
 import signal
+import subprocess
+import sys
 
 import pytest
 
 from tests.support.deployed import OLD, deploy, deposit_5020, stop
 from tests.support.developer import Developer
-from tests.support.processes import DEADLINE_S
+from tests.support.processes import DEADLINE_S, environment, free_ports
 from txraft.server.process.hangs import WARN_S
 
 pytestmark = [pytest.mark.process, pytest.mark.long]
@@ -73,6 +75,7 @@ def test_no_way_out_of_the_prompt_leaves_half_a_command(tmp_path, stack):
     dev = running(tmp_path, stack)
     call = dev.pauses_in("add")
     assert "(1, 0)" in dev.asks("p self.begun, self.look()")
+    assert "twisted" not in dev.asks("where")
     for line in ("restart", "!exit()", "1 / 0", "interact\nexit()"):
         dev.asks(line)
     assert "--Return--" in dev.asks("r")
@@ -87,7 +90,7 @@ def test_no_way_out_of_the_prompt_leaves_half_a_command(tmp_path, stack):
     assert call.result(DEADLINE_S) == 3
     dev.pauses_in("add", stops=3)
     dev.types("\x03")
-    assert dev.process.wait(DEADLINE_S) == 0 and "warning" not in dev.output
+    assert dev.process.wait(DEADLINE_S) == 0 and "the stop waits" not in dev.output and ADVICE not in dev.output
 
     dev.start(stdin="pipe")
     dev.pauses_in("add")
@@ -149,3 +152,16 @@ def test_twistd_skips_a_breakpoint(tmp_path, stack):
     deposit_5020(server)
     stop(server)
     assert server.output.count(ADVICE) == 1
+
+
+@pytest.mark.soak
+def test_a_program_that_embeds_a_server_keeps_its_pdb(tmp_path):
+    (tmp_path / "tally.py").write_text(TALLY)
+    rpc, http, client = free_ports(3)
+    keys = f"servers='127.0.0.1:{rpc}', rpc_port={rpc}, http_server_port={http}, client_port={client}, data_dir='data'"
+    program = (
+        f"import asyncio, tally, txraft\nasync def main():\n async with txraft.serve(tally.Tally, {keys}):\n"
+        "  breakpoint()\nasyncio.run(main())"
+    )
+    options = {"cwd": tmp_path, "env": environment(), "text": True, "timeout": DEADLINE_S}
+    assert "(Pdb) 42" in subprocess.check_output([sys.executable, "-c", program], input="p 6 * 7\nc\n", **options)

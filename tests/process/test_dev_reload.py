@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import signal
 import socket
 import types
@@ -60,7 +61,7 @@ def test_good_saves_are_taken_and_bad_ones_leave_the_server_alone(tmp_path, stac
     dev.save("tally.py", tally())
     dev.sees(TAKEN)
     assert dev.call("add") == 12
-    assert dev.stop() == 0 and "warning" not in dev.output
+    assert dev.stop() == 0 and "may have changed" not in dev.output
 
 
 @pytest.mark.soak
@@ -139,7 +140,7 @@ def test_a_failed_migration_is_no_reload(tmp_path, stack, nodes):
     method = "version = 2\n    @migration\n    def up(self, was: old.Tally) -> None: breakpoint(); self.total = 100 // "
     dev.save("tally.py", tally(5, "import old", method + "0"))
     shown = dev.sees(REFUSED)
-    assert "ZeroDivisionError" in shown and TAKEN not in shown
+    assert "ZeroDivisionError" in shown and TAKEN not in shown and shown.count("breakpoint is skipped") == 1
     assert dev.call("add") == 2
     dev.save("tally.py", tally(5, "import old", method + "was.total"))
     dev.sees(TAKEN)
@@ -171,3 +172,17 @@ def test_writes_survive_a_crash_and_saves_during_a_reload_under_load(tmp_path, s
     load.goes_on()
     load.end()
     assert balance(*servers) == 5020 and "may have changed" not in dev.output
+
+
+@pytest.mark.soak
+def test_old_code_that_stops_at_an_entry_is_not_started_again(tmp_path, stack):
+    dev = running(tmp_path, stack, tally("os._exit(9) if self.total else 1", "import os"))
+    with pytest.raises(ConnectionError):
+        dev.call("add")
+    dev.sees("its servers have ended")
+    dev.save("tally.py", tally(5))
+    [setting] = re.findall(r"--set (accept_changed_code=\w+)", dev.sees("no server runs"))
+    dev.stop()
+    assert (tmp_path / "raft-dev/n1/server.log").read_text().count("listening on") == 2
+    dev.start("--reload", "--set", setting)
+    assert dev.call("add") == 11

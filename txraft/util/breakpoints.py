@@ -8,7 +8,7 @@ command half applied.
 from __future__ import annotations
 
 import contextlib
-import functools
+import mmap
 import os
 import sys
 import time
@@ -23,6 +23,10 @@ ADVICE = (
 )
 
 paused_s = 0.0
+"""How long this process has waited at prompts."""
+
+_has_advised = mmap.mmap(-1, 1)
+"""All forks share this byte, since each slow query has a new one."""
 
 
 @contextlib.contextmanager
@@ -64,26 +68,24 @@ def divert(handle: Callable[[FrameType], None]) -> None:
 
 def skip_in_child() -> None:
     """Skip all breakpoints of this process, and say so once on stderr. This imports nothing, so a fork may call it."""
-
-    @functools.cache
-    def advise() -> None:
-        # Not `sys.stderr`, whose lock another thread may have held at the fork.
-        with contextlib.suppress(OSError):
-            os.write(2, f"in a child process, {ADVICE}\n".encode())
-
-    sys.breakpointhook = lambda *_, **__: advise()
+    sys.breakpointhook = lambda *_, **__: _advise()
     if hasattr(sys.modules.get("pdb"), "set_trace"):
-        divert(lambda frame: advise())
+        divert(lambda frame: _advise())
     else:
-        sys.meta_path.insert(0, _PdbLoader(advise))
+        sys.meta_path.insert(0, _PdbLoader())
+
+
+def _advise() -> None:
+    if not _has_advised[0]:
+        _has_advised[0] = True
+        print(f"in a child process, {ADVICE}", file=sys.stderr, flush=True)
 
 
 class _PdbLoader(SourceFileLoader):
     """Diverts Python's pdb if the user's code imports it."""
 
-    def __init__(self, advise: Callable[[], None]) -> None:
+    def __init__(self) -> None:
         super().__init__("pdb", os.path.join(os.path.dirname(os.__file__), "pdb.py"))
-        self._advise = advise
 
     def find_spec(self, name: str, path: object, target: object = None) -> ModuleSpec | None:
         if name != self.name or (spec := PathFinder.find_spec(name)) is None or spec.origin != self.path:
@@ -93,4 +95,4 @@ class _PdbLoader(SourceFileLoader):
 
     def exec_module(self, module: ModuleType) -> None:
         super().exec_module(module)
-        divert(lambda frame: self._advise())
+        divert(lambda frame: _advise())

@@ -96,6 +96,7 @@ class ServerProcess(ProcessProtocol):
     :param when_told: gets the messages that need the terminal.
     :ivar has_begun: whether it may have opened its data. With --reload, it first loads the code, and waits for `begin`.
     :ivar files: see `Message` for this, and for `refusal`, `code` and `version`.
+    :ivar has_failed: whether it has exited with an error, and not by a signal.
     :ivar is_paused: whether its debugger has a prompt.
     """
 
@@ -113,7 +114,7 @@ class ServerProcess(ProcessProtocol):
         self.ended: Deferred[None] = Deferred()
         self.files: dict[str, str | None] = {}
         self.version = 0
-        self.has_begun = self.is_loaded = self.is_paused = self._is_terminated = False
+        self.has_begun = self.has_failed = self.is_loaded = self.is_paused = self._is_terminated = False
         self._logs = logs
         self._when_ended, self._when_told = when_ended, when_told
         self._partial = {1: b"", 2: b""}
@@ -177,6 +178,7 @@ class ServerProcess(ProcessProtocol):
             self.how_it_ended = f"was killed by signal {value.signal}"
         else:
             self.how_it_ended = f"exited with status {value.exitCode}"
+            self.has_failed = True
         for channel, rest in self._partial.items():
             if rest:
                 self.childDataReceived(channel, b"\n")

@@ -64,10 +64,13 @@ class ReloadingCluster(DevCluster):
 
     def _report(self, problem: str) -> None:
         self._say(f"raftctl: the new code can't serve:\n{problem}")
-        if "doesn't fit the data" in problem:
-            self._say(f"raftctl: or press Ctrl-C; {afresh_advice(self._directory)}")
-        state = "the old code serves on" if any(each.is_running for each in self._processes) else "no server runs"
-        self._say(f"raftctl: {state}. Correct the code, and save it")
+        is_serving = any(each.is_running for each in self._processes)
+        if "doesn't fit the data" in problem or not is_serving:
+            self._say(f"raftctl: or, after Ctrl-C, {afresh_advice(self._directory)}")
+        if is_serving:
+            self._say("raftctl: the old code serves on. Correct the code, and save it")
+        else:
+            self._say("raftctl: no server runs. Save corrected code, or press Ctrl-C and follow the advice above")
 
     # -- the files
 
@@ -109,11 +112,14 @@ class ReloadingCluster(DevCluster):
         self._loaders = self._spawn_loaders(copy_to=new)
         if not await self._prepare(self._loaders):
             return
-        self._earlier = {}
+        self._earlier, old = {}, self._processes
         try:
             answers = await self._switch(self._loaders)
         except NotServing:
-            await self._go_back()
+            await self._stop_servers()
+            # Code that has hung or failed at an entry would do so again.
+            if self._serving_code and not all(each.has_failed for each in old):
+                await self._go_back()
             raise
         if not answers:
             return
@@ -197,10 +203,7 @@ class ReloadingCluster(DevCluster):
             os.rename(new, old)
 
     async def _go_back(self) -> None:
-        """Stop the servers, and start the code that has served last, if its copy can run."""
-        await self._stop_servers()
-        if not self._serving_code:
-            return
+        """Start the code that has served last, if its copy can run."""
         loaders = self._spawn_loaders(import_from=os.path.join(self._copies, "old"))
         try:
             if await self._prepare(loaders) and all(each.code == self._serving_code for each in loaders):

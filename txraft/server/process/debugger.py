@@ -122,6 +122,12 @@ class _Debugger(pdb.Pdb):
     def stop_here(self, frame: FrameType) -> bool:
         return not _is_ours(frame) and super().stop_here(frame)
 
+    def get_stack(self, f: FrameType | None, t: Any) -> tuple[list[tuple[FrameType, int]], int]:
+        """Leave out the server's frames around the call."""
+        stack, index = super().get_stack(f, t)
+        first = next((at for at, (frame, _) in enumerate(stack) if frame is self._call), 0)
+        return stack[first:], index - first
+
     def dispatch_return(self, frame: FrameType, arg: Any) -> Any:
         tracer = super().dispatch_return(frame, arg)
         if frame is self._call:
