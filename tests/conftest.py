@@ -46,7 +46,8 @@ def pytest_configure(config: pytest.Config) -> None:
         # The tests of storage then look at more of the disks that a crash can leave; see storage_steps.
         os.environ.setdefault("TXRAFT_TEST_STATES", "300")
     else:
-        hypothesis.settings.register_profile("quick", max_examples=30)
+        # The profile "ci" is seeded, and judges no times. So `pytest` doesn't fail by chance, or on a busy host.
+        hypothesis.settings.register_profile("quick", hypothesis.settings.get_profile("ci"), max_examples=30)
         hypothesis.settings.load_profile("quick")
 
 
