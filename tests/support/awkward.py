@@ -98,4 +98,7 @@ class Awkward(Machine):
     @query
     def divide(self, top: float, bottom: float) -> float:
         """It raises for 0, and returns infinity or NaN for large numbers."""
+        if not bottom:
+            # On purpose, since a server would log the traceback of a bug.
+            raise ZeroDivisionError("float division by zero")
         return top / bottom * top - top * top

@@ -1,5 +1,6 @@
 """The tracebacks that a server logs."""
 
+import attrs
 import pytest
 from twisted.logger import capturedLogs
 
@@ -11,6 +12,20 @@ from txraft.typed.calls.methods import encode_call
 from txraft.typed.state_machine import TypedStateMachine
 from txraft.util import development
 from txraft.util.tracebacks import traceback_of
+
+RETRYING = """
+import functools
+
+def retry(method):
+    @functools.wraps(method)
+    def attempt(*arguments):
+        try:
+            return method(*arguments)
+        except Exception as error:
+            raise RuntimeError("given up") from error
+    return attempt
+"""
+exec(compile(RETRYING, "/site-packages/retrying.py", "exec"), library := {"__name__": "retrying"})
 
 
 class Shop(Machine):
@@ -29,6 +44,17 @@ class Shop(Machine):
             return self.prices[item]
         except KeyError as error:
             raise ValueError("sold out") from error
+
+    @command
+    @library["retry"]
+    def insist(self, item: str) -> int:
+        if not item:
+            raise ValueError("no item")
+        return self.prices[item]
+
+    @command
+    def inspect(self) -> None:
+        attrs.fields(int)
 
     @query
     def price(self, item: str) -> int:
@@ -72,6 +98,19 @@ def test_a_developer_also_sees_a_wrapped_bug(log, traced, monkeypatch):
     monkeypatch.setattr(development, "is_on", True)
     log.append(REFUSE)
     assert "the direct cause" in traced("traceback")[0]
+
+
+@pytest.mark.parametrize("is_developer", [False, True])
+def test_only_a_developer_sees_what_a_library_raises(log, traced, monkeypatch, is_developer):
+    monkeypatch.setattr(development, "is_on", is_developer)
+    log.append(encode_call(Shop.inspect, (), {}))
+    assert traced("file") == ["test_bugs.py"] * is_developer
+
+
+@pytest.mark.parametrize(("item", "files"), [("tea", ["test_bugs.py"]), ("", [])])
+def test_an_exception_that_a_decorator_wraps_counts_as_without_the_decorator(log, traced, item, files):
+    log.append(encode_call(Shop.insist, (item,), {}))
+    assert traced("file") == files
 
 
 def test_a_child_begins_a_pause_unless_it_was_forked_in_one(log, traced, monkeypatch):

@@ -34,12 +34,14 @@ class BugLog:
     """
     The server that answers a call logs the traceback. The others log one sentence, once for each line of a command.
 
+    :param module: that of the machine. Its package is no library, wherever it is installed.
     :ivar is_awaited: see `MachineExtras.answer_for`. None: this replica is no server's, and logs no tracebacks.
     """
 
     _log = Logger()
 
-    def __init__(self) -> None:
+    def __init__(self, module: str) -> None:
+        self._package = module.partition(".")[0]
         self.is_awaited: Callable[[int], bool] | None = None
         self._logged: set[tuple[CodeType, int]] = set()
         self._due_s: dict[Hashable, float] = {}
@@ -56,12 +58,12 @@ class BugLog:
         :param name: such as `Bank.transfer`.
         :param has_caller: False for a command of the leader. No server answers it, so each logs the traceback.
         """
-        if not (verdict := _verdict(error)):
+        if not (verdict := self._verdict(error)):
             return
-        line, rest = users_line(error), f", in entry {index}. {verdict}"
+        line, rest = self._line(error), f", in entry {index}. {verdict}"
         if not is_rolled_back:
             rest += ". What the command changed before that line stays changed"
-        bug, is_awaited = _bug_in(outcome), None if replay.is_on else self.is_awaited
+        bug, is_awaited = (line, _bug_in(outcome)), None if replay.is_on else self.is_awaited
         # The limit comes first, since `is_awaited` searches all waiting calls.
         if is_awaited and self._is_due(bug) and (not has_caller or is_awaited(index)) and self.admit(bug):
             self._warn(error, outcome, name, rest, traceback_of(error, _plain_text))
@@ -71,7 +73,7 @@ class BugLog:
 
     def note_query(self, error: BaseException, outcome: bytes, name: str) -> None:
         """Like `note_command`."""
-        if self.is_awaited is not None and (verdict := _verdict(error)) and self.admit(_bug_in(outcome)):
+        if self.is_awaited is not None and (verdict := self._verdict(error)) and self.admit(_bug_in(outcome)):
             self._warn(error, outcome, name, f". {verdict}", traceback_of(error, _plain_text))
 
     def note_child(self, outcome: bytes, seconds: float) -> None:
@@ -88,7 +90,7 @@ class BugLog:
         return monotonic() - ago_s >= self._due_s.get(bug, -math.inf)
 
     def _warn(self, error: BaseException, outcome: bytes, name: str, rest: str, traceback: str = "") -> None:
-        code, line = users_line(error)
+        code, line = self._line(error)
         self._log.warn(
             "{name} raised {error} at {file}:{line}{rest}" + (traceback and "\n{traceback}"),
             name=name,
@@ -99,14 +101,27 @@ class BugLog:
             traceback=traceback,
         )
 
+    def _verdict(self, error: BaseException) -> str:
+        """Return why the exception is worth logging; empty if it is a deliberate refusal."""
+        if _is_bug(self._unwrapped(error)):
+            return "This looks like a bug"
+        if not development.is_on:
+            return ""
+        # Both of these are also usual ways to refuse a call: `raise ... from error`, and a library's validator.
+        if error.__cause__ is not None and _is_bug(error.__cause__):
+            return "Its cause may be a bug"
+        is_of_library = any(_is_of_library(each, self._package) for each in _steps(error)[-1:])
+        return "It comes from a library, and may be a bug" if is_of_library else ""
 
-def _verdict(error: BaseException) -> str:
-    """Return why the exception is worth logging; empty if it is a deliberate refusal."""
-    if _is_bug(error):
-        return "This looks like a bug"
-    # `raise ... from error` may wrap a bug, as a decorator for retries does. But it is also a usual way to refuse.
-    is_wrapped = development.is_on and error.__cause__ is not None and _is_bug(error.__cause__)
-    return "Its cause may be a bug" if is_wrapped else ""
+    def _unwrapped(self, error: BaseException) -> BaseException:
+        """Return the method's exception, if a library's decorator has made it the cause of its own; else `error`."""
+        cause = error.__cause__
+        if cause is not None and _own_steps(cause, self._package) and not _own_steps(error, self._package):
+            return cause
+        return error
+
+    def _line(self, error: BaseException) -> tuple[CodeType, int]:
+        return users_line(self._unwrapped(error), self._package)
 
 
 def _is_bug(error: BaseException) -> bool:
@@ -129,10 +144,10 @@ def _plain_text(error: BaseException) -> str:
     return ", ".join(show(each) if type(each) in _PLAIN else f"<{type(each).__name__}>" for each in error.args)
 
 
-def users_line(error: BaseException) -> tuple[CodeType, int]:
+def users_line(error: BaseException, package: str = "") -> tuple[CodeType, int]:
     """Return the last line of the user's code in the traceback of a caught exception, or else its last line."""
     steps = _steps(error)
-    step = next((each for each in reversed(steps) if _is_users(each)), steps[-1])
+    step = (_own_steps(error, package) or [each for each in steps if not _is_of_platform(each)] or steps)[-1]
     return step.tb_frame.f_code, step.tb_lineno
 
 
@@ -149,8 +164,16 @@ def _package(step: TracebackType) -> str:
     return str(step.tb_frame.f_globals.get("__name__", "")).partition(".")[0]
 
 
-def _is_users(step: TracebackType) -> bool:
-    return _package(step) != "txraft" and _package(step) not in sys.stdlib_module_names
+def _own_steps(error: BaseException, package: str) -> list[TracebackType]:
+    return [each for each in _steps(error) if not (_is_of_platform(each) or _is_of_library(each, package))]
+
+
+def _is_of_platform(step: TracebackType) -> bool:
+    return _package(step) == "txraft" or _package(step) in sys.stdlib_module_names
+
+
+def _is_of_library(step: TracebackType, package: str) -> bool:
+    return "-packages/" in step.tb_frame.f_code.co_filename and _package(step) not in (package, "txraft")
 
 
 def _is_on_purpose(step: TracebackType) -> bool:

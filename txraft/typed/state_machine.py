@@ -111,7 +111,7 @@ class TypedStateMachine(MachineExtras):
         made = make(machine)
         self.bug: tuple[BaseException, list[str]] | None = None
         self.counts: dict[str, Count] = {}
-        self.bug_log = BugLog()
+        self.bug_log = BugLog(machine.__module__)
         self._sums = OutcomeSums()
         self._compares_tables, self._has_failed_script = True, False
         self._name = machine.__name__
