@@ -41,3 +41,9 @@ def test_the_servers_log_gets_what_no_handler_of_the_program_gets(tmp_path, setu
 
 def test_a_warning_is_printed_if_the_log_is_never_opened(tmp_path):
     assert run([sys.executable, "-c", PROGRAM % "sys.exit(1)"], tmp_path).stderr == "root\n"
+
+
+def test_a_handler_on_the_stderr_of_twistd_keeps_its_format_the_level_and_the_logger(tmp_path):
+    program = (PROGRAM % "").replace("IO=False)", "IO=True); logging.basicConfig(level='INFO')")
+    lines = run([sys.executable, "-c", program], tmp_path).stdout.splitlines()
+    assert lines[2:] == ["- [bank#info] INFO:bank:i", "- [bank#warn] WARNING:bank:w"]

@@ -13,7 +13,7 @@ import logging
 import sys
 from typing import Any
 
-from twisted.logger import Logger, LogLevel, globalLogBeginner
+from twisted.logger import Logger, LoggingFile, LogLevel, globalLogBeginner
 
 from txraft.util.replay import replay
 from txraft.util.tracebacks import traceback_of
@@ -55,6 +55,23 @@ def adopt_logging() -> None:
     logging.lastResort = _ToTwisted()
     if logging.root.level == logging.WARNING:
         logging.root.setLevel(_Default(logging.WARNING))
+    _keep_levels_of_streams()
+
+
+def _keep_levels_of_streams() -> None:
+    """A handler that is made after the start gets twistd's `sys.stderr`, which would log each line as an error."""
+    write = logging.StreamHandler.emit
+
+    def emit(self: Any, record: logging.LogRecord) -> None:
+        if not isinstance(self.stream, LoggingFile):
+            write(self, record)
+            return
+        try:
+            Logger(record.name).emit(_level_of(record), "{text}", text=self.format(record))
+        except Exception:
+            self.handleError(record)
+
+    logging.StreamHandler.emit = emit  # type: ignore[method-assign]
 
 
 @functools.cache
@@ -87,13 +104,16 @@ class _ToTwisted(logging.Handler):
             self._is_emitting = False
 
 
+def _level_of(record: logging.LogRecord) -> Any:
+    return next((level for least, level in _LEVELS.items() if record.levelno >= least), LogLevel.debug)
+
+
 def _emit(record: logging.LogRecord) -> None:
-    level = next((level for least, level in _LEVELS.items() if record.levelno >= least), LogLevel.debug)
     error = record.exc_info[1] if record.exc_info else None
     raised = record.exc_text if error is None else traceback_of(error, limit=MAX_EXCEPTION_TEXT)
     traceback = "\n".join(filter(None, [raised, record.stack_info]))
     text = record.getMessage() + (traceback and f"\n{traceback}")
-    Logger(record.name).emit(level, "{text}", text=text, traceback=traceback)
+    Logger(record.name).emit(_level_of(record), "{text}", text=text, traceback=traceback)
     if record.levelno >= logging.WARNING and not _is_log_open():
         # Twisted keeps the event until it opens the log. If the start fails before that, this warning may say why.
         atexit.register(lambda: _is_log_open() or print(text, file=sys.stderr))
