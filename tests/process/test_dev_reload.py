@@ -64,6 +64,17 @@ def test_good_saves_are_taken_and_bad_ones_leave_the_server_alone(tmp_path, stac
     assert dev.stop() == 0 and "may have changed" not in dev.output
 
 
+def test_the_terminal_shows_a_clients_text_the_log_and_the_source_that_runs(tmp_path, stack):
+    method = "@command\n    def say(self, text: str) -> None: print(text, file=out); logging.info('said'); {}['bug']"
+    source = tally(imports="import logging, sys; out = sys.stdout; logging.info('importing')", more=method)
+    dev = running(tmp_path, stack, source)
+    dev.save("tally.py", "(")
+    dev.sees(REFUSED)
+    dev.call("say", text=(text := '\0txraft ["pause"]'))
+    shown = dev.sees("KeyError: 'bug'")
+    assert text in shown and " said\n" in shown and "{}['bug']" in shown
+
+
 @pytest.mark.soak
 def test_an_import_that_exits_or_hangs_is_shown_and_the_next_save_is_taken(tmp_path, stack):
     dev = running(tmp_path, stack, tally())

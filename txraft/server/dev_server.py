@@ -30,6 +30,7 @@ from txraft.server.check_config import check_fit
 from txraft.server.kept_source.collecting import codes_of, collect
 from txraft.server.plan import Plan
 from txraft.server.process import debugger
+from txraft.server.process.user_logging import adopt_logging
 from txraft.typed.lint.determinism import ALLOWED, require_deterministic
 from txraft.typed.plugin import TypedPlugin
 from txraft.typed.versions.migration import version_of
@@ -44,10 +45,11 @@ _TXRAFT = os.path.dirname(os.path.dirname(__file__)) + os.sep
 
 
 def main() -> None:
-    """Run a server. The first argument has those of `_load` as JSON, or null. The others are for `twistd`."""
-    order = json.loads(sys.argv.pop(1))
+    """Run a server. Its arguments are the channel's mark, those of `_load` as JSON or null, and those of `twistd`."""
+    mark, order = sys.argv.pop(1), json.loads(sys.argv.pop(1))
     development.is_on = True
-    channel = debugger.channel = Channel()
+    channel = debugger.channel = Channel(mark)
+    adopt_logging()
     # For the import. The server handles the later ones.
     advise = functools.cache(lambda: print(f"during the import, {breakpoints.ADVICE}", flush=True))
     breakpoints.divert(lambda frame: advise())

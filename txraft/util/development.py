@@ -1,8 +1,8 @@
 """
 Whether this process is a server of `raftctl dev`, and how the two talk.
 
-The server's messages are marked lines in its output, so they keep their order with its log. Each answer is a line of
-JSON on its input.
+The server's messages are marked lines in its output, so they keep their order with its log. The mark is random, since
+the program may print a client's text. Each answer is a line of JSON on the server's input.
 """
 
 from __future__ import annotations
@@ -22,7 +22,6 @@ is_on = False
 It isn't a key or a variable of the environment, so it can't reach production with a copied configuration.
 """
 
-MARK = b"\0txraft "
 _POLL_MS = 100
 
 
@@ -42,14 +41,15 @@ class Message(enum.StrEnum):
 class Channel:
     """The server's end. It takes stdin away from the user's code."""
 
-    def __init__(self) -> None:
+    def __init__(self, mark: str) -> None:
+        self._mark = mark.encode()
         self._input, self._output = os.dup(0), os.dup(1)
         with open(os.devnull, "rb") as null:
             os.dup2(null.fileno(), 0)
 
     def tell(self, kind: Message, *values: object) -> None:
         """Send a message, unless `raftctl dev` has ended."""
-        data = MARK + json.dumps([kind, *values]).encode() + b"\n"
+        data = self._mark + json.dumps([kind, *values]).encode() + b"\n"
         with contextlib.suppress(OSError):
             while data:
                 data = data[os.write(self._output, data) :]

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import json
 import os
+import secrets
 import shlex
 import socket
 import sys
@@ -24,7 +25,7 @@ from txraft.admin.cli.dev_terminal import Terminal
 from txraft.admin.client.asking import Answer, Asker
 from txraft.config.sources import PREFIX
 from txraft.errors import TxraftError
-from txraft.util.development import MARK, Message
+from txraft.util.development import Message
 
 POLL_S = 0.1
 LEADER_TIMEOUT_S = 30.0
@@ -94,6 +95,7 @@ class ServerProcess(ProcessProtocol):
     The twistd process of one server. `ended` fires when the process has exited.
 
     :param when_told: gets the messages that need the terminal.
+    :ivar mark: begins each `Message` in its output.
     :ivar has_begun: whether it may have opened its data. With --reload, it first loads the code, and waits for `begin`.
     :ivar files: see `Message` for this, and for `refusal`, `code` and `version`.
     :ivar has_failed: whether it has exited with an error, and not by a signal.
@@ -109,7 +111,7 @@ class ServerProcess(ProcessProtocol):
         when_ended: Callable[[ServerProcess], None],
         when_told: Callable[[ServerProcess, list[Any]], None],
     ) -> None:
-        self.server = server
+        self.server, self.mark = server, secrets.token_hex(16)
         self.how_it_ended = self.refusal = self.code = ""
         self.ended: Deferred[None] = Deferred()
         self.files: dict[str, str | None] = {}
@@ -149,7 +151,7 @@ class ServerProcess(ProcessProtocol):
     def childDataReceived(self, childFD: int, data: bytes) -> None:
         *lines, self._partial[childFD] = (self._partial[childFD] + data).split(b"\n")
         for line in lines:
-            text, mark, message = line.partition(MARK)
+            text, mark, message = line.partition(self.mark.encode())
             if text or not mark:
                 self._logs.add(self.server.name, text.decode("utf-8", "replace"))
             if mark:
@@ -262,7 +264,7 @@ class DevCluster:
         """:param order: see `txraft.server.dev_server`. None starts the server at once."""
         # A variable such as TXRAFT_DATA_DIR would give all servers the same value.
         environment = {name: value for name, value in os.environ.items() if not name.startswith(PREFIX)}
-        command = [sys.executable, "-u", "-c", _TWISTD, json.dumps(order), *self._arguments(process)]
+        command = [sys.executable, "-u", "-c", _TWISTD, process.mark, json.dumps(order), *self._arguments(process)]
         process.has_begun = order is None
         self._reactor.spawnProcess(process, sys.executable, command, environment)
         self._spawned = [each for each in (*self._spawned, process) if each.is_running]

@@ -70,7 +70,10 @@ class ReloadingCluster(DevCluster):
         if is_serving:
             self._say("raftctl: the old code serves on. Correct the code, and save it")
         else:
-            self._say("raftctl: no server runs. Save corrected code, or press Ctrl-C and follow the advice above")
+            self._say(
+                "raftctl: no server runs. To follow advice with `--set`, press Ctrl-C, and add that option to "
+                "`raftctl dev`. Otherwise, correct the code, and save it"
+            )
 
     # -- the files
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import functools
 import importlib.util
+import io
 import linecache
 import os
 import pkgutil
@@ -24,6 +25,7 @@ from twisted.application.service import Service
 from txraft.user_code.fingerprint import Module
 from txraft.user_code.further import Source
 from txraft.user_code.libraries import directory_of
+from txraft.util import development
 
 
 class LateImports(Service):
@@ -47,6 +49,10 @@ class LateImports(Service):
         super().startService()
         modules = (self._source.modules | self._source.spare).items()
         self._waiting = {name: each for name, each in modules if name not in sys.modules and each.path.endswith(".py")}
+        # A developer edits the files while their old code serves.
+        for name, each in modules if development.is_on else ():
+            if name in sys.modules and each.path.endswith(".py"):
+                self.show(each)
         # A new list, since another thread may be going through the old one.
         sys.meta_path = [self, *sys.meta_path]
 
@@ -98,7 +104,7 @@ class LateImports(Service):
 
     def show(self, module: Module) -> None:
         """Let tracebacks show the lines that really run. With None as the mtime, `linecache` never rereads the file."""
-        lines = importlib.util.decode_source(module.data).splitlines(keepends=True)
+        lines = io.StringIO(importlib.util.decode_source(module.data)).readlines()
         linecache.cache[module.path] = len(module.data), None, lines, module.path
         self._shown[module.name] = module.path
 
