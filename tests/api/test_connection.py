@@ -1,5 +1,6 @@
 """The limits of an HTTP connection: size, time, and how much one client can pile up."""
 
+import attrs
 import pytest
 from twisted.internet.interfaces import IHalfCloseableProtocol
 
@@ -244,7 +245,9 @@ def test_a_connection_beyond_the_limit_is_told_to_try_again(ports):
     factory = ports.factories["s1"]
     factory.accepted = factory.limits.connections
     client = ports.connect()
-    assert (client.response.problem, client.is_closed) == ((503, "not_done"), True)
+    assert (client.response.problem, client.response.headers["connection"]) == ((503, "not_done"), "close")
+    ports.cluster.run(connection.TICK_S + 0.1)
+    assert client.is_closed
 
 
 def test_a_stop_answers_the_pending_command_and_ends_a_watch(ports):
@@ -254,3 +257,20 @@ def test_a_stop_answers_the_pending_command_and_ends_a_watch(ports):
     ports.factories["s1"].finish()
     assert [each.is_closed for each in (watching, idle, busy)] == [True, True, False]
     assert (watching.response.events[-1]["status"], busy.wait().json, busy.is_closed) == (503, 3, True)
+
+
+def test_a_few_clients_above_the_limit_can_finish_sending_after_their_503(monkeypatch, ports):
+    monkeypatch.setattr(connection, "MAX_LINGERING", 2)
+    factory = ports.connect().connection.factory
+    factory.limits = attrs.evolve(factory.limits, connections=1)
+    leaving, staying, _ = clients = [ports.connect() for _ in range(3)]
+    assert [each.response.problem for each in clients] == [(503, "not_done")] * 3
+    assert [each.is_closed for each in clients] == [False, False, True]
+    leaving.connection.readConnectionLost()
+    assert leaving.is_closed
+    refusal = staying.transport.value()
+    for _ in range(2):
+        assert not staying.is_closed
+        staying.connection.dataReceived(call(b"7"))
+        ports.cluster.run(0.6 * connection.TICK_S)
+    assert (staying.is_closed, staying.transport.value()) == (True, refusal)

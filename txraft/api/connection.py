@@ -47,6 +47,9 @@ MAX_LONG_BODIES = 128
 MAX_DISCARDED_BYTES = 16 << 20
 """So much of a body that is too long is read. A client that is cut off while it sends may never see the response."""
 
+MAX_LINGERING = 16
+"""So many connections above the port's limit stay open after their 503, for up to `TICK_S`, for the same reason."""
+
 _MAY_BE_DONE = frozenset([200, 409, 410, 500, 504])
 """Each other status tells the client that nothing was done."""
 
@@ -185,10 +188,12 @@ class HttpConnection(Connection):
         self._buffer = bytearray()
         self._arriving: Request | None = None
         self._exchange: Exchange | None = None
-        self._is_parsing = False
+        self._is_parsing = self._is_lingering = False
         self._waited_s = 0
 
     def dataReceived(self, data: bytes) -> None:
+        if self._is_lingering:
+            return
         if self._exchange is None and not self._is_arriving and data.strip(b"\r\n"):
             self._waited_s = 0
         self._buffer += data
@@ -346,15 +351,18 @@ class HttpConnection(Connection):
     # -- other ends
 
     def end_with(self, problem: Problem) -> None:
-        """Respond to what isn't a complete request, and close the connection."""
+        """Respond to what isn't a complete request, and close the connection unless it lingers."""
         self.is_last, body = True, problem.encode() + b"\n"
         head = self.head(problem.kind.status, MEDIA_TYPE, problem.headers)
         self.send(b"%bContent-Length: %d\r\n\r\n%b" % (head, len(body), body))
-        self.close()
+        if not self._is_lingering:
+            self.close()
 
     def refuse(self) -> None:
         """There are too many connections, or the server stops."""
-        why = "is stopping" if self.factory.is_finishing else f"has {self.factory.accepted} connections, its limit"
+        factory = self.factory
+        why = "is stopping" if factory.is_finishing else f"has {factory.accepted} connections, its limit"
+        self._is_lingering = not factory.is_finishing and len(factory.connections) - factory.accepted <= MAX_LINGERING
         self.end_with(Problem(Kind.NOT_DONE, f"this server {why}"))
 
     def finish(self) -> None:
@@ -376,7 +384,7 @@ class HttpConnection(Connection):
         elif exchange is None:
             if self._is_arriving and waited_s >= REQUEST_S:
                 self.end_with(Problem(Kind.TOO_SLOW, f"the request was incomplete after {REQUEST_S} s"))
-            elif waited_s >= IDLE_S:
+            elif waited_s >= IDLE_S or self._is_lingering:
                 self.close()
         elif exchange.is_streaming:
             if waited_s >= KEEP_ALIVE_S:
