@@ -12,7 +12,7 @@ import pytest
 from tests.support.snapshot_cases import encoded, meta
 from txraft import Machine, command
 from txraft.parts import Database
-from txraft.parts.database import exporting
+from txraft.parts.database import engine, exporting
 from txraft.parts.database.connection import Connection
 from txraft.parts.database.pages import PAGE_BYTES, MemoryFile, Pages, Receiver
 from txraft.typed.calls.methods import decode_outcome, encode_call
@@ -227,10 +227,20 @@ def test_an_export_needs_no_apsw(tmp_path, shrunk):
     assert names_in((tmp_path / "out").read_bytes()) == {b"<00007>", b"<02000>"}
 
 
-def test_auto_vacuum_is_off_and_a_new_connection_changes_no_byte(tmp_path):
+def test_auto_vacuum_is_off_whatever_the_default_and_a_new_connection_changes_no_byte(tmp_path, monkeypatch):
+    def connect_with_auto_vacuum(*arguments, **options):
+        """As with SQLITE_DEFAULT_AUTOVACUUM: SQLite sets the mode when it compiles the pragma, and writes nothing."""
+        raw = engine.connect(*arguments, **options)
+        raw.execute("EXPLAIN PRAGMA auto_vacuum=FULL").fetchall()
+        defaults.append(raw.pragma("auto_vacuum"))
+        return raw
+
+    defaults = []
+    monkeypatch.setattr("txraft.parts.database.connection.connect", connect_with_auto_vacuum)
     replica = Replica(tmp_path)
     replica.run("INSERT INTO plain VALUES ('ann', 30)")
     pages = replica.store.freeze().copy_to(MemoryFile())
     with contextlib.closing(Connection(pages)) as connection:
         assert connection.own("PRAGMA auto_vacuum") == [(0,)]
     assert pages.file.data == replica.working_copy()
+    assert defaults[0] == 1
