@@ -22,6 +22,7 @@ import pytest
 import redis
 from twisted.trial.unittest import SynchronousTestCase
 
+from tests.support.growing import TIMINGS
 from tests.support.processes import (
     DEADLINE_S,
     ROOT,
@@ -176,7 +177,8 @@ def test_a_server_of_the_plugin_is_added_over_telnet(shell, tmp_path, stack):
 
     stack.callback(kill_the_rest)
     for path in directory.glob("*.conf"):
-        path.write_text(with_real_ports(path.read_text()))
+        # On a busy host, the default timeouts could let the second server become the leader.
+        path.write_text(with_real_ports(path.read_text()) + "\n".join(TIMINGS))
     [block] = [with_real_ports(block) for block in blocks("console") if "txraft>" in block]
     *starts, adding, drawing, [stop] = [step.splitlines() for step in re.split(r"(?m)^\$ ", block)[1:]]
     for [line] in starts:
