@@ -188,6 +188,7 @@ def keys_page() -> Iterator[str]:
         if key.section:
             yield f"## {key.section}\n"
         words = USUAL_RANGE.sub("", key.kind.words[0].lower() + key.kind.words[1:])
+        words = re.sub(r"size from ([\d KMGiB]+)$", r"size of at least \1", words)
         default = f" Default: `{key.default}`." if key.default else ""
         yield f"### `{name}`\n\n{prose(key.help).removesuffix(RELATIVE)}\n\nValue: {prose(words)}.{default}\n"
 

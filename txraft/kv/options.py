@@ -96,8 +96,8 @@ class KeyValueOptions:
         attrs.evolve(_STATE_SIZE, parse=_parse_state_size),
         "",
         "How large the data may grow. Above it, writes that add data are refused with OOM. 0 means no limit. The "
-        "leader's value counts for all servers. If it is empty, the cluster keeps its limit: 2 GiB for a new cluster, "
-        "none for one that txraft 0.2 or earlier has started. Give each server three times as much memory.",
+        "leader's value counts for all servers. If it is empty, the cluster keeps its limit: 2 GiB for a new cluster. "
+        "Give each server three times as much memory.",
     )
     scripts: bool = key(
         YES_NO,
