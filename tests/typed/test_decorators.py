@@ -11,11 +11,14 @@ from prometheus_client import Histogram
 
 from tests.support.typed_log import Log
 from txraft import Machine, command, helper, migration, query
+from txraft.admin.cli.dev import find_checked
+from txraft.admin.cli.raftctl import main
 from txraft.client import stale
 from txraft.client.driver import Methods
 from txraft.errors import ConfigError
 from txraft.parts import Jobs, on_failed
-from txraft.testing import InMemory
+from txraft.testing import InMemory, simulate
+from txraft.typed.lint.determinism import require_deterministic
 from txraft.typed.plugin import TypedPlugin
 from txraft.typed.versions.schemas import schema_of
 
@@ -132,6 +135,29 @@ def test_the_warnings_are_those_without_the_decorator(decorator):
 
     plain = doubts(shop_with(lambda function: function))
     assert (len(plain), doubts(shop_with(decorator))) == (3, plain)
+
+
+class Stamps(Machine):
+    @command
+    @Histogram("stamps", "Stamps", registry=None).time()
+    def stamp(self):
+        time.time()
+
+
+def test_a_mistake_that_a_decorator_hid_from_release_0_5_only_gets_a_warning(capsys):
+    class Refusing(Stamps):
+        @command
+        @twice
+        def visible(self, amount: int):
+            time.time()
+
+    [warning] = find_checked(name := f"{__name__}:Stamps").doubts()
+    with pytest.warns(UserWarning, match="Stamps.stamp uses time.time"):
+        simulate(name, seeds=0)
+    assert main(["simulate", "--machine", name, "--seeds", "0", "--jobs", "1"]) == 0
+    assert f"warning: {warning}" in capsys.readouterr().out
+    with pytest.raises(ConfigError, match="visible uses time"):
+        require_deterministic(Refusing)
 
 
 def test_a_clock_for_a_decorator_and_a_cached_function_are_no_mistakes(library):

@@ -15,7 +15,7 @@ from txraft.testing.faults.profiles import ALL, PROFILES
 from txraft.testing.running import command_line, write_regression
 from txraft.testing.shrinking import kind_of
 from txraft.testing.simulation import Options
-from txraft.testing.workloads.machines import find_simulated
+from txraft.testing.workloads.machines import find_simulated, tolerated_mistakes
 
 PROGRESS_EVERY_S = 0.5
 BAR_WIDTH = 30
@@ -97,7 +97,8 @@ def run(
     """Run the seeds and print the results. Return the exit status: 0 if no safety property was violated, else 1."""
     machine_options = tuple(options.option)
     if options.machine:
-        find_simulated(options.machine, dict(machine_options))
+        for mistake in tolerated_mistakes(find_simulated(options.machine, dict(machine_options))):
+            print_line(f"warning: {mistake}")
     first_seed, limit = _seeds(options)
     seeds = itertools.count(first_seed) if limit is None else range(first_seed, first_seed + limit)
     deadline = time.monotonic() + 60 * options.minutes if options.minutes else None

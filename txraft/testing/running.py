@@ -16,7 +16,7 @@ from txraft.testing.campaign import Totals
 from txraft.testing.faults.profiles import ALL, profile_of
 from txraft.testing.shrinking import parse_script, script, shrink
 from txraft.testing.simulation import Options, Report, Simulation, run_options
-from txraft.testing.workloads.machines import CHANGED_AND_RAISED, find_simulated
+from txraft.testing.workloads.machines import CHANGED_AND_RAISED, find_simulated, tolerated_mistakes
 
 TEST = '''\
 """A failure that `{line}` has found."""
@@ -55,7 +55,8 @@ def simulate(
     :raises AssertionError: a run failed. The message says what is wrong, and which command repeats the run.
     :raises ConfigError: the machine can't be found, or doesn't provide `ISimulatedPlugin`.
     """
-    find_simulated(machine, options or {})
+    for mistake in tolerated_mistakes(find_simulated(machine, options or {})):
+        warnings.warn(mistake, stacklevel=2)
     totals, warned = Totals(), set[str]()
     for seed in range(first_seed, first_seed + seeds):
         run = Options.expand(seed, profile, machine, tuple(sorted((options or {}).items())))

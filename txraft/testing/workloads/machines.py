@@ -25,7 +25,7 @@ from txraft.testing.checks.replicas import Answered, Chronicle, Entry, MachineBr
 from txraft.testing.workloads.workload import Outcomes
 from txraft.typed.calls.methods import decode_outcome
 from txraft.typed.calls.prefixes import UPGRADE
-from txraft.typed.lint.determinism import require_deterministic
+from txraft.typed.lint.determinism import hidden_mistakes, require_deterministic
 from txraft.typed.plugin import TypedPlugin
 from txraft.typed.state_machine import TypedStateMachine
 
@@ -55,6 +55,11 @@ def find_simulated(machine: str, options: Mapping[str, str]) -> Any:
     if isinstance(plugin, TypedPlugin):
         require_deterministic(plugin.machine)
     return plugin
+
+
+def tolerated_mistakes(plugin: object) -> list[str]:
+    """Return a warning for each non-deterministic line that `find_simulated` accepts."""
+    return hidden_mistakes(plugin.machine) if isinstance(plugin, TypedPlugin) else []
 
 
 class MachineWorkload:

@@ -10,7 +10,7 @@ import os.path
 import re
 import types
 import typing
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any
 
 from txraft.errors import ConfigError
@@ -58,6 +58,9 @@ CONSTANTS = (int, float, str, bytes, tuple, datetime.timedelta, type(None))
 _MAKERS = ("dataclasses", "msgspec", "attr._make", "attr._next_gen")
 _DATA = (*CONSTANTS, list, dict, set)
 
+View = Callable[[Iterable[object]], list[types.FunctionType]]
+"""Returns the functions to check for some methods."""
+
 
 def require_deterministic(machine: type[Machine]) -> None:
     """
@@ -66,9 +69,25 @@ def require_deterministic(machine: type[Machine]) -> None:
     :raises ConfigError: a line reads the clock, random numbers or the environment, or hashes something. Or a query
         changes the state. Only one server runs a query, so that server's state would differ from the others'.
     """
-    for each in _machines_in(machine):
-        for mistake in _mistakes(each):
+    for mistake, is_hidden in _all_mistakes(machine):
+        if not is_hidden:
             raise mistake
+
+
+def hidden_mistakes(machine: type[Machine]) -> list[str]:
+    """Return the mistakes that decorators hid from release 0.5. Such a class must still start, with warnings."""
+    return [str(mistake) for mistake, is_hidden in _all_mistakes(machine) if is_hidden]
+
+
+def _all_mistakes(machine: type[Machine]) -> Iterator[tuple[ConfigError, bool]]:
+    for each in _machines_in(machine):
+        if mistakes := [*_mistakes(each, _written)]:
+            visible = {it.problem for it in _mistakes(each, _outermost)}
+            yield from ((it, it.problem not in visible) for it in mistakes)
+
+
+def _outermost(methods: Iterable[object]) -> list[types.FunctionType]:
+    return [*filter(inspect.isfunction, methods)]
 
 
 def warnings_about(machine: type[Machine], classes: Sequence[type]) -> list[str]:
@@ -88,9 +107,9 @@ def _machines_in(machine: type[Machine]) -> list[type[Machine]]:
 
 def _warnings(machine: type[Machine], classes: Sequence[type]) -> list[ConfigError]:
     finishers: list[Any] = [*map(post_init_of, classes)]
-    changing = _changing(machine)
+    changing = _changing(machine, _written)
     helpers = [*_helpers([*changing, *_written(finishers)])]
-    found = [*_mistakes(machine), *_outside_world(each for each in helpers if each not in changing)]
+    found = [*_mistakes(machine, _written), *_outside_world(each for each in helpers if each not in changing)]
     found += [warning for function in helpers for warning in _unordered_or_global(function, machine)]
     records = [kind for kind in classes if is_dataclass(kind) or is_attrs(kind)]
     found += [warning for kind in records for warning in _odd_fields(kind, helpers)]
@@ -98,7 +117,7 @@ def _warnings(machine: type[Machine], classes: Sequence[type]) -> list[ConfigErr
     return [*found, *map(ConfigError, lost_timers(machine))]
 
 
-def _mistakes(machine: type[Machine]) -> Iterator[ConfigError]:
+def _mistakes(machine: type[Machine], view: View) -> Iterator[ConfigError]:
     methods = _methods(machine)
     queries = [each for each in methods if hasattr(each, "txraft_kind") and not is_command(each)]
     proposers = [each for each in methods if hasattr(each, "txraft_proposes")]
@@ -106,10 +125,10 @@ def _mistakes(machine: type[Machine]) -> Iterator[ConfigError]:
         (queries, "is a @query, but changes {} on the server that it asks; use @command"),
         (proposers, "is @on_leader, but changes {} on the leader alone; let its command do so"),
     ):
-        for function in _written(functions):
+        for function in view(functions):
             for line, changed in (*_changes(function), *_commands_of_parts(function, machine)):
                 yield mistake_at(function, line, why.format(changed))
-    yield from _outside_world(_changing(machine))
+    yield from _outside_world(_changing(machine, view))
 
 
 def _outside_world(functions: Iterable[types.FunctionType]) -> Iterator[ConfigError]:
@@ -201,9 +220,9 @@ def _odd_fields(kind: type, functions: Sequence[types.FunctionType]) -> Iterator
                 yield from _outside_world([factory])
 
 
-def _changing(machine: type[Machine]) -> list[types.FunctionType]:
+def _changing(machine: type[Machine], view: View) -> list[types.FunctionType]:
     """Return the methods of the user's class that may change the state."""
-    functions = _written(
+    functions = view(
         method
         for method in _methods(machine)
         if (not hasattr(method, "txraft_kind") or is_command(method))
