@@ -5,6 +5,7 @@ import enum
 import math
 import sys
 import types
+from collections import defaultdict
 from dataclasses import dataclass, field
 from decimal import Decimal
 from typing import Any, TypedDict
@@ -154,6 +155,53 @@ def test_a_restore_that_converts_an_attribute_keeps_its_records():
     for chunk in old.write({"a": (before.RED, Order(100), Tidy(1))}):
         reader.add(chunk)
     assert repr(reader.finish()["a"]) == repr((after.RED, Order(100), Tidy(1)))
+
+
+@dataclass
+class Kennel:
+    pets: list[Any]
+    visits: dict[str, int] = field(init=False, default_factory=dict)
+
+    def __post_init__(self):
+        self.pets[:] = [Pet(**each) if isinstance(each, dict) else each for each in self.pets]
+        self.visits = defaultdict(int)
+
+
+@attrs.define
+class Shelter:
+    pets: list[Any]
+    visits: dict[str, int] = attrs.field(init=False)
+    __attrs_post_init__ = Kennel.__post_init__
+
+
+@pytest.mark.parametrize("kind", [Kennel, Shelter])
+def test_a_record_keeps_the_types_that_its_post_init_gives_its_fields(kind):
+    record = kind([Pet("tom")])
+    assert client(kind).put(record) == repr(record)
+    record.visits["tom"] += 1
+    assert repr(client(kind, record).get()) == repr(record)
+
+
+@dataclass
+class Labelled(Order):
+    def __post_init__(self):
+        super().__post_init__()
+        self.label = str(self.cents)
+
+
+def test_the_caller_is_warned_of_an_attribute_that_may_not_match_the_fields_of_a_result():
+    with pytest.warns(RuntimeWarning, match="label may not match"):
+        assert client(Labelled, Labelled(100)).get().cents == 105
+
+
+def test_private_fields_that_no_annotation_covers_get_a_warning():
+    shop, why = client(Any, value := {"a": [Booked(1, "ann")]}), "Booked arrives as a dict, without _guest"
+    shop.put(Seat(1))
+    with pytest.warns(RuntimeWarning, match=why):
+        shop.put(value)
+    with capturedLogs() as events:
+        assert shop.get() == shop.get() == {"a": [{"row": 1}]}
+    assert sum(why in formatEvent(each) for each in events) == 1
 
 
 def test_the_server_logs_once_that_a_result_loses_fields():

@@ -35,7 +35,7 @@ import msgspec
 
 from txraft.errors import CommandFailed, DatabaseFailed, UpgradePending, reduce_error
 from txraft.typed.calls.decorators import functions_of, title_of
-from txraft.typed.calls.round_trip import ResultCodec, may_change, require_equal, warn_of_changes
+from txraft.typed.calls.round_trip import ResultCodec, may_change, require_equal, warn_of_changes, warn_of_private
 from txraft.typed.values.encoding import LONG, MAX_DEPTH, Codec, encode_plain, is_deep
 from txraft.typed.values.stand_ins import Source
 from txraft.typed.values.types import Description, describe
@@ -462,6 +462,8 @@ def signature_of(method: Method) -> Signature:
         kinds = tuple(types[name] for name in names)
         tags = getattr(method, "txraft_tags", None) or tags_of(method.__name__, described)
         calls = {count: call_type(tag, names, kinds) for count, tag in tags.items()}
+        equal = getattr(method, "txraft_equal", "")
+        on_private = None if equal else functools.partial(warn_of_private, _name(method))
         about = Signature(
             as_command,
             signature.replace(parameters=parameters),
@@ -469,10 +471,10 @@ def signature_of(method: Method) -> Signature:
             tuple(parameter.name for parameter in parameters if parameter.kind is parameter.KEYWORD_ONLY),
             kinds,
             described,
-            {count: (call, Codec(call, Source.CALL)) for count, call in calls.items()},
+            {count: (call, Codec(call, Source.CALL, on_private)) for count, call in calls.items()},
             ResultCodec(_name(method), types.get("return", Any)),
             getattr(method, "txraft_check", None),
-            getattr(method, "txraft_equal", ""),
+            equal,
             has_records=may_change(kinds),
         )
         return attrs.evolve(about, plain_counts=_plain_counts(about), unfit=_unfit_defaults(about))

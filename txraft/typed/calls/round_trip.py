@@ -6,13 +6,14 @@ parameter's annotation. If the annotation is `Any` or another type, the value ar
 
 A record changes in two more ways. An object of a subclass loses its further fields. And the server runs the
 `__post_init__` of a dataclass or a struct a second time. Old entries must replay as they did, so both only get a
-warning. A result isn't in the log, so its `__post_init__` changes nothing.
+warning. A result isn't in the log, so its `__post_init__` changes no field.
 """
 
 from __future__ import annotations
 
 import contextlib
 import datetime as dt
+import functools
 import reprlib
 import sys
 import warnings
@@ -26,7 +27,6 @@ from twisted.logger import Logger
 from txraft.typed.values.encoding import (
     Codec,
     classes_in,
-    decode_unchanged,
     exact,
     inner_values,
     parts_of,
@@ -119,13 +119,27 @@ def warn_of_changes(title: str, codec: Codec, call: bytes, sent: Any, arrived: A
     """
     if _encodes_as(codec, arrived, call):
         return
+    for name in sent.__struct_fields__:
+        for change in dict.fromkeys(changes(getattr(sent, name), getattr(arrived, name))):
+            _warn(f"{title}({name}): {change}")
+
+
+def warn_of_private(title: str, kind: type) -> None:
+    """Give a `RuntimeWarning` that an argument of the method `title` loses the private fields of a class of attrs."""
+    _warn(f"{title}: {_lost_private(kind)}")
+
+
+def _lost_private(kind: type) -> str:
+    lost = ", ".join(name for name in names_of(kind) if name.startswith("_"))
+    return f"{kind.__name__} arrives as a dict, without {lost}; convert it yourself, or annotate {kind.__name__}"
+
+
+def _warn(text: str) -> None:
+    """Warn at the user's line. Python shows a text once for each line, so it must have no values."""
     frame, level = sys._getframe(), 1
     while frame.f_back and frame.f_globals.get("__name__", "").startswith("txraft."):
         frame, level = frame.f_back, level + 1
-    for name in sent.__struct_fields__:
-        # The text has no values, so Python shows it once for each calling line.
-        for change in dict.fromkeys(changes(getattr(sent, name), getattr(arrived, name))):
-            warnings.warn(f"{title}({name}): {change}", RuntimeWarning, stacklevel=level)
+    warnings.warn(text, RuntimeWarning, stacklevel=level)
 
 
 def _encodes_as(codec: Codec, value: object, data: bytes) -> bool:
@@ -149,7 +163,9 @@ def changes(sent: Any, arrived: Any, blame: str = "") -> Iterator[str]:
         if lost := [name for name in own if name not in kept]:
             yield _lost_fields(kind, other, lost)
         runs_twice = post_init_of(other) and isinstance(sent, other)
-        for name in (each for each in kept if hasattr(sent, each)):
+        # Attributes that aren't fields may lead in a circle, so only the plain ones count.
+        plain = [name for name, it in getattr(sent, "__dict__", {}).items() if type(it) in _PLAIN and name not in own]
+        for name in (each for each in (*kept, *plain) if hasattr(sent, each)):
             why = _RUNS_TWICE.format(other.__name__, name, post_init_name(other)) if runs_twice else blame
             yield from changes(getattr(sent, name), getattr(arrived, name, None), why)
     elif (pairs := _pairs(sent, arrived)) is not None:
@@ -202,7 +218,7 @@ def _differ(sent: Any, arrived: Any) -> bool:
 
 class ResultCodec(Codec):
     """
-    The codec of one method's results. The caller gets the values that the server had.
+    The codec of one method's results. The caller gets the fields that the server had.
 
     Only the server can tell a subclass from a later version of a class, so the warning of lost fields is in its log.
     """
@@ -212,7 +228,7 @@ class ResultCodec(Codec):
     def __init__(self, title: str, kind: Any) -> None:
         decoded, source = (kind, Source.RESULT) if has_attrs(kind) else (exact(kind, keep_ints=False), Source.STORED)
         super().__init__(decoded, source)
-        self._usual = Codec(decoded, source)
+        self._usual = Codec(decoded, source, functools.cache(lambda kind: self._log_loss(_lost_private(kind))))
         self._title, self._annotation, self._count = title, kind, 0
         records = [*filter(is_record, classes_in([kind]))]
         self._has_post_init = any(map(post_init_of, records)) and not self._has_attrs
@@ -221,6 +237,7 @@ class ResultCodec(Codec):
         self._wider = {sub: each for each in records for sub in _wider_classes(each, each) if sub not in records}
         # In an `Any`, a subclass keeps its fields.
         if self._wider and not any(isinstance(each, msgspec.inspect.AnyType) for each in parts_of(kind)):
+            # Both ways give the same bytes, so it doesn't matter which subclasses a server has imported.
             self.is_plain = False
         else:
             self.encode_exactly = self._usual.encode_exactly  # type: ignore[method-assign]
@@ -230,7 +247,17 @@ class ResultCodec(Codec):
         # Stand-ins are much slower, so use them only if a `__post_init__` has changed something.
         if not self._has_post_init or _encodes_as(self._usual, value, data):
             return value
-        return decode_unchanged(data, self._annotation, Source.RESULT, value)
+        # Some records can have no stand-in, like a dataclass whose field is a property.
+        with contextlib.suppress(TypeError, ValueError, KeyError, NameError):
+            return self._with_stand_ins.decode_exactly(data)
+        return value
+
+    @functools.cached_property
+    def _with_stand_ins(self) -> Codec:
+        return Codec(self._annotation, Source.RESULT)
+
+    def _log_loss(self, why: str) -> None:
+        self._log.warn("the result of {method}: {why}", method=self._title, why=why)
 
     def encode_exactly(self, value: object, may_be_json: bool = True) -> bytes:
         data = self._usual.encode_exactly(value, may_be_json)
@@ -242,8 +269,7 @@ class ResultCodec(Codec):
             while level:
                 for kind in self._wider.keys() & map(type, level):
                     declared = self._wider.pop(kind)
-                    why = _lost_fields(kind, declared, sorted(names_of(kind).keys() - names_of(declared)))
-                    self._log.warn("the result of {method}: {why}", method=self._title, why=why)
+                    self._log_loss(_lost_fields(kind, declared, sorted(names_of(kind).keys() - names_of(declared))))
                 sets = (each for each in level if isinstance(each, set | frozenset))
                 level = [*inner_values(level), *(item for each in sets for item in each)]
         return data

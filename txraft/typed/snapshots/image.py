@@ -47,8 +47,9 @@ import msgspec
 from msgspec import inspect
 
 from txraft.typed.model.parts import layout_of
+from txraft.typed.snapshots.conversion import OldMember, reencoded, replace_enums
 from txraft.typed.snapshots.digest import Fields, Progress
-from txraft.typed.values.encoding import StateCodec, classes_in, decode_unchanged, exact, parts_of, sorted_items
+from txraft.typed.values.encoding import classes_in, parts_of, sorted_items
 from txraft.typed.values.records import (
     ENUM,
     RECORD,
@@ -61,7 +62,6 @@ from txraft.typed.values.records import (
     is_attrs,
     record_of,
 )
-from txraft.typed.values.stand_ins import Source
 from txraft.typed.versions.schemas import types_in
 
 CHUNK_BYTES = 1 << 20
@@ -454,21 +454,20 @@ class Reader:
     Makes a state from chunks, one chunk at a time.
 
     :param is_upgrade: the snapshot is of an earlier version of the class. So `__post_init__` may have more to add.
-    :param is_migration: the log has the digest of the outcome, so it must be that of earlier releases. There, a
-        `__post_init__` may change an attribute that is converted to a new type.
+    :param is_replayed: an entry of the log causes this read, so the outcome must be that of release 0.5.
     :ivar has_added_fields: whether a record has got a field that the writer's class lacked.
     """
 
-    def __init__(self, image: Image, is_upgrade: bool = False, is_migration: bool = False) -> None:
+    def __init__(self, image: Image, is_upgrade: bool = False, is_replayed: bool = False) -> None:
         self._image = image
-        self._is_upgrade, self._is_migration = is_upgrade, is_migration
+        self._is_upgrade, self._is_replayed = is_upgrade, is_replayed
         self.has_added_fields = False
         self._data = bytearray()
         self._state: dict[str, Any] | None = None
         self._objects: list[Any] = []  # The mutable ones, by number.
         self._mutables = 0  # Counts the columns with mutable objects, to notice mutable keys.
         self._unfilled: deque[tuple[list[Any], list[int]]] = deque()
-        self._may_lack_classes = False
+        self._may_lack_classes = self._replaces_enums = False
         # Work that must wait until the whole state is read.
         self._late_fills: list[tuple[Callable[..., None], Any, Any]] = []
         self._incomplete: list[Incomplete] = []
@@ -500,26 +499,34 @@ class Reader:
 
     def _attributes(self) -> Generator[None, Any, None]:
         """Read all pieces. Each `yield` gets one."""
-        state, converted = {}, []
+        state, converted, new_enums, types = {}, [], {}, self._image.types
         for name, old_labels in (yield).items():
             self._classes = self._image.classes[name]
             written, own = {*old_labels}, {*self._image.labels[name]}
             self._may_lack_classes = not written <= own
             # A writer with a later class has only added to the type. Don't convert then: that would lose the attributes
             # that aren't fields.
-            if self._may_lack_classes and (self._is_upgrade or not own <= written):
+            is_converted = self._may_lack_classes and (self._is_upgrade or not own <= written)
+            self._replaces_enums = (
+                is_converted
+                and all(each.startswith(("EnumType ", "literal ")) for each in written - own)
+                and (self._classes.has_attrs or not self._is_replayed)
+            )
+            if self._replaces_enums:
+                new_enums[name] = [it for it in classes_in([types[name]]) if f"EnumType {it.__name__}" in own - written]
+            elif is_converted:
                 converted.append(name)
             [state[name]] = self._values(iter((yield)))
             while self._unfilled:
                 yield from self._fill(*self._unfilled.popleft())
         for fill, container, items in self._late_fills:
             fill(container, items)
+        # This comes first, since a `__post_init__` may compute a new field from a member.
+        for name, enums in new_enums.items():
+            state[name] = replace_enums(state[name], types[name], enums)
         complete_all(self._incomplete)
         for name in converted:
-            codec = StateCodec(exact(self._image.types[name]))
-            state[name] = codec.decode(data := codec.encode(state[name]))
-            if not self._is_migration:
-                state[name] = decode_unchanged(data, self._image.types[name], Source.SNAPSHOT, state[name])
+            state[name] = reencoded(state[name], types[name], f"{self._image.name}.{name}")
         self._state = state
         yield
         raise ValueError("the snapshot goes on after its end")
@@ -581,6 +588,8 @@ class Reader:
         if code in _CONTAINERS:
             return self._containers(_CONTAINERS[code], first, *rest)
         kind = self._class(code, first)
+        if code == ENUM and kind is None and self._replaces_enums:
+            return [*map(OldMember, rest[0])]
         if code == ENUM:
             return [*(rest[0] if kind is None else map(_member, repeat(kind), rest[0]))]
         if code == ROW:

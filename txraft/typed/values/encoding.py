@@ -17,8 +17,8 @@ import datetime as dt
 import functools
 import reprlib
 import typing
-from collections.abc import Collection, Iterable, Iterator, Sequence
-from itertools import chain
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from itertools import chain, repeat
 from operator import attrgetter
 from types import UnionType
 from typing import Annotated, Any, Literal, Union
@@ -48,6 +48,8 @@ _PLAIN = {type(None), bool, int, float, str, bytes}
 """Types without parts."""
 _WITHOUT_SETS = frozenset({*_PLAIN, dt.timedelta, dt.datetime})
 
+OnPrivate = Callable[[type], None] | None
+
 
 class Codec:
     """
@@ -58,10 +60,11 @@ class Codec:
     :ivar decode_plain: decodes plain msgpack, for any type. It and `encode_plain` save a method call on hot paths.
     """
 
-    def __init__(self, kind: Any, source: Source = Source.STORED) -> None:
+    def __init__(self, kind: Any, source: Source = Source.STORED, on_private: OnPrivate = None) -> None:
         """
         :param kind: a type as in an annotation.
         :param source: decides which logic of a class of attrs runs when it is decoded.
+        :param on_private: gets each class of attrs whose private fields are left out, since no annotation names it.
         :raises TypeError: values of this type can't be encoded.
         """
         parts = parts_of(kind)
@@ -75,7 +78,7 @@ class Codec:
         )
         self._has_attrs = has_attrs(kind)
         self.is_plain = not (self._has_sets or self.may_nest or self._has_attrs)
-        self._kind, self._source = kind, source
+        self._kind, self._source, self._on_private = kind, source, on_private
         self.decode_plain = decoder(msgspec.msgpack, kind, source)
         self._json = decoder(msgspec.json, kind, source)
 
@@ -84,7 +87,7 @@ class Codec:
         if self._has_attrs:
             value = opened(value)
         if self._has_sets:
-            value = _sort_sets(value)
+            value = _sort_sets(value, self._on_private)
         try:
             return _encode(value)
         except OverflowError:
@@ -98,7 +101,7 @@ class Codec:
         if self._has_attrs:
             value = opened(value)
         if self._has_sets:
-            value = _sort_sets(value)
+            value = _sort_sets(value, self._on_private)
         try:
             return _encode(value)
         except OverflowError:
@@ -137,22 +140,6 @@ class Codec:
             return convert(_unpack(data[len(LONG) :]), self._kind, self._source, builtin_types=_BYTES)
         except _MALFORMED as error:
             raise _as_value_error(error) from None
-
-
-def decode_unchanged(data: bytes, kind: Any, source: Source, decoded: object) -> Any:
-    """
-    Decode a value again, so that no `__post_init__` changes its fields.
-
-    :param decoded: what msgspec has made of `data`. It stays the answer if the type needs no stand-ins, or can't have
-        them, like a dataclass whose field is a property.
-    """
-    with contextlib.suppress(TypeError, ValueError, KeyError, NameError):
-        if stand_in(kind, source) is not kind:
-            return _codec_of(kind, source).decode_exactly(data)
-    return decoded
-
-
-_codec_of = functools.lru_cache(1024)(Codec)
 
 
 def _as_value_error(error: Exception) -> ValueError:
@@ -452,20 +439,22 @@ def sorted_items(items: Collection[Any]) -> Collection[Any]:
     return items
 
 
-def _sort_sets(value: Any) -> Any:
+def _sort_sets(value: Any, on_private: OnPrivate = None) -> Any:
     """Return a value that encodes the same, but with sorted lists instead of sets."""
     kind: Any = type(value)
     if kind in _WITHOUT_SETS:
         return value
     if isinstance(value, (set, frozenset)):
-        return sorted(map(_sort_sets, value), key=_sort_key)
+        return sorted(map(_sort_sets, value, repeat(on_private)), key=_sort_key)
     if isinstance(value, dict):
-        return {key: _sort_sets(item) for key, item in value.items()}
+        return {key: _sort_sets(item, on_private) for key, item in value.items()}
     if isinstance(value, (list, tuple)):
-        return [item if type(item) in _WITHOUT_SETS else _sort_sets(item) for item in value]
+        return [item if type(item) in _WITHOUT_SETS else _sort_sets(item, on_private) for item in value]
     if isinstance(value, msgspec.Struct) and _WITHOUT_SETS.issuperset(map(type, msgspec.structs.astuple(value))):
         return value
-    fields = {name: _sort_sets(getattr(value, name)) for name in _encoded_fields(kind)}
+    fields = {name: _sort_sets(getattr(value, name), on_private) for name in _encoded_fields(kind)}
+    if on_private and len(fields) < len(names_of(kind)):
+        on_private(kind)
     if isinstance(value, msgspec.Struct):
         # `msgspec.structs.replace` would run `__post_init__`, which expects the sets.
         value = copy.copy(value)

@@ -18,7 +18,7 @@ import inspect
 import sys
 import typing
 from collections import deque
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from itertools import chain, repeat
 from operator import setitem
 from types import MemberDescriptorType
@@ -277,6 +277,7 @@ class Record:
         self._descriptors = {name for name, value in members.items() if inspect.isdatadescriptor(value)}
         self.caches_hash = any(_HASH in _names_used(vars(base).get("__hash__")) for base in kind.__mro__)
         if is_attrs(kind):
+            # All frozen classes of attrs share one `__setattr__`, and `Field` is such a class.
             self.is_frozen, has_eq = kind.__setattr__ is Field.__setattr__, kind.__eq__ is not object.__eq__
         else:
             options = kind.__struct_config__ if issubclass(kind, msgspec.Struct) else kind.__dataclass_params__
@@ -301,9 +302,13 @@ class Record:
             for name in self.fields.values():
                 self.set(first, name, [None])
         records: list[Any] = [*map(object.__new__, repeat(self.kind, count))]
+        self.reset_hashes(records)
+        return records
+
+    def reset_hashes(self, records: Sequence[object]) -> None:
+        """Let objects with `cache_hash=True` compute their hash at its next use."""
         if self.caches_hash:
             deque(map(object.__setattr__, records, repeat(_HASH), repeat(None)), 0)
-        return records
 
     @functools.cached_property
     def _empty_struct(self) -> object:
@@ -410,18 +415,18 @@ def complete_all(incomplete: Sequence[Incomplete]) -> None:
     `__post_init__` has already run once, when the object was made. If it has `self.customer.orders += 1`, a second run
     would count the order again, on this server alone.
     """
-    with unchanged(incomplete):
-        # A default may read a new field of a record in a list, and such records come later.
-        for about, records, names in reversed(incomplete):
-            about.derive(records, names, may_fail=True)
-        for about, records, names in incomplete:
-            about.derive(records, names)
-            about.complete(records, names)
+    undo = remember(incomplete)
+    # A default may read a new field of a record in a list, and such records come later.
+    for about, records, names in reversed(incomplete):
+        about.derive(records, names, may_fail=True)
+    for about, records, names in incomplete:
+        about.derive(records, names)
+        about.complete(records, names)
+    undo()
 
 
-@contextlib.contextmanager
-def unchanged(incomplete: Sequence[Incomplete]) -> Iterator[None]:
-    """At the end of the block, undo its changes of the named attributes, and of all that they contain."""
+def remember(incomplete: Sequence[Incomplete]) -> Callable[[], None]:
+    """Return a function that undoes all later changes of the named attributes, and of all that they contain."""
     kept = {id(record): names for _, records, names in incomplete for record in records}
     attributes: list[tuple[Record, list[Any], str, list[Any]]] = []
     containers: list[tuple[Any, Any]] = []
@@ -443,7 +448,10 @@ def unchanged(incomplete: Sequence[Incomplete]) -> Iterator[None]:
             for name in kept[id(value)] if id(value) in kept else about.names_in(value):
                 attributes.append((about, records, name, values := about.get(records, name)))
                 waiting += values
-    yield
+    return functools.partial(_undo, attributes, containers)
+
+
+def _undo(attributes: list[tuple[Record, list[Any], str, list[Any]]], containers: list[tuple[Any, Any]]) -> None:
     for about, records, name, values in attributes:
         about.set(records, name, values)
     for container, content in containers:

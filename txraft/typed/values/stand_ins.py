@@ -16,6 +16,7 @@ import dataclasses
 import enum
 import functools
 import typing
+import warnings
 from collections.abc import Callable, Iterator
 from itertools import repeat
 from types import UnionType
@@ -36,9 +37,10 @@ from txraft.typed.values.records import (
     is_attrs,
     is_record,
     names_of,
+    post_init_name,
     post_init_of,
     record_of,
-    unchanged,
+    remember,
 )
 
 ORIGINAL = "__txraft_original__"
@@ -58,18 +60,13 @@ class Source(enum.Enum):
     | `CALL` | | run | may refuse, but changes no field that was sent |
     | the others | | | only adds what is missing |
 
-    `STORED` is the default, as for initial values. `STATE` is a whole attribute that gets another type, and `SNAPSHOT`
-    is that at a restore.
+    `STORED` is the default, as for initial values. `STATE` is a whole attribute that gets another type.
     """
 
-    JSON, ROW, CALL, RESULT, STORED, STATE, SNAPSHOT = range(7)
+    JSON, ROW, CALL, RESULT, STORED, STATE = range(6)
 
 
 _CHECKED = Source.CALL, Source.JSON, Source.ROW
-_KEEPS_INTS = Source.STATE, Source.SNAPSHOT
-"""Here, an `int` stays one even if the annotation says `float`."""
-_NOT_REPLAYED = Source.RESULT, Source.SNAPSHOT
-"""No old entry depends on these. So dataclasses and structs with a `__post_init__` get stand-ins, too."""
 
 
 # -- types
@@ -98,7 +95,8 @@ def _needs_stand_in(kind: Any, source: Source) -> bool:
     classes = [*_classes(kind, set(), ())]
     if source in (Source.CALL, Source.STORED):
         return any(is_attrs(class_of(each)) and not _is_in_old_logs(each) for each in classes)
-    return any(is_attrs(each) or (source in _NOT_REPLAYED and post_init_of(each)) for each in map(class_of, classes))
+    # No old entry depends on a result. So there, dataclasses and structs with a `__post_init__` get stand-ins, too.
+    return any(is_attrs(each) or (source is Source.RESULT and post_init_of(each)) for each in map(class_of, classes))
 
 
 def _is_in_old_logs(annotation: Any) -> bool:
@@ -179,10 +177,10 @@ class _Rewriter:
 
     def rewrite(self, kind: Any) -> Any:
         origin, arguments = typing.get_origin(kind) or kind, typing.get_args(kind)
-        if kind is float and self._source in _KEEPS_INTS:
+        if kind is float and self._source is Source.STATE:
             return int | float
         if origin is Literal or not (
-            _needs_stand_in(kind, self._source) or (self._source in _KEEPS_INTS and origin is not Annotated)
+            _needs_stand_in(kind, self._source) or (self._source is Source.STATE and origin is not Annotated)
         ):
             return kind
         if origin is Annotated:
@@ -325,43 +323,77 @@ def _finish(about: Record, record: Any, given: dict[str, Any], source: Source) -
             if not hasattr(record, name):
                 raise ValueError(f"Object missing required field {name}, which its class doesn't set")
         return
-    with unchanged([(about, [record], [*given])]):
-        with contextlib.nullcontext() if source is Source.CALL else contextlib.suppress(Exception):
-            about.post_init(record)
-        assigned = {name: getattr(record, name, UNSET) for name in given} if source in _NOT_REPLAYED else {}
-    for name, value in assigned.items():
-        if value is not given[name] and _is_other_form(value, given[name]):
-            about.set_one(record, name, value)
+    nested = {name: value for name, value in given.items() if type(value) not in _PLAIN}
+    before = {name: (_encoded(value), remember([(about, [record], [name])])) for name, value in nested.items()}
+    with contextlib.nullcontext() if source is Source.CALL else contextlib.suppress(Exception):
+        about.post_init(record)
+    for name, old in given.items():
+        new = getattr(record, name, UNSET)
+        if name not in nested and new is old:
+            continue
+        data, undo = before.get(name) or (_encoded(old), lambda: None)
+        # Keep what only brings back a form that the encoding loses, such as a time zone, a set or a `defaultdict`.
+        if data is None or data != _encoded(new):
+            undo()
+            about.set_one(record, name, kept := _in_form_of(new, old))
+            if source is Source.RESULT and data is not None and (kept is not new or new is old):
+                _warn_of_others(about, record, name)
 
 
-def _is_other_form(new: object, old: object) -> bool:
-    """Return whether `__post_init__` has only brought back what the encoding loses, such as a time zone or a tuple."""
+def _warn_of_others(about: Record, record: object, name: str) -> None:
+    """Warn of the attributes that `__post_init__` may have computed from a change of the field `name`, now undone."""
+    if others := [each for each in about.names_in(record) if each not in {*about.fields.values(), *about.cached}]:
+        warnings.warn(
+            f"the client runs `{post_init_name(about.kind)}` of a result again. {about.kind.__name__}.{name} keeps the "
+            f"server's value, but {', '.join(others)} may not match it; use fields or properties for these",
+            RuntimeWarning,
+            stacklevel=1,
+        )
+
+
+def _encoded(value: object) -> bytes | None:
+    """Return bytes for comparing a value. None: it can't be encoded."""
     try:
-        if isinstance(new, set | frozenset) and isinstance(old, list):
-            return new == {*old}
-        return new == old or msgspec.msgpack.encode(new) == msgspec.msgpack.encode(old)
-    except (TypeError, ValueError, ArithmeticError):
-        return type(new) is not type(old)
+        return msgspec.msgpack.encode(opened(value, _sorted))
+    except (TypeError, ValueError, OverflowError, RecursionError):
+        return None
+
+
+def _sorted(items: Iterator[Any]) -> tuple[Any, ...]:
+    return tuple(sorted(items, key=repr))
+
+
+def _in_form_of(new: Any, old: Any) -> object:
+    """Return the value `old`, if possible in the type that `__post_init__` has given its field."""
+    with contextlib.suppress(TypeError, ValueError, ArithmeticError):
+        if new == ({*old} if isinstance(new, set | frozenset) and isinstance(old, list) else old):
+            return new
+    if type(old) is dict and type(new) in (collections.defaultdict, collections.Counter, collections.OrderedDict):
+        (new := new.copy()).clear()
+        new.update(old)
+        return new
+    # Such as a `Path` for a text.
+    return new if type(new) is not type(old) and new is not UNSET and _encoded(new) is None else old
 
 
 # -- encoding
 
 
-def opened(value: Any) -> Any:
+def opened(value: Any, make_set: Callable[[Any], Any] = frozenset) -> Any:
     """Return a value of which msgspec encodes each field, also the private ones of attrs."""
     kind: Any = type(value)
     if kind in _PLAIN:
         return value
     if _family_of(kind) != RECORD:
         if isinstance(value, dict):
-            return dict(zip(map(opened, value), map(opened, value.values()), strict=True))
+            return {opened(key, make_set): opened(item, make_set) for key, item in value.items()}
         if isinstance(value, list | tuple):
-            return tuple(map(opened, value))
-        return frozenset(map(opened, value)) if isinstance(value, set | frozenset) else value
+            return tuple(map(opened, value, repeat(make_set)))
+        return make_set(map(opened, value, repeat(make_set))) if isinstance(value, set | frozenset) else value
     fields = {}
     for name in names_of(kind).values():
         if (item := getattr(value, name, UNSET)) is not UNSET:
-            fields[name] = item if type(item) in _PLAIN else opened(item)
+            fields[name] = item if type(item) in _PLAIN else opened(item, make_set)
     if not isinstance(value, msgspec.Struct):
         return _carrier(*fields)(*fields.values())
     value = copy.copy(value)

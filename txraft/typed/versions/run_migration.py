@@ -72,7 +72,7 @@ def _paced(chunks: Iterable[bytes], alive: Alive) -> Iterator[bytes]:
 
 
 def _read(image: Image, chunks: Iterable[bytes], alive: Alive, is_upgrade: bool = False) -> dict[str, Any]:
-    reader = Reader(image, is_upgrade, is_migration=True)
+    reader = Reader(image, is_upgrade, is_replayed=True)
     for chunk in _paced(chunks, alive):
         reader.add(chunk)
     return reader.finish()
