@@ -137,6 +137,8 @@ def costs(machine, method, args, kwargs, in_flight, directory):
 def test_a_call_stays_within_its_budget(monkeypatch, tmp_path, machine, method, args, kwargs, in_flight, budget):
     # The measured time of a command decides how many share a pack.
     monkeypatch.setattr("txraft.typed.counts.perf_counter", lambda: 0.0)
+    # Each new second would start to time every call again.
+    monkeypatch.setattr("txraft.typed.state_machine.perf_counter", lambda: 0.0)
     found = costs(machine, method, args, kwargs, in_flight, tmp_path)
     allowed = dict(zip(LAYERS, budget, strict=True))
     assert all(found[name] <= allowed[name] for name in LAYERS), f"{found} calls, and the budget is {allowed}"
