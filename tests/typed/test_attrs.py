@@ -284,3 +284,12 @@ def test_a_machine_that_declares_no_class_of_attrs_keeps_its_schema_and_its_snap
     assert not any("Order" in key for key in schema_of(shelf).constants)
     assert any("Order" in key for key in schema_of(holding(Key)).constants)
     assert type(restored(shelf, [Guarded()])[0].guard) is Box
+
+
+@pytest.mark.parametrize("columns", ["7 AS id", "7 AS _id", "1 AS id, 7 AS _id"])
+def test_a_column_fills_a_private_field_by_its_name_or_its_alias(columns):
+    @attrs.define
+    class Row:
+        _id: int = 0
+
+    assert Shop().db.execute(f"SELECT {columns}", into=Row) == [Row(id=7)]

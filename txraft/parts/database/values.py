@@ -16,6 +16,8 @@ from msgspec import inspect as kinds
 
 from txraft.errors import DatabaseError, InvalidStatement
 from txraft.typed.values.encoding import type_info
+from txraft.typed.values.generics import class_of
+from txraft.typed.values.records import fields_of
 from txraft.typed.values.stand_ins import Source, convert, has_attrs
 
 _NATIVE = frozenset([type(None), bool, int, float, str, bytes])
@@ -102,6 +104,9 @@ def converted(rows: list[Any], columns: tuple[str, ...], into: Any, revision: in
     """
     if len({*columns}) < len(columns):
         raise InvalidStatement(f"the columns {', '.join(columns)} don't have distinct names; use AS")
+    is_of_attrs = revision >= 4 and bool(rows) and _has_attrs(into)
+    if is_of_attrs:
+        columns = _without_aliases(into, columns)
     try:
         for at, is_binary, allowed in _misread_columns(into, columns) if revision >= 3 and rows else ():
             for text in (row[at] for row in rows if type(row[at]) is str):
@@ -111,7 +116,7 @@ def converted(rows: list[Any], columns: tuple[str, ...], into: Any, revision: in
                     raise msgspec.ValidationError(f"`{columns[at]}` has a text, and not bytes; use CAST(… AS BLOB)")
                 if len(text) == 4 and text.lower() == "null":
                     raise msgspec.ValidationError(f"`{columns[at]}` has the text {text!r}, and not NULL")
-        if revision >= 4 and rows and _has_attrs(into):
+        if is_of_attrs:
             return [convert(dict(zip(columns, row, strict=True)), into, Source.ROW, strict=False) for row in rows]
         return [msgspec.convert(dict(zip(columns, row, strict=True)), into, strict=False) for row in rows]
     except msgspec.ValidationError as error:
@@ -145,6 +150,15 @@ def _has_attrs(into: Any) -> bool:
     except TypeError:
         # A recursive alias does no harm in a field that no column fills, and old entries may rely on that.
         return False
+
+
+@functools.lru_cache(maxsize=1024)
+def _without_aliases(into: Any, columns: tuple[str, ...]) -> tuple[str, ...]:
+    """Return the field for each column. As in the constructor of a class of attrs, `id` may stand for `_id`."""
+    fields = fields_of(class_of(into))
+    names = {each.of_attrs.alias: each.name for each in fields if each.of_attrs and each.name not in columns}
+    names |= {each.name: each.name for each in fields}
+    return tuple(names.get(column, column) for column in columns)
 
 
 def _has_null(kind: Any) -> bool:
