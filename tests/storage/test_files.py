@@ -15,7 +15,7 @@ import pytest
 from zope.interface.verify import verifyObject
 
 from txraft.errors import NoSpace, StorageError
-from txraft.storage.files import FileSystem, IFileSystem, storage_error
+from txraft.storage.files import FileSystem, IFileSystem, Syncs, make_directory, storage_error
 from txraft.testing.world.disk import FakeDisk, Halted
 
 FILES = FileSystem()
@@ -359,3 +359,15 @@ def test_allocate_gives_zeros_also_where_the_system_cannot_reserve_space(tmp_pat
     files.allocate(handle, 3, 10_000)
     files.close(handle)
     assert (tmp_path / "file").read_bytes() == b"abc" + bytes(10_000)
+
+
+def test_another_thread_may_make_the_same_directories(tmp_path):
+    class Overtaken(FileSystem):
+        def mkdir(self, path):
+            try:
+                super().mkdir(path)
+            finally:
+                os.makedirs(path, exist_ok=True)
+
+    make_directory(Overtaken(), Syncs(FILES, True), str(path := tmp_path / "data" / "snapshots"))
+    assert path.is_dir()

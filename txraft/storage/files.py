@@ -396,5 +396,7 @@ def make_directory(files: IFileSystem, syncs: Syncs, path: str) -> None:
         return
     except FileNotFoundError:
         make_directory(files, syncs, directory_of(path))
-        files.mkdir(path)
+        # If the data directory was deleted, several threads make it again.
+        with suppress(FileExistsError):
+            files.mkdir(path)
     syncs.directory_of(path)
