@@ -99,6 +99,14 @@ def test_an_import_that_exits_or_hangs_is_shown_and_the_next_save_is_taken(tmp_p
 
 
 @pytest.mark.soak
+def test_a_mistake_in_the_configuration_has_no_traceback(tmp_path, stack):
+    dev = running(tmp_path, stack, tally())
+    (tmp_path / "raft-dev/n1/raft.conf").unlink()
+    dev.save("tally.py", tally(5))
+    assert "can't serve:\nraft-dev/n1/raft.conf: " in dev.sees(REFUSED)
+
+
+@pytest.mark.soak
 def test_a_package_is_followed_with_its_helpers_new_files_and_tables(tmp_path, stack):
     imports = "from importlib.resources import files\nfrom txraft.parts import Database\nfrom . import prices"
     database = "db: Database = Database((files('shop') / 'schema.sql').read_text())"

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import importlib
 import json
 import os
 import pathlib
@@ -132,7 +133,7 @@ def _tell_stack(channel: Channel, thread_id: int) -> None:
 
 
 def _users_lines(stack: Iterable[traceback.FrameSummary]) -> str:
-    others = (_TXRAFT, "<", os.path.dirname(os.__file__) + "/importlib/", os.path.dirname(twisted.__file__))
+    others = (_TXRAFT, "<", contextlib.__file__, os.path.dirname(importlib.__file__), os.path.dirname(twisted.__file__))
     return "".join(traceback.format_list([each for each in stack if not each.filename.startswith(others)]))
 
 
