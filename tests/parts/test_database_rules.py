@@ -350,7 +350,11 @@ SETTINGS = "apsw.allow_missing_dict_bindings(True); [*map(apsw.Connection.close,
 
 @pytest.mark.parametrize(
     ("before", "is_shared"),
-    [("", False), ("del os.memfd_create", False), ("del os.memfd_create; tempfile.tempdir = '/missing'", True)],
+    [
+        ("", False),
+        ("vars(os).pop('memfd_create', 0)", False),
+        ("vars(os).pop('memfd_create', 0); tempfile.tempdir = '/missing'", True),
+    ],
 )
 def test_the_programs_use_of_apsw_does_not_reach_a_database(before, is_shared):
     after = "" if is_shared else SETTINGS + "apsw.hard_heap_limit(1)"

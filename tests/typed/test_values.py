@@ -5,6 +5,7 @@ import datetime as dt
 import enum
 import functools
 import math
+import sys
 from decimal import Decimal
 from typing import Any, Literal, TypedDict
 
@@ -101,7 +102,9 @@ def test_a_long_integer_changes_neither_an_error_nor_an_initial_value():
 @pytest.mark.parametrize("level", [Level.V0_2, CURRENT])
 def test_a_result_that_is_too_deep_is_an_error_of_the_caller(level):
     replica = founded(Odd, level)
-    for method, args in ((Odd.nest, [600]), (Odd.nest, [50_000]), (Odd.circle, [])):
+    # The rules of 0.2 have only Python's limit, and from 3.12 on, a level takes one frame instead of two.
+    depth = 1200 if level == Level.V0_2 and sys.version_info >= (3, 12) else 600
+    for method, args in ((Odd.nest, [depth]), (Odd.nest, [50_000]), (Odd.circle, [])):
         with pytest.raises(TypeError, match="the result is nested in more than 400 levels, or contains itself"):
             call(replica, method, *args)
     assert (call(replica, Odd.nest, 2), replica.machine.calls) == ([[0]], 3)
