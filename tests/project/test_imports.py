@@ -46,7 +46,7 @@ RULES = {
     "client": "errors formats.framing net.addresses net.client_tls net.tcp net.tls typed.calls typed.model.machine "
     "typed.model.numbering typed.model.parts typed.values.generics",
     "typed": "compat.moved core.levels errors user_code interfaces machine_extras util.development util.duplicates "
-    "util.replay util.tracebacks",
+    "util.decorators util.replay util.tracebacks",
     "typed.backups": "errors storage.backup_file typed",
     "typed.plugin": "errors frontend interfaces typed",
     "typed.port": "errors frontend node.requests.tunnels sessions.table typed.calls typed.relay util.presence",

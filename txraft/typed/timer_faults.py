@@ -16,8 +16,8 @@ import attrs
 from twisted.logger import Logger
 
 from txraft.typed.bugs import users_line
-from txraft.typed.calls.decorators import title_of
 from txraft.typed.model.timers import Timer
+from txraft.util.decorators import title_of
 
 REMEMBERED_MS = 300_000
 """How long an exception of `wake` is reported if no timer is left due. The next call of `wake` may be days away."""

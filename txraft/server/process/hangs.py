@@ -27,8 +27,8 @@ from txraft.machine_extras import extras_of
 from txraft.node import RaftNode
 from txraft.node.state import State
 from txraft.server.process.signals import StopSignals
-from txraft.typed.calls.decorators import undecorated
 from txraft.util.clock import Periodic
+from txraft.util.decorators import undecorated
 
 LOOK_S = 0.25
 """The time between two signs of life, and between two looks of the thread."""

@@ -34,11 +34,11 @@ import attrs
 import msgspec
 
 from txraft.errors import CommandFailed, DatabaseFailed, UpgradePending, reduce_error
-from txraft.typed.calls.decorators import functions_of, title_of
 from txraft.typed.calls.round_trip import ResultCodec, may_change, require_equal, warn_of_changes, warn_of_private
 from txraft.typed.values.encoding import LONG, MAX_DEPTH, Codec, encode_plain, is_deep
 from txraft.typed.values.stand_ins import Source
 from txraft.typed.values.types import Description, describe
+from txraft.util.decorators import functions_of, title_of
 
 Method = Callable[..., Any]
 

@@ -12,13 +12,13 @@ from typing import Any
 from msgspec import NODEFAULT
 from msgspec import inspect as kinds
 
-from txraft.typed.calls.decorators import layers_of, undecorated
 from txraft.typed.calls.methods import fits, signature_of
 from txraft.typed.lint.determinism import ALLOWED, mistake_at, source_of
 from txraft.typed.model.machine import OF_ENTRY, OWN_PARTS, Machine
 from txraft.typed.model.parts import WRAPS, Part, layout_of, why_hidden
 from txraft.typed.values.encoding import classes_in, parts_of, type_info
 from txraft.typed.values.records import RECORD, family_of, field_types, record_of
+from txraft.util.decorators import layers_of, undecorated
 
 _MARKS = {
     "txraft_kind": "",

@@ -14,13 +14,13 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any
 
 from txraft.errors import ConfigError
-from txraft.typed.calls.decorators import functions_of, undecorated
 from txraft.typed.calls.methods import is_command
 from txraft.typed.model.machine import Machine, attributes_of, lost_timers, untyped_parts, why_untyped
 from txraft.typed.model.parts import layout_of
 from txraft.typed.values.records import fields_of, is_attrs, is_dataclass, post_init_of
 from txraft.user_code.fingerprint import has_libraries, parse
 from txraft.user_code.libraries import directory_of
+from txraft.util.decorators import functions_of, undecorated
 
 ADVICE = {
     r"time\.(time|monotonic|perf_counter|process_time|localtime|gmtime)": "use self.now",

@@ -15,13 +15,13 @@ from typing import Any, Concatenate, Generic, ParamSpec, TypeVar, cast
 
 import msgspec
 
-from txraft.typed.calls.decorators import undecorated
 from txraft.typed.model.revisions import give_way
 from txraft.typed.model.transactions import Undo
 from txraft.typed.values.encoding import Codec, parts_of, why_unencodable
 from txraft.typed.values.generics import Arguments, arguments_of, class_of, substitute
 from txraft.typed.values.records import is_dataclass
 from txraft.user_code.loaded import take_notes
+from txraft.util.decorators import undecorated
 
 M = TypeVar("M", bound="Machine")
 P = ParamSpec("P")

@@ -16,9 +16,9 @@ from typing import Any
 
 import attrs
 
-from txraft.typed.calls.decorators import functions_of
 from txraft.typed.model.machine import Machine, attributes_of, is_txrafts, part_types, type_arguments
 from txraft.typed.values.generics import class_of, substitute
+from txraft.util.decorators import functions_of
 
 Method = Callable[..., Any]
 
