@@ -8,9 +8,9 @@ from dataclasses import dataclass
 from itertools import pairwise
 
 from txraft import Machine, command
+from txraft.deploy.replicas.digests import INLINE_VALUES
 from txraft.kv.store.entries import pack_set
 from txraft.kv.store.machine import KeyValueMachine
-from txraft.node.replicas.digests import INLINE_VALUES
 from txraft.typed.state_machine import TypedStateMachine
 
 

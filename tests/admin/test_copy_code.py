@@ -11,8 +11,8 @@ from tests.support.projects import Project, bank, in_asyncio, replay_all
 from tests.support.typed_log import Log
 from txraft.admin.cli.raftctl import main
 from txraft.typed.model.stores import fingerprinted
+from txraft.user_code.dependencies import gather, source_of
 from txraft.user_code.fingerprint import code_of, fingerprint_of
-from txraft.user_code.further import gather, source_of
 
 
 @pytest.fixture

@@ -9,7 +9,7 @@ from datetime import datetime
 
 import pytest
 
-from txraft.admin.cli.moments import parse_moment, show_local
+from txraft.admin.cli.recovery_target import parse_moment, show_local
 
 NOW_S = datetime.fromisoformat("2030-01-10T13:00+01:00").timestamp()
 TIMES = {

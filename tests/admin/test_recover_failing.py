@@ -24,12 +24,12 @@ from txraft.admin.cli.recover import carry_out, plan_recovery, remains_of
 from txraft.core.log import EntryKind
 from txraft.core.membership import Membership
 from txraft.core.messages import HardState
+from txraft.deploy.checksum_file import ChecksumFile
+from txraft.deploy.checksums import Checkpoints
 from txraft.errors import StorageError
 from txraft.interfaces import IStateMachine, IStateMachinePlugin, ITimedStateMachine
-from txraft.node.outcomes import Note
 from txraft.sessions.comparisons import Check, Report, encode
 from txraft.sessions.table import Opening, SessionCommand, SessionPack
-from txraft.storage.outcome_file import OutcomeFile
 from txraft.storage.writer import InlineWriter
 from txraft.testing.world.disk import Halted
 from txraft.typed.calls.methods import encode_call
@@ -334,8 +334,8 @@ def test_the_command_shows_each_failing_entry_before_it_asks(config, monkeypatch
 def test_a_note_of_outcomes_protects_the_entries_of_its_own_log(config, monkeypatch, capsys, slot, other, is_kept):
     write_log(config, ["1", "bad"])
     with contextlib.closing(real_store(config)) as store:
-        note = msgspec.structs.replace(Note(store.open().identity.cluster_id, 1, 3, {}), **other)
-    with contextlib.closing(OutcomeFile(store._data_dir)) as file:
+        note = msgspec.structs.replace(Checkpoints(store.open().identity.cluster_id, 1, 3, {}), **other)
+    with contextlib.closing(ChecksumFile(store._data_dir)) as file:
         file.write(slot, msgspec.msgpack.encode(note))
     monkeypatch.setattr("sys.stdin", io.StringIO("blue\n"))
     assert main(["recover", "--config", str(config), "--skip-failing"]) == is_kept

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from txraft.node.replicas.status import alarm_of, describe_findings
+from txraft.deploy.replicas.status import alarm_of, describe_findings
 from txraft.sessions.comparisons import Check, ComparisonTable, Point, Rebuild, Report, encode
 from txraft.sessions.table import SessionTable
 

@@ -5,8 +5,8 @@ import itertools
 import pytest
 
 from txraft.core.membership import Membership
-from txraft.node.deployments import rules
-from txraft.node.deployments.rules import MAY, Excuse, Facts, Replay, Stage, Standing, Step
+from txraft.deploy import rules
+from txraft.deploy.rules import MAY, DeploymentStatus, Facts, OverrideReason, Replay, Stage, Step
 from txraft.node.state import Unconfirmed
 from txraft.sessions.comparisons import Activate
 
@@ -17,7 +17,7 @@ UNCONFIRMED = {"unconfirmed": Unconfirmed.SOURCE, "unconfirmed_index": 10}
 
 def peer(fingerprint="new", confirmed=False, served_index=20, rates="1", **more):
     serves = confirmed and (fingerprint, rates) == ("old", "1")
-    return Standing(fingerprint, serves, confirmed, False, served_index, "", False, {"rates": rates}, **more)
+    return DeploymentStatus(fingerprint, serves, confirmed, False, served_index, "", False, {"rates": rates}, **more)
 
 
 def leader(fingerprint="new", rates="1", **facts):
@@ -83,17 +83,20 @@ def after_a_clean_stop(served_index=9, **facts):
 @pytest.mark.parametrize(
     ("facts", "excuse"),
     [
-        (after_a_clean_stop(), Excuse.UNSERVED),
+        (after_a_clean_stop(), OverrideReason.UNSERVED),
         (after_a_clean_stop(served_index=10), None),
         (after_a_clean_stop(s3=peer(served_index=10)), None),
         (after_a_clean_stop(membership_index=10), None),
         (after_a_clean_stop(s3=peer(confirmed=True, served_index=9)), None),
         (leader(served_index=9, s2=peer(served_index=9), **UNCONFIRMED), None),
-        (leader(s2=peer(), may_accept=True, **UNCONFIRMED), Excuse.ACCEPTED),
+        (leader(s2=peer(), may_accept=True, **UNCONFIRMED), OverrideReason.ACCEPTED),
         (leader(s2=peer("third"), may_accept=True, **UNCONFIRMED), None),
         (leader(s2=peer(may_replay=True), may_accept=True, **UNCONFIRMED), None),
         (leader(s2=peer(), may_accept=True, replay=Replay.POSSIBLE, **UNCONFIRMED), None),
-        (leader("old", s2=peer("old"), unconfirmed=Unconfirmed.DIGEST, unconfirmed_index=10), Excuse.SAME_SOURCE),
+        (
+            leader("old", s2=peer("old"), unconfirmed=Unconfirmed.DIGEST, unconfirmed_index=10),
+            OverrideReason.SAME_SOURCE,
+        ),
         (leader("old", "2", s2=peer("old"), unconfirmed=Unconfirmed.LIBRARIES, unconfirmed_index=10), None),
     ],
 )

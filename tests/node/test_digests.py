@@ -6,8 +6,8 @@ import pytest
 from twisted.internet.defer import succeed
 from zope.interface import implementer
 
+from txraft.deploy.replicas.digests import INLINE_BYTES, INLINE_VALUES, MAX_PARTS, Digester
 from txraft.interfaces import IComparedMachine
-from txraft.node.replicas.digests import INLINE_BYTES, INLINE_VALUES, MAX_PARTS, Digester
 from txraft.node.state import State
 
 

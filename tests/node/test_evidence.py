@@ -5,10 +5,10 @@ import pytest
 
 from tests.support.simulated_deployments import World, show_code
 from tests.support.tills import priced, reordered
+from txraft.deploy import rules
+from txraft.deploy.checksums import MAX_MARKS, decode
+from txraft.deploy.verifier import OWN, RECEIVED
 from txraft.errors import SnapshotRefused
-from txraft.node.deployments import rules
-from txraft.node.deployments.evidence import OWN, RECEIVED
-from txraft.node.outcomes import MAX_MARKS, decode
 from txraft.testing.world import server as simulated
 
 RAISES, OTHER_RESULT = {"limit": "10"}, {"price": "2"}

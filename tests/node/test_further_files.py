@@ -5,7 +5,7 @@ import pytest
 from tests.support.simulated_deployments import World, show_code
 from tests.support.tills import priced
 from txraft.core.change import Change
-from txraft.node.deployments import rules
+from txraft.deploy import rules
 from txraft.testing.world import server as simulated
 
 THREE, FIVE = {"price": "3"}, {"price": "5"}

@@ -6,9 +6,9 @@ from twisted.logger import formatEvent
 from tests.support.simulated_deployments import World, show_code
 from tests.support.tills import capped, first, listing, third, unguarded
 from txraft.core.change import Change
+from txraft.deploy import rules
 from txraft.errors import WrongVersion
 from txraft.monitoring.health import Health
-from txraft.node.deployments import rules
 from txraft.node.state import Unconfirmed
 from txraft.testing.world import server as simulated
 from txraft.user_code.fingerprint import code_of

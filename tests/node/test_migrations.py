@@ -18,9 +18,9 @@ from txraft.client.driver import result_of
 from txraft.config.plugins import id_of
 from txraft.core.change import Change
 from txraft.core.leader import Leader
+from txraft.deploy import migrations
 from txraft.errors import ChangeRefused
 from txraft.monitoring.monitor import Monitor
-from txraft.node.deployments import migrations
 from txraft.testing.world import server as simulated
 from txraft.testing.world.cluster import Cluster
 from txraft.typed.calls.prefixes import SWITCH
@@ -200,7 +200,9 @@ def test_a_late_note_about_an_abandoned_attempt_counts_for_no_other_one():
     world.wait(lambda: all(replica.switching.pending_index for replica in world.replicas()))
     leader = world.cluster.elect()
     switching, sender = world.replicas()[0].switching, next(name for name in world.ids if name != world.leader_id())
-    late = migrations.Note(switching.offer, True, True, switching.pending_index - 1, problem="KeyError: 'bob'")
+    late = migrations.MigrationStatus(
+        switching.offer, True, True, switching.pending_index - 1, problem="KeyError: 'bob'"
+    )
     leader.migrations.receive(sender, migrations.NOTE + msgspec.msgpack.encode(late))
     leader.migrations.tick(leader.raft)
     world.wait(lambda: world.versions() == {2} or switching.problem, 10)

@@ -10,9 +10,9 @@ from twisted.logger import LogLevel, capturedLogs, formatEvent
 from twisted.python.failure import Failure
 
 from txraft.core.change import Change
+from txraft.deploy.replicas.comparison import DELAY_S
+from txraft.deploy.replicas.digests import Digest
 from txraft.errors import CheckRefused, OutcomeUnknown, Quarantined, SnapshotRefused
-from txraft.node.replicas.comparison import DELAY_S
-from txraft.node.replicas.digests import Digest
 from txraft.node.snapshots.taking import SnapshotTaker
 from txraft.testing.checks.snapshot_truth import DIRECTORY
 from txraft.testing.world.cluster import Cluster
@@ -299,7 +299,7 @@ def test_nothing_is_applied_while_the_old_state_is_saved_without_a_fork(monkeypa
         takers[-1]._image, takers[-1]._stream = None, SimpleNamespace(chunks=state.machine.image)
         return takers[-1]
 
-    monkeypatch.setattr("txraft.node.replicas.rebuilding.SnapshotTaker", streaming_taker)
+    monkeypatch.setattr("txraft.deploy.replicas.rebuilding.SnapshotTaker", streaming_taker)
     raft, leader = quarantine(cluster, odd).raft, cluster.elect()
     rebuild(cluster, odd)
     indexes = set()

@@ -81,12 +81,11 @@ RULES = {
     "admin.cli.client_port": "admin client errors net.addresses typed",
     "server": "__version__ admin client compat config config_values errors frontend interfaces machine_extras "
     "monitoring net node reason_codes seams storage typed util",
-    "server.check_config": "core.log errors user_code interfaces node.deployments.texts server.plan sessions "
-    "storage typed",
-    "server.kept_source": "admin.operations.entries config.keys config.plugins core.log errors user_code interfaces "
+    "server.check_config": "core.log errors user_code interfaces deploy.texts server.plan sessions storage typed",
+    "deploy.source_archive": "admin.operations.entries config.keys config.plugins core.log errors user_code interfaces "
     "sessions.comparisons node reason_codes seams server.machine_files server.plan "
     "storage.files storage.history storage.writer typed util",
-    "server.history": "admin.operations.entries config.keys core errors machine_extras node server.kept_source "
+    "server.history": "admin.operations.entries config.keys core errors machine_extras node deploy.source_archive "
     "server.plan sessions storage user_code util",
     "server.dev_server": "config.plugins errors server typed user_code util",
     "server.collector": "core.leader core.raft node util",

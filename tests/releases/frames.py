@@ -18,10 +18,10 @@ from txraft.core.chain import Mark, encode_marks
 from txraft.core.log import EntryKind, EntryRun, LogSlice
 from txraft.core.membership import Membership
 from txraft.core.snapshot import SnapshotMeta
+from txraft.deploy.rules import DeploymentStatus
 from txraft.formats import codec
 from txraft.interfaces import Snapshot
 from txraft.monitoring import reports
-from txraft.node.deployments.rules import Standing
 from txraft.node.diagnosis.reason import Reason
 from txraft.node.requests import tunnels
 from txraft.sessions import comparisons as c
@@ -153,7 +153,7 @@ REPLIES_0_4 = {
     "Welcome 0.4": wire.Welcome(1, ("a:1",), "", 4096, True, cluster_id="name.0.0a1b2c3d", answers_stale=True),
     "Costs": wire.Costs({"deposit": 73, "mails.put": 74}),
 }
-STANDING = Standing("9fa1b47655bc", False, True, False, 75, "snapshot", True)
+STANDING = DeploymentStatus("9fa1b47655bc", False, True, False, 75, "snapshot", True)
 DEPLOYMENT = {
     "Activate": c.Activate("9fa1b47655bc", {"bank": "0123456789ab"}, 1),
     "Check 0.4": _CHECK,

@@ -13,10 +13,10 @@ from tests.releases.frames import HELLOS, MESSAGES, REPLIES, REQUESTS, SNAPSHOT_
 from txraft._proto import raft_pb2
 from txraft.api import passing
 from txraft.core.log import LogSlice
+from txraft.deploy import rules
 from txraft.formats import codec
 from txraft.formats.framing import Splitter, frame
 from txraft.monitoring import reports
-from txraft.node.deployments import rules
 from txraft.node.requests import tunnels
 from txraft.sessions import comparisons
 from txraft.typed.calls import wire
@@ -109,7 +109,7 @@ def test_the_report_of_a_server_is_read(release, report):
 @pytest.mark.parametrize(("release", "standing"), [("0.4", frames.STANDING), ("0.5", frames.STANDING_0_5)])
 def test_what_a_server_says_about_its_code_is_read(release, standing):
     payload = FRAMES[release]["Standing"]
-    assert (payload[:1], msgspec.msgpack.decode(payload[1:], type=rules.Standing)) == (rules.STANDING, standing)
+    assert (payload[:1], msgspec.msgpack.decode(payload[1:], type=rules.DeploymentStatus)) == (rules.STANDING, standing)
 
 
 def test_a_tunnel_and_the_requests_in_it_are_read_and_written_as_before():

@@ -3,7 +3,7 @@
 import pytest
 
 from tests.rig.deployments import search
-from txraft.node.deployments import rules
+from txraft.deploy import rules
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
 

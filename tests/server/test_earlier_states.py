@@ -10,16 +10,16 @@ from tests.support.seeds import seeds
 from tests.support.simulated_deployments import World, show_code
 from tests.support.tills import capped, first, host, priced, renamed
 from txraft.core.log import EntryKind
+from txraft.deploy.replay_job import Replay, first_state, report_on
 from txraft.errors import ChildFailed, WrongVersion
-from txraft.node.deployments.kept_code import Replay, first_state, report_on
 from txraft.node.state import State
+from txraft.server.history.replay_plan import Order, Refused, Route, code_in
 from txraft.server.history.replaying import BACKUP, Replayer
-from txraft.server.history.route import Order, Refused, Route, code_in
 from txraft.server.history.service import CATCH_UP_S, HistoryService
 from txraft.sessions.comparisons import Activate, Rebuild, encode
 from txraft.storage.files import Syncs
 from txraft.storage.history import History
-from txraft.storage.history_reader import Past
+from txraft.storage.history_reader import LogArchive
 from txraft.storage.snapshot_file import SnapshotFileWriter
 from txraft.storage.snapshots import SnapshotStore
 from txraft.storage.stopped import Paths
@@ -32,7 +32,7 @@ OF_WITNESS = 2
 
 
 def history_on(disk):
-    return History(Past(disk, PATHS, code_in), 1, None, lambda: 0)
+    return History(LogArchive(disk, PATHS, code_in), 1, None, lambda: 0)
 
 
 def values_of(machine):
@@ -217,7 +217,7 @@ def test_without_a_copy_there_are_only_the_snapshots():
 
 @pytest.mark.parametrize("why", ["gap", "rebuilt"])
 def test_a_replay_crosses_no_gap_and_no_rebuild(why, monkeypatch):
-    (world, indexes), runs = sold(1, 50, 2), Past.runs
+    (world, indexes), runs = sold(1, 50, 2), LogArchive.runs
 
     def changed(*arguments):
         for run in runs(*arguments):
@@ -226,14 +226,14 @@ def test_a_replay_crosses_no_gap_and_no_rebuild(why, monkeypatch):
             elif why == "rebuilt":
                 yield run.having(run.first_index, [encode(Rebuild({"s1": 0}))], EntryKind.CHECK)
 
-    monkeypatch.setattr(Past, "runs", changed)
+    monkeypatch.setattr(LogArchive, "runs", changed)
     with pytest.raises(Refused, match=why) as refused:
         backup(world, "s1", indexes[2], unverified=True)
     assert refused.value.nearest.index == indexes[1]
 
 
 def test_an_activation_may_cover_earlier_entries(monkeypatch):
-    world, runs = World(), Past.runs
+    world, runs = World(), LogArchive.runs
     index = world.node("s1").raft.log.last_index + 1
     world.sell(5000), world.run(5)
     claim = encode(Activate(code_of(capped.Till).fingerprint, {}, index))
@@ -243,5 +243,5 @@ def test_an_activation_may_cover_earlier_entries(monkeypatch):
             is_claim = run.kind is EntryKind.CHECK and run.first_index > index
             yield run.having(run.first_index, [claim] * len(run.commands)) if is_claim else run
 
-    monkeypatch.setattr(Past, "runs", changed)
+    monkeypatch.setattr(LogArchive, "runs", changed)
     assert backup(world, "s1", index + 2)[0]["total"] == 1000

@@ -13,12 +13,12 @@ import pytest
 from twisted.logger import capturedLogs, formatEvent
 
 from tests.support.projects import bank, entry_of, in_asyncio, outcome
+from txraft.deploy.source_archive import archives
+from txraft.deploy.source_archive.child import _Child
+from txraft.deploy.source_archive.collecting import collect
+from txraft.deploy.source_archive.late_imports import LateImports
+from txraft.deploy.source_archive.shadowing import Shadow
 from txraft.errors import CannotStart, ChildFailed, NoSpace
-from txraft.server.kept_source import copies
-from txraft.server.kept_source.child import _Child
-from txraft.server.kept_source.collecting import collect
-from txraft.server.kept_source.late_imports import LateImports
-from txraft.server.kept_source.shadowing import Shadow
 from txraft.storage.files import FileSystem, Syncs
 from txraft.typed.plugin import TypedPlugin
 from txraft.user_code.fingerprint import code_of
@@ -44,7 +44,7 @@ async def test_a_copy_is_private_and_has_the_bytes_that_were_fingerprinted(proje
     async with project.serving(machine):
         [path] = (project.data_dir / "kept-source").iterdir()
     assert [stat.S_IMODE(each.stat().st_mode) for each in (path.parent, path)] == [0o700, 0o600]
-    assert copies.read(path)[1] == {
+    assert archives.read(path)[1] == {
         "shop": b"import unseen",
         "unseen": b"",
         "shop.bank": LATE.encode(),
@@ -69,12 +69,12 @@ class Recording(FileSystem):
 
 def test_a_copy_is_synced_before_it_gets_its_name(tmp_path):
     files = Recording()
-    copies.Folder(tmp_path, Syncs(files, True)).store(b"a", {"f": {}}, [])
+    archives.Folder(tmp_path, Syncs(files, True)).store(b"a", {"f": {}}, [])
     assert files.calls[-4:] == ["sync file", "rename", "sync kept-source", f"sync {tmp_path.name}"]
 
 
 def test_a_crash_loop_neither_piles_up_copies_nor_deletes_one(tmp_path):
-    folder = copies.Folder(tmp_path, Syncs(FileSystem(), False))
+    folder = archives.Folder(tmp_path, Syncs(FileSystem(), False))
     known = [old] = folder.store(b"old", {"o": {}}, [])
     for _ in range(3):
         known = folder.store(b"same", {"n": {}}, known)
@@ -83,16 +83,16 @@ def test_a_crash_loop_neither_piles_up_copies_nor_deletes_one(tmp_path):
         known = folder.store(b"built at %d" % start, {"n": {}}, known)
     assert len(os.listdir(folder.path)) == len(known) == 3
     assert os.path.exists(old.path)
-    assert copies.superfluous(known, [entry_of("n")]) == [old]
+    assert archives.superfluous(known, [entry_of("n")]) == [old]
     assert folder.store(b"old", {"o": {}}, known)[0].number > max(copy.number for copy in known)
 
 
 def test_each_change_of_a_further_file_has_its_copy_until_no_code_needs_it(tmp_path):
-    folder, known = copies.Folder(tmp_path, Syncs(FileSystem(), False)), []
+    folder, known = archives.Folder(tmp_path, Syncs(FileSystem(), False)), []
     for price in "1234567":
         known = folder.store(price.encode(), {"f": {"prices.json": price}}, known)
     needed = [entry_of("f", further={"prices.json": price}) for price in "26"]
-    assert [copy.number for copy in copies.superfluous(known, needed)] == [7, 5, 4, 3, 1]
+    assert [copy.number for copy in archives.superfluous(known, needed)] == [7, 5, 4, 3, 1]
 
 
 @in_asyncio
@@ -195,7 +195,7 @@ def test_a_child_unpacks_no_copy_with_another_fingerprint(project, tmp_path):
     machine = project.load("bank:Bank", {"bank.py": bank()})
     manifest, source = collect(TypedPlugin(machine), [code_of(machine)], {})
     edited = attrs.evolve(source.modules["bank"], data=bank("pass").encode())
-    (tmp_path / "copy.zip").write_bytes(copies.pack(manifest, [edited]))
+    (tmp_path / "copy.zip").write_bytes(archives.pack(manifest, [edited]))
     ours, theirs = socket.socketpair()
     with ours, theirs, pytest.raises(ChildFailed, match="its files have been changed"):
         _Child(ours, tmp_path / "copy.zip", str(tmp_path / "scratch"))._unpack(code_of(machine).fingerprint)
@@ -204,7 +204,7 @@ def test_a_child_unpacks_no_copy_with_another_fingerprint(project, tmp_path):
 
 def test_a_child_takes_libraries_from_today_but_none_of_the_users_modules(project, tmp_path, monkeypatch):
     project.write({"bank.py": bank(), "rules.py": ""})
-    copied = copies.module_at("bank", str(tmp_path / "copy" / "bank.py"))
+    copied = archives.module_at("bank", str(tmp_path / "copy" / "bank.py"))
     shadow = Shadow([copied], [], None, lambda: None, lambda why, raised: sys.exit(why))
     monkeypatch.setattr(sys, "meta_path", [shadow, *sys.meta_path])
     assert shadow.find_spec("bank", None).origin == str(tmp_path / "copy" / "bank.py")

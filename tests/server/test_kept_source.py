@@ -18,7 +18,7 @@ from tests.support.projects import BROKEN, Project, bank, entry_of, in_asyncio, 
 from txraft.errors import ChildFailed
 from txraft.node.snapshots.keeper import SnapshotKeeper
 from txraft.user_code.fingerprint import code_of
-from txraft.user_code.survey import interpreter
+from txraft.user_code.import_trace import interpreter
 
 pytestmark = pytest.mark.process
 
@@ -239,7 +239,7 @@ async def test_nothing_of_a_copy_runs_if_its_fingerprint_differs(project, tmp_pa
 def hanging(pid_file):
     """Return a machine whose import in a child notes the pid, and then holds the interpreter for ever."""
     note = f"io.FileIO('{pid_file}.new', 'w').write(b'%d' % os.getpid()); posix.rename('{pid_file}.new', '{pid_file}')"
-    is_copy = f"{IN_CHILD} and 'txraft.server.kept_source.child' in sys.modules"
+    is_copy = f"{IN_CHILD} and 'txraft.deploy.source_archive.child' in sys.modules"
     return bank(top=f"import io, os, posix, re, sys\nif {is_copy}: {note}; re.match('(a*)*b', 'a' * 99)")
 
 

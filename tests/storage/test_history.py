@@ -15,7 +15,7 @@ from txraft.parts.database.pages import DiskFile
 from txraft.server.history.service import HistoryService
 from txraft.storage.files import Syncs
 from txraft.storage.history import GIB, History
-from txraft.storage.history_reader import Past
+from txraft.storage.history_reader import LogArchive
 from txraft.storage.snapshots import SnapshotStore
 from txraft.storage.stopped import Paths
 from txraft.storage.store import LogStore
@@ -29,7 +29,7 @@ LARGE = b"x" * 1200
 class Server:
     def __init__(self, age_ms=1000, max_bytes=None, disk=None):
         self.disk, self.now_ms, self.index = disk or FakeDisk(random.Random(0)), 0, 0
-        self.past = Past(self.disk, Paths(DATA_DIR, LOG, STATE, SNAPSHOTS), b"".join)
+        self.past = LogArchive(self.disk, Paths(DATA_DIR, LOG, STATE, SNAPSHOTS), b"".join)
         self.history = History(self.past, age_ms, max_bytes, lambda: self.now_ms)
         snapshots = SnapshotStore(self.disk, SNAPSHOTS, 1, True, InlineWriter(), self.history)
         places = DATA_DIR, LOG, STATE, "s1", "c"

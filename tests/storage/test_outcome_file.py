@@ -2,29 +2,29 @@
 
 from msgspec.msgpack import encode
 
-from txraft.node.outcomes import MAX_MARKS, Note, decode
-from txraft.storage.outcome_file import NAME, OutcomeFile
+from txraft.deploy.checksum_file import NAME, ChecksumFile
+from txraft.deploy.checksums import MAX_MARKS, Checkpoints, decode
 
 
 def test_each_slot_has_its_last_note(tmp_path):
-    file = OutcomeFile(str(tmp_path))
+    file = ChecksumFile(str(tmp_path))
     for slot, note in [(1, b"theirs"), (0, b"a long note"), (0, b"short")]:
         file.write(slot, note)
-    assert [OutcomeFile(str(tmp_path)).read(slot) for slot in (0, 1)] == [b"short", b"theirs"]
+    assert [ChecksumFile(str(tmp_path)).read(slot) for slot in (0, 1)] == [b"short", b"theirs"]
     file.close()
 
 
 def test_the_largest_note_fits(tmp_path):
     most = 2**64 - 1
-    note = Note("c" * 300, most, most, {most - each: (most, most) for each in range(MAX_MARKS + 1)})
-    file = OutcomeFile(str(tmp_path))
+    note = Checkpoints("c" * 300, most, most, {most - each: (most, most) for each in range(MAX_MARKS + 1)})
+    file = ChecksumFile(str(tmp_path))
     file.write(0, encode(note))
     file.close()
     assert decode(file.read(0)) == note
 
 
 def test_a_cut_or_flipped_note_is_missing(tmp_path):
-    file = OutcomeFile(str(tmp_path))
+    file = ChecksumFile(str(tmp_path))
     file.write(0, b"long note")
     file.write(0, b"note")
     file.close()
@@ -37,6 +37,6 @@ def test_a_cut_or_flipped_note_is_missing(tmp_path):
 
 def test_a_failing_disk_is_no_error(tmp_path):
     (tmp_path / NAME).mkdir()
-    file = OutcomeFile(str(tmp_path))
+    file = ChecksumFile(str(tmp_path))
     file.write(0, b"note")
     assert file.read(0) == b""

@@ -9,7 +9,7 @@ import textwrap
 
 import txraft
 from tests.support.processes import free_ports
-from txraft.node.deployments.kept_code import Replay
+from txraft.deploy.replay_job import Replay
 from txraft.sessions.comparisons import Activate
 from txraft.typed.model.stores import fingerprinted
 

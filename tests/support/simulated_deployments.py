@@ -14,10 +14,10 @@ from tests.support.simulated_clients import Network
 from tests.support.tills import first, host
 from txraft.client.driver import result_of
 from txraft.config.plugins import id_of
+from txraft.deploy import replay_job
+from txraft.deploy.replay_job import ISourceArchive
 from txraft.errors import ChildFailed, WrongVersion
 from txraft.interfaces import SnapshotWay
-from txraft.node.deployments import kept_code
-from txraft.node.deployments.kept_code import IKeptCode
 from txraft.testing.checks.machine_truth import Witness
 from txraft.testing.world.cluster import Cluster
 from txraft.typed.model.stores import fingerprinted
@@ -54,7 +54,7 @@ class Notes:
         pass
 
 
-@implementer(IKeptCode)
+@implementer(ISourceArchive)
 class KeptCode:
     """
     The copies on one simulated disk. A child works in this process, and ends a little later.
@@ -94,7 +94,7 @@ class KeptCode:
         await self._start()
         self.replays += 1
         if runs[0].first_index <= self.fatal_index <= order.meta.last_index:
-            raise kept_code.FailedAtEntry(f"it fails at entry {self.fatal_index}", "", self.fatal_index)
+            raise replay_job.FailedAtEntry(f"it fails at entry {self.fatal_index}", "", self.fatal_index)
         server, sessions, chunks = self._world.cluster.servers[self._name], [], []
         if order.snapshot is not None:
             reader = await store.open(order.snapshot)
@@ -110,7 +110,7 @@ class KeptCode:
         machine.installed["further"] = dict(key[1])
         child = Witness(attrs.evolve(server, machine=machine, apply_seconds=0), server.witness._record, WAY)
         try:
-            state = kept_code.replay(child, order, sessions, chunks, runs, lambda: None)
+            state = replay_job.replay(child, order, sessions, chunks, runs, lambda: None)
         except WrongVersion as error:
             raise ChildFailed(str(error), type(error).__name__) from None
         writer = store.begin(order.meta)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from txraft.core.errors import InvariantBroken
-from txraft.node.belonging import Belonging
+from txraft.node.cluster_identity import ClusterIdentity
 from txraft.testing.faults.schedule import parse_schedule
 from txraft.testing.simulation import Options, Simulation
 
@@ -34,6 +34,6 @@ def test_a_second_cluster_is_excused_if_all_listed_servers_are_empty():
 
 def test_a_second_cluster_of_one_must_stop(monkeypatch):
     assert faults_of(LONE_FOUNDER_IS_WIPED, size=1, spares=2)["second cluster stopped"] == 1
-    monkeypatch.setattr(Belonging, "claimed", lambda self, claimant: None)
+    monkeypatch.setattr(ClusterIdentity, "claimed", lambda self, claimant: None)
     with pytest.raises(InvariantBroken, match="a second cluster of one goes on"):
         faults_of(LONE_FOUNDER_IS_WIPED, size=1, spares=2)

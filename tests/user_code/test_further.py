@@ -13,10 +13,10 @@ import pytest
 
 from tests.support.projects import Project, bank
 from txraft.typed.plugin import TypedPlugin
-from txraft.user_code import further, survey
+from txraft.user_code import dependencies, import_trace
+from txraft.user_code.dependencies import MAX_NAMES, OTHERS, gather, source_of
 from txraft.user_code.fingerprint import code_of
-from txraft.user_code.further import MAX_NAMES, OTHERS, gather, source_of
-from txraft.user_code.survey import MAX_BYTES
+from txraft.user_code.import_trace import MAX_BYTES
 
 HERE = "import importlib, os, pathlib, pkgutil, shutil\nHERE = pathlib.Path(__file__).parent\n"
 READS = f"""{HERE}
@@ -83,14 +83,14 @@ def test_of_installed_data_files_only_those_of_the_users_distribution_count(proj
 
 
 def test_a_class_that_cannot_reach_a_file_starts_no_process(project, monkeypatch):
-    monkeypatch.delattr(further, "survey")
+    monkeypatch.delattr(dependencies, "survey")
     assert hashes_of(project.load("bank:Bank", {"bank.py": bank(top="from decimal import Decimal")})) == {}
 
 
 def test_a_survey_avoids_a_full_disk(tmp_path, monkeypatch):
     usage, full = shutil.disk_usage(tmp_path), tempfile.gettempdir()
     monkeypatch.setattr(shutil, "disk_usage", lambda path: usage._replace(free=4096 if path == full else 1 << 30))
-    with survey._scratch(str(tmp_path)) as scratch:
+    with import_trace._scratch(str(tmp_path)) as scratch:
         assert pathlib.Path(scratch).parent == tmp_path
 
 

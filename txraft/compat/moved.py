@@ -18,7 +18,19 @@ _MOVES = {
     ("txraft.node", "txraft.server"): "collector",
     ("txraft.node.diagnosis", "txraft.node"): "meters reason",
     ("txraft.node.snapshots", "txraft.node"): "forking",
-    ("txraft.node.deployments", "txraft.node.deployments"): "rollout>deployments",
+    ("txraft.node.deployments", "txraft.deploy"): (
+        "deployments rollout>deployments evidence>verifier kept_code>replay_job migrations replays reporter rules "
+        "standings>statuses stopping table_check texts"
+    ),
+    ("txraft.node.replicas", "txraft.deploy.replicas"): "comparison confirmation digests rebuilding status",
+    ("txraft.node", "txraft.deploy"): "outcomes>checksums",
+    ("txraft.storage", "txraft.deploy"): "outcome_file>checksum_file",
+    ("txraft.server.kept_source", "txraft.deploy.source_archive"): (
+        "channel child collecting copies>archives late_imports old_files process service shadowing"
+    ),
+    ("txraft.server.history", "txraft.server.history"): "director>worker route>replay_plan",
+    ("txraft.user_code", "txraft.user_code"): "further>dependencies places>layout survey>import_trace surveyor>tracer",
+    ("txraft.admin.cli", "txraft.admin.cli"): "moments>recovery_target",
     ("txraft.admin.cli", "txraft.admin"): "tables",
     ("txraft", "txraft.net"): "open_files",
     ("txraft.server", "txraft.net"): "open_files",
@@ -27,12 +39,12 @@ _MOVES = {
     ("txraft", "txraft.util"): "clock",
     ("txraft.node", "txraft.frontend"): "logins",
     ("txraft.node", "txraft.node"): (
-        "raft_node>node peer_versions>upgrades timer>machine_timers peer_disks>belonging slow_leader>leadership "
-        "identity>belonging rebirth>token_floor"
+        "raft_node>node peer_versions>upgrades timer>machine_timers peer_disks>cluster_identity "
+        "slow_leader>leadership identity>cluster_identity belonging>cluster_identity rebirth>token_floor"
     ),
     ("txraft.node", "txraft.node.requests"): "pending forwarding session watches",
     ("txraft.node", "txraft.node.snapshots"): "snapshot_taking>taking snapshot_transfer>transfer",
-    ("txraft.node", "txraft.node.replicas"): "comparison_status>status digests rebuilding",
+    ("txraft.node", "txraft.deploy.replicas"): "comparison_status>status digests rebuilding",
     ("txraft.node", "txraft.node.diagnosis"): (
         "disk_room>disk_space log_lines memory replay_watch status why timing>why"
     ),
@@ -84,7 +96,11 @@ MOVED = {
 } | {"txraft.images": "txraft.interfaces"}
 """Today's path for each old one."""
 
+_OLD_PACKAGES = ("txraft.node.deployments", "txraft.node.replicas", "txraft.server.kept_source")
+"""Packages whose modules have all moved. Each is imported as an empty package, so that no file is loaded twice."""
+
 _SPLITS = {
+    "txraft.node.replicas": "txraft.deploy.replicas.comparison",
     "txraft.tap": "txraft.server.plan txraft.server.assembly",
     "txraft.kv.access": "txraft.kv.server.auth",
     "txraft.kv.commands": "txraft.kv.server.dispatch",
@@ -99,15 +115,19 @@ class Finder:
     """Imports an old path as today's module: both are one object. Python asks it only for paths without a file."""
 
     def find_spec(self, name: str, path: object = None, target: object = None) -> ModuleSpec | None:
-        return ModuleSpec(name, self) if name in MOVED else None  # type: ignore[arg-type]
+        if name not in MOVED and name not in _OLD_PACKAGES:
+            return None
+        return ModuleSpec(name, self, is_package=name in _OLD_PACKAGES)  # type: ignore[arg-type]
 
     def create_module(self, spec: ModuleSpec) -> None:
         """Let Python make an empty module, which `exec_module` replaces."""
 
     def exec_module(self, module: ModuleType) -> None:
-        sys.modules[module.__name__] = importlib.import_module(MOVED[module.__name__])
-        if module.__name__ in _SPLITS:
-            also_has_names_of(MOVED[module.__name__], *_SPLITS[module.__name__].split())
+        old = module.__name__
+        if old in MOVED:
+            sys.modules[old] = importlib.import_module(MOVED[old])
+        if old in _SPLITS:
+            also_has_names_of(MOVED.get(old, old), *_SPLITS[old].split())
 
 
 def also_has_names_of(module: str, *others: str) -> None:

@@ -25,12 +25,12 @@ calls, messages and syncs.
 
 from txraft.core.change import Change
 from txraft.core.membership import Membership
+from txraft.deploy.replicas.status import ComparisonStatus
 from txraft.node.diagnosis.status import CatchingUp, MachineStatus, MemberStatus, NodeStatus
 from txraft.node.dry_run import ChangePlan, Constitution
 from txraft.node.forking import IForker
 from txraft.node.local_server import Phase
 from txraft.node.node import RaftNode
-from txraft.node.replicas.status import ComparisonStatus
 from txraft.node.requests.session import Session
 from txraft.node.settings import NodeSettings
 from txraft.node.snapshots.keeper import SnapshotsStatus

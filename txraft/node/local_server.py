@@ -38,11 +38,11 @@ class LocalServer:
     Each flag has one component that writes it.
 
     :ivar live: the core while this server may act, which is from the start until it closes or fails; else None.
-    :ivar is_quarantined: whether this server must give its clients no results. See `txraft.node.replicas.comparison`.
+    :ivar is_quarantined: whether this server must give its clients no results. See `txraft.deploy.replicas.comparison`.
     :ivar is_replaying: whether this server has yet to catch up with the cluster after its start, or after a snapshot
         has replaced its state. See `txraft.node.leadership`.
     :ivar is_on_standby: whether this server refuses clients because of a deployment. See
-        `txraft.node.deployments.rules`.
+        `txraft.deploy.rules`.
     :ivar is_unconfirmed: whether changed code has made this server's state, and nothing has confirmed the result.
     :ivar holds_commands: whether this server, as a leader, must append no command yet: its code may not be active.
     :ivar may_owe_floor: whether it must first raise the counters of a restored state. See `txraft.node.token_floor`.

@@ -38,6 +38,14 @@ from txraft.core.log import EntryKind, EntryRun
 from txraft.core.membership import Membership
 from txraft.core.messages import CLIENT_MESSAGES, ClientMessage, Message, Report
 from txraft.core.raft import Persist, Raft, Ready
+from txraft.deploy.deployments import Deployments
+from txraft.deploy.migrations import Migrations
+from txraft.deploy.replay_job import ISourceArchive
+from txraft.deploy.replays import Replays
+from txraft.deploy.replicas.comparison import Replicas
+from txraft.deploy.reporter import Reporter
+from txraft.deploy.stopping import Stopping
+from txraft.deploy.verifier import ReplayVerifier
 from txraft.errors import (
     FatalError,
     HistoryDiffers,
@@ -49,14 +57,7 @@ from txraft.errors import (
 )
 from txraft.interfaces import IStateMachine
 from txraft.node.applier import Applier
-from txraft.node.belonging import Belonging, PeerDisks
-from txraft.node.deployments.deployments import Deployments
-from txraft.node.deployments.evidence import Evidence
-from txraft.node.deployments.kept_code import IKeptCode
-from txraft.node.deployments.migrations import Migrations
-from txraft.node.deployments.replays import Replays
-from txraft.node.deployments.reporter import Reporter
-from txraft.node.deployments.stopping import Stopping
+from txraft.node.cluster_identity import ClusterIdentity, PeerDisks
 from txraft.node.diagnosis.disk_space import DiskRoom
 from txraft.node.diagnosis.log_lines import LogLines
 from txraft.node.diagnosis.status import Inspector, NodeStatus
@@ -71,7 +72,6 @@ from txraft.node.membership import PendingChanges
 from txraft.node.meters import Meters
 from txraft.node.notices import broadcast, peers_with
 from txraft.node.reason import Check, Reason
-from txraft.node.replicas.comparison import Replicas
 from txraft.node.requests.forwarding import Forwarder
 from txraft.node.requests.intake import Intake
 from txraft.node.requests.keyed_commands import KeyedCommands
@@ -153,7 +153,7 @@ class RaftNode(Service):
         self.settings = settings
         self.machine = machine
         self.raft: Raft | None = None
-        self.belonging: Belonging | None = None
+        self.belonging: ClusterIdentity | None = None
         self.sessions = SessionTable()
         self._core_settings = settings.for_core()
         self._store = log_store = with_defaults(log_store, LogStoreDefaults())
@@ -203,9 +203,9 @@ class RaftNode(Service):
         self.replicas = replicas = Replicas(
             server, state, store.snapshots, snapshots, upgrades, forker, propose, end_reads
         )
-        self.evidence = evidence = Evidence(server, state)
+        self.evidence = evidence = ReplayVerifier(server, state)
         self._replays = replays = Replays(server, state, store.snapshots, snapshots, evidence)
-        self.kept_code: IKeptCode | None = None  # The copies of the user's source. Set it before the start.
+        self.kept_code: ISourceArchive | None = None  # The copies of the user's source. Set it before the start.
         self.deployments = deployments = Deployments(
             server, state, replicas, snapshots, upgrades, replays, evidence, end_reads
         )
@@ -545,7 +545,7 @@ class RaftNode(Service):
         try:
             recovered = without_stored_wish(recovered)
             raft = raft_from_disk(self.settings, self._core_settings, self._rng, recovered)
-            belonging = Belonging(self._server, raft, recovered.identity, self._store)
+            belonging = ClusterIdentity(self._server, raft, recovered.identity, self._store)
             self._transport.watch_claims(belonging.claimed)
             if watch_links := getattr(self._transport, "watch_links", None):
                 watch_links(self._arriving, self._port_closed)

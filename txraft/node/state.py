@@ -17,6 +17,7 @@ from msgspec import UNSET
 from twisted.internet.defer import Deferred, inlineCallbacks
 
 from txraft.core.log import EntryKind, EntryRun
+from txraft.deploy.checksums import ResultChecksums
 from txraft.errors import DatabaseFailed, FatalError, MachineError, WrongVersion
 from txraft.interfaces import (
     IPreparedRestore,
@@ -27,7 +28,6 @@ from txraft.interfaces import (
     ITimeOfDayMachine,
 )
 from txraft.machine_extras import extras_of
-from txraft.node.outcomes import Outcomes
 from txraft.seams import ISnapshotReader, ISnapshotStore, Snapshot
 from txraft.sessions.comparisons import Activate, Point, differing_names
 from txraft.sessions.idempotency import KeyedCommand
@@ -71,13 +71,13 @@ class State:
     :ivar run: calls a method of the machine with its arguments. The method finds the same `contextvars` in each call.
     :ivar code: the user's code that applies the next entry; None if the machine is txraft's, or has no source.
     :ivar changed_index: the last entry that this process has passed to `code`; 0: none since the snapshot.
-    :ivar has_inactive_code: whether `code` differs from the active code. See `txraft.node.deployments.rules`.
+    :ivar has_inactive_code: whether `code` differs from the active code. See `txraft.deploy.rules`.
     :ivar unconfirmed: why the state is unconfirmed, if it is.
     :ivar unconfirmed_index: the first entry whose effect is unconfirmed; 0: none.
     :ivar is_trusted: whether `code` is active and the state is confirmed.
     :ivar activations: the code that was active at `origin`, if there was any, and each later one.
     :ivar ignored: the ways in which `code` may differ, and still count as the active code. Only a child sets this.
-    :ivar outcomes: see `Outcomes`.
+    :ivar outcomes: see `ResultChecksums`.
     :ivar unchecked_index: the entry of a check. When the replay reaches it, the state must be compared with the digest
         that this server had there before its restart. 0: no such comparison is pending.
     """
@@ -111,7 +111,7 @@ class State:
         self._by_day: Any = ITimeOfDayMachine(machine, None)
         self.extras = extras_of(machine)
         self.extras.defer_table_check()
-        self.outcomes = Outcomes(self.extras.outcomes)
+        self.outcomes = ResultChecksums(self.extras.outcomes)
         self._note_code()
 
     @property

@@ -26,6 +26,7 @@ from txraft.config.disk import make_store
 from txraft.config.keys import Config, cluster_id_of
 from txraft.config.plugins import command_from_text, id_of
 from txraft.config.reading import check_client_port
+from txraft.deploy.checksum_file import ChecksumFile
 from txraft.errors import CannotStart, ConfigError
 from txraft.frontend import ConnectionFactory, Host, Plugin
 from txraft.interfaces import IStateMachine, IStateMachinePlugin
@@ -40,7 +41,7 @@ from txraft.net.peers import MIN_HANDSHAKE_S, PeerTransport
 from txraft.net.refused import FILE as REFUSED_FILE
 from txraft.net.tcp import host_endpoint
 from txraft.node import RaftNode
-from txraft.node.belonging import restored_alone
+from txraft.node.cluster_identity import restored_alone
 from txraft.node.forking import Forker
 from txraft.node.reason import Reason
 from txraft.node.settings import NodeSettings
@@ -59,7 +60,6 @@ from txraft.server.service import (
     Part,
 )
 from txraft.storage.history import History
-from txraft.storage.outcome_file import OutcomeFile
 from txraft.storage.writer import WriterThread
 from txraft.user_code.fingerprint import code_of
 
@@ -167,9 +167,9 @@ def _node_services(
     if not (extras_of(machine).code or code_of(type(machine))):
         return [service, earlier]
     # Imported only if needed: txraft's own machines have no source to keep.
-    from txraft.server.kept_source.service import around_node
+    from txraft.deploy.source_archive.service import around_node
 
-    node.evidence.store = OutcomeFile(plan.config.data_dir)
+    node.evidence.store = ChecksumFile(plan.config.data_dir)
     before, after = around_node(plan, machine, node, reactor, history)
     return [*before, service, earlier, *after]
 
@@ -178,7 +178,7 @@ def _build(plan: Plan) -> IStateMachine:
     """Return the machine, after `complete_codes`. Only a server with a user's machine imports that."""
     machine: IStateMachine = plan.plugin.build(plan.config.machine_options)
     if extras_of(machine).code or code_of(type(machine)):
-        from txraft.server.kept_source.collecting import complete_codes
+        from txraft.deploy.source_archive.collecting import complete_codes
 
         complete_codes(plan.plugin, machine, plan.config)
     return machine

@@ -6,9 +6,9 @@ from collections.abc import Iterator
 from typing import Any
 
 from txraft.core.log import EntryKind
+from txraft.deploy.texts import changes
 from txraft.errors import ConfigError, StorageError, WrongVersion
 from txraft.interfaces import IStateMachine
-from txraft.node.deployments.texts import changes
 from txraft.server.plan import Plan
 from txraft.sessions.comparisons import Activate, decode
 from txraft.sessions.table import SessionTable

@@ -25,17 +25,17 @@ import twisted
 from twisted.scripts import twistd
 
 from txraft.config.plugins import find_state_machine
+from txraft.deploy.source_archive.collecting import codes_of, collect
 from txraft.errors import ConfigError, TxraftError
 from txraft.server.assembly import make_server
 from txraft.server.check_config import check_fit
-from txraft.server.kept_source.collecting import codes_of, collect
 from txraft.server.plan import Plan
 from txraft.server.process import debugger
 from txraft.server.process.user_logging import adopt_logging
 from txraft.typed.lint.determinism import ALLOWED, require_deterministic
 from txraft.typed.plugin import TypedPlugin
 from txraft.typed.versions.migration import version_of
-from txraft.user_code.further import Source
+from txraft.user_code.dependencies import Source
 from txraft.user_code.watching import ImportWatch
 from txraft.util import breakpoints, development
 from txraft.util.development import Channel, Message

@@ -97,7 +97,7 @@ class Rebuild(Struct, frozen=True, tag="rebuild"):
 
 class Activate(Struct, frozen=True, tag="activate"):
     """
-    An entry after which commands mean what this code does. See `txraft.node.deployments.rules`, and `Code` for the
+    An entry after which commands mean what this code does. See `txraft.deploy.rules`, and `Code` for the
     fields.
 
     :ivar first_index: the entries from here on are this code's, even if they come before this entry.

@@ -2,7 +2,7 @@
 The file `stopped`, which says how far a server had served clients when it stopped in order.
 
 Its log may have later entries. No client has seen their effect on this server, so changed code may apply them. See
-`txraft.node.deployments.rules`. The file has the index in decimal digits, and a line feed. A start removes it.
+`txraft.deploy.rules`. The file has the index in decimal digits, and a line feed. A start removes it.
 """
 
 from __future__ import annotations

@@ -24,7 +24,7 @@ import attrs
 
 from txraft.errors import StorageError
 from txraft.storage.files import Syncs, directory_of
-from txraft.storage.history_reader import Inventory, Past, PastFile, history_path
+from txraft.storage.history_reader import ArchivedFile, Inventory, LogArchive, history_path
 
 GIB = 1 << 30
 
@@ -57,7 +57,7 @@ class History:
     :ivar reach: as of the last `prune`; None if unknown.
     """
 
-    def __init__(self, past: Past, age_ms: int, max_bytes: int | None, wall_ms: Callable[[], int]) -> None:
+    def __init__(self, past: LogArchive, age_ms: int, max_bytes: int | None, wall_ms: Callable[[], int]) -> None:
         self.past, self._files = past, past.files
         self._age_ms, self._max_bytes, self._wall_ms = age_ms, max_bytes, wall_ms
         self.is_due, self.is_held = True, False
@@ -154,7 +154,7 @@ class History:
         folders, factor = {directory_of(each.paths[-1]) for each in _retired(found)}, 1 if self.is_held else 2
         return any(self._files.free_bytes(each) < factor * self.needed_bytes(each) for each in sorted(folders))
 
-    def _delete(self, found: Inventory, doomed: list[PastFile]) -> Inventory:
+    def _delete(self, found: Inventory, doomed: list[ArchivedFile]) -> Inventory:
         """Delete those of these files that are in the history, and return what is left."""
         gone = dict.fromkeys(each.paths for each in doomed if not each.is_live)
         for [path] in gone:
@@ -184,7 +184,7 @@ class History:
         self.reach = _reach_of(self.past.look())
 
 
-def _retired(found: Inventory) -> list[PastFile]:
+def _retired(found: Inventory) -> list[ArchivedFile]:
     return [each for each in (*found.segments, *found.snapshots, *found.copies) if not each.is_live]
 
 
@@ -192,7 +192,7 @@ def _bytes_in(found: Inventory) -> int:
     return sum(each.size for each in _retired(found))
 
 
-def _before(found: Inventory, index: int) -> list[PastFile]:
+def _before(found: Inventory, index: int) -> list[ArchivedFile]:
     """Return the files that no replay from the state at this entry needs."""
     return [
         *(each for each in found.snapshots if each.index < index),
@@ -201,7 +201,7 @@ def _before(found: Inventory, index: int) -> list[PastFile]:
     ]
 
 
-def _superfluous(found: Inventory) -> Iterator[PastFile]:
+def _superfluous(found: Inventory) -> Iterator[ArchivedFile]:
     """
     Yield the snapshots that are larger than the log which leads to them.
 

@@ -49,7 +49,7 @@ def history_path(directory: str, name: str, log_id: int) -> str:
 
 
 @attrs.frozen
-class PastFile:
+class ArchivedFile:
     """
     A file that is live, or in the history.
 
@@ -70,13 +70,13 @@ class PastFile:
 
 
 @attrs.frozen
-class PastSegment(PastFile):
+class ArchivedSegment(ArchivedFile):
     header: SegmentHeader
 
 
 @attrs.frozen
-class PastSnapshot(PastFile):
-    """:ivar code: the code that was active there. See `Past`."""
+class ArchivedSnapshot(ArchivedFile):
+    """:ivar code: the code that was active there. See `LogArchive`."""
 
     snapshot: Snapshot
     code: Any
@@ -90,18 +90,18 @@ class Inventory:
     :ivar junk: the paths of files in the history that are damaged, or of an earlier data directory.
     """
 
-    segments: list[PastSegment]
-    snapshots: list[PastSnapshot]
-    copies: list[PastFile]
+    segments: list[ArchivedSegment]
+    snapshots: list[ArchivedSnapshot]
+    copies: list[ArchivedFile]
     junk: list[str]
 
     @property
-    def starts(self) -> list[PastFile]:
+    def starts(self) -> list[ArchivedFile]:
         """The states at which a replay can begin. While the log has entry 1, the first one is the initial state."""
-        initial = [PastFile((), 0, 0, each.time_ms) for each in self.segments[:1] if each.index == 1]
+        initial = [ArchivedFile((), 0, 0, each.time_ms) for each in self.segments[:1] if each.index == 1]
         return [*initial, *self.snapshots]
 
-    def segments_from(self, index: int) -> list[PastSegment]:
+    def segments_from(self, index: int) -> list[ArchivedSegment]:
         """Return the segments that have the entries from `index` on; all of them if the log begins later."""
         return self.segments[max(0, bisect_right(self._lowest, index) - 1) :]
 
@@ -129,7 +129,7 @@ class Inventory:
         return size
 
 
-class Past:
+class LogArchive:
     """
     The files of one server. All methods block, and any thread may call them. They raise only `StorageError`.
 
@@ -141,12 +141,12 @@ class Past:
     ) -> None:
         self.files, self.paths, self._code_in = files, paths, code_in
         self.log_id: int | None = None
-        self._kinds: list[tuple[str, str, Callable[[tuple[str, ...], str], PastFile]]] = [
+        self._kinds: list[tuple[str, str, Callable[[tuple[str, ...], str], ArchivedFile]]] = [
             (directory_of(paths.log_file), re.escape(os.path.basename(paths.log_file)) + r"\.\d{16}", self._segment),
             (paths.snapshot_dir, r"\d{20}-\d{20}\.snapshot", self._snapshot),
             (paths.data_dir, r"\d{20}-\d{8,}-[0-9a-f]{16}\.zip", self._copy),
         ]
-        self._known: dict[tuple[str, ...], PastFile] = {}
+        self._known: dict[tuple[str, ...], ArchivedFile] = {}
 
     # -- files
 
@@ -192,7 +192,7 @@ class Past:
             raise
         return [os.path.join(directory, name) for name in filter(re.compile(pattern).fullmatch, names)]
 
-    def _segment(self, paths: tuple[str, ...], path: str) -> PastSegment:
+    def _segment(self, paths: tuple[str, ...], path: str) -> ArchivedSegment:
         with closing_handle(self.files, self.files.open(path)) as handle:
             data = self.files.pread(handle, 0, layout.HEADER_BYTES + layout.RECORD_HEADER_BYTES)
             header, offset = SegmentHeader.decode(data), layout.HEADER_BYTES
@@ -203,16 +203,16 @@ class Past:
                     data = self.files.pread(handle, 0, offset + layout.RECORD_HEADER_BYTES)
             times = [run.time_ms for runs, _, _ in _records(header, data) for run in runs]
             time_ms = next(filter(None, times), 0) if times else None
-            return PastSegment(paths, self.files.size(handle), header.first_index, time_ms, header)
+            return ArchivedSegment(paths, self.files.size(handle), header.first_index, time_ms, header)
 
-    def _snapshot(self, paths: tuple[str, ...], path: str) -> PastSnapshot:
+    def _snapshot(self, paths: tuple[str, ...], path: str) -> ArchivedSnapshot:
         with closing(SnapshotFileReader(self.files, path)) as reader:
             found, code = reader.outline(), self._code_in(reader.sessions())
-        return PastSnapshot(paths, found.size, found.meta.last_index, found.meta.time_ms, found, code)
+        return ArchivedSnapshot(paths, found.size, found.meta.last_index, found.meta.time_ms, found, code)
 
-    def _copy(self, paths: tuple[str, ...], path: str) -> PastFile:
+    def _copy(self, paths: tuple[str, ...], path: str) -> ArchivedFile:
         with closing_handle(self.files, self.files.open(path)) as handle:
-            return PastFile(paths, self.files.size(handle), int(path.split("-")[-3]), None)
+            return ArchivedFile(paths, self.files.size(handle), int(path.split("-")[-3]), None)
 
     def open(self, paths: Sequence[str]) -> SnapshotFileReader:
         """Open a snapshot at the first of these paths that exists."""
@@ -239,7 +239,7 @@ class Past:
                 yield run.starting_at(first_index).before(head[0] + 1)
                 first_index = run.last_index + 1
 
-    def _proven(self, segments: list[PastSegment], head: tuple[int, int]) -> Iterator[EntryRun]:
+    def _proven(self, segments: list[ArchivedSegment], head: tuple[int, int]) -> Iterator[EntryRun]:
         # A segment replaces the log from its first entry on. After `raftctl recover`, that holds for committed ones.
         limits = [head[0] if each.time_ms is None else each.index - 1 for each in segments[1:]]
         limits = [*accumulate(reversed(limits), min, initial=head[0])]

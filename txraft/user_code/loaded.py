@@ -40,7 +40,7 @@ def globals_of(name: str) -> dict[str, Any]:
     return object.__getattribute__(module, "__dict__") if issubclass(type(module), types.ModuleType) else {}
 
 
-def take_notes(kind: type) -> None:
+def record_imports(kind: type) -> None:
     """Read the modules that may be the user's, once for each import. Call this while a machine's class is defined."""
     top = str(kind.__module__).partition(".")[0]
     is_importing = getattr(globals_of(kind.__module__).get("__spec__"), "_initializing", False)

@@ -16,11 +16,11 @@ import time
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
-from txraft.user_code.further import Source
+from txraft.user_code.dependencies import Source
+from txraft.user_code.import_trace import MISSING
+from txraft.user_code.layout import mark_of
 from txraft.user_code.libraries import directory_of
 from txraft.user_code.overlay import is_below
-from txraft.user_code.places import mark_of
-from txraft.user_code.survey import MISSING
 
 COARSE_S = 3.0
 """Some file systems have coarse times. A file that is younger than this may change, and keep its time."""

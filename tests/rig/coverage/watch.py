@@ -36,11 +36,11 @@ def observe_simulations() -> None:
 
 
 @attrs.define
-class Past:
+class LogArchive:
     """
     What the earlier processes of a server did.
 
-    :ivar incarnation: identifies their data directory. A server with a new one has a new `Past`.
+    :ivar incarnation: identifies their data directory. A server with a new one has a new `LogArchive`.
     :ivar votes: their votes, by term.
     :ivar commit_index: the last process's commit index.
     :ivar cut_index: last log index after a torn record was last cut off, or None if that never happened.
@@ -70,7 +70,7 @@ class Coverage:
         self._cells: Counter[str] = Counter()
         self._rows: set[str] = set()
         self._candidates: dict[int, str] = {}
-        self._pasts: dict[str, Past] = {}
+        self._pasts: dict[str, LogArchive] = {}
         self._watches: dict[str, Watch] = {}
         cluster.on_start = self._started
         cluster.on_crash = self._crashes
@@ -119,7 +119,7 @@ class Coverage:
         assert server.node is not None and server.node.raft is not None, server.server_id
         incarnation, past = server.node.raft.incarnation, self._pasts.get(server.server_id)
         if past is None or past.incarnation != incarnation:
-            past = self._pasts[server.server_id] = Past(incarnation)
+            past = self._pasts[server.server_id] = LogArchive(incarnation)
         watch = self._watches[server.server_id] = Watch(self, server, past)
         is_cut = 0 < past.writes < server.disk.calls["pwrite"] and self._ends_with_zeros(server.disk)
         self.note(situations.of_start(watch, is_cut))
@@ -154,7 +154,7 @@ class Watch:
     :ivar writing: the write in progress, or None. `is_replacing`: whether it replaces older entries.
     """
 
-    def __init__(self, coverage: Coverage, server: Server, past: Past) -> None:
+    def __init__(self, coverage: Coverage, server: Server, past: LogArchive) -> None:
         assert server.node is not None and server.node.raft is not None, server.server_id
         self.coverage = coverage
         self.server = server

@@ -24,9 +24,9 @@ from txraft.admin.cli.backup_before import download_before
 from txraft.admin.cli.backup_stream import BackupStream, open_stream, screen_beside
 from txraft.admin.cli.connection import server_id
 from txraft.admin.cli.mistakes import WrongUsage, checking_usage
-from txraft.admin.cli.moments import Moment, moment
 from txraft.admin.cli.owners import files_of_server
 from txraft.admin.cli.purge import purge
+from txraft.admin.cli.recovery_target import Moment, moment
 from txraft.admin.cli.screen import ProgressBar, Screen
 from txraft.admin.client.admin_client import AdminClient
 from txraft.admin.problems import NotSaved

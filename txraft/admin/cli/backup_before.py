@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from txraft.admin import tables
-from txraft.admin.cli.moments import Moment, show_local
+from txraft.admin.cli.recovery_target import Moment, show_local
 from txraft.admin.cli.screen import Screen
 from txraft.admin.client.admin_client import AdminClient
 from txraft.admin.client.asking import Answer, Download

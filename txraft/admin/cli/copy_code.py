@@ -26,11 +26,11 @@ from txraft.errors import TxraftError
 from txraft.typed.model.stores import fingerprinted
 from txraft.typed.plugin import TypedPlugin
 from txraft.typed.versions.migration import lineage_of, version_of
+from txraft.user_code.dependencies import Dependencies, Source, gather, hash_of
 from txraft.user_code.fingerprint import SUBMODULE, Code, Module, parse, prune, read_module, with_packages
-from txraft.user_code.further import Further, Source, gather, hash_of
+from txraft.user_code.import_trace import MISSING, FileManifest
 from txraft.user_code.libraries import directory_of, locate
 from txraft.user_code.originals import ATTRIBUTE, HEAD, Content, File, original_of
-from txraft.user_code.survey import MISSING, Surroundings
 
 _VERIFY = """\
 import sys
@@ -195,7 +195,7 @@ class _Copy:
     keeps_migrations: bool
 
     @property
-    def further(self) -> Further:
+    def further(self) -> Dependencies:
         return self.source.further[self.code.fingerprint]
 
     @property
@@ -274,7 +274,7 @@ class _Copy:
 
     def _read_files(self, modules: dict[str, Module]) -> Iterator[File]:
         """Yield what the original's import has read, listed or missed."""
-        around = self.source.surroundings or Surroundings()
+        around = self.source.surroundings or FileManifest()
         found: dict[str, Content] = {path: None for path, mark in around.marks.items() if mark == MISSING}
         found |= around.listings | {each.path: each.data for each in self.further.files}
         here, home = pathlib.Path.cwd(), pathlib.Path(directory_of(modules[self.home].spec)).resolve()

@@ -25,9 +25,9 @@ from twisted.python.failure import Failure
 from txraft.admin.cli.offline import packed_calls
 from txraft.admin.operations.entries import call_in, without_secrets
 from txraft.core.log import EntryKind, EntryRun
+from txraft.deploy.checksums import Checkpoints
 from txraft.errors import MachineError, TxraftError
 from txraft.interfaces import IStateMachine
-from txraft.node.outcomes import Note
 from txraft.node.state import State, prepare
 from txraft.seams import ISnapshotStore, Recovered
 from txraft.sessions.comparisons import Report, decode
@@ -61,7 +61,7 @@ def failing_entries(
     build: Callable[[], IStateMachine],
     named: Sequence[range] = (),
     tell: Callable[[str], object] = lambda sentence: None,
-    notes: Sequence[Note] = (),
+    notes: Sequence[Checkpoints] = (),
 ) -> dict[int, str]:
     """
     Apply the log, and return why the state machine fails, by the index of the entry. Empty if it doesn't fail.
@@ -102,7 +102,7 @@ def failing_entries(
     return found
 
 
-def _proofs(recovered: Recovered, notes: Sequence[Note]) -> Iterator[tuple[int, str]]:
+def _proofs(recovered: Recovered, notes: Sequence[Checkpoints]) -> Iterator[tuple[int, str]]:
     """
     Yield indexes up to which a server has applied the log. Each comes with words that "has applied" can follow.
 

@@ -13,7 +13,7 @@ from collections.abc import Callable
 
 from txraft.admin.cli import connection, offline
 from txraft.admin.cli.mistakes import WrongUsage
-from txraft.admin.cli.moments import EXAMPLES, moment, show_local
+from txraft.admin.cli.recovery_target import EXAMPLES, moment, show_local
 from txraft.admin.cli.screen import ProgressBar, Screen
 from txraft.admin.client.admin_client import AdminClient
 from txraft.admin.client.asking import Answer

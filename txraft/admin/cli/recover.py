@@ -39,13 +39,13 @@ from txraft.core.cluster_id import next_epoch, recoveries
 from txraft.core.log import EntryKind, EntryRun
 from txraft.core.membership import NOBODY, Membership, MembershipHistory
 from txraft.core.messages import HardState
+from txraft.deploy import checksums
+from txraft.deploy.checksum_file import ChecksumFile
 from txraft.interfaces import IStateMachinePlugin
 from txraft.net.addresses import format_address, parse_address
-from txraft.node import outcomes
 from txraft.node.diagnosis.log_lines import sentence
 from txraft.seams import Identity, Recovered
 from txraft.storage import bar
-from txraft.storage.outcome_file import OutcomeFile
 from txraft.storage.store import LogStore
 from txraft.storage.writer import InlineWriter
 
@@ -123,7 +123,7 @@ def _recover(config: Config, members: list[str], plugin: IStateMachinePlugin, na
         if named is not None:
             tell, build = functools.partial(print, flush=True), functools.partial(plugin.build, config.machine_options)
             tell("Applying the log to the state machine, to find the entries at which it fails...")
-            notes = [outcomes.decode(OutcomeFile(config.data_dir).read(slot)) for slot in (0, 1)]
+            notes = [checksums.decode(ChecksumFile(config.data_dir).read(slot)) for slot in (0, 1)]
             failures = failing_entries(recovered, store.snapshots, build, named, tell, [*filter(None, notes)])
             if not failures:
                 raise CannotRecover("the state machine carries out every entry on this disk; nothing was changed")

@@ -26,7 +26,7 @@ from txraft.core.raft import Raft
 from txraft.errors import ChildFailed, Stopped
 from txraft.node import RaftNode
 from txraft.node.forking import Bounded, IForker
-from txraft.storage.history_reader import Past
+from txraft.storage.history_reader import LogArchive
 
 PAGE_S = 1.0
 PAGE_BYTES = 1 << 20
@@ -61,7 +61,7 @@ class LogSearch:
     def __init__(self, node: RaftNode, forker: IForker | None) -> None:
         self._node, self._forker, self._lock = node, forker, defer.DeferredLock()
 
-    async def page(self, past: Past | None, **request: Any) -> bytes:
+    async def page(self, past: LogArchive | None, **request: Any) -> bytes:
         """Return `answers.FoundLines` as JSON. Fails with `Stopped` or `BadRequest`."""
         async with self._lock:
             node, wanted = self._node, Wanted(**request)
@@ -81,7 +81,7 @@ class LogSearch:
                 raise Stopped(f"this server can't read its log: {error}") from None
 
 
-def _page(raft: Raft, past: Past | None, wanted: Wanted, spell: Spell, seconds: float) -> bytes:
+def _page(raft: Raft, past: LogArchive | None, wanted: Wanted, spell: Spell, seconds: float) -> bytes:
     page = FoundLines(
         lines=[],
         next_index=wanted.first,
@@ -105,7 +105,9 @@ def _page(raft: Raft, past: Past | None, wanted: Wanted, spell: Spell, seconds: 
     return msgspec.json.encode(page)
 
 
-def _entries(raft: Raft, past: Past | None, wanted: Wanted, page: FoundLines) -> Iterator[tuple[EntryRun, int, bytes]]:
+def _entries(
+    raft: Raft, past: LogArchive | None, wanted: Wanted, page: FoundLines
+) -> Iterator[tuple[EntryRun, int, bytes]]:
     """Yield the wanted entries up to the next gap, and note in `page` how far they reach."""
     first, has_begun = wanted.first, False
     if past is not None and wanted.since_ms:
@@ -130,7 +132,7 @@ def _entries(raft: Raft, past: Past | None, wanted: Wanted, page: FoundLines) ->
             yield run, index, data
 
 
-def _runs(raft: Raft, past: Past | None, first: int) -> Iterator[EntryRun]:
+def _runs(raft: Raft, past: LogArchive | None, first: int) -> Iterator[EntryRun]:
     """Yield the committed entries that this server has from `first` on: those on its disk, then those in memory."""
     log = raft.log
     if past is not None and first < log.first_index:

@@ -32,6 +32,7 @@ from txraft.core.levels import Level
 from txraft.core.log import EntryKind
 from txraft.core.membership import Membership
 from txraft.core.raft import Raft
+from txraft.deploy.replicas.status import ComparisonStatus, alarm_of
 from txraft.errors import ChangeRefused, CommandRefused, SnapshotRefused, Stopped, StorageError, UserRefused
 from txraft.frontend import Host
 from txraft.monitoring.health import ClusterHealth, Health
@@ -41,13 +42,12 @@ from txraft.node import MemberStatus, NodeStatus, RaftNode
 from txraft.node.diagnosis.status import LINKED
 from txraft.node.dry_run import ChangePlan, Constitution, already_so
 from txraft.node.forking import IForker
-from txraft.node.replicas.status import ComparisonStatus, alarm_of
 from txraft.node.snapshots.keeper import HeldSnapshot
 from txraft.seams import REFUSED, Snapshot
 from txraft.sessions.passwords import PasswordHash, check_user
 from txraft.sessions.users import DEFAULT, ChangeKind, User, UserChange
 from txraft.storage.history import Reach
-from txraft.storage.history_reader import Past
+from txraft.storage.history_reader import LogArchive
 
 if TYPE_CHECKING:
     from txraft.monitoring.metrics import Metrics
@@ -133,7 +133,7 @@ class Operations:
         self.node = node
         self.health = Health(node, seconds, warnings)
         self.history = History()
-        self.past: Past | None = None
+        self.past: LogArchive | None = None
         """Reads the log and the history on this server's disk. None if the server has a store of its own."""
         self.earlier: EarlierStates | None = None
         self._certificate_end_s = certificate_end_s

@@ -13,13 +13,13 @@ from txraft.compat.sentences import diagnose_link, private_in_comparison
 from txraft.core.leader import Leader
 from txraft.core.membership import Membership
 from txraft.core.raft import Raft
+from txraft.deploy.replicas.comparison import Replicas
+from txraft.deploy.replicas.status import ComparisonStatus
 from txraft.errors import HistoryDiffers
-from txraft.node.belonging import Belonging
+from txraft.node.cluster_identity import ClusterIdentity
 from txraft.node.diagnosis import why
 from txraft.node.local_server import LocalServer, Phase
 from txraft.node.reason import Check, Reason, hide, private_in_failure
-from txraft.node.replicas.comparison import Replicas
-from txraft.node.replicas.status import ComparisonStatus
 from txraft.node.snapshots.keeper import SnapshotKeeper, SnapshotsStatus
 from txraft.node.upgrades import Upgrades
 from txraft.seams import ILogStore, LinkDiagnosis, LinkState, StorageStatus
@@ -174,7 +174,7 @@ class Inspector:
     replicas: Replicas
     upgrades: Upgrades
     codes: Callable[[Raft], Mapping[str, MemberCode]]
-    belonging: Belonging | None = None
+    belonging: ClusterIdentity | None = None
     checks: list[Check] = attrs.field(factory=list)
 
     def inspect(self) -> tuple[NodeStatus, list[Reason]]:

@@ -21,9 +21,9 @@ from txraft.core.messages import Refusal, RefusalReason
 from txraft.core.progress import Progress, ReplicationState
 from txraft.core.quorum import VoteResult, vote_result
 from txraft.core.raft import Raft
+from txraft.deploy.replicas.status import ComparisonStatus, alarm_of
 from txraft.node.local_server import LocalServer
 from txraft.node.reason import USUAL_WAIT_S, Reason
-from txraft.node.replicas.status import ComparisonStatus, alarm_of
 from txraft.node.settings import NodeSettings
 from txraft.node.snapshots.keeper import SnapshotsStatus
 from txraft.seams import ITransport, StorageStatus, Timing

@@ -20,12 +20,12 @@ from txraft.core.errors import UncommittedFull
 from txraft.core.leader import Leader
 from txraft.core.log import ENTRY_OVERHEAD_BYTES, EntryKind
 from txraft.core.raft import Raft
+from txraft.deploy.deployments import Deployments
+from txraft.deploy.replicas.comparison import Replicas
 from txraft.errors import DiskFull, Overloaded, Refusal
-from txraft.node.deployments.deployments import Deployments
 from txraft.node.diagnosis.disk_space import DiskRoom
 from txraft.node.leadership import Succession
 from txraft.node.local_server import LocalServer
-from txraft.node.replicas.comparison import Replicas
 from txraft.node.requests.forwarding import Forwarder
 from txraft.node.requests.pending import Many, OnlyHere, Proposals, Reads, Separate, Waiter
 from txraft.node.requests.session import repeat_if_unknown

@@ -20,11 +20,11 @@ from txraft.core.levels import Level
 from txraft.core.log import Log
 from txraft.core.raft import Raft
 from txraft.core.snapshot import SnapshotMeta
+from txraft.deploy.replicas.confirmation import awaits_other_code
 from txraft.errors import SnapshotRefused
 from txraft.interfaces import IPreparedRestore
 from txraft.node.forking import IForker
 from txraft.node.local_server import LocalServer
-from txraft.node.replicas.confirmation import awaits_other_code
 from txraft.node.snapshots.taking import SnapshotTaker, TakingStatus
 from txraft.node.snapshots.transfer import SnapshotReceiver, SnapshotSender, TransferStatus
 from txraft.node.state import Restore, State, prepare

@@ -248,7 +248,7 @@ class SnapshotReceiver:
     :ivar received_count: how many snapshots have arrived whole.
     :ivar failure: why this server's disk couldn't take the last snapshot that was offered; empty if it could.
     :ivar is_wanted: whether to receive a snapshot although this server has its entries. See
-        `txraft.node.replicas.rebuilding`.
+        `txraft.deploy.replicas.rebuilding`.
     :ivar offered: called when the leader offers a snapshot that this server needs.
     :ivar before_receiving: fires when a snapshot may be written to the disk.
     :ivar _install: called with a durable snapshot, and with the function that makes it the state. That function is None

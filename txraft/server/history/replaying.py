@@ -16,11 +16,11 @@ import attrs
 
 from txraft.core.log import EntryRun
 from txraft.core.snapshot import SnapshotMeta
+from txraft.deploy.replay_job import CAUSES, FailedAtEntry
 from txraft.errors import ChildFailed, DamagedSnapshot, StorageError
-from txraft.node.deployments.kept_code import CAUSES, FailedAtEntry
-from txraft.server.history.route import Checkpoint, Order, Refused, Route, Stretch, after
+from txraft.server.history.replay_plan import Checkpoint, LogRange, Order, Refused, Route, after
 from txraft.sessions.comparisons import Activate, Point, Report, differing_parts
-from txraft.storage.history_reader import Past
+from txraft.storage.history_reader import LogArchive
 from txraft.storage.snapshot_file import SnapshotFileReader, SnapshotFileWriter
 
 BACKUP = "backup"
@@ -57,7 +57,7 @@ class Replayer:
     :ivar problem: why it isn't.
     """
 
-    past: Past
+    past: LogArchive
     order: Order
     route: Route
     replicas: Replicas
@@ -128,7 +128,7 @@ class Replayer:
                 self.past.files.unlink(paths[0])
             paths = (os.path.join(self.scratch, str(last_index)),)
 
-    def _with_any(self, replicas: Sequence[Replica], paths: Sequence[str], stretch: Stretch, last_index: int) -> None:
+    def _with_any(self, replicas: Sequence[Replica], paths: Sequence[str], stretch: LogRange, last_index: int) -> None:
         failures = []
         for replica in replicas:
             try:

@@ -30,13 +30,13 @@ from txraft.errors import SnapshotRefused, Stopped, StorageError, TxraftError
 from txraft.machine_extras import extras_of
 from txraft.node import RaftNode
 from txraft.node.snapshots.keeper import HeldSnapshot
+from txraft.server.history.replay_plan import Order, code_in
 from txraft.server.history.replaying import BACKUP
-from txraft.server.history.route import Order, code_in
 from txraft.server.plan import Plan
 from txraft.sessions.comparisons import Activate
 from txraft.storage.files import FileSystem, Syncs
 from txraft.storage.history import History, Reach
-from txraft.storage.history_reader import FOLDER, Past
+from txraft.storage.history_reader import FOLDER, LogArchive
 from txraft.storage.snapshots import SnapshotReader
 from txraft.storage.stopped import Paths
 from txraft.storage.writer import WriterThread
@@ -83,7 +83,7 @@ class Task(msgspec.Struct):
 def make_history(config: Config) -> History:
     """Return the history of the server with this configuration."""
     paths = Paths(config.data_dir, config.log_file, config.core_map_file, config.snapshot_dir)
-    past = Past(FileSystem(), paths, code_in)
+    past = LogArchive(FileSystem(), paths, code_in)
     return History(past, config.history_age, config.history_bytes, lambda: time.time_ns() // 1_000_000)
 
 
@@ -258,11 +258,11 @@ class HistoryService(MultiService):
 
     async def _direct(self, backup: _Backup, order: Order) -> None:
         # Imported only now, since the key-value store needs these modules for nothing else.
-        from txraft.server.kept_source.channel import Kind, decode_runs
-        from txraft.server.kept_source.process import Child, Process
+        from txraft.deploy.source_archive.channel import Kind, decode_runs
+        from txraft.deploy.source_archive.process import Child, Process
 
         await self._directing.acquire()
-        process = Process(self._reactor, Child("", self._scratch, self._search_path, None, f"{__package__}.director"))
+        process = Process(self._reactor, Child("", self._scratch, self._search_path, None, f"{__package__}.worker"))
         try:
             task = await self._disk.run(self._task, order, self._installed())
             self._history.is_held = True

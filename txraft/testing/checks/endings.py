@@ -15,12 +15,12 @@ from txraft.core.change import DEPARTURE_TIMEOUTS, MAX_IDLE_TIMEOUTS, Change
 from txraft.core.errors import InvariantBroken
 from txraft.core.membership import Membership
 from txraft.core.raft import Raft
+from txraft.deploy.replicas.comparison import PATIENCE_S
+from txraft.deploy.replicas.status import EQUAL
 from txraft.errors import CheckRefused, Overloaded
 from txraft.node import RaftNode
-from txraft.node.belonging import REDIAL_S
+from txraft.node.cluster_identity import REDIAL_S
 from txraft.node.leadership import PERIOD_S
-from txraft.node.replicas.comparison import PATIENCE_S
-from txraft.node.replicas.status import EQUAL
 from txraft.node.snapshots.taking import RETRY_S as SNAPSHOT_RETRY_S
 from txraft.seams import Snapshot
 from txraft.testing.checks.invariants import broken, require

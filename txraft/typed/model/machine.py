@@ -20,7 +20,7 @@ from txraft.typed.model.transactions import Undo
 from txraft.typed.values.encoding import Codec, parts_of, why_unencodable
 from txraft.typed.values.generics import Arguments, arguments_of, class_of, substitute
 from txraft.typed.values.records import is_dataclass
-from txraft.user_code.loaded import take_notes
+from txraft.user_code.loaded import record_imports
 from txraft.util.decorators import undecorated
 
 M = TypeVar("M", bound="Machine")
@@ -106,7 +106,7 @@ class Machine:
             raise TypeError(why)
         give_way(cls)
         name_parts(cls)
-        take_notes(cls)
+        record_imports(cls)
 
     def __new__(cls, *args: object, **kwargs: object) -> typing.Self:
         machine = super().__new__(cls)

@@ -8,7 +8,8 @@ writes must never become part of the cluster's state:
 - A new attribute or part is in no snapshot. So it gets its initial value again when the state is confirmed. In
   entries from before release 0.6, it does so after each command.
 - A new field is in snapshots, but in no digest. So a digest can't confirm a server whose new fields may differ from
-  their defaults (`txraft.node.replicas.confirmation`). That server gets a snapshot of the active code's state instead.
+  their defaults (`txraft.deploy.replicas.confirmation`). That server gets a snapshot of the active code's state
+  instead.
 - The old class drops new fields from its snapshots. So once the new code is active, a server isn't confirmed by
   restoring a snapshot of the old class (`State.restored`).
 

@@ -1,5 +1,5 @@
 """
-The switch from an old class to a new one, as entries of the log. `txraft.node.deployments.migrations` decides when to
+The switch from an old class to a new one, as entries of the log. `txraft.deploy.migrations` decides when to
 append them.
 
 A `Begin` fixes the state to migrate. Each server then migrates a copy of it, while the old class still answers queries.

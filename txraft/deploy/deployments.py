@@ -1,0 +1,480 @@
+"""Runs a deployment on one server: gathers the facts, and does what `txraft.deploy.rules` decides."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Collection
+
+from msgspec import UNSET
+from twisted.logger import Logger
+
+from txraft.core.change import Change
+from txraft.core.leader import Leader
+from txraft.core.levels import Level
+from txraft.core.log import EntryKind
+from txraft.core.raft import Raft
+from txraft.deploy import rules, texts
+from txraft.deploy.replays import Replays
+from txraft.deploy.replicas.comparison import Replicas
+from txraft.deploy.replicas.confirmation import Confirmation, Result
+from txraft.deploy.rules import MAY, DeploymentStatus, Facts, Leaving, Step
+from txraft.deploy.statuses import PeerStatuses
+from txraft.deploy.table_check import TableCheck
+from txraft.deploy.verifier import ReplayVerifier
+from txraft.errors import ChangeRefused, Quarantined, Refusal
+from txraft.node.local_server import LocalServer
+from txraft.node.snapshots.keeper import SnapshotKeeper
+from txraft.node.state import State, Unconfirmed
+from txraft.node.upgrades import Upgrades
+from txraft.sessions.comparisons import Activate, encode
+
+CALM_S = 0.1
+"""While all servers serve, a server evaluates the rules at this interval, and whenever a standing arrives."""
+
+_log = Logger("txraft.node.deployments.deployments.Deployments")
+
+
+class Deployments:
+    """
+    Follows the rules on one server. It does nothing for the key-value store, whose code is txraft's.
+
+    :ivar is_busy: whether to call `note` after each run of entries.
+    :ivar is_leaving: whether this server is about to stop.
+    :ivar was_compared: whether a check has compared this standby since it caught up, and has found no difference.
+    :ivar changed_past: the warning that acknowledged results may have changed; empty if there is none.
+    :ivar on_looked: called with the facts after a tick has followed the rules.
+    :ivar explain_outage: see `Reporter`.
+    """
+
+    def __init__(
+        self,
+        server: LocalServer,
+        state: State,
+        replicas: Replicas,
+        snapshots: SnapshotKeeper,
+        upgrades: Upgrades,
+        replays: Replays,
+        evidence: ReplayVerifier,
+        end_reads: Callable[[Refusal], None],
+    ) -> None:
+        self.is_busy = self.is_leaving = False
+        self._server, self._clock, self._state, self._end_reads = server, server.clock, state, end_reads
+        self._replicas, self._snapshots, self._upgrades, self._replays = replicas, snapshots, upgrades, replays
+        self._table, self.standings = state.sessions.comparisons, PeerStatuses(server)
+        self._served_index = self._accepted_index = self._wanted_index = 0
+        self._waited_s = self._leaves_at = self._look_at = 0.0
+        self._served_under: Activate | None = None
+        self._evidence, self._table_check = evidence, TableCheck(state)
+        self._is_joining, self._equal_s = False, 0.0
+        """See `rules.has_host_files`."""
+        self._is_new = False
+        """Whether this server has started empty, and has yet to get the cluster's state."""
+        self._appended: tuple[Leader | None, int] = None, 0
+        """The leadership that has last appended an entry for a switch, and the index of that entry."""
+        self._is_handing_over = self.was_compared = self._needs_snapshot = False
+        self.changed_past = ""
+        self.on_looked: Callable[[Raft, Facts], None] = lambda raft, facts: None
+        self.explain_outage: Callable[[], str] = lambda: ""
+
+    @property
+    def is_enabled(self) -> bool:
+        """Whether the rules apply. A machine needs digests for them."""
+        return self._table.code is not None or not (self._state.code is None or self._replicas.digester.machine is None)
+
+    @property
+    def holds_state(self) -> bool:
+        """Whether to pause applying: this server is stopping, and the next entry could make its state unconfirmed."""
+        return self.is_leaving and self._state.has_inactive_code and not self._state.unconfirmed
+
+    @property
+    def served_index(self) -> int:
+        """See `DeploymentStatus`. After a crash, it is the end of the log."""
+        raft = self._server.raft
+        is_serving = raft is not None and raft.is_restored and self._state.is_trusted
+        applied_index = raft.applied_index if raft is not None and is_serving else 0
+        # The snapshot of a clean stop may have entries that no client has seen. They count as served, since other
+        # servers may get that snapshot.
+        return max(self._served_index, applied_index, self._snapshots.newest_index)
+
+    def start(self, raft: Raft, served_index: int | None) -> None:
+        """:param served_index: see `Recovered`."""
+        self._served_index = raft.log.last_index if served_index is None else served_index
+        self._accepted_index = raft.log.last_index if self._server.settings.accept_changed_code else 0
+        self._is_new = self._is_joining = raft.log.last_index == 0
+        self._upgrades.start(raft)
+        if self.is_enabled:
+            self._replicas.check_replay(raft)
+        self._evidence.start(raft)
+        self.note(raft)
+
+    # -- the facts
+
+    def receive(self, sender: str, payload: bytes) -> bool:
+        """See `PeerStatuses.receive`."""
+        if is_standing := self.standings.receive(sender, payload):
+            self._look_at = 0.0
+        return is_standing
+
+    def facts(self, raft: Raft) -> Facts:
+        """Return all that this server knows now."""
+        server, state, role = self._server, self._state, raft.role
+        others, members, level = self.standings.others(raft), raft.membership.members, 0
+        if isinstance(role, Leader):
+            # A switch can't be undone. So even after a quick failover, each member gets a whole timeout to be heard.
+            awaited = [each for each, peer in role.progress.items() if not (peer.has_answered or role.is_silent(each))]
+            up = [
+                each
+                for each in role.progress
+                if each in members and (each in awaited or not server.is_down(role, each))
+            ]
+            level = next(filter(self._upgrades.all_know, (Level.V0_6, Level.V0_5, Level.V0_4)), 0)
+        else:
+            up = [raft.leader_id] if raft.leader_id else []
+        return Facts(
+            server_id=raft.server_id,
+            membership=raft.membership,
+            membership_index=raft.memberships.index_at(raft.log.last_index),
+            last_index=raft.log.last_index,
+            leader_id=raft.leader_id,
+            is_current=_is_current(raft),
+            others=others,
+            unheard=tuple(each for each in up if each not in others),
+            active=self._table.code,
+            level=level,
+            fingerprint=state.fingerprint,
+            libraries=state.libraries,
+            further=state.further,
+            builds=state.builds,
+            has_inactive_code=state.has_inactive_code,
+            unconfirmed=state.unconfirmed,
+            unconfirmed_index=state.unconfirmed_index,
+            awaits_versions=state.awaits_versions,
+            has_new_versions=state.has_new_versions,
+            served_index=self.served_index,
+            replay=self._replays.progress,
+            has_migrated=self._has_migrated,
+            is_quarantined=server.is_quarantined,
+            is_log_full=self._snapshots.limit.is_held,
+            is_paused=self._replicas.holds_state,
+            is_leaving=self.is_leaving,
+            is_handing_over=self._is_handing_over,
+            may_accept=self._is_accepted and max(1, state.changed_index) <= self._accepted_index,
+            has_waited=self._waited_s >= rules.wait_s(self._replays.progress),
+        )
+
+    @property
+    def _is_accepted(self) -> bool:
+        return self._server.settings.accept_changed_code == self._state.fingerprint
+
+    @property
+    def _has_migrated(self) -> bool:
+        """See `Facts`. This server has served under the active code, and has other code now."""
+        has_inactive_code = self._state.has_inactive_code and not self._state.unconfirmed
+        return has_inactive_code and self._served_under is not None and self._served_under is self._table.code
+
+    @property
+    def differs(self) -> bool:
+        """
+        See `DeploymentStatus`. A new member's difference doesn't count: it may come from calls before the deployment.
+        """
+        state = self._state
+        is_differing = bool(state.unconfirmed) and self._replicas.confirmation.result is Result.DIFFERS
+        return is_differing and state.has_inactive_code and not self._takes_snapshot
+
+    @property
+    def _takes_snapshot(self) -> bool:
+        """Whether this server asks for the leader's snapshot as soon as its state differs."""
+        return self._is_new or self._is_accepted
+
+    def witnesses(self, raft: Raft) -> list[str]:
+        """Return the other members that are up, and have a confirmed state."""
+        return [server_id for server_id, each in self.standings.others(raft).items() if each.is_confirmed]
+
+    def is_rolling(self, raft: Raft) -> bool:
+        """Return whether a server doesn't serve, so that it needs exact digests and notes. Release 0.6 begins them."""
+        active = self._table.code
+        if active is None or active.further is UNSET:
+            return False
+        return not (self._state.is_trusted and all(each.serves for each in self.standings.others(raft).values()))
+
+    def standing(self, raft: Raft, facts: Facts) -> DeploymentStatus:
+        """Return what this server tells the others."""
+        last, active = self._replicas.confirmation.result, facts.active
+        needs_snapshot = self._snapshots.is_due or (last is Result.DIFFERS and self._takes_snapshot)
+        wish = "" if self._replicas.rebuild_index else rules.wish_of(facts, last, self.was_compared, needs_snapshot)
+        is_confirmed = not (facts.unconfirmed or facts.is_quarantined)
+        serves = is_confirmed and not facts.has_inactive_code
+        has_copy = self._replays.why_no_copy == "" and not (active and self._replays.lacks_libraries_of(active))
+        return DeploymentStatus(
+            fingerprint=facts.fingerprint,
+            serves=serves,
+            is_confirmed=is_confirmed,
+            is_leaving=self.is_leaving,
+            served_index=0 if serves else facts.served_index,
+            wants=wish,
+            # A leader of release 0.4 sends no snapshot to a server that says `differs`.
+            differs=self.differs and not wish,
+            libraries=facts.libraries,
+            wanted_index=self._wanted_index,
+            has_copy=has_copy,
+            may_replay=rules.may_replay(facts),
+            lacks_room=not raft.has_room,
+            further=facts.further,
+            builds=facts.builds,
+            unproven=self._evidence.unproven,
+            agrees=self._evidence.agreeing([name for name, each in facts.others.items() if not each.is_confirmed]),
+            has_host_files=rules.has_host_files(facts, self._is_joining, self._equal_s if self.was_compared else 0.0),
+        )
+
+    # -- what this server may do
+
+    def note(self, raft: Raft) -> None:
+        """
+        Apply the rules again, so that a server that may no longer serve stops before it answers a client.
+
+        Call this after a change of the role, and after each run of entries while `is_busy`.
+        """
+        if self.is_enabled:
+            self._look_at = 0.0
+            self._follow(raft, self.facts(raft))
+
+    def _follow(self, raft: Raft, facts: Facts) -> None:
+        server, state, leader = self._server, self._state, raft.role if isinstance(raft.role, Leader) else None
+        self._table_check.require_fit(raft, facts)
+        if not state.unconfirmed:
+            self._replays.forget()
+        if state.is_trusted:
+            self._served_index, self._served_under = facts.served_index, self._table.code
+        if leader is not None and not self._awaits_own_entry(raft):
+            self._take(rules.next_step(facts), leader, facts)
+        may, held, was_on_standby = MAY[rules.stage_of(facts)], server.holds_commands, server.is_on_standby
+        server.holds_commands = not (may.append and leader is not None and facts.is_current)
+        server.hold_time(raft, self, server.holds_commands or not may.count_time)
+        server.is_on_standby, server.is_unconfirmed = not may.serve, not may.lead
+        self.is_busy = server.is_on_standby or (server.holds_commands and leader is not None)
+        self._needs_snapshot |= state.has_inactive_code or state.unconfirmed > Unconfirmed.DIGEST
+        if server.is_on_standby and not was_on_standby:
+            self._end_reads(self.refusal(raft))
+        if held and not server.holds_commands:
+            server.arm_flush()
+
+    def is_starting(self, raft: Raft) -> bool:
+        """Return whether no leader can take commands yet, as far as this server knows."""
+        leader = self.standings.others(raft).get(raft.leader_id or "")
+        if raft.leader_id == raft.server_id:
+            return self._server.holds_commands
+        return raft.leader_id is None or (leader is not None and not leader.serves)
+
+    def refusal(self, raft: Raft) -> Quarantined:
+        """Return what a server on standby tells its clients. It names the leader unless that one is on standby, too."""
+        leader, why = self._server.not_leader(raft), "this server is on standby during a deployment"
+        standing = self.standings.others(raft).get(leader.leader_id or "")
+        if leader.leader_id != raft.server_id and (standing is None or standing.serves):
+            return Quarantined(leader.leader_id, leader.client_address, leader.admin_address, why)
+        return Quarantined(None, why=self.explain_outage() or why)
+
+    # -- the leader
+
+    def _awaits_own_entry(self, raft: Raft) -> bool:
+        return self._appended[0] is raft.role and raft.applied_index < self._appended[1]
+
+    def _take(self, step: Step, leader: Leader, facts: Facts) -> None:
+        next_index = leader.raft.log.last_index + 1
+        if step in (Step.NOTHING, Step.SHARE_STATE) or leader.reconfiguration.transfer_to is not None:
+            return
+        if step is Step.GO_ON:
+            self.warn(texts.CAUSES.get(facts.unconfirmed, texts.OTHER_REPLAY))
+            self._replicas.keep_state(leader.raft)
+            return
+        if step is Step.ADD_VERSIONS:
+            self._upgrades.append_versions(leader)
+        elif step is Step.CLAIM:
+            self._activate(leader, facts, facts.unconfirmed_index)
+        else:
+            self._activate(leader, facts, 1 if facts.active is None else next_index)
+        self._appended = leader, leader.raft.log.last_index
+        self._server.arm_flush()
+
+    def _activate(self, leader: Leader, facts: Facts, first_index: int) -> None:
+        state = self._state
+        entry = Activate(
+            state.fingerprint,
+            state.code.modules if state.code else {},
+            first_index,
+            dict(state.extras.class_versions) if facts.level >= Level.V0_5 else UNSET,
+            facts.libraries if rules.records_libraries(facts) else UNSET,
+            *rules.hashes_to_record(facts),
+            keeps_writes=rules.keeps_writes(facts) or UNSET,
+        )
+        leader.append_unreserved(EntryKind.CHECK, encode(entry))
+        if state.lacks_versions_of(entry):
+            self._upgrades.append_versions(leader)
+
+    def serving(self) -> Collection[str] | None:
+        """Return the first choice of leaders: the servers that serve. See `Succession.preferred`."""
+        raft = self._server.raft
+        if raft is None or self._table.code is None or self._awaits_own_entry(raft):
+            return None
+        own = [raft.server_id] if self._state.is_trusted or self._has_migrated else []
+        return own + rules.serving(self.standings.others(raft).items())
+
+    def confirmed(self) -> Collection[str] | None:
+        """Return the servers that should lead if none of `serving` can."""
+        raft = self._server.raft
+        if raft is None or self._table.code is None:
+            return None
+        return self.witnesses(raft) + ([] if self._state.unconfirmed else [raft.server_id])
+
+    def with_majority(self) -> Collection[str] | None:
+        """Return the servers whose code may become active. Among those of `confirmed`, they should lead."""
+        raft = self._server.raft
+        return None if raft is None or not self._state.has_inactive_code else rules.majority(self.facts(raft))
+
+    def require_successor(self, raft: Raft, change: Change) -> None:
+        """:raises ChangeRefused: the change would take out the last voters with the active code."""
+        if serving := rules.last_with_active_code(self.facts(raft), {*change.removed, *change.learners}):
+            raise ChangeRefused(texts.last_with_active_code(serving))
+
+    def hand_over(self) -> bool:
+        """
+        Prepare a stop. Call this again and again, until it returns True.
+
+        The last server with the active code stops taking commands, and lets another server confirm its state.
+        """
+        raft, now = self._server.live, self._clock.seconds()
+        if not self.is_leaving:
+            self.is_leaving, self._leaves_at = True, now + 2 * self._server.settings.heartbeat_rate / 1000
+        if raft is None or self._table.code is None:
+            return True
+        facts = self.facts(raft)
+        self.standings.tell(raft, self.standing(raft, facts))
+        leaving = rules.leaving_of(facts)
+        if leaving is not Leaving.HAND_OVER:
+            return leaving is Leaving.NOW or (leaving is Leaving.SOON and now >= self._leaves_at)
+        if not self._is_handing_over:
+            _log.info("this is the last server with the active code; it lets the others confirm their states")
+            self._is_handing_over = True
+            self.note(raft)
+        if not self._replicas.check_at_once(raft):
+            return False
+        if rules.has_no_taker(facts):
+            _log.warn(texts.LAST_CONFIRMED_STATE)
+            return True
+        return rules.has_successor(facts, raft.leader().successors())
+
+    # -- each tick
+
+    def tick(self, raft: Raft) -> None:
+        """Call this after each tick."""
+        if not self.is_enabled or self._clock.seconds() < self._look_at:
+            return
+        state, active = self._state, self._table.code
+        self._table_check.tick(raft, self._server.settings.tick_s)
+        self._note_comparison()
+        self._replays.tick(raft, _is_current(raft) and not self._server.is_replaying)
+        if state.is_confirmed_by(self._snapshots.newest_index):
+            self._replicas.restore_confirmed(raft)
+        facts = self.facts(raft)
+        if rules.settles_for_equal(facts) and state.settle_for_equal():
+            facts = self.facts(raft)
+        self._follow(raft, facts)
+        self._settle_mismatch(facts)
+        self._note_standby(raft, facts)
+        if facts.is_current and (state.is_trusted or rules.is_served(facts)):
+            # New commands may come now. `accept_changed_code` was only meant for the entries before the start.
+            self._waited_s, self._accepted_index = 0.0, 0
+            # Forget why the last child failed. The cause may be gone when a child is needed again.
+            self._replays.problem = ""
+        elif facts.is_current:
+            # Count the wait only with a current leader. A server that is paused or cut off can't tell whether another
+            # one serves.
+            self._waited_s += self._server.settings.tick_s
+        if rules.is_replay_due(facts):
+            self._replays.begin(raft)
+        self._exchange(raft, facts)
+        if active is not None:
+            self._upgrades.found(_level_of(active))
+        if self._needs_snapshot and state.is_trusted and not self._server.is_replaying:
+            # Take a snapshot, so that a restart need not replay entries of the old code.
+            self._needs_snapshot = False
+            if state.changed_index:
+                self._snapshots.take().addErrback(lambda _: None)
+        self.on_looked(raft, facts)
+        if active and facts.is_current and state.is_trusted and all(each.serves for each in facts.others.values()):
+            self._look_at = self._clock.seconds() + CALM_S
+
+    def _settle_mismatch(self, facts: Facts) -> None:
+        """After a replay that differed, warn unless the state that has replaced it is known to be right."""
+        evidence = self._evidence
+        if evidence.mismatch is None:
+            return
+        noted_index = evidence.lost_note.index if evidence.lost_note is not None else 0
+        is_right = not evidence.is_wrong_state_kept and rules.is_vouched_for(
+            facts, evidence.mismatch.last_index, noted_index
+        )
+        if is_right:
+            evidence.settle()
+        elif is_right is not None:
+            self.warn(texts.OTHER_REPLAY)
+
+    def _note_standby(self, raft: Raft, facts: Facts) -> None:
+        if not rules.differs_only_in_files(facts):
+            self._equal_s = 0.0
+        elif self.differs:
+            self._equal_s = -math.inf
+        elif facts.is_current and rules.is_served(facts) and self._equal_s < rules.HOST_FILES_S:
+            self._equal_s += self._server.settings.tick_s
+            if self._equal_s >= rules.HOST_FILES_S:
+                # The last check may be old, so ask for another one.
+                self.was_compared, self._replicas.confirmation = False, Confirmation()
+        # A state that is still catching up names an earlier active code, or none.
+        has_joined = raft.applied_index >= facts.membership_index
+        if facts.active and facts.is_trusted and facts.server_id in facts.membership.members and has_joined:
+            self._is_joining = False
+
+    def _note_comparison(self) -> None:
+        """Note whether a check has compared this standby since it caught up. Checks in the replayed log don't count."""
+        state, last = self._state, self._replicas.confirmation
+        if not state.unconfirmed and last.result is Result.DIFFERS:
+            self._replicas.confirmation = last = Confirmation()
+        self._is_new &= not self.was_compared
+        if last.result is Result.DIFFERS:
+            self.was_compared = False
+        elif state.has_inactive_code and not self._server.is_replaying:
+            is_live = last.is_live and last.result in (Result.EQUAL, Result.INCOMPARABLE)
+            self.was_compared |= is_live or not state.unconfirmed
+
+    def _exchange(self, raft: Raft, facts: Facts) -> None:
+        """Say what this server needs. As a confirmed leader, give the others what they need."""
+        state, standing = self._state, self.standing(raft, facts)
+        self._evidence.tell(raft, facts.others, self.is_rolling(raft), facts.is_current)
+        self.standings.tell(raft, standing)
+        if not rules.takes_snapshot(facts, standing.wants):
+            self._wanted_index = 0
+        elif self._wanted_index <= state.origin:
+            # Keep the index until a snapshot arrives. If it grew with each command, no snapshot would be new enough.
+            self._wanted_index = max(state.changed_index, state.unconfirmed_index, state.origin + 1)
+        given = rules.help_of(facts, state.changed_index)
+        self._replicas.share(given.snapshots)
+        if given.checks:
+            self._replicas.hurry()
+        if given.rebuilds:
+            self._replicas.send_state(raft, given.rebuilds)
+
+    def warn(self, cause: str) -> None:
+        """Say that the past may have changed, until this server is restarted."""
+        active = self._table.code
+        changes = texts.changes(self._state.code, active) if active else ""
+        self.changed_past = texts.changed_past(cause, changes, self._evidence.mismatch)
+        self._evidence.settle()
+        _log.error("{sentence}", sentence=self.changed_past)
+
+
+def _level_of(active: Activate) -> Level:
+    """Return the level that all members had when this code was activated."""
+    return Level.V0_4 if active.versions is UNSET else Level.V0_5 if active.further is UNSET else Level.V0_6
+
+
+def _is_current(raft: Raft) -> bool:
+    """See `Facts`."""
+    return raft.leader_id is not None and raft.is_restored and raft.log.term(raft.applied_index) == raft.term

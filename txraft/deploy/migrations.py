@@ -1,0 +1,354 @@
+"""
+Switches a cluster from an old class to a new one. `txraft.typed.versions.migration_entries` has the entries, and what
+they do.
+
+The leader appends the first entry when all members offer the same migration, and holds commands back from then on. Each
+member migrates its state in a forked child, and reads the result in slices. So the member still handles heartbeats and
+queries, and can kill a method that never returns. The leader switches to the new class only if all members have the
+same result. Otherwise, the old class goes on.
+
+Members report their progress to each other in a `MigrationStatus`. A lost or old note can only delay a switch. It can't
+cause a wrong one, since each result names the entry of the log that it belongs to.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterator
+from typing import Any
+
+import msgspec
+from twisted.internet.defer import CancelledError, Deferred, succeed
+from twisted.logger import Logger
+from twisted.python.failure import Failure
+
+from txraft import reason_codes
+from txraft.compat.sentences import private_in_migration
+from txraft.core.leader import Leader
+from txraft.core.levels import Level
+from txraft.core.raft import Raft
+from txraft.errors import ChangeRefused, ChangeUnderWay
+from txraft.machine_extras import Attempt, Switching
+from txraft.node.forking import IForker
+from txraft.node.local_server import LocalServer, Phase
+from txraft.node.notices import FRESH_S, NoticeKind, Notices
+from txraft.node.reason import Reason
+from txraft.node.snapshots.keeper import SnapshotKeeper
+from txraft.node.state import State
+from txraft.node.upgrades import Upgrades
+
+_log = Logger("txraft.node.deployments.migrations")
+
+NOTE = b"\xc0"
+"""How the payload of a `Report` begins if it is a `MigrationStatus`. The monitor's reports are JSON."""
+
+SILENCE_S = FRESH_S
+"""Commands wait this long for a member that has failed. By then, its last note has expired."""
+MAX_PAUSE_S = 60.0
+"""If a member stops during a migration, the leader tries again after 1 s. That pause doubles, up to this limit."""
+MAX_LAG = 1000
+"""A member with more unapplied entries than this isn't ready to migrate, since commands would wait for it."""
+MAX_FORKS = 3
+REFORK_S = 5.0
+"""If a child dies within this time after the attempt began, the server forks again, up to `MAX_FORKS` in all."""
+
+
+class MigrationStatus(msgspec.Struct, frozen=True, omit_defaults=True):
+    """
+    One member's progress with migrations.
+
+    :ivar asks: whether it has old classes. Then it needs the notes of the others, also of those that have none.
+    :ivar is_ready: whether it could begin to migrate at once.
+    :ivar index: the pending entry. `digest` and `problem` are those of its attempt.
+    :ivar clean_index: the entry of the last switch, if the member's snapshot and log no longer need the old class; else
+        -1.
+    """
+
+    offer: str = ""
+    asks: bool = False
+    is_ready: bool = False
+    index: int = 0
+    digest: str = ""
+    problem: str = ""
+    clean_index: int = -1
+
+
+_KIND = NoticeKind(NOTE, Level.V0_4, repeat_s=0.5, decode=msgspec.msgpack.Decoder(MigrationStatus).decode)
+
+
+class Migrations:
+    """One server's share in migrations. It does nothing for a machine that has no `switching`."""
+
+    def __init__(
+        self, server: LocalServer, state: State, upgrades: Upgrades, snapshots: SnapshotKeeper, forker: IForker | None
+    ) -> None:
+        self._server, self._clock, self._state = server, server.clock, state
+        self._upgrades, self._snapshots, self._forker = upgrades, snapshots, forker
+        self._switching: Switching | None = upgrades.switching
+        self._notes, self._sent = Notices(server, _KIND), MigrationStatus()
+        self.receive = self._notes.receive
+        self._work: _Work | None = None
+        self._switched_index = self._announced_index = 0
+        self._begin_at, self._pause_s = 0.0, 1.0
+        self._pending: tuple[int, float] = 0, 0.0
+        """The pending entry, and when this server has applied it."""
+        self._logged_problem = ""
+
+    def tick(self, raft: Raft) -> None:
+        """Do what is due. Call this after each tick."""
+        switching = self._switching
+        if switching is None or not raft.is_restored or self._server.phase is not Phase.RUNNING:
+            return
+        if switching.switched_index:
+            self._leave_behind(raft, switching.switched_index)
+        if switching.pending_index != self._pending[0]:
+            self._note_pending(switching)
+        if not (switching.old_files or switching.pending_index or self._notes.heard):
+            return
+        self._send_note(raft, switching)
+        self._announce(raft, switching)
+        if isinstance(raft.role, Leader) and self._upgrades.may_migrate(raft.role):
+            if switching.pending_index:
+                self._decide(raft.role, switching)
+            elif switching.offer:
+                self._begin_if_due(raft.role, switching)
+
+    def stop(self) -> None:
+        """End this server's attempt."""
+        if self._work is not None:
+            self._work.cancel()
+
+    # -- each member
+
+    def _note_pending(self, switching: Switching) -> None:
+        """A migration has begun or ended."""
+        if self._work is not None:
+            self._work.release()
+            self._work = None
+        self._pending = switching.pending_index, self._clock.seconds()
+        # Commands may have been held back during the migration.
+        self._server.arm_flush()
+        if switching.pending_index and (attempt := switching.attempt()) is not None:
+            _log.info("the {title} begins; commands wait until it has ended", title=switching.title)
+            self._work = _Work(self._server, self._state, self._forker, attempt)
+
+    def _leave_behind(self, raft: Raft, index: int) -> None:
+        """Take a snapshot after the switch, and drop the log before it. Only the old class can run that log."""
+        if index != self._switched_index:
+            self._switched_index = index
+            self._snapshots.keep_nothing_before(index)
+        # Wait until the new code is active. Its activation needs a snapshot, too, and one is enough for both.
+        if raft.log.base_index < index and self._server.can_serve and not self._server.is_on_standby:
+            self._snapshots.take_unless_kept(index)
+
+    def _own_note(self, raft: Raft, switching: Switching) -> MigrationStatus:
+        is_ready = raft.commit_index - raft.applied_index <= MAX_LAG and self._server.can_serve
+        is_clean = not switching.is_old and raft.log.base_index >= switching.switched_index
+        clean_index = switching.switched_index if is_clean else -1
+        digest, problem = self._work.result if self._work is not None else ("", "")
+        return MigrationStatus(
+            switching.offer, bool(switching.old_files), is_ready, self._pending[0], digest, problem, clean_index
+        )
+
+    def _send_note(self, raft: Raft, switching: Switching) -> None:
+        note = self._sent = self._own_note(raft, switching)
+        # A server without old classes only answers, so that a cluster without any sends nothing.
+        is_asked = note.asks or note.index or any(each.asks for each in self._notes.fresh().values())
+        self._notes.tell(note, note, None if is_asked else ())
+
+    def _members(self, raft: Raft) -> dict[str, MigrationStatus | None]:
+        """Return the note of each member; None for one that is silent."""
+        notes = self._notes.fresh() | {raft.server_id: self._sent}
+        return {server_id: notes.get(server_id) for server_id in raft.membership.members}
+
+    def _announce(self, raft: Raft, switching: Switching) -> None:
+        if switching.problem != self._logged_problem and raft.applied_index >= raft.commit_index:
+            self._logged_problem = switching.problem
+            if switching.problem:
+                _log.error("{sentence}", sentence=_failed(switching))
+        if self._announced_index != switching.switched_index and self._is_done(raft, switching):
+            self._announced_index = switching.switched_index
+            _log.info("{sentence}", sentence=_can_go(switching))
+
+    def _is_done(self, raft: Raft, switching: Switching) -> bool:
+        """Return whether this server has old classes that no member needs."""
+        return bool(switching.old_files) and not switching.is_old and not self._needing(raft, switching)
+
+    def _needing(self, raft: Raft, switching: Switching) -> list[str]:
+        members = self._members(raft).items()
+        return [name for name, note in members if (note.clean_index if note else -1) < switching.switched_index]
+
+    # -- the leader
+
+    def _lacking(self, raft: Raft, switching: Switching) -> list[str]:
+        """Return the members that aren't known to offer this server's migration."""
+        return [name for name, note in self._members(raft).items() if note is None or note.offer != switching.offer]
+
+    def _begin_if_due(self, leader: Leader, switching: Switching) -> None:
+        raft = leader.raft
+        if switching.problem or not switching.may_begin or self._clock.seconds() < self._begin_at:
+            return
+        if self._lacking(raft, switching) or raft.membership.is_changing or self._unready(raft):
+            return
+        self._upgrades.append_migration(leader, switching.begin())
+
+    def _unready(self, raft: Raft) -> list[str]:
+        progress = raft.role.progress if isinstance(raft.role, Leader) else {}
+        late = [name for name, each in progress.items() if each.match_index < raft.commit_index - MAX_LAG]
+        return [name for name, note in self._members(raft).items() if name in late or not (note and note.is_ready)]
+
+    def _decide(self, leader: Leader, switching: Switching) -> None:
+        index, notes = switching.pending_index, self._members(leader.raft)
+        results = {name: note for name, note in notes.items() if note is not None and note.index == index}
+        is_late = self._clock.seconds() >= self._pending[1] + SILENCE_S
+        left = [name for name, note in notes.items() if note is not None and note.offer != switching.offer]
+        left += [name for name in notes if is_late and name not in (*results, *left)]
+        problems = [f"on {name}: {note.problem}" for name, note in results.items() if note.problem]
+        digests = {name: note.digest for name, note in results.items() if note.digest}
+        if problems:
+            entry = switching.end(index, problem=problems[0])
+        elif len({*digests.values()}) > 1:
+            entry = switching.end(index, problem=_differing(digests))
+        elif left or self._work is None:
+            names = ", ".join(left or [leader.raft.server_id])
+            _log.warn("the {title} is put off: {names} stopped or has other code", title=switching.title, names=names)
+            self._begin_at, self._pause_s = self._clock.seconds() + self._pause_s, min(2 * self._pause_s, MAX_PAUSE_S)
+            entry = switching.end(index)
+        elif digests.keys() == notes.keys():
+            entry = switching.end(index, digest=digests[min(digests)])
+        else:
+            return
+        self._upgrades.append_migration(leader, entry)
+
+    # -- operators
+
+    @property
+    def distribution(self) -> str:
+        """`Code.release` of the running class. Empty for an old class, whose copy lies in the new class's package."""
+        code, switching = self._state.code, self._switching
+        return "" if code is None or (switching is not None and switching.is_old) else code.release
+
+    def retry(self) -> str:
+        """
+        Let an abandoned migration be tried again with the same code. Return what it is called.
+
+        :raises Refusal: this server doesn't lead, or no migration was abandoned.
+        """
+        leader, switching = self._server.leadership(), self._switching
+        if switching is None or not switching.problem:
+            raise ChangeRefused("no migration has failed; one begins by itself when all members have the new class")
+        if not self._upgrades.may_migrate(leader):
+            raise ChangeUnderWay("the leader is busy with another change; try again in a moment")
+        self._upgrades.append_migration(leader, switching.end(0))
+        return switching.title
+
+    def reasons(self) -> Iterator[Reason]:
+        """See `RaftNode.checks`. Only a failure counts for the verdict, since a rollout waits for "healthy"."""
+        raft, switching = self._server.live, self._switching
+        if raft is None or switching is None or not raft.is_restored:
+            return
+        if switching.pending_index:
+            busy = [name for name, note in self._members(raft).items() if not (note and note.digest)]
+            sentence = f"The {switching.title} runs on {', '.join(busy) or 'all members'}. Commands wait for it."
+            yield Reason(reason_codes.MIGRATION_RUNS, sentence, grace_s=math.inf)
+        elif switching.offer:
+            yield self._why_not_begun(raft, switching)
+        elif self._is_done(raft, switching):
+            yield Reason(reason_codes.OLD_CLASS_UNUSED, _can_go(switching), grace_s=math.inf)
+        elif switching.old_files and switching.switched_index and not switching.is_old:
+            names = ", ".join(self._needing(raft, switching))
+            sentence = f"Keep {switching.old_files} until {names} has taken a snapshot after the migration."
+            yield Reason(reason_codes.OLD_CLASS_NEEDED, sentence, grace_s=math.inf)
+
+    def _why_not_begun(self, raft: Raft, switching: Switching) -> Reason:
+        # Don't report the failure while the members' code differs: a correction or a rollback is being deployed.
+        is_changing = any(note and note.offer != switching.offer for note in self._members(raft).values())
+        if switching.problem and not is_changing:
+            return Reason(
+                reason_codes.MIGRATION_FAILED, _failed(switching), private=private_in_migration(switching.problem)
+            )
+        if lacking := self._lacking(raft, switching):
+            why = f"until {', '.join(lacking)} runs the same code and the same release of txraft as this server"
+        else:
+            why = f"until {', '.join(self._unready(raft)) or 'the leader'} is ready"
+        return Reason(reason_codes.MIGRATION_WAITS, f"The {switching.title} waits {why}.", grace_s=math.inf)
+
+
+def _failed(switching: Switching) -> str:
+    return (
+        f"The {switching.title} failed {switching.problem}. The old version goes on, and its state is unchanged. "
+        "Deploy a corrected method or the old file. Or remove the cause, and run `raftctl migrate`."
+    )
+
+
+def _can_go(switching: Switching) -> str:
+    return (
+        f"No member needs {switching.old_files} any more. The next deployment can leave it out, with its @migration. "
+        "Older backups still need both."
+    )
+
+
+def _differing(digests: dict[str, str]) -> str:
+    first = min(digests)
+    other = min(name for name in digests if digests[name] != digests[first])
+    return (
+        f"because {first} and {other} have different results. The method may use no clock, no random numbers and no "
+        "order of a set, except self.now, self.random and sorted"
+    )
+
+
+class _Work:
+    """
+    Runs one attempt beside the server's other work.
+
+    :ivar result: the digest and the problem. Both are empty until the attempt is over.
+    """
+
+    def __init__(self, server: LocalServer, state: State, forker: IForker | None, attempt: Attempt) -> None:
+        self._server, self._state, self._forker, self._attempt = server, state, forker, attempt
+        self.result = "", ""
+        self._forks, self._began = 0, server.clock.seconds()
+        self._steps: Iterator[None] | None = None
+        self._fork()
+
+    def cancel(self) -> None:
+        self._steps = None
+        self._child.cancel()
+
+    def release(self) -> None:
+        """Cancel, and free the memory in steps. Freeing a large state at once could outlast an election timeout."""
+        self.cancel()
+        self._take(self._attempt.release())
+
+    def _fork(self) -> None:
+        def job(alive: Callable[[], None]) -> bytes:
+            return self._state.run(self._attempt.compute, alive)
+
+        self._forks += 1
+        self._child: Deferred[Any] = succeed(job(lambda: None)) if self._forker is None else self._forker.run(job)
+        self._child.addCallbacks(lambda result: self._take(self._attempt.load(result)), self._failed)
+        self._child.addErrback(self._server.on_failure)
+
+    def _failed(self, failure: Failure) -> None:
+        if failure.check(CancelledError) or self._server.phase is not Phase.RUNNING:
+            return
+        if self._forks < MAX_FORKS and self._server.clock.seconds() < self._began + REFORK_S:
+            self._fork()
+            return
+        needs = "It needs memory for the new state, and the method must end within snapshot_child_timeout"
+        self.result = "", f"its child process failed ({failure.getErrorMessage()}). {needs}"
+
+    def _take(self, steps: Iterator[None]) -> None:
+        self._steps = steps
+        self._take_slice(steps)
+
+    def _take_slice(self, steps: Iterator[None]) -> None:
+        clock = self._server.clock
+        if steps is not self._steps:
+            return
+        deadline = clock.seconds() + self._server.settings.snapshot_slice_ms / 1000
+        while self._state.run(next, steps, self) is not self:
+            if clock.seconds() >= deadline:
+                clock.callLater(0, self._take_slice, steps)
+                return
+        self.result = self._attempt.digest, self._attempt.problem

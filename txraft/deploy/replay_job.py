@@ -1,0 +1,177 @@
+"""
+What a node needs from the copies of the user's source that its server keeps, and what a child does with one.
+
+A restarted server may lack the code that its log needs. So a fresh interpreter imports a copy of that code, applies the
+entries, and makes a snapshot. `txraft.deploy.replays` decides when, and `txraft.deploy.source_archive` has the
+files and the processes.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+
+import attrs
+from twisted.internet.defer import Deferred
+from zope.interface import Interface
+
+from txraft.core.log import EntryRun
+from txraft.core.snapshot import SnapshotMeta
+from txraft.deploy.checksums import Checkpoints, ResultChecksums
+from txraft.deploy.replicas.digests import Digester
+from txraft.errors import ChildFailed, WrongVersion
+from txraft.interfaces import IStateMachine
+from txraft.node.state import Restoring, State, Unconfirmed
+from txraft.seams import ISnapshotStore, Snapshot
+from txraft.sessions.comparisons import Activate, Report, differing_parts
+from txraft.user_code.fingerprint import code_of
+
+CAUSES = "A command may depend on the environment, a file, a clock, or a module that the class doesn't import"
+
+
+@attrs.frozen
+class Replay:
+    """
+    Instructions for a child process: apply entries with the code that was active at them.
+
+    :ivar code: the entry that has activated that code.
+    :ivar snapshot: the state before the first entry; None: the initial state.
+    :ivar meta: the metadata of the new snapshot. Its `last_index` is the last entry to apply.
+    :ivar expected: the last digest of a confirmed server among these entries; None if there is none.
+    :ivar ignores_libraries: whether the installed libraries may have other versions than that code had.
+    :ivar notes: the outcomes that these entries had the first time.
+    :ivar ignores_results: whether calls may have other results, as long as the same ones raise.
+    :ivar is_substitute: `code` is the server's own, and runs instead of the code that was active.
+    """
+
+    code: Activate
+    snapshot: Snapshot | None
+    meta: SnapshotMeta
+    expected: Report | None = None
+    ignores_libraries: bool = False
+    notes: tuple[Checkpoints, ...] = ()
+    ignores_results: bool = False
+    is_substitute: bool = False
+
+    @property
+    def proven_index(self) -> int:
+        """The last entry that a server is known to have applied; 0 if there is no evidence."""
+        return max([self.expected.index if self.expected else 0, *(each.index for each in self.notes)])
+
+
+class OtherExceptions(WrongVersion):
+    """In a replay, other calls have raised than the first time."""
+
+
+class OtherResults(WrongVersion):
+    """In a replay, the same calls have raised as the first time, but results differ."""
+
+
+class FailedAtEntry(ChildFailed):
+    """The kept code has crashed, hung or raised a fatal exception while it applied the entry at `index`."""
+
+    def __init__(self, why: str, raised: str, index: int) -> None:
+        super().__init__(why, raised)
+        self.index = index
+
+
+class ISourceArchive(Interface):
+    """
+    The copies of the user's source on one server. A copy has the code of a class, and that of its old classes.
+    `Activate.has_source` says whether a copy has a code. Of several, the one that ran last is tried first.
+
+    The Deferreds fail with `ChildFailed` or `StorageError`, whose message tells an operator why. Cancelling one kills
+    its child, and leaves nothing behind.
+    """
+
+    def has(code: Activate) -> bool:
+        """Return whether a copy has this code. It is called in each tick, so it must not touch the disk."""
+
+    def keep_only(codes: Collection[Activate]) -> None:
+        """Delete the copies that have none of these codes, in the background. The running code's copy always stays."""
+
+    def probe(code: Activate) -> Deferred[None]:
+        """Fire when a child has imported this code, and has made a machine with it."""
+
+    def replay(order: Replay, runs: Sequence[EntryRun], store: ISnapshotStore) -> Deferred[Snapshot]:
+        """Let a child do `replay`, and fire when `store` has the snapshot of the result."""
+
+
+def replay(
+    machine: IStateMachine,
+    order: Replay,
+    sessions: Iterable[bytes],
+    chunks: Iterable[bytes],
+    runs: Iterable[EntryRun],
+    alive: Callable[[], None],
+) -> State:
+    """
+    Return the state after an order's entries. This is the job of a child, with a new machine of the kept code.
+
+    :param sessions: the chunks of the table of sessions in `order.snapshot`. They are read before `chunks`.
+    :param alive: called after each chunk and each run.
+    :raises WrongVersion: the result isn't known to be what the active code has made.
+    :raises FatalError: see `State.apply`.
+    """
+    state = first_state(machine, order, sessions, chunks, alive)
+    for run in _cut(runs, state.outcomes):
+        state.apply(run)
+        alive()
+        if state.unconfirmed is Unconfirmed.LIBRARIES:
+            raise WrongVersion(f"other libraries were installed at entry {state.unconfirmed_index}")
+        if order.expected is not None and run.first_index <= order.expected.index <= run.last_index:
+            _require_digest(state, order.expected, alive)
+        if state.outcomes.stops[:1] == [run.last_index]:
+            _require_outcomes(state, order)
+    if state.unconfirmed_index:
+        raise WrongVersion(f"the copy isn't the code that was active at entry {state.unconfirmed_index}")
+    return state
+
+
+def first_state(
+    machine: IStateMachine, order: Replay, sessions: Iterable[bytes], chunks: Iterable[bytes], alive: Callable[[], None]
+) -> State:
+    """Return the state before an order's entries. See `replay`."""
+    state = State(machine, code=code_of(type(machine)))
+    # The server has chosen the copy by its further files.
+    state.ignored = [Unconfirmed.FILES, *[Unconfirmed.LIBRARIES] * order.ignores_libraries]
+    if order.is_substitute:
+        state.ignored = [*Unconfirmed]
+    state.outcomes.expect(order.notes)
+    if order.snapshot is not None:
+        restoring = Restoring(state, order.snapshot)
+        for add, source in ((restoring.add_sessions, sessions), (restoring.add, chunks)):
+            for chunk in source:
+                add(chunk)
+                alive()
+        restoring.finish()
+    return state
+
+
+def _cut(runs: Iterable[EntryRun], outcomes: ResultChecksums) -> Iterator[EntryRun]:
+    for run in runs:
+        while outcomes.stops and (index := outcomes.stops[0] + 1) <= run.last_index:
+            yield run.before(index)
+            run = run.having(index, run.commands[index - run.first_index :])
+        yield run
+
+
+def _require_outcomes(state: State, order: Replay) -> None:
+    found = state.outcomes.compare()
+    # Up to its check, the digest decides.
+    if found is None or (order.expected is not None and found.last_index <= order.expected.index):
+        return
+    if found.is_of_exceptions or not order.ignores_results:
+        raise (OtherExceptions if found.is_of_exceptions else OtherResults)(f"{found}. {CAUSES}")
+
+
+def report_on(state: State, alive: Callable[[], None]) -> Report:
+    """Return the digest of a state, for `differing_parts`. Its method is empty if the machine has no digests."""
+    digester = Digester(state, None)
+    if digester.machine is None:
+        return Report(0, "", 0)
+    return Report(0, "", 0, method=str(digester.machine.digest_method), digests=digester.compute(alive).parts)
+
+
+def _require_digest(state: State, expected: Report, alive: Callable[[], None]) -> None:
+    if parts := differing_parts(report_on(state, alive), [expected]):
+        raise WrongVersion(f"it gives another state than it gave the first time, in {', '.join(parts)}. {CAUSES}")

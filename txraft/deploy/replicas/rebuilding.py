@@ -1,0 +1,243 @@
+"""
+Replaces the state of a server that differs by a snapshot of the leader's. See `txraft.sessions.comparisons.Rebuild`.
+
+The server keeps its log, its term and its vote, so it counts for the quorum all the time. Only its state changes:
+
+1. From the `Rebuild` entry on, the server takes no snapshot. So any snapshot on its disk that includes that entry is
+   another server's, and its log reaches back to that snapshot.
+2. The leader offers a snapshot repeatedly, until the server's next report says that it has one.
+3. Before the server accepts the snapshot, it saves its present state in a separate directory. Its old snapshots move
+   there when the new one is durable.
+4. The server restores the new snapshot, and applies the later entries again.
+
+Each step follows from the replicated table and the disk. So a rebuild continues after a restart of either server.
+
+An unconfirmed server needs no `Rebuild` entry, since it takes no snapshots anyway. It doesn't save its state, which no
+client has seen.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from typing import Any
+
+import attrs
+from twisted.internet.defer import Deferred, DeferredLock
+from twisted.logger import Logger
+from twisted.python.failure import Failure
+
+from txraft.core.leader import Leader
+from txraft.core.progress import ReplicationState
+from txraft.core.raft import Raft
+from txraft.errors import StorageError
+from txraft.node.forking import IForker
+from txraft.node.local_server import LocalServer
+from txraft.node.snapshots.keeper import SnapshotKeeper
+from txraft.node.snapshots.taking import SnapshotTaker
+from txraft.node.state import State, prepare
+from txraft.seams import ISnapshotArchive, ISnapshotReader, ISnapshotStore, ISnapshotTransfer, Snapshot
+
+RESEND_S = 1.0
+"""How long the leader waits before it offers a snapshot again."""
+
+RETRY_S = 10.0
+"""How long a server waits after a disk error before it tries again."""
+
+_log = Logger("txraft.node.replicas.rebuilding")
+
+
+class Rebuilder:
+    """
+    Rebuilds the state of this server.
+
+    :ivar problem: why the last step has failed; empty if it hasn't.
+    """
+
+    def __init__(
+        self, server: LocalServer, state: State, store: ISnapshotStore, keeper: SnapshotKeeper, forker: IForker | None
+    ) -> None:
+        self.problem = ""
+        self._server, self._clock, self._state = server, server.clock, state
+        self._store, self._keeper, self._forker = store, keeper, forker
+        self._saved: tuple[int, int] | None = None
+        """The origin of the state that was saved last, and the rebuild that it was saved for."""
+        self._saving = DeferredLock()
+        self._taker: SnapshotTaker | None = None
+        self._is_restoring = False
+        self._retry_at = 0.0
+
+    @property
+    def holds_state(self) -> bool:
+        """See `SnapshotTaker`."""
+        return self._taker is not None and self._taker.holds_state
+
+    def save(self, offer: Snapshot, index: int) -> Deferred[None]:
+        """
+        Archive the present state and its snapshots, since `offer` will replace them. Fails with `StorageError`.
+
+        :param index: that of the `Rebuild` entry; 0 if the server differs, but gets the snapshot because it lacks
+            entries.
+        """
+        return self._saving.run(self._save, offer, (self._state.origin, index))
+
+    async def _save(self, offer: Snapshot, key: tuple[int, int]) -> None:
+        archive: Any = ISnapshotArchive(self._store, None)
+        raft = self._server.live
+        if archive is None or raft is None or key == self._saved:
+            return
+        if self._clock.seconds() < self._retry_at:
+            raise StorageError(self.problem)
+        name = f"before-rebuild-{index}" if (index := key[1]) else f"before-snapshot-{offer.meta.last_index}"
+        try:
+            aside = await archive.set_aside(name, offer.meta.last_index)
+            # Just after a start there is nothing more to save: the old snapshots have the whole state.
+            if raft.is_restored and raft.applied_index:
+                settings, describe = self._server.settings, self._keeper.describe
+                self._taker = SnapshotTaker(self._state, aside, describe, self._clock, self._forker, settings)
+                await self._taker.take().addBoth(self._released)
+        except StorageError as error:
+            self._wait(error)
+            raise
+        except Exception as error:
+            # Go on. That the state can't be saved may be the very fault that the rebuild is to repair.
+            _log.warn("only the old snapshots are kept, since the state can't be saved: {why}", why=error)
+        self._saved, self.problem = key, ""
+        _log.info("the old state is kept in {name} in the snapshot directory", name=name)
+
+    def _released(self, outcome: Any) -> Any:
+        """Resume applying entries, which had paused while the state was saved."""
+        self._server.arm_flush()
+        return outcome
+
+    def _wait(self, error: BaseException) -> None:
+        self.problem, self._retry_at = str(error), self._clock.seconds() + RETRY_S
+        _log.error("the rebuild of this server has to wait: {why}", why=self.problem)
+
+    def advance(self, raft: Raft, index: int, is_needed: Callable[[], bool]) -> None:
+        """Restore the newest snapshot if it includes the entry at `index`. `is_needed` is asked after reading it."""
+        newest = next(iter(self._store.kept()), None)
+        if newest is None or self._is_restoring or self._clock.seconds() < self._retry_at:
+            return
+        if index <= newest.meta.last_index <= min(raft.commit_index, raft.log.durable_index):
+            self._is_restoring = True
+            Deferred.fromCoroutine(self._restore(newest, is_needed)).addBoth(self._ended)
+
+    def _ended(self, failure: Failure | None) -> None:
+        self._is_restoring, self.problem = False, ""
+        if failure is not None and isinstance(failure.value, StorageError):
+            self._wait(failure.value)
+        elif failure is not None:
+            self._server.on_failure(failure)
+
+    async def _restore(self, snapshot: Snapshot, is_needed: Callable[[], bool]) -> None:
+        try:
+            restore = await prepare(self._store, self._state, snapshot)
+        except StorageError:
+            # The check drops the snapshot if the disk has damaged it. Then the leader sends it again.
+            await self._store.check(snapshot)
+            raise
+        raft, index = self._server.live, snapshot.meta.last_index
+        # A newer snapshot may have come meanwhile.
+        if raft is not None and index > self._state.origin and index >= raft.log.base_index and is_needed():
+            raft.rewind(index)
+            self._keeper.become(restore)
+            self._server.arm_flush()
+            _log.info("the state was rebuilt from the snapshot at entry {index}", index=index)
+
+    def stop(self) -> None:
+        """End the child process that saves the old state, if there is one."""
+        if self._taker is not None:
+            self._taker.stop()
+
+
+@attrs.define(eq=False)
+class _Sending:
+    """A snapshot on its way. The store opens `reader` first, and then the transport begins `transfer`."""
+
+    leader: Leader
+    server_id: str
+    snapshot: Snapshot
+    reader: ISnapshotReader | None = None
+    transfer: ISnapshotTransfer | None = None
+    offset: int = 0
+
+    def note_progress(self) -> None:
+        """Tell the core if the receiver has got more, so that it goes on keeping the log."""
+        held = self.leader.snapshots
+        if self.transfer is not None and self.transfer.offset != self.offset and self.server_id in held.transfers:
+            self.offset = self.transfer.offset
+            held.advanced(self.server_id)
+
+
+class RebuildSender:
+    """Sends this leader's snapshot to servers that are being rebuilt. The core only keeps the log for them."""
+
+    def __init__(self, server: LocalServer, store: ISnapshotStore, keeper: SnapshotKeeper) -> None:
+        self._store, self._keeper, self._transport, self._clock = store, keeper, server.transport, server.clock
+        self._sending: dict[str, _Sending] = {}
+        self._next_at: dict[str, float] = {}
+        self._problems: dict[str, str] = {}
+
+    def advance(self, leader: Leader | None, rebuilds: Mapping[str, int]) -> None:
+        """
+        Send to these servers, and stop sending to any other.
+
+        :param rebuilds: the index of an entry that the snapshot must include, by server id.
+        """
+        wanted = {
+            server_id: index for server_id, index in rebuilds.items() if leader and can_take(leader, server_id, index)
+        }
+        for server_id in sorted(self._sending.keys() - wanted.keys()):
+            self._end(None, self._sending[server_id])
+        for sending in self._sending.values():
+            sending.note_progress()
+        for server_id, index in sorted(wanted.items()):
+            if leader and server_id not in self._sending and self._clock.seconds() >= self._next_at.get(server_id, 0):
+                self._begin(leader, server_id, index)
+
+    def _begin(self, leader: Leader, server_id: str, index: int) -> None:
+        snapshots, newest = self._keeper, next(iter(self._store.kept()), None)
+        if newest is not None and newest.meta.last_index >= index:
+            sending = self._sending[server_id] = _Sending(leader, server_id, newest)
+            leader.snapshots.hold(server_id, newest.meta.last_index)
+            self._store.open(newest).addCallback(self._send, sending).addBoth(self._end, sending)
+        elif not snapshots.taker.status().way and not snapshots.taker.is_pausing(is_urgent=True):
+            # The log and the status say why an attempt failed.
+            snapshots.take().addErrback(lambda _: None)
+
+    def _send(self, reader: ISnapshotReader, sending: _Sending) -> Deferred[None]:
+        if self._sending.get(sending.server_id) is not sending:
+            return reader.close()
+        sending.reader = reader
+        sending.transfer = self._transport.send_snapshot(sending.server_id, sending.snapshot, reader)
+        done: Deferred[None] = sending.transfer.done
+        return done
+
+    def _end(self, failure: Failure | None, sending: _Sending) -> None:
+        server_id = sending.server_id
+        if self._sending.get(server_id) is not sending:
+            return
+        del self._sending[server_id]
+        sending.leader.snapshots.release(server_id)
+        self._next_at[server_id] = self._clock.seconds() + RESEND_S
+        if sending.transfer is not None:
+            sending.transfer.cancel()
+        if sending.reader is not None:
+            sending.reader.close()
+        problem = failure.getErrorMessage() if failure is not None else ""
+        if problem and problem != self._problems.get(server_id):
+            _log.warn("the snapshot for the rebuild did not reach {server_id}: {why}", server_id=server_id, why=problem)
+            # If our disk has damaged the snapshot, this drops it, and the next attempt takes another one.
+            self._store.check(sending.snapshot).addErrback(lambda _: None)
+        self._problems[server_id] = problem
+
+
+def can_take(leader: Leader, server_id: str, index: int) -> bool:
+    """Return whether the server answers, has the `Rebuild` entry, and isn't receiving a snapshot in any case."""
+    progress = leader.progress.get(server_id)
+    return (
+        progress is not None
+        and progress.match_index >= index
+        and not leader.is_silent(server_id)
+        and progress.state is not ReplicationState.SNAPSHOT
+    )

@@ -1,0 +1,152 @@
+"""Tells operators how a deployment goes: in the status, the health and the log. `texts` has the sentences."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator
+
+from twisted.logger import Logger
+
+from txraft import reason_codes
+from txraft.core.raft import Raft
+from txraft.deploy import rules, texts
+from txraft.deploy.deployments import Deployments
+from txraft.deploy.replays import Replays
+from txraft.deploy.replicas.comparison import Replicas
+from txraft.deploy.replicas.confirmation import Result
+from txraft.deploy.rules import Facts
+from txraft.errors import WrongVersion
+from txraft.node.diagnosis.status import MemberCode
+from txraft.node.local_server import LocalServer, Phase
+from txraft.node.reason import USUAL_WAIT_S, Reason
+from txraft.node.state import State
+from txraft.sessions.comparisons import Activate
+
+_log = Logger("txraft.node.deployments.reporter.Reporter")
+
+
+class Reporter:
+    """Reports on the `Deployments` of one server, and remembers what it has logged."""
+
+    def __init__(
+        self, server: LocalServer, state: State, deployments: Deployments, replicas: Replicas, replays: Replays
+    ) -> None:
+        self._server, self._clock, self._state, self._table = server, server.clock, state, state.sessions.comparisons
+        self._deployments, self._replicas, self._replays = deployments, replicas, replays
+        self._warned = set[str]()
+        self._announced: Activate | None = None
+        self._told: tuple[str, float, bool] = "", 0.0, False
+        """The code of the last reason for not serving, the time when it began, and whether it was logged."""
+
+    def explain_outage(self) -> str:
+        """Return what clients are told if no server will serve without an operator; else empty."""
+        return texts.FOR_CLIENTS.get(self._told[0], "")
+
+    @property
+    def is_proven(self) -> bool:
+        """Whether this server is on standby, and a rollout may go on: it can take over, and another server serves."""
+        raft = self._server.raft
+        if raft is None or not self._state.has_inactive_code:
+            return False
+        # If this server's state differs, it needs the leader's snapshot. For a large state, the transfer may take
+        # longer than the leader's stop. So require a kept copy of the active code, which can replay the log instead.
+        can_take_over = self._replays.why_no_copy == "" if self._deployments.differs else self._deployments.was_compared
+        return can_take_over and any(each.serves for each in self._deployments.standings.others(raft).values())
+
+    def codes(self, raft: Raft) -> dict[str, MemberCode]:
+        """Return the code of this server, and of each other member that is up."""
+        if not self._deployments.is_enabled:
+            return {}
+        active, standings = self._table.code, self._deployments.standings.others(raft)
+        standings[raft.server_id] = self._deployments.standing(raft, self._deployments.facts(raft))
+        return {
+            name: MemberCode(each.fingerprint, rules.is_active(active, each) if active else None, each.differs)
+            for name, each in standings.items()
+        }
+
+    def outlook(self, spare: int) -> tuple[int, list[str]]:
+        """
+        Return how many voters may fail during this deployment, and the voters that serve.
+
+        :param spare: how many may fail as far as Raft is concerned.
+        """
+        raft = self._server.live
+        if raft is None or self._table.code is None:
+            return spare, []
+        facts = self._deployments.facts(raft)
+        up = facts.voters
+        if raft.membership.is_voter(raft.server_id):
+            up[raft.server_id] = self._deployments.standing(raft, facts)
+        serving = rules.serving(up.items())
+        if not serving or all(rules.is_active(facts.active, each) for each in up.values()):
+            return spare, serving
+        return rules.failures_survived(raft.membership, self._table.code, up, spare), serving
+
+    def reasons(self) -> Iterator[Reason]:
+        """See `RaftNode.checks`."""
+        raft, state, active = self._server.live, self._state, self._table.code
+        if self._deployments.changed_past:
+            yield Reason(reason_codes.PAST_CHANGED, self._deployments.changed_past)
+        if found := "; ".join(state.extras.table_differences):
+            yield Reason(reason_codes.TABLES_DIFFER, texts.tables_differ(found), grace_s=math.inf, private=found)
+        if raft is None or not self._deployments.is_enabled or self._server.is_replaying or raft.leader_id is None:
+            return
+        if active is None:
+            others = self._deployments.standings.others(raft)
+            if odd := [each for each, one in others.items() if one.fingerprint != state.fingerprint]:
+                yield Reason(reason_codes.CHANGED_CODE, texts.never_alike(odd), grace_s=texts.USUAL_ROLLOUT_S)
+        elif reason := self._why_not_serving(self._deployments.facts(raft)):
+            yield reason
+        if sentence := texts.uncounted(active):
+            yield Reason(reason_codes.HOSTS_DIFFER, sentence, grace_s=math.inf)
+        if self._early_write:
+            yield Reason(reason_codes.EARLY_WRITE, self._early_write)
+
+    @property
+    def _early_write(self) -> str:
+        """See `Additions`. With one switch, only a standby writes early, and no client sees that."""
+        additions, active = self._state.extras.txraft_additions, self._table.code
+        return "" if additions is None or (active and active.versions) else str(additions.early_write)
+
+    def _why_not_serving(self, facts: Facts) -> Reason | None:
+        if self._state.is_trusted or facts.has_migrated or facts.active is None:
+            return None
+        last = self._replicas.confirmation
+        found = texts.Found(
+            changes=texts.changes(self._state.code, facts.active),
+            parts=last.parts if last.result is Result.DIFFERS else (),
+            differs=self._deployments.differs,
+            is_proven=self.is_proven,
+            why_no_copy=self._replays.why_no_copy,
+            why_no_replay=self._replays.problem,
+            fatal_index=self._replays.fatal_index,
+        )
+        return texts.reason_of(facts, found)
+
+    def announce(self, raft: Raft, facts: Facts) -> None:
+        """
+        Log what an operator should know. Stop a one-server cluster that can't serve, since no peer can confirm it.
+        """
+        server, active, now = self._server, self._table.code, self._clock.seconds()
+        if server.is_replaying or server.phase is not Phase.RUNNING or raft.leader_id is None:
+            return
+        if self._state.is_trusted and (active is not self._announced or self._told[0]):
+            if active is not None and self._told[0]:
+                _log.info("this server's code {code} is active", code=active.fingerprint)
+            self._announced, self._told = active, ("", now, False)
+        for sentence in (self._early_write, texts.libraries_never_alike(facts), texts.uncounted(active)):
+            if sentence and sentence not in self._warned:
+                self._warned.add(sentence)
+                _log.warn("{sentence}", sentence=sentence)
+        if (reason := self._why_not_serving(facts)) is None:
+            return
+        if reason.code == reason_codes.PAST_UNCONFIRMED and len(raft.membership.members) == 1:
+            raise WrongVersion(reason.sentence[0].lower() + reason.sentence[1:].rstrip("."))
+        if reason.code != self._told[0]:
+            self._told = reason.code, now, False
+        # Wait before logging an error. When all servers start, the one with the newest snapshot may come last.
+        wait_s = USUAL_WAIT_S if reason.is_out and reason.code != reason_codes.CODE_DIFFERS else 0.0
+        if not self._told[2] and now >= self._told[1] + wait_s:
+            self._told = reason.code, now, True
+            say = _log.error if reason.is_out and reason.code != reason_codes.CONFIRMING else _log.info
+            say("{sentence}", sentence=reason.sentence)

@@ -1,0 +1,693 @@
+"""
+The rules that keep changed code from changing the past. They are pure functions: `deployments` gathers the `Facts`,
+and acts on the result.
+
+The log stores calls, and not their effects. So the effect of an entry is defined by the code that was *active* at that
+entry. An `Activate` entry names that code. Each server is in one `Stage`, and `MAY` says what it may do there.
+
+**Confirmed states.** A state is *unconfirmed* once code that isn't active has applied an entry to it. Such a server
+takes no snapshot, so each snapshot has a confirmed state. It keeps applying entries, since its state will often turn
+out to be right. The state becomes confirmed by whichever of these comes first:
+
+1. an equal exact digest in the log (`txraft.deploy.replicas.confirmation`)
+2. a snapshot from a confirmed leader
+3. a snapshot from a child that has run the kept copy of the active code (`txraft.deploy.replays`)
+
+**One switch.** While a voter with the active code is up and has space in its log, it leads and answers each call. When
+no such voter is left, a confirmed leader activates its own code, but only if a majority of the voters has that code.
+The versions of its class follow in the next entry, and no server serves in between. Until then the leader appends no
+commands, and its entries stop the clock, so that no timer fires during the switch.
+
+**If no state can be confirmed**, `OverrideReason` has the cases in which the cluster goes on. Otherwise it waits for an
+operator. It also waits while no code has a majority.
+
+Each server sends its deployment status, a `DeploymentStatus`, to the others. Leaders use these messages for their
+decisions. The effect of an entry never depends on them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Mapping
+from enum import Enum, auto
+from itertools import combinations
+from typing import NamedTuple
+
+from msgspec import UNSET, Struct, UnsetType
+
+from txraft.core.membership import Membership
+from txraft.core.quorum import is_quorum
+from txraft.deploy.replicas.confirmation import Result
+from txraft.node.state import Unconfirmed
+from txraft.sessions.comparisons import UNCOUNTED, Activate, differing_names
+
+STANDING = b"\xc1"
+"""How the payload of a `Report` begins if it is a `DeploymentStatus`."""
+
+CHECK, SNAPSHOT = "check", "snapshot"
+
+
+class DeploymentStatus(Struct, frozen=True, omit_defaults=True):
+    """
+    What a server tells the others about its code. Release 0.4 sends only the fields without a default.
+
+    :ivar serves: it has the active code and a confirmed state.
+    :ivar is_confirmed: its state is confirmed, and it isn't quarantined.
+    :ivar served_index: the last entry whose effect a client of this server may have seen, or that is in one of its
+        snapshots. 0 while it serves.
+    :ivar wants: what it needs from the leader to be confirmed: `CHECK`, `SNAPSHOT`, or nothing.
+    :ivar differs: its changed code has given another state than the active code.
+    :ivar libraries: see `Code`. None: it runs release 0.4.
+    :ivar wanted_index: a snapshot that includes this entry would confirm it. 0: it needs none now.
+    :ivar has_copy: a child could replay its log with the active code, and with the active libraries.
+    :ivar may_replay: it has a child that may yet confirm its state, or is about to start one.
+    :ivar lacks_room: its log has no space for commands. So no leader chooses it as a successor, and none waits for it.
+    :ivar further: see `Code`, like `builds`.
+    :ivar unproven: it has caught up with the entries above the first index and up to the second one, but had no
+        evidence of their outcomes.
+    :ivar agrees: by server id, the index of that server's note, if it has computed the same outcomes.
+    :ivar has_host_files: the files and builds in which it differs seem to belong to its host. See `has_host_files`.
+    """
+
+    fingerprint: str
+    serves: bool
+    is_confirmed: bool
+    is_leaving: bool
+    served_index: int
+    wants: str
+    differs: bool
+    libraries: dict[str, str] | None = None
+    wanted_index: int = 0
+    has_copy: bool = False
+    may_replay: bool = False
+    lacks_room: bool = False
+    further: dict[str, str] = {}
+    builds: dict[str, str] = {}
+    unproven: tuple[int, int] = (0, 0)
+    agrees: dict[str, int] = {}
+    has_host_files: bool = False
+
+
+class Replay(Enum):
+    """Whether the kept source can confirm this server's state."""
+
+    NO = auto()
+    """There is no need, no copy, or the child has failed."""
+    POSSIBLE = auto()
+    RUNNING = auto()
+    LACKS_LIBRARIES = auto()
+    """The kept source could confirm it, but the installed libraries differ from those of the active code."""
+    OTHER_RESULTS = auto()
+    """The kept source could confirm it, but gives other results than the first time."""
+
+
+class Facts(Struct, frozen=True, kw_only=True):
+    """
+    All that one server knows about a deployment. In the list below, "it" is that server. `State` explains
+    `has_inactive_code` and the four fields after it.
+
+    :ivar membership_index: the entry of the last change of the members.
+    :ivar is_current: it has applied an entry of its leader's term, and so all entries of earlier leaders.
+    :ivar others: the standings of the other members that are up.
+    :ivar unheard: the members that are up, but have sent no standing. A follower only knows that of its leader.
+    :ivar active: the active code; None if there is none yet.
+    :ivar level: the highest of the levels 4 to 6 that all members have; else 0. Only a leader needs it.
+    :ivar served_index: see `DeploymentStatus`.
+    :ivar has_migrated: a migration has just replaced its code. A migration does so on all servers at the same entry.
+    :ivar is_paused: it applies nothing, since its state is being compared or saved.
+    :ivar is_log_full: as a follower, it stores no entries until it has a newer snapshot.
+    :ivar is_handing_over: it is stopping, and is the last voter with the active code.
+    :ivar may_accept: `accept_changed_code` names its code, and no command has come since its start.
+    :ivar has_waited: it has had a leader for `wait_s`, and no voter has served meanwhile.
+    """
+
+    server_id: str
+    membership: Membership
+    membership_index: int = 0
+    last_index: int = 0
+    leader_id: str | None = None
+    is_current: bool = False
+    others: Mapping[str, DeploymentStatus] = {}
+    unheard: tuple[str, ...] = ()
+    active: Activate | None = None
+    level: int = 0
+    fingerprint: str
+    libraries: dict[str, str] = {}
+    further: dict[str, str] = {}
+    builds: dict[str, str] = {}
+    has_inactive_code: bool = False
+    unconfirmed: Unconfirmed = Unconfirmed.NONE
+    unconfirmed_index: int = 0
+    awaits_versions: bool = False
+    has_new_versions: bool = False
+    served_index: int = 0
+    replay: Replay = Replay.NO
+    has_migrated: bool = False
+    is_quarantined: bool = False
+    is_paused: bool = False
+    is_log_full: bool = False
+    is_leaving: bool = False
+    is_handing_over: bool = False
+    may_accept: bool = False
+    has_waited: bool = False
+
+    @property
+    def is_trusted(self) -> bool:
+        """Whether it has the active code and a confirmed state."""
+        return not (self.has_inactive_code or self.unconfirmed)
+
+    @property
+    def voters(self) -> dict[str, DeploymentStatus]:
+        """The standings of the other voters that are up."""
+        return {name: each for name, each in self.others.items() if self.membership.is_voter(name)}
+
+    @property
+    def staying(self) -> dict[str, DeploymentStatus]:
+        """Those of `voters` that aren't about to stop."""
+        return {name: each for name, each in self.voters.items() if not each.is_leaving}
+
+    @property
+    def knows_voters(self) -> bool:
+        """Whether it has a leader, has caught up with that leader's term, and has heard from the voters that are up."""
+        return self.is_current and not any(map(self.membership.is_voter, self.unheard))
+
+    @property
+    def are_all_up(self) -> bool:
+        """Whether each voter is up."""
+        return all(each in self.others or each == self.server_id for half in self.membership.halves for each in half)
+
+
+# -- what a server may do
+
+
+class Stage(Enum):
+    """Where one server is in a deployment."""
+
+    SERVING = auto()
+    """It has the active code and a confirmed state. Without a deployment, each server is here."""
+    HANDING_OVER = auto()
+    """It is the last voter that serves, and is stopping. It stays the leader until another voter is confirmed."""
+    SWITCHING = auto()
+    """Its code has become active, and the entry with that code's versions has yet to come."""
+    STANDBY = auto()
+    """Its code isn't the active code, but its state is confirmed."""
+    UNCONFIRMED = auto()
+    """Its state may not be what the active code has made."""
+    EXCUSED = auto()
+    """It is unconfirmed, but its state may become the cluster's. See `OverrideReason`."""
+
+
+class May(NamedTuple):
+    """
+    What a server may do.
+
+    :ivar serve: give results to its clients.
+    :ivar append: as the leader, append commands and checks.
+    :ivar count_time: as the leader, let elapsed time pass, so that timers fire.
+    :ivar lead: be a successor, and stay the leader.
+    """
+
+    serve: bool
+    append: bool
+    count_time: bool
+    lead: bool
+
+
+MAY = {
+    Stage.SERVING: May(serve=True, append=True, count_time=True, lead=True),
+    Stage.HANDING_OVER: May(serve=False, append=True, count_time=False, lead=True),
+    Stage.SWITCHING: May(serve=False, append=False, count_time=False, lead=True),
+    Stage.STANDBY: May(serve=False, append=False, count_time=False, lead=True),
+    Stage.UNCONFIRMED: May(serve=False, append=False, count_time=False, lead=False),
+    Stage.EXCUSED: May(serve=False, append=False, count_time=False, lead=True),
+}
+"""What each stage allows. Snapshots are allowed in all stages except `UNCONFIRMED` and `EXCUSED`."""
+
+
+def stage_of(facts: Facts) -> Stage:
+    """Return the server's stage in a deployment."""
+    if facts.unconfirmed:
+        return Stage.UNCONFIRMED if excuse_of(facts) is None else Stage.EXCUSED
+    if facts.has_inactive_code:
+        return Stage.STANDBY
+    if facts.awaits_versions:
+        return Stage.SWITCHING
+    return Stage.HANDING_OVER if facts.is_handing_over else Stage.SERVING
+
+
+# -- if no state is confirmed
+
+LIBRARY_WAIT_S = 300.0
+"""How long the cluster waits for a voter that is down, since that one may still have the active libraries."""
+
+RESULTS_WAIT_S = 15.0
+"""The same if a child gives other results. It is short, since a result may differ harmlessly, such as a time."""
+
+
+def wait_s(replay: Replay) -> float:
+    """Return how long to wait for a voter that is down, before the cluster goes on with a warning."""
+    return RESULTS_WAIT_S if replay is Replay.OTHER_RESULTS else LIBRARY_WAIT_S
+
+
+class OverrideReason(Enum):
+    """Why an unconfirmed state may become the cluster's. Only `UNSERVED` is sure to keep all acknowledged results."""
+
+    UNSERVED = auto()
+    """All members have stopped cleanly, and the unconfirmed entries came later. No client has seen their effect."""
+    SAME_SOURCE = auto()
+    """The fingerprint is unchanged. But libraries or further files differ, or a replay does. Health then warns."""
+    ACCEPTED = auto()
+    """All else has failed, and the operator has set `accept_changed_code`."""
+
+
+def excuse_of(facts: Facts) -> OverrideReason | None:
+    """Return why this unconfirmed server's state may become the cluster's; None if it may not."""
+    # Don't require `knows_voters` here. It is false just after an election, so a new leader would lose its excuse, and
+    # the leadership would go back and forth.
+    if any(each.is_confirmed for each in facts.staying.values()):
+        return None
+    may_activate = not facts.has_inactive_code or has_majority(facts)
+    # Prefer a replay if this code has new versions. A client may yet fetch the results of these entries, and new code
+    # lacks its new tables while the old version is active. See also `keeps_writes`.
+    prefers_replay = facts.has_new_versions and facts.replay in (Replay.POSSIBLE, Replay.RUNNING)
+    if may_activate and _is_unserved(facts) and not prefers_replay:
+        return OverrideReason.UNSERVED
+    if is_replay_expected(facts) or any(each.is_confirmed for each in facts.voters.values()):
+        return None
+    if facts.unconfirmed < Unconfirmed.SOURCE and (not lacks_libraries(facts) or _awaits_no_voter(facts)):
+        return OverrideReason.SAME_SOURCE
+    return OverrideReason.ACCEPTED if may_activate and facts.may_accept else None
+
+
+def keeps_writes(facts: Facts) -> bool:
+    """Return whether this leader's `Activate` covers calls that its new version will answer. See `Activate`."""
+    has_collected = facts.has_new_versions and facts.active is not None and facts.active.further is not UNSET
+    return has_collected and excuse_of(facts) is OverrideReason.UNSERVED
+
+
+def _is_unserved(facts: Facts) -> bool:
+    if facts.unconfirmed is Unconfirmed.DIGEST:
+        # The difference was seen at `unconfirmed_index`, but has begun earlier.
+        return False
+    if any(each not in facts.others for each in facts.membership.members if each != facts.server_id):
+        return False
+    # A removed server may have served until its removal.
+    served = [facts.served_index, facts.membership_index]
+    served += [facts.last_index if each.serves else each.served_index for each in facts.others.values()]
+    return facts.unconfirmed_index > max(served)
+
+
+def lacks_libraries(facts: Facts) -> bool:
+    """Return whether this unconfirmed server would go on, if it didn't hope for a voter with the active libraries."""
+    if facts.unconfirmed is Unconfirmed.FILES and facts.active is not None:
+        return not facts.active.has_libraries(facts.libraries, facts.builds)
+    return facts.unconfirmed is Unconfirmed.LIBRARIES or facts.replay is Replay.LACKS_LIBRARIES
+
+
+def _awaits_no_voter(facts: Facts) -> bool:
+    return facts.are_all_up or facts.has_waited
+
+
+def may_replay(facts: Facts) -> bool:
+    """Return whether a child of this server may yet confirm its state."""
+    if facts.replay in (Replay.LACKS_LIBRARIES, Replay.OTHER_RESULTS):
+        has_better = any(each.may_replay or each.is_confirmed for each in facts.voters.values())
+        return _awaits_no_voter(facts) and not has_better
+    return facts.replay is not Replay.NO
+
+
+def is_replay_expected(facts: Facts) -> bool:
+    """Return whether a child of any voter may yet confirm a state."""
+    is_possible = may_replay(facts) or facts.replay is Replay.OTHER_RESULTS
+    return is_possible or any(each.may_replay for each in facts.voters.values())
+
+
+def is_replay_due(facts: Facts) -> bool:
+    """Return whether to start a child now. Each voter with a copy runs its own, so that none waits for a transfer."""
+    if facts.replay is Replay.RUNNING or not may_replay(facts) or not facts.knows_voters or facts.is_leaving:
+        return False
+    return not _has_witness(facts) and excuse_of(facts) is None and facts.membership.is_voter(facts.server_id)
+
+
+def _has_witness(facts: Facts) -> bool:
+    return any(each.is_confirmed and not each.lacks_room for each in facts.voters.values())
+
+
+def settles_for_equal(facts: Facts) -> bool:
+    """Return whether a digest that was only `==` confirms this server's state, since nobody can make an exact one."""
+    if not facts.unconfirmed or not facts.knows_voters or facts.is_paused or _has_witness(facts):
+        return False
+    has_child = facts.replay in (Replay.POSSIBLE, Replay.RUNNING) or any(
+        each.may_replay for each in facts.voters.values()
+    )
+    return not has_child and facts.membership.is_voter(facts.server_id)
+
+
+def is_vouched_for(facts: Facts, index: int, noted_index: int) -> bool | None:
+    """
+    Return whether another server knows that the cluster's state is right at this entry. None: that is still open.
+
+    Ask this if a replay of the entry has differed. When all servers crash, only the leader may have noted the last
+    outcomes. The others then count as confirmed, although their replay may be as wrong as the leader's.
+
+    :param noted_index: that of a note with which the other server must agree, or 0. If the others have had another
+        environment all along, they never had the results that this server gave its clients.
+    """
+    witnesses = [each for each in facts.others.values() if each.is_confirmed]
+    if facts.unconfirmed or not facts.knows_voters or not witnesses:
+        return None
+    ranges = [each.unproven for each in witnesses if noted_index in (0, each.agrees.get(facts.server_id))]
+    return any(not first < index <= last for first, last in ranges)
+
+
+# -- whose code
+
+
+def is_active(active: Activate | None, standing: DeploymentStatus) -> bool:
+    """Return whether a server has the active code."""
+    return (
+        active is not None
+        and active.has_source(standing.fingerprint, standing.further)
+        and active.has_libraries(standing.libraries, standing.builds)
+    )
+
+
+def is_alike(facts: Facts, standing: DeploymentStatus) -> bool:
+    """Return whether another server has this server's code."""
+    return _code_of(facts.active, standing) == _code_of(facts.active, facts)
+
+
+def _counts_libraries(facts: Facts) -> bool:
+    return facts.active is not None and facts.active.libraries is not UNSET
+
+
+def _code_of(active: Activate | None, server: DeploymentStatus | Facts) -> tuple[object, ...]:
+    """Return what counts of a server's code: its fingerprint, its libraries, its further files and its builds."""
+    if active is None:
+        return (server.fingerprint,)
+    libraries = None if active.libraries is UNSET else server.libraries
+    return (
+        server.fingerprint,
+        libraries,
+        _changes(active.further, server.further),
+        _changes(active.builds, server.builds),
+    )
+
+
+def _changes(recorded: Hashes, found: dict[str, str]) -> dict[str, str | None]:
+    return {name: found.get(name) for name in differing_names(recorded, found)}
+
+
+def majority(facts: Facts) -> list[str]:
+    """Return the voters whose code may become active; empty if no code may."""
+    codes = {name: _code_of(facts.active, each) for name, each in facts.staying.items()}
+    if not facts.is_leaving:
+        codes[facts.server_id] = _code_of(facts.active, facts)
+    if found := _quorum_among(facts.membership, codes):
+        return found
+    if not facts.has_inactive_code or any(is_active(facts.active, each) for each in facts.staying.values()):
+        return []
+    # No voter has the active code, and no majority has the same. The files that differ may belong to the hosts.
+    found = _quorum_among(facts.membership, {name: code[:2] for name, code in codes.items()})
+    if found or not _awaits_no_voter(facts):
+        return found
+    # An unattended update may have given each host other libraries.
+    return _quorum_among(facts.membership, {name: code[0] for name, code in codes.items()})
+
+
+def has_majority(facts: Facts) -> bool:
+    """Return whether this server's code may become active."""
+    return facts.server_id in majority(facts)
+
+
+def _quorum_among(membership: Membership, codes: Mapping[str, object]) -> list[str]:
+    groups = ([name for name in sorted(codes) if codes[name] == code] for code in codes.values())
+    return next((group for group in groups if is_quorum(membership, group)), [])
+
+
+# -- the leader
+
+
+class Step(Enum):
+    """What a leader does next."""
+
+    NOTHING = auto()
+    PROTECT = auto()
+    """Record the serving code as active: for the first time, or again because more or less of it counts now."""
+    ACTIVATE = auto()
+    """Activate its code for the entries that follow."""
+    CLAIM = auto()
+    """Activate its code also for the entries that have left its state unconfirmed."""
+    GO_ON = auto()
+    """Count its state as confirmed, and warn that the past may have changed."""
+    ADD_VERSIONS = auto()
+    """Append the entry with the versions. An earlier leader has activated the code, but that second entry was lost."""
+    SHARE_STATE = auto()
+    """Send its snapshot to each unconfirmed server, so that one with the majority's code can lead."""
+
+
+def next_step(facts: Facts) -> Step:
+    """Return what this server has to do, if it leads."""
+    if facts.leader_id != facts.server_id or not facts.is_current:
+        return Step.NOTHING
+    stage = stage_of(facts)
+    if stage is Stage.SERVING:
+        return Step.PROTECT if _may_protect(facts) else Step.NOTHING
+    if facts.is_leaving or facts.is_quarantined or facts.is_paused:
+        return Step.NOTHING
+    if stage is Stage.SWITCHING:
+        return Step.ADD_VERSIONS
+    if stage is Stage.EXCUSED and facts.knows_voters:
+        return Step.GO_ON if excuse_of(facts) is OverrideReason.SAME_SOURCE else Step.CLAIM
+    if stage is Stage.STANDBY and facts.has_migrated:
+        return Step.ACTIVATE
+    if stage is not Stage.STANDBY or not facts.knows_voters or is_served(facts):
+        return Step.NOTHING
+    return Step.ACTIVATE if has_majority(facts) else Step.SHARE_STATE
+
+
+def _may_protect(facts: Facts) -> bool:
+    if facts.active is None:
+        # Wait until all servers have the same code. If each had its own, only one of them could ever serve.
+        return facts.level >= 4 and not facts.unheard and all(is_alike(facts, each) for each in facts.others.values())
+    if facts.active.versions is UNSET:
+        return facts.level >= 5 and has_majority(facts)
+    if facts.active.libraries is UNSET and records_libraries(facts):
+        return True
+    return hashes_to_record(facts) != (facts.active.further, facts.active.builds)
+
+
+def records_libraries(facts: Facts) -> bool:
+    """Return whether libraries count as code from this leader's next `Activate` on."""
+    if _counts_libraries(facts):
+        return True
+    others = [facts.others.get(each) for each in facts.membership.members if each != facts.server_id]
+    own = facts.fingerprint, facts.libraries
+    return facts.level >= 5 and all(each and (each.fingerprint, each.libraries) == own for each in others)
+
+
+Hashes = dict[str, str] | UnsetType
+
+
+def hashes_to_record(facts: Facts) -> tuple[Hashes, Hashes]:
+    """
+    Return `further` and `builds` for this leader's next `Activate`.
+
+    Some files belong to a host, and would keep all servers but one on standby. So a name begins to count when all
+    members have the same hash. It stops counting if a server that is to serve has another one.
+    """
+    further, builds = (facts.active.further, facts.active.builds) if facts.active else (UNSET, UNSET)
+    # At a switch, the majority is to serve. Otherwise, a server that differs is part of a rollout.
+    chosen = majority(facts) if facts.has_inactive_code else ()
+    servers = [
+        each
+        for name, each in facts.others.items()
+        if each.fingerprint == facts.fingerprint
+        if name in chosen or is_alike(facts, each) or (each.has_host_files and not facts.has_inactive_code)
+    ]
+    are_all = len(servers) == len({*facts.membership.members} - {facts.server_id})
+    if further is UNSET and not (are_all and facts.level >= 6 and all(each.builds for each in servers)):
+        return UNSET, UNSET
+    return (
+        _common(facts.further, [each.further for each in servers], {} if are_all else further),
+        _common(facts.builds, [each.builds for each in servers], {} if are_all else builds),
+    )
+
+
+def _common(own: dict[str, str], others: list[dict[str, str]], before: Hashes) -> dict[str, str]:
+    odd = [name for each in others for name in differing_names(own, each)] + uncounted(before)
+    return own | dict.fromkeys(sorted(odd), UNCOUNTED)
+
+
+def uncounted(recorded: Hashes) -> list[str]:
+    """Return the names that don't count as code."""
+    return [name for name, value in (recorded or {}).items() if value == UNCOUNTED]
+
+
+HOST_FILES_S = 600.0
+"""A file that still differs after this time is no part of a rollout."""
+
+
+def differs_only_in_files(facts: Facts) -> bool:
+    """Return whether only further files or builds keep this server from having the active code."""
+    active = facts.active
+    if active is None or not facts.has_inactive_code:
+        return False
+    return active.fingerprint == facts.fingerprint and active.libraries in (UNSET, facts.libraries)
+
+
+def has_host_files(facts: Facts, is_joining: bool, equal_s: float) -> bool:
+    """
+    Return whether the files and builds in which this standby differs should stop counting.
+
+    :param is_joining: it has started empty, and has never had the active code.
+    :param equal_s: for how long it has been on standby without computing another state. A file that changes the state
+        must go on counting, or this server would give its clients other results.
+    """
+    if not (differs_only_in_files(facts) and facts.is_current and is_served(facts)):
+        return False
+    # If another member has the same files, a new member is part of a rollout.
+    is_alone = not any(is_alike(facts, each) for each in facts.others.values())
+    return (is_joining and is_alone) or equal_s >= HOST_FILES_S
+
+
+class Help(NamedTuple):
+    """
+    What a confirmed leader does for unconfirmed servers.
+
+    :ivar snapshots: it sends each of these servers a snapshot that includes the entry at that index.
+    :ivar checks: it appends a check soon.
+    :ivar rebuilds: it rebuilds these servers of release 0.4, which take a snapshot in no other way.
+    """
+
+    snapshots: dict[str, int]
+    checks: bool
+    rebuilds: list[str]
+
+
+def help_of(facts: Facts, changed_index: int) -> Help:
+    """Return what this server does for the others. For `changed_index`, see `State`."""
+    is_sharing, is_serving = next_step(facts) is Step.SHARE_STATE, facts.is_trusted
+    others = facts.others if facts.leader_id == facts.server_id and (is_sharing or is_serving) else {}
+    needy = {name: each for name, each in others.items() if is_sharing or each.wants == SNAPSHOT}
+    # At a hand-over, the snapshot must have the last command.
+    least_index = changed_index if facts.is_handing_over else 0
+    return Help(
+        {name: max(each.wanted_index, least_index) for name, each in needy.items() if each.wanted_index},
+        is_serving and any(each.wants == CHECK for each in others.values()),
+        [name for name, each in needy.items() if is_serving and each.libraries is None],
+    )
+
+
+# -- a server that stops or is removed
+
+
+class Leaving(Enum):
+    """When a server that is asked to stop may give up the leadership."""
+
+    NOW = auto()
+    SOON = auto()
+    """After a moment. Another server with the active code may be about to stop, too, and one must hand over."""
+    NOT_YET = auto()
+    """It has to hand over, but an election has come between. The others will let it lead again."""
+    HAND_OVER = auto()
+    """When another voter has a confirmed state, since this is the last one with the active code."""
+
+
+def leaving_of(facts: Facts) -> Leaving:
+    """Return what a stop of this server has to wait for."""
+    if all(is_alike(facts, each) for each in facts.staying.values()) or not facts.is_trusted:
+        return Leaving.NOW
+    if facts.leader_id == facts.server_id:
+        return Leaving.SOON if is_served(facts) else Leaving.HAND_OVER
+    can_lead = facts.membership.is_voter(facts.server_id) and is_quorum(
+        facts.membership, [facts.server_id, *facts.staying]
+    )
+    return Leaving.NOT_YET if can_lead and not _has_witness(facts) else Leaving.SOON
+
+
+def has_successor(facts: Facts, caught_up: Collection[str]) -> bool:
+    """Return whether a hand-over is complete: one of the voters that have the leader's log is confirmed."""
+    return any(each.is_confirmed and name in caught_up for name, each in facts.staying.items())
+
+
+def has_no_taker(facts: Facts) -> bool:
+    """Return whether a hand-over can't succeed. A server of release 0.4 whose state differs accepts no snapshot."""
+    return all(each.differs and each.libraries is None for each in facts.staying.values())
+
+
+def last_with_active_code(facts: Facts, ending: Collection[str]) -> list[str]:
+    """Return the voters that serve during a deployment, if all of them are among those whose vote is ending."""
+    names = [facts.server_id] * facts.is_trusted + serving(facts.voters.items())
+    is_deploying = not all(is_alike(facts, each) for each in facts.voters.values())
+    return names if facts.active and is_deploying and all(name in ending for name in names) else []
+
+
+# -- an unconfirmed follower
+
+
+def is_served(facts: Facts) -> bool:
+    """Return whether another voter serves, and goes on serving."""
+    # Check the code, too. A server that has just started claims to serve, until its snapshot or its log tells it which
+    # code is active.
+    able = (each for each in facts.staying.values() if each.serves and not each.lacks_room)
+    return any(facts.active is None or is_active(facts.active, each) for each in able)
+
+
+def wish_of(facts: Facts, last: Result, was_compared: bool, needs_snapshot: bool) -> str:
+    """
+    Return what this server needs from the leader. See `DeploymentStatus.wants`.
+
+    :param last: what the last check has said about its state.
+    :param was_compared: whether a check has compared it since it has caught up.
+    :param needs_snapshot: its log is due to be compacted, which only a confirmed server can do.
+    """
+    if not facts.unconfirmed or facts.replay is Replay.RUNNING:
+        return ""
+    if facts.is_log_full:
+        # It couldn't store a check. If the majority's logs are full, none would even be committed.
+        return SNAPSHOT
+    if facts.is_paused:
+        return ""
+    leader = facts.others.get(facts.leader_id or "")
+    is_switch_near = leader is not None and leader.is_leaving and not is_served(facts)
+    is_urgent = not facts.has_inactive_code or needs_snapshot or is_switch_near
+    if last is Result.DIFFERS:
+        return SNAPSHOT if is_urgent else ""
+    if is_urgent and last in (Result.INCOMPARABLE, Result.FAILED):
+        return SNAPSHOT
+    return CHECK if is_urgent or not was_compared else ""
+
+
+def takes_snapshot(facts: Facts, wish: str) -> bool:
+    """Return whether this server would take a confirmed leader's snapshot: it has asked for one, or nobody serves."""
+    is_stuck = facts.is_current and facts.replay is not Replay.RUNNING and not is_served(facts)
+    return bool(facts.unconfirmed) and (wish == SNAPSHOT or is_stuck)
+
+
+# -- operators
+
+
+def failures_survived(membership: Membership, active: Activate, up: Mapping[str, DeploymentStatus], most: int) -> int:
+    """
+    Return how many of these voters may fail, up to `most`, without an outage that lasts until one of them is back.
+
+    :param up: the standings of the voters that are up. One of them serves.
+    """
+    for count in range(1, most + 1):
+        for failed in combinations(sorted(up), count):
+            if not _can_serve(membership, active, {name: up[name] for name in up if name not in failed}):
+                return count - 1
+    return most
+
+
+def _can_serve(membership: Membership, active: Activate, up: Mapping[str, DeploymentStatus]) -> bool:
+    if any(each.serves for each in up.values()):
+        return True
+    codes = {name: _code_of(active, each)[:2] for name, each in up.items()}
+    has_code = any(is_active(active, each) for each in up.values()) or _quorum_among(membership, codes)
+    return bool(has_code) and any(each.has_copy for each in up.values())
+
+
+def serving(standings: Iterable[tuple[str, DeploymentStatus]]) -> list[str]:
+    """Return the servers that serve."""
+    return sorted(name for name, each in standings if each.serves)

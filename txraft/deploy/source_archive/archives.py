@@ -1,0 +1,227 @@
+"""
+The folder `kept-source` of a data directory. Each copy is one zip file, so one rename adds it atomically.
+
+A file's name has a number, which grows with each start, and a hash of its content. The file has the user's modules
+under their import paths, the data files under `txraft.data`, and `txraft.json`, which is a `Manifest`.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import io
+import json
+import os
+import re
+import shutil
+import zipfile
+from collections.abc import Collection, Iterable, Sequence
+
+import attrs
+import msgspec
+
+from txraft.errors import StorageError
+from txraft.sessions.comparisons import Activate
+from txraft.storage.files import Syncs, closing_handle, make_directory
+from txraft.user_code.fingerprint import Module, Recipe
+from txraft.user_code.import_trace import DataFile, FileManifest
+from txraft.user_code.libraries import directory_of
+from txraft.user_code.references import Reference
+
+FOLDER = "kept-source"
+SCRATCH = "scratch-"
+"""Begins the name of a file that is being written, and of a directory into which a child has unpacked a copy."""
+
+FORMAT = 1
+
+Sources = dict[str, dict[str, str]]
+"""The codes in a copy: `Code.further`, by fingerprint."""
+
+_MANIFEST = "txraft.json"
+_NAME = re.compile(r"(\d{8,})-([0-9a-f]{16})\.zip")
+
+
+class Manifest(msgspec.Struct, frozen=True):
+    """
+    What a copy contains, and how its server has made the machine.
+
+    :ivar codes: the recipe for each fingerprint: that of the class, and those of its old classes.
+    :ivar machine: how to import the machine. None if no other process can. `obstacle` then says why, and the copy has
+        no modules.
+    :ivar options: the plugin's keys.
+    :ivar decimals: the precision, the rounding and the traps of `decimal`, which a program may set before it serves.
+    :ivar files: the path in the zip file of each module.
+    :ivar home: the name and the original path of the machine's module.
+    :ivar absent: names in import statements that were no modules.
+    :ivar further: see `Sources`. A copy of release 0.5 lacks this field and the following ones.
+    :ivar paths: the original path of each module.
+    :ivar data: the path in the zip file of each data file, by its original path.
+    """
+
+    format: int
+    codes: dict[str, Recipe]
+    machine: Reference | None
+    obstacle: str
+    options: dict[str, str]
+    decimals: tuple[int, str, list[str]]
+    files: dict[str, str]
+    home: tuple[str, str]
+    absent: list[str]
+    further: Sources = {}
+    paths: dict[str, str] = {}
+    data: dict[str, str] = {}
+    surroundings: FileManifest | None = None
+
+    def modules(self, contents: dict[str, bytes]) -> list[Module]:
+        """Return the modules at their original paths, beginning with the machine's. `read` gives the contents."""
+        root = os.path.realpath(directory_of(module_at(*self.home).spec))
+        paths = {name: os.path.join(root, path) for name, path in self.files.items()} | self.paths
+        return [module_at(name, paths[name], contents[name]) for name in dict.fromkeys([self.home[0], *self.files])]
+
+    @property
+    def sources(self) -> Sources:
+        """Each code in the copy."""
+        return {fingerprint: self.further.get(fingerprint, {}) for fingerprint in self.codes}
+
+
+@attrs.frozen
+class Copy:
+    """A file in the folder."""
+
+    path: str
+    number: int
+    digest: str
+    sources: Sources
+
+    def has(self, code: Activate) -> bool:
+        """Return whether this copy has the source of a code."""
+        return any(code.has_source(*each) for each in self.sources.items())
+
+
+def module_at(name: str, path: str, data: bytes = b"") -> Module:
+    """Return the module in a file."""
+    return Module(name, path, os.path.basename(path).startswith("__init__."), data)
+
+
+def pack(manifest: Manifest, modules: Iterable[Module], files: Iterable[DataFile] = ()) -> bytes:
+    """Return the file of a copy. The same source gives the same bytes."""
+    contents = {_MANIFEST: json.dumps(msgspec.to_builtins(manifest), indent=1).encode()}
+    contents |= {manifest.files[each.name]: each.data for each in modules if each.name in manifest.files}
+    contents |= {manifest.data[each.path]: each.data for each in files}
+    buffer = io.BytesIO()
+    with zipfile.ZipFile(buffer, "w") as archive:
+        for name, data in sorted(contents.items()):
+            archive.writestr(zipfile.ZipInfo(name), data)
+    return buffer.getvalue()
+
+
+def read(path: str) -> tuple[Manifest, dict[str, bytes]]:
+    """
+    Return the manifest of a copy, and the bytes of each module by name and of each data file by path.
+
+    :raises StorageError: it can't be used.
+    """
+    try:
+        with zipfile.ZipFile(path) as archive:
+            fields = json.loads(archive.read(_MANIFEST))
+            if fields["format"] != FORMAT:
+                raise ValueError(f"it has format {fields['format']}, and this txraft reads format {FORMAT}")
+            manifest = msgspec.convert(fields, Manifest)
+            paths = [*manifest.files.values(), *manifest.paths.values(), *manifest.data]
+            if any(map(os.path.isabs, manifest.files.values())) or any(os.pardir in each.split("/") for each in paths):
+                raise ValueError("it names a file outside of itself")
+            return manifest, {name: archive.read(each) for name, each in (manifest.files | manifest.data).items()}
+    except Exception as error:
+        # zipfile has many kinds of errors for a damaged file.
+        raise StorageError(f"{path} can't be read: {error}") from error
+
+
+def superfluous(copies: Sequence[Copy], codes: Collection[Activate]) -> list[Copy]:
+    """Return the copies that aren't needed for these codes. For each code, the first and the last copy stay."""
+    needed = []
+    for code in codes:
+        having = [copy for copy in copies if copy.has(code)]
+        needed += having[:1] + having[-1:]
+    return [copy for copy in copies if copy not in needed]
+
+
+class Folder:
+    """The copies on the disk. All methods block. Only the process that has locked the data directory may change it."""
+
+    def __init__(self, data_dir: str, syncs: Syncs) -> None:
+        self.path = os.path.join(os.path.abspath(data_dir), FOLDER)
+        self._syncs, self._files = syncs, syncs.files
+
+    def load(self) -> tuple[list[Copy], list[str]]:
+        """Return the copies, newest first, and why others can't be read."""
+        copies, problems = [], []
+        for name, number, digest in self._names():
+            path = os.path.join(self.path, name)
+            try:
+                copies.append(Copy(path, number, digest, read(path)[0].sources))
+            except StorageError as error:
+                problems.append(str(error))
+        return copies, problems
+
+    def store(self, data: bytes, sources: Sources, copies: Sequence[Copy]) -> list[Copy]:
+        """
+        Make a copy durable as the newest one. Return all copies, beginning with the one that has these codes.
+
+        :param copies: those that are intact.
+        :raises StorageError: nothing was added.
+        """
+        digest = hashlib.sha256(data).hexdigest()[:16]
+        alike = [copy for copy in copies if copy.sources == sources]
+        same = next((copy for copy in alike if copy.digest == digest), None)
+        number = max((number for _, number, _ in self._names()), default=0)
+        number += same is None or same.number != number
+        made = Copy(os.path.join(self.path, f"{number:08}-{digest}.zip"), number, digest, sources)
+        try:
+            make_directory(self._files, self._syncs, self.path)
+            self._files.rename(same.path if same else self._write(data), made.path)
+        except FileNotFoundError as error:
+            raise StorageError(f"{error.filename} was deleted") from None
+        # Sync even if the copy existed already: the last start may have crashed before these syncs.
+        self._syncs.directory_of(made.path)
+        self._syncs.directory_of(self.path)
+        # Delete older files with this hash. They are damaged, and the new file replaces them.
+        self.delete(os.path.join(self.path, name) for name, at, each in self._names() if each == digest and at < number)
+        # A program in a crash loop may add a copy at each start. No code needs those between the first and the last.
+        between = [copy for copy in alike[:-1] if copy is not same]
+        self.delete(copy.path for copy in between)
+        return [made, *(copy for copy in copies if copy.digest != digest and copy not in between)]
+
+    def _write(self, data: bytes) -> str:
+        path = os.path.join(self.path, f"{SCRATCH}new")
+        self._files.unlink(path)
+        try:
+            with closing_handle(self._files, self._files.create(path)) as handle:
+                self._files.pwrite(handle, 0, data)
+                self._syncs.file(handle)
+        except StorageError:
+            self.delete([path])
+            raise
+        return path
+
+    def delete(self, paths: Iterable[str]) -> None:
+        """Delete files, and ignore errors. A file that stays only takes space, and the next start finds it again."""
+        for path in paths:
+            with contextlib.suppress(StorageError):
+                self._files.unlink(path)
+
+    def tidy(self) -> None:
+        """Delete what a crash has left."""
+        for path in [os.path.join(self.path, name) for name in self._listing() if name.startswith(SCRATCH)]:
+            shutil.rmtree(path, ignore_errors=True)
+            self.delete([path])
+
+    def _names(self) -> list[tuple[str, int, str]]:
+        """Return name, number and digest of each file, newest first."""
+        found = [(each[0], int(each[1]), each[2]) for each in map(_NAME.fullmatch, self._listing()) if each]
+        return sorted(found, key=lambda each: -each[1])
+
+    def _listing(self) -> list[str]:
+        try:
+            return self._files.list_directory(self.path)
+        except (FileNotFoundError, StorageError):
+            return []

@@ -1,0 +1,115 @@
+"""
+The protocol between a server and its child, over a pair of sockets. The child asks for each piece of data, so neither
+side has more than one piece in memory.
+
+The server begins with `JOB`. It answers each `NEXT` with `SESSIONS`, `CHUNK` or `RUNS`, or with `END` after the last
+piece of each of the three. The child sends the new snapshot as `SESSIONS` and `CHUNK`, and then `END`.
+
+A *directed* child gets the snapshot in the same way. Then each answer to `NEXT` says what to do: apply `RUNS`, send a
+`DIGEST`, or `SAVE` the state as `SESSIONS` and `CHUNK`. See `txraft.server.history`.
+"""
+
+from __future__ import annotations
+
+import enum
+import socket
+import struct
+from collections.abc import Iterable, Iterator
+
+import msgspec
+
+from txraft.core.log import EntryKind, EntryRun
+from txraft.deploy.replay_job import Replay
+from txraft.sessions.comparisons import Activate
+from txraft.user_code.references import Reference
+
+PIECE_BYTES = 256 << 10
+STEP = 16
+"""Long runs are cut after so many entries, so that a piece stays small."""
+POSITION = "txraft.position"
+"""
+A file in the child's directory, with the index of the entry that it applies, in 8 bytes; 0 if there is none.
+
+The server reads it after a failure. A frame for each entry would make the child wait for the server's GIL.
+"""
+
+_HEAD = struct.Struct("!BQ")
+_ENTRY_BYTES = 64
+"""The size that an entry adds to a piece, beside its command."""
+
+_Run = tuple[int, int, EntryKind, int, list[bytes], int]
+
+
+class Kind(enum.IntEnum):
+    """The kind of a frame. The data of `ALIVE` says what the child is doing, and that of `FAILED` why it gives up."""
+
+    JOB = 1
+    NEXT = 2
+    SESSIONS = 3
+    CHUNK = 4
+    RUNS = 5
+    END = 6
+    ALIVE = 7
+    FAILED = 8
+    DIGEST = 9
+    SAVE = 10
+
+
+class Job(msgspec.Struct):
+    """
+    What a child has to do.
+
+    :ivar order: the replay; None: only make the machine, to test the copy.
+    :ivar installed: one of txraft's own machines, which runs instead of a copy.
+    """
+
+    code: Activate
+    order: Replay | None
+    is_directed: bool = False
+    installed: Reference | None = None
+
+
+def send(connection: socket.socket, kind: Kind, data: bytes = b"") -> None:
+    """Send a frame. :raises OSError:"""
+    connection.sendall(_HEAD.pack(kind, len(data)))
+    rest = memoryview(data)
+    while rest:
+        # With `send`, the timeout begins again at each step. With `sendall`, it would limit the whole frame.
+        rest = rest[connection.send(rest) :]
+
+
+def receive(connection: socket.socket) -> tuple[Kind, bytes]:
+    """Return the next frame. :raises OSError: also if the other side has gone."""
+    kind, length = _HEAD.unpack(_exactly(connection, _HEAD.size))
+    return Kind(kind), _exactly(connection, length)
+
+
+def _exactly(connection: socket.socket, length: int) -> bytes:
+    pieces = []
+    while length:
+        pieces.append(connection.recv(min(length, 1 << 20)))
+        if not pieces[-1]:
+            raise ConnectionResetError
+        length -= len(pieces[-1])
+    return b"".join(pieces)
+
+
+def encode_runs(runs: Iterable[EntryRun]) -> Iterator[bytes]:
+    """Yield pieces of about `PIECE_BYTES`, in which no run has more than `STEP` entries."""
+    piece: list[_Run] = []
+    size = 0
+    for run in runs:
+        for at in range(0, len(run.commands), STEP):
+            commands = run.commands[at : at + STEP]
+            piece.append((run.first_index + at, run.term, run.kind, run.time_ms, commands, run.elapsed_ms))
+            size += sum(map(len, commands)) + _ENTRY_BYTES * len(commands)
+            if size >= PIECE_BYTES:
+                yield msgspec.msgpack.encode(piece)
+                piece, size = [], 0
+    if piece:
+        yield msgspec.msgpack.encode(piece)
+
+
+def decode_runs(piece: bytes) -> list[EntryRun]:
+    """Return the runs in a piece."""
+    return [EntryRun(*fields) for fields in msgspec.msgpack.decode(piece, type=list[_Run])]

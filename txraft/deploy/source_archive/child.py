@@ -1,0 +1,236 @@
+"""The program of a fresh interpreter that runs a copy. `process` starts it, and `channel` says what they exchange."""
+
+from __future__ import annotations
+
+import contextlib
+import decimal
+import os
+import signal
+import socket
+import sys
+import threading
+import time
+from collections.abc import Iterable, Iterator
+from typing import Any, NoReturn
+
+import msgspec
+
+from txraft.config.plugins import plugin_of
+from txraft.core.log import EntryRun
+from txraft.deploy.replay_job import Replay, first_state, replay, report_on
+from txraft.deploy.source_archive import archives, channel
+from txraft.deploy.source_archive.archives import Manifest
+from txraft.deploy.source_archive.channel import Job, Kind
+from txraft.deploy.source_archive.collecting import codes_of
+from txraft.deploy.source_archive.old_files import OldFiles
+from txraft.deploy.source_archive.shadowing import Shadow
+from txraft.errors import ChildFailed, TxraftError
+from txraft.interfaces import ISnapshotImage, IStateMachine, IStreamedSnapshot
+from txraft.node.state import State
+from txraft.server.machine_files import files_of
+from txraft.user_code.fingerprint import fingerprint_of, use_copy
+from txraft.user_code.layout import ProjectLayout
+from txraft.user_code.references import resolve
+from txraft.util.breakpoints import skip_in_child
+
+_ALIVE_S = 0.02
+"""The least time between two signs of life."""
+_ORPHAN_S = 0.2
+_PR_SET_PDEATHSIG = 1
+_MAX_REASON_CHARACTERS = 1000
+
+
+def main() -> NoReturn:
+    """Do the server's job, and exit."""
+    child = _Child(*join_parent())
+    # Discard stderr like stdout. The server doesn't read that pipe meanwhile, so the user's code could fill it.
+    os.dup2(sys.stdout.fileno(), sys.stderr.fileno())
+    try:
+        child.work()
+    except BaseException as error:
+        child.give_up(child.explain(error), type(error).__name__)
+    # Exit at once: the user's threads and `atexit` functions must not keep the process alive.
+    os._exit(0)
+
+
+def join_parent() -> tuple[socket.socket, str, str]:
+    """Tie this process to its parent. Return the connection to it, the path of the copy, and the scratch directory."""
+    descriptor, parent, copy, scratch = sys.argv[1:5]
+    del sys.argv[1:]
+    skip_in_child()
+    _die_with(int(parent))
+    # Signals for the server may reach its child, too. The server decides what becomes of the child.
+    for number in (signal.SIGHUP, signal.SIGUSR1, signal.SIGINT, signal.SIGTERM):
+        signal.signal(number, signal.SIG_IGN)
+    os.set_inheritable(int(descriptor), False)
+    return socket.socket(fileno=int(descriptor)), copy, scratch
+
+
+def _die_with(parent: int) -> None:
+    """End this process when the server does, also in a command that never ends."""
+    with contextlib.suppress(ImportError, AttributeError, OSError):
+        import ctypes
+
+        # Only Linux has this. Unlike a thread, it works while a function in C holds the interpreter.
+        ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, ctypes.c_ulong(signal.SIGKILL))
+
+    def watch() -> None:
+        while os.getppid() == parent:
+            time.sleep(_ORPHAN_S)
+        os._exit(1)
+
+    threading.Thread(target=watch, daemon=True).start()
+
+
+class _Child:
+    def __init__(self, connection: socket.socket, copy: str, scratch: str) -> None:
+        self._connection, self._copy, self._scratch = connection, copy, scratch
+        self._data_dir = os.path.dirname(os.path.dirname(copy))
+        self._doing = ""
+        self._alive_at = 0.0
+        self._position = -1
+        # The user's code may import in threads of its own.
+        self._sending = threading.RLock()
+
+    def work(self) -> None:
+        job = msgspec.msgpack.decode(channel.receive(self._connection)[1], type=Job)
+        os.mkdir(self._scratch, 0o700)
+        self._position = os.open(os.path.join(self._scratch, channel.POSITION), os.O_WRONLY | os.O_CREAT, 0o600)
+        machine = self._import(job)
+        if job.order is not None:
+            self._begin("it read the snapshot")
+            (self._follow if job.is_directed else self._replay)(machine, job.order)
+        self._send(Kind.END)
+
+    def _import(self, job: Job) -> IStateMachine:
+        if job.installed is not None:
+            self._begin("it was imported")
+            return plugin_of(resolve(job.installed), job.installed.attribute).build({})
+        self._begin("it was checked")
+        manifest, files, shadow = self._unpack(job.code.fingerprint)
+        self._begin("it was imported")
+        shadow.has_stand_ins = job.order is not None and job.order.ignores_libraries
+        files.install()
+        shadow.install()
+        return self._make(manifest, job.code.fingerprint)
+
+    def _unpack(self, fingerprint: str) -> tuple[Manifest, OldFiles, Shadow]:
+        """Check that the copy's files have this fingerprint, and unpack them. None of their code has run yet."""
+        manifest, contents = archives.read(self._copy)
+        if manifest.machine is None:
+            raise ChildFailed(manifest.obstacle)
+        modules = manifest.modules(contents)
+        for expected, recipe in manifest.codes.items():
+            if (found := fingerprint_of(recipe, modules)) != expected:
+                raise ChildFailed(f"its files have been changed: their fingerprint is {found}, and not {expected}")
+            self._alive()
+        if fingerprint not in manifest.codes:
+            raise ChildFailed("it has been replaced by a copy of other code")
+        places = ProjectLayout(modules, os.getcwd(), self._data_dir)
+        files = OldFiles(self._scratch, self._data_dir, places, manifest.surroundings, self.give_up)
+        for path, key in ({path: path for path in manifest.data} | {each.path: each.name for each in modules}).items():
+            files.add(path, contents[key])
+            self._alive()
+        use_copy(manifest.codes.values(), modules)
+        return manifest, files, Shadow(modules, manifest.absent, files, self._alive, self.give_up)
+
+    def _make(self, manifest: Manifest, fingerprint: str) -> IStateMachine:
+        assert manifest.machine is not None
+        plugin = plugin_of(resolve(manifest.machine), manifest.machine.attribute)
+        precision, rounding, traps = manifest.decimals
+        context = decimal.getcontext()
+        context.prec, context.rounding = precision, rounding
+        context.traps.update({kind: kind.__name__ in traps for kind in context.traps})
+        machine: IStateMachine = plugin.build(manifest.options)
+        if fingerprint not in [code.fingerprint for code in codes_of(plugin, machine)]:
+            engines = " and ".join(" ".join(each) for each in manifest.codes[fingerprint].engines)
+            raise ChildFailed(
+                f"it has another fingerprint on this host now; it ran with {engines}, so install that again"
+                if engines
+                else "it has another fingerprint on this host now, because its imports lead to other modules"
+            )
+        if (files := files_of(machine)) is not None:
+            files.keep_in(self._data_dir)
+        return machine
+
+    def _replay(self, machine: Any, order: Replay) -> None:
+        sessions, chunks, runs = self._pieces(), self._pieces(), self._runs(self._pieces())
+        self._save(replay(machine, order, sessions, chunks, runs, self._alive))
+
+    def _follow(self, machine: Any, order: Replay) -> None:
+        state = first_state(machine, order, self._pieces(), self._pieces(), self._alive)
+        for kind, data in self._frames():
+            if kind is Kind.RUNS:
+                for run in self._runs([data]):
+                    state.apply(run)
+                    self._alive()
+            elif kind is Kind.DIGEST:
+                self._begin("it computed a digest")
+                self._send(Kind.DIGEST, msgspec.msgpack.encode(report_on(state, self._alive)))
+            else:
+                self._save(state)
+
+    def _save(self, state: State) -> None:
+        self._begin("it wrote the snapshot")
+        for chunk in state.sessions.chunks():
+            self._send(Kind.SESSIONS, chunk)
+        for chunk in _chunks_of(state.machine):
+            self._send(Kind.CHUNK, chunk)
+
+    def _pieces(self) -> Iterator[bytes]:
+        return (data for _, data in self._frames())
+
+    def _frames(self) -> Iterator[tuple[Kind, bytes]]:
+        while True:
+            self._send(Kind.NEXT)
+            kind, data = channel.receive(self._connection)
+            if kind is Kind.END:
+                return
+            yield kind, data
+
+    def _runs(self, pieces: Iterable[bytes]) -> Iterator[EntryRun]:
+        """Yield each entry alone, so that the server can name the one at which this process fails."""
+        for piece in pieces:
+            self._begin("it replayed the log")
+            for run in channel.decode_runs(piece):
+                for index, data in enumerate(run.commands, run.first_index):
+                    os.pwrite(self._position, index.to_bytes(8), 0)
+                    yield run.having(index, [data])
+            os.pwrite(self._position, bytes(8), 0)
+
+    def _begin(self, doing: str) -> None:
+        self._doing, self._alive_at = doing, 0.0
+        self._alive()
+
+    def _alive(self) -> None:
+        if time.monotonic() >= self._alive_at:
+            self._alive_at = time.monotonic() + _ALIVE_S
+            self._send(Kind.ALIVE, self._doing.encode())
+
+    def _send(self, kind: Kind, data: bytes = b"") -> None:
+        with self._sending:
+            channel.send(self._connection, kind, data)
+
+    def explain(self, error: BaseException) -> str:
+        """Return a sentence for an operator."""
+        if not isinstance(error, TxraftError):
+            return f"it raised {type(error).__name__} while {self._doing}: {error}"
+        cause = error.__cause__
+        return f"{error}: {cause}" if cause is not None and str(cause) not in str(error) else str(error)
+
+    def give_up(self, why: str, raised: str = "") -> NoReturn:
+        """Tell the server why, and exit. No `except` in the user's code can prevent that."""
+        why = " ".join(why.split())[:_MAX_REASON_CHARACTERS]
+        try:
+            self._send(Kind.FAILED, f"{raised} {why}".encode(errors="replace"))
+        finally:
+            os._exit(1)
+
+
+def _chunks_of(machine: Any) -> Iterable[bytes]:
+    chunks: Iterable[bytes]
+    if ISnapshotImage.providedBy(machine):
+        chunks = machine.image()
+    else:
+        chunks = machine.chunks() if IStreamedSnapshot.providedBy(machine) else machine.snapshot()
+    return chunks

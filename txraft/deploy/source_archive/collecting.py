@@ -1,0 +1,85 @@
+"""Gathers what another process needs to make this server's machine: the modules, and how to find the class in them."""
+
+from __future__ import annotations
+
+import decimal
+import os
+from typing import Any
+
+from txraft.config.keys import Config
+from txraft.deploy.source_archive.archives import FORMAT, Manifest
+from txraft.errors import CannotStart
+from txraft.interfaces import IComparedMachine, IStateMachine
+from txraft.typed.model.stores import fingerprinted
+from txraft.typed.plugin import TypedPlugin
+from txraft.typed.state_machine import TypedStateMachine
+from txraft.typed.versions.migration import lineage_of
+from txraft.user_code.dependencies import Source, gather
+from txraft.user_code.fingerprint import Code, code_of
+from txraft.user_code.layout import real_path
+from txraft.user_code.references import reference_to
+
+_sources: dict[object, Source] = {}
+
+
+def codes_of(plugin: object, machine: IStateMachine) -> list[Code]:
+    """Return the code of a machine, and that of each old class. Empty: it has no source or no digests."""
+    if isinstance(plugin, TypedPlugin) and isinstance(machine, TypedStateMachine):
+        return [code for _, code in _classes_of(plugin)]
+    code = code_of(type(machine)) if IComparedMachine.providedBy(machine) else None
+    return [code] if code else []
+
+
+def _classes_of(plugin: TypedPlugin) -> list[tuple[Any, Code]]:
+    classes = [plugin.machine, *(each.old for each in lineage_of(plugin.machine).migrations)]
+    return [(kind, code) for kind in classes if (code := fingerprinted(kind))]
+
+
+def complete_codes(plugin: object, machine: IStateMachine, config: Config) -> None:
+    """
+    Fill `Code.further` for a machine and its old classes. Call this before a node gets the machine.
+
+    :raises CannotStart: this process runs other code than the files have.
+    """
+    codes = codes_of(plugin, machine)
+    if codes and (why := _source_of(plugin, codes, config.machine_options, os.path.abspath(config.data_dir)).stale):
+        raise CannotStart(why)
+
+
+def _source_of(plugin: object, codes: list[Code], options: dict[str, str], data_dir: str = "") -> Source:
+    """Read the files once for each import of the class, since a deployment may replace them later."""
+    if isinstance(plugin, TypedPlugin):
+        if plugin.machine not in _sources:
+            _sources[plugin.machine] = gather(_classes_of(plugin), None, data_dir)
+        return _sources[plugin.machine]
+    key = type(plugin), codes[0].files, *sorted(options.items())
+    if key not in _sources:
+        _sources[key] = gather([(plugin, codes[0])], options, data_dir)
+    # What a plugin reads may depend on its options.
+    codes[0].further.clear()
+    codes[0].further.update(_sources[key].further[codes[0].fingerprint].hashes)
+    return _sources[key]
+
+
+def collect(plugin: object, codes: list[Code], options: dict[str, str]) -> tuple[Manifest, Source]:
+    """Return the manifest and the files of a copy."""
+    wanted = plugin.machine if isinstance(plugin, TypedPlugin) else plugin
+    reference, source = reference_to(wanted), _source_of(plugin, codes, options)
+    modules = sorted((source.modules | source.spare).items()) if reference else []
+    home, context = codes[0].files[0], decimal.getcontext()
+    manifest = Manifest(
+        format=FORMAT,
+        codes={code.fingerprint: code.recipe for code in codes},
+        machine=reference,
+        obstacle="" if reference else source.failure,
+        options=dict(sorted(options.items())),
+        decimals=(context.prec, context.rounding, sorted(kind.__name__ for kind, on in context.traps.items() if on)),
+        files={name: each.relative_path for name, each in modules},
+        home=(home.name, home.path),
+        absent=sorted(source.absent),
+        further={code.fingerprint: dict(code.further) for code in codes},
+        paths={name: real_path(each) for name, each in modules},
+        data={each.path: f"txraft.data/{at}/{os.path.basename(each.path)}" for at, each in enumerate(source.files)},
+        surroundings=source.surroundings,
+    )
+    return manifest, source

@@ -1,0 +1,151 @@
+"""
+Makes an import after the server's start use the source that the server has read at its start.
+
+A command may import a module long after the start, when a deployment has already replaced the file. Without this
+module, the server would then run code that its fingerprint doesn't cover.
+"""
+
+from __future__ import annotations
+
+import functools
+import importlib.util
+import io
+import linecache
+import os
+import pkgutil
+import sys
+import zipimport
+from collections.abc import Sequence
+from importlib.machinery import FileFinder, ModuleSpec, SourceFileLoader
+from types import ModuleType
+from typing import Any
+
+from twisted.application.service import Service
+
+from txraft.user_code.dependencies import Source
+from txraft.user_code.fingerprint import Module
+from txraft.user_code.libraries import directory_of
+from txraft.util import development
+
+
+class LateImports(Service):
+    """
+    A finder in `sys.meta_path`, while the server runs.
+
+    It serves each module's first import only. It stops serving when the program reloads the machine's module, or
+    imports it anew, as reloaders and tests do. Such a program wants the current files.
+    """
+
+    def __init__(self, source: Source) -> None:
+        self._source = source
+        self._root = next(iter(source.modules))
+        self._directories = {directory_of(each.spec) for each in source.modules.values()}
+        self._root_spec = self._spec_of_root()
+        self._waiting: dict[str, Module] = {}
+        self._shown: dict[str, str] = {}
+        self._hiding: list[Any] = []
+
+    def startService(self) -> None:
+        super().startService()
+        modules = (self._source.modules | self._source.spare).items()
+        self._waiting = {name: each for name, each in modules if name not in sys.modules and each.path.endswith(".py")}
+        # A developer edits the files while their old code serves.
+        for name, each in modules if development.is_on else ():
+            if name in sys.modules and each.path.endswith(".py"):
+                self.show(each)
+        # A new list, since another thread may be going through the old one.
+        sys.meta_path = [self, *sys.meta_path]
+
+    def stopService(self) -> None:
+        super().stopService()
+        sys.meta_path = [each for each in sys.meta_path if each is not self]
+        for name in [*self._shown]:
+            self._show_file(name)
+        while self._hiding:
+            vars(self._hiding.pop()).pop("find_spec", None)
+
+    def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
+        """See `importlib.abc.MetaPathFinder`."""
+        self._show_file(name)
+        module = self._waiting.get(name)
+        if (module is None and name not in self._source.absent) or target is not None:
+            return None
+        if self._spec_of_root() is not self._root_spec:
+            return None
+        if module is None:
+            self._hide_new_files(path or sys.path)
+            return None
+        if name in self._source.spare and _is_unchanged(module):
+            # It may be no part of the machine, so it keeps its bytecode and the program's import hooks.
+            return None
+        return importlib.util.spec_from_file_location(name, module.path, loader=_Loader(module, self))
+
+    def _hide_new_files(self, places: Sequence[str]) -> None:
+        """
+        Keep an optional module missing, although a deployment has put it beside the user's others.
+
+        Only the finder of a directory can say so. This one could only raise, which `find_spec("extra")` mustn't do.
+        """
+        for place in places:
+            finder: Any = pkgutil.get_importer(place or os.getcwd()) if isinstance(place, str) else None
+            if isinstance(finder, FileFinder | zipimport.zipimporter) and "find_spec" not in vars(finder):
+                vars(finder)["find_spec"] = functools.partial(self._find_old, finder.find_spec)
+                self._hiding.append(finder)
+
+    def _find_old(self, find: Any, name: str, target: ModuleType | None = None) -> Any:
+        spec = find(name, target)
+        if spec is None or name not in self._source.absent or self._spec_of_root() is not self._root_spec:
+            return spec
+        is_new = spec.has_location and directory_of(spec) in self._directories and name not in sys.modules
+        return None if is_new else spec
+
+    def _spec_of_root(self) -> object:
+        return getattr(sys.modules.get(self._root), "__spec__", None)
+
+    def show(self, module: Module) -> None:
+        """Let tracebacks show the lines that really run. With None as the mtime, `linecache` never rereads the file."""
+        lines = io.StringIO(importlib.util.decode_source(module.data)).readlines()
+        linecache.cache[module.path] = len(module.data), None, lines, module.path
+        self._shown[module.name] = module.path
+
+    def _show_file(self, name: str) -> None:
+        if (path := self._shown.pop(name, None)) is not None:
+            linecache.cache.pop(path, None)
+
+    def imported(self, module: Module) -> None:
+        """Leave further imports of a module to Python."""
+        self._waiting.pop(module.name, None)
+
+
+def _is_unchanged(module: Module) -> bool:
+    try:
+        with open(module.path, "rb") as file:
+            return file.read() == module.data
+    except OSError:
+        return False
+
+
+class _Loader(SourceFileLoader):
+    def __init__(self, module: Module, finder: LateImports) -> None:
+        super().__init__(module.name, module.path)
+        self._module, self._finder = module, finder
+        place = os.path.dirname(module.path)
+        importer = pkgutil.get_importer(os.path.dirname(place) if module.is_package else place)
+        # The data files of a zipped package are in its archive.
+        self._files: Any = importer if isinstance(importer, zipimport.zipimporter) else super()
+
+    def path_stats(self, path: str) -> Any:
+        # This error keeps Python from reading a .pyc, which may belong to the new file. It also keeps Python from
+        # writing a .pyc that would be mistaken for the new file's.
+        raise OSError
+
+    def get_data(self, path: str) -> bytes:
+        return self._module.data if os.fspath(path) == self.path else bytes(self._files.get_data(path))
+
+    def get_resource_reader(self, name: str | None = None) -> Any:
+        return self._files.get_resource_reader(name or self.name)
+
+    def exec_module(self, module: ModuleType) -> None:
+        self._finder.show(self._module)
+        super().exec_module(module)
+        self._finder.imported(self._module)

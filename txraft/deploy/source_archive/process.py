@@ -1,0 +1,179 @@
+"""
+The server's side of a child that runs a copy.
+
+Each child has a thread, which starts it and does all the waiting. So this module needs no handler of SIGCHLD, which the
+reactor of an embedded server lacks.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import shutil
+import signal
+import socket
+import subprocess
+import threading
+from collections.abc import Iterator
+from typing import Any
+
+import msgspec
+from twisted.internet.defer import Deferred
+
+from txraft.deploy.replay_job import FailedAtEntry
+from txraft.deploy.source_archive import channel
+from txraft.deploy.source_archive.channel import Kind
+from txraft.errors import ChildFailed, MachineError
+from txraft.storage.writer import WriterThread
+from txraft.user_code.import_trace import python
+
+STARTING_S = 30.0
+"""How long Python may take to start and to import txraft. It can't report meanwhile."""
+
+_EXIT_S = 1.0
+_PROGRAM = "import sys; sys.path[:] = sys.argv[5:]; from {} import main; main()"
+
+
+class Process:
+    """A `Child` for the reactor. Call `start`, and always `close`. The other Deferreds fail with `ChildFailed`."""
+
+    def __init__(self, reactor: Any, child: Child) -> None:
+        self._thread, self._child = WriterThread(reactor, "txraft-kept-source"), child
+
+    def start(self, job: msgspec.Struct) -> Deferred[None]:
+        """Start the child, and give it its job."""
+        return self._thread.run(self._child.start, job)
+
+    def send(self, kind: Kind, data: bytes | None) -> Deferred[None]:
+        """Answer `NEXT`. None: that was all of this kind."""
+        return self._thread.run(self._child.send, kind, data)
+
+    def send_next(self, kind: Kind, pieces: Iterator[bytes]) -> Deferred[None]:
+        """Like `send`, but take the next of `pieces` in the thread."""
+        return self._thread.run(lambda: self._child.send(kind, next(pieces, None)))
+
+    def receive(self) -> Deferred[tuple[Kind, bytes]]:
+        """Fire with the next frame that is more than a sign of life."""
+        return self._thread.run(self._child.receive)
+
+    def close(self) -> Deferred[None]:
+        """Kill the child, and fire when it and its files are gone. Never fails."""
+        self._child.interrupt()
+        self._thread.run(self._child.close).addErrback(lambda _: None)
+        return self._thread.stop()
+
+
+class Child:
+    """
+    One child. Its methods block, and do what those of `Process` do.
+
+    :param copy: the path of the copy; empty if it needs none.
+    :param scratch: a directory that the child creates, and that `close` deletes.
+    :param search_path: the child's `sys.path`.
+    :param silence_s: how long the child may show no progress. None: for ever.
+    :param program: the module whose `main` it runs.
+    """
+
+    def __init__(
+        self,
+        copy: str,
+        scratch: str,
+        search_path: list[str],
+        silence_s: float | None,
+        program: str = f"{__package__}.child",
+    ) -> None:
+        self._copy, self._search_path, self._silence_s = copy, search_path, silence_s
+        self._scratch, self._program = scratch, _PROGRAM.format(program)
+        self._socket: socket.socket | None = None
+        self._child: subprocess.Popen[bytes] | None = None
+        self._doing = "Python was starting"
+        self._is_closed = False
+        self._closing = threading.Lock()
+
+    def interrupt(self) -> None:
+        """Let the other methods fail. Any thread may call this."""
+        with self._closing:
+            self._is_closed = True
+            if self._socket is not None:
+                # This ends the thread's wait.
+                with contextlib.suppress(OSError):
+                    self._socket.shutdown(socket.SHUT_RDWR)
+
+    def start(self, job: msgspec.Struct) -> None:
+        try:
+            with self._closing:
+                if self._is_closed:
+                    return
+                self._socket, other = socket.socketpair()
+            with other:
+                other.setblocking(True)
+                arguments = [str(other.fileno()), str(os.getpid()), self._copy, self._scratch, *self._search_path]
+                self._child = subprocess.Popen(
+                    [*python(), "-c", self._program, *arguments],
+                    stdin=subprocess.DEVNULL,
+                    stdout=subprocess.DEVNULL,
+                    stderr=subprocess.PIPE,
+                    pass_fds=[other.fileno()],
+                    start_new_session=True,
+                )
+        except OSError as error:
+            raise ChildFailed(f"Python can't be started: {error}") from None
+        self._socket.settimeout(self._silence_s and max(STARTING_S, self._silence_s))
+        self.send(Kind.JOB, msgspec.msgpack.encode(job))
+
+    def send(self, kind: Kind, data: bytes | None) -> None:
+        with self._talking() as connection:
+            channel.send(connection, Kind.END if data is None else kind, data or b"")
+
+    def receive(self) -> tuple[Kind, bytes]:
+        with self._talking() as connection:
+            while (frame := channel.receive(connection))[0] is Kind.ALIVE:
+                self._doing = frame[1].decode()
+                connection.settimeout(self._silence_s)
+        if frame[0] is Kind.FAILED:
+            raised, _, why = frame[1].decode().partition(" ")
+            raise self._failure(why, raised) if raised == MachineError.__name__ else ChildFailed(why, raised)
+        return frame
+
+    @contextlib.contextmanager
+    def _talking(self) -> Iterator[socket.socket]:
+        assert self._socket is not None, "`start` comes first"
+        try:
+            yield self._socket
+        except TimeoutError:
+            raise self._failure(
+                f"it showed no progress for {self._socket.gettimeout():g} s while {self._doing}; if that is slow and "
+                "not endless, raise snapshot_child_timeout"
+            ) from None
+        except (OSError, ValueError):
+            raise (ChildFailed("it was cancelled") if self._is_closed else self._failure(self._why_gone())) from None
+
+    def _failure(self, why: str, raised: str = "") -> ChildFailed:
+        """Return the error for a failure that the entry in `channel.POSITION` may have caused."""
+        with contextlib.suppress(OSError), open(os.path.join(self._scratch, channel.POSITION), "rb") as file:
+            if index := int.from_bytes(file.read(8)):
+                return FailedAtEntry(why, raised, index)
+        return ChildFailed(why, raised)
+
+    def _why_gone(self) -> str:
+        assert self._child is not None and self._child.stderr is not None
+        try:
+            status = self._child.wait(_EXIT_S)
+        except subprocess.TimeoutExpired:
+            return f"its process has closed its connection while {self._doing}"
+        if status < 0:
+            hint = ", perhaps for lack of memory" if -status == signal.SIGKILL else ""
+            return f"its process was ended by signal {-status} while {self._doing}{hint}"
+        os.set_blocking(self._child.stderr.fileno(), False)
+        said = (self._child.stderr.read() or b"").decode(errors="replace").strip().splitlines()
+        return ": ".join([f"its process ended with exit status {status} while {self._doing}", *said[-1:]])
+
+    def close(self) -> None:
+        if self._socket is not None:
+            self._socket.close()
+        if self._child is not None:
+            # Leaving the block waits for the child, and closes the pipe.
+            with self._child, contextlib.suppress(OSError):
+                if self._child.poll() is None:
+                    os.killpg(self._child.pid, signal.SIGKILL)
+        shutil.rmtree(self._scratch, ignore_errors=True)

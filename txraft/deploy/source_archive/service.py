@@ -1,0 +1,280 @@
+"""
+The node's `ISourceArchive`: stores a copy of the running code, lists the earlier copies, and runs them in children.
+"""
+
+from __future__ import annotations
+
+import math
+import os
+import secrets
+from collections.abc import Awaitable, Callable, Collection, Sequence
+from typing import Any, TypeVar
+
+from twisted.application.service import MultiService, Service
+from twisted.internet.defer import Deferred, DeferredList
+from twisted.logger import Logger
+from zope.interface import implementer
+
+from txraft import reason_codes
+from txraft.admin.operations.entries import call_in
+from txraft.config.keys import Config
+from txraft.core.log import EntryRun
+from txraft.deploy.replay_job import FailedAtEntry, ISourceArchive, OtherExceptions, OtherResults, Replay
+from txraft.deploy.source_archive import archives, channel
+from txraft.deploy.source_archive.archives import Copy, Folder, Sources
+from txraft.deploy.source_archive.channel import Job, Kind
+from txraft.deploy.source_archive.collecting import codes_of, collect
+from txraft.deploy.source_archive.late_imports import LateImports
+from txraft.deploy.source_archive.process import Child, Process
+from txraft.errors import ChildFailed, StorageError
+from txraft.interfaces import IStateMachine
+from txraft.node import RaftNode
+from txraft.node.reason import Reason
+from txraft.seams import ISnapshotReader, ISnapshotStore, ISnapshotWriter, Snapshot
+from txraft.server.plan import Plan
+from txraft.sessions.comparisons import Activate
+from txraft.storage.files import FileSystem, Syncs
+from txraft.storage.history import History
+from txraft.storage.writer import WriterThread
+from txraft.user_code.import_trace import search_path
+from txraft.util.clock import Periodic
+
+R = TypeVar("R")
+
+CHECK_S = 5.0
+"""How often to check for deleted copies, and to retry storing the copy of the running code."""
+
+_log = Logger("txraft.server.kept_source.service")
+
+
+def around_node(
+    plan: Plan, machine: IStateMachine, node: RaftNode, reactor: Any, history: History
+) -> tuple[list[Service], ...]:
+    """Set `node.kept_code` if the machine has source. Return the services to start before the node, and after it."""
+    if not (codes := codes_of(plan.plugin, machine)):
+        return [], []
+    manifest, source = collect(plan.plugin, codes, plan.config.machine_options)
+    data = archives.pack(manifest, (source.modules | source.spare).values(), source.files)
+    kept = SourceArchive(reactor, plan.config, data, manifest.sources, lambda: node.failure is None)
+    kept.retire = lambda path: history.keep_copy(path, node.snapshots.newest_index)
+    node.kept_code = kept
+    warnings = [Reason(reason_codes.COPY_INCOMPLETE, f"{each}.", grace_s=math.inf) for each in source.warnings]
+    if source.failure:
+        sentence = (
+            f"The copy of this code can't run: {source.failure}. Until a fresh Python can import the state machine, a "
+            "crash followed by a change of the code may need the old files; see docs/deploy.md."
+        )
+        private = source.failure if manifest.machine else ""
+        warnings.append(Reason(reason_codes.COPY_CANNOT_RUN, sentence, grace_s=math.inf, private=private))
+    kept.warnings = warnings
+    node.checks.append(lambda: warnings)
+    return [LateImports(source)], [kept]
+
+
+@implementer(ISourceArchive)
+class SourceArchive(MultiService):
+    """
+    See `ISourceArchive`. It starts after the node, which locks the data directory, and in the same turn of the reactor.
+
+    :param data: this start's copy, which has these `sources`.
+    :param may_write: returns False if the node has failed, and may have given up its lock.
+    :ivar warnings: about this start's copy, for the log.
+    :ivar retire: gets the path of a copy that no start needs, in a thread. Returns whether it has moved the file away.
+    """
+
+    def __init__(
+        self, reactor: Any, config: Config, data: bytes, sources: Sources, may_write: Callable[[], bool]
+    ) -> None:
+        super().__init__()
+        self.warnings: list[Reason] = []
+        self.retire: Callable[[str], bool] = lambda path: False
+        self._reactor, self._data, self._sources, self._may_write = reactor, data, sources, may_write
+        self._folder = Folder(config.data_dir, Syncs(FileSystem(), config.fsync))
+        self._silence_s = config.snapshot_child_timeout / 1000
+        # twistd may change the directory later.
+        self._search_path = search_path()
+        self._disk = WriterThread(reactor, "txraft-kept-source")
+        self._copies: list[Copy] | None = None
+        self._own: Copy | None = None
+        self._is_busy = False
+        self._jobs: set[Deferred[Any]] = set()
+        self._closing: set[Deferred[None]] = set()
+        Periodic(reactor, CHECK_S, self._check).setServiceParent(self)
+
+    # -- the files
+
+    def startService(self) -> None:
+        """Store this start's copy, and block until it is durable."""
+        known = self._known()
+        if self._may_write():
+            for each in self.warnings:
+                _log.warn("{sentence}", sentence=each.sentence)
+            self._folder.tidy()
+            try:
+                self._stored(self._folder.store(self._data, self._sources, known))
+            except StorageError as error:
+                _log.warn(
+                    "the copy of this code can't be stored: {error}. Until it can, a crash followed by a change of "
+                    "the code may need the old files",
+                    error=str(error),
+                )
+        super().startService()
+
+    def stopService(self) -> Deferred[Any]:
+        """End all children, and wait for them."""
+        super().stopService()
+        for job in [*self._jobs]:
+            job.cancel()
+        return DeferredList([*self._closing, self._disk.stop()])
+
+    def _known(self) -> list[Copy]:
+        """Return the copies, newest first. The first call reads them; the node may ask during its own start."""
+        if self._copies is None:
+            self._copies, problems = self._folder.load()
+            for problem in problems:
+                _log.warn("a copy of earlier code is ignored: {problem}. You can delete it", problem=problem)
+        return self._copies
+
+    def _stored(self, found: list[Copy]) -> None:
+        self._copies, self._own = found, found[0]
+
+    def _check(self) -> None:
+        if not self._is_busy and self._may_write():
+            self._is_busy = True
+            self._disk.run(self._restore, self._known(), self._own).addCallback(self._checked)
+
+    def _restore(self, known: list[Copy], own: Copy | None) -> tuple[list[Copy], Copy | None]:
+        """
+        Return the copies that still exist, and the copy of the running code. Write that one again if it is missing.
+        """
+        present = [copy for copy in known if os.path.exists(copy.path)]
+        if own in present:
+            return present, own
+        try:
+            present = self._folder.store(self._data, self._sources, present)
+        except StorageError:
+            return present, None
+        return present, present[0]
+
+    def _checked(self, found: tuple[list[Copy], Copy | None]) -> None:
+        if found[1] is not None and found[1] is not self._own:
+            _log.info("the copy of this code was missing, and is now in {path}", path=self._folder.path)
+        self._is_busy, (self._copies, self._own) = False, found
+
+    def has(self, code: Activate) -> bool:
+        """See `ISourceArchive`."""
+        return any(copy.has(code) for copy in self._known())
+
+    def keep_only(self, codes: Collection[Activate]) -> None:
+        """See `ISourceArchive`. Of several copies with a code, the oldest and the newest stay."""
+        if not self.running or not self._may_write():
+            return
+        if doomed := [copy for copy in archives.superfluous(self._known(), codes) if copy != self._own]:
+            self._forget(doomed)
+            # Forget them again after the deletion, since a check that is under way may still report them.
+            self._disk.run(self._remove, doomed).addCallback(lambda _: self._forget(doomed))
+
+    def _remove(self, doomed: list[Copy]) -> None:
+        self._folder.delete(copy.path for copy in doomed if not self.retire(copy.path))
+
+    def _forget(self, doomed: list[Copy]) -> None:
+        self._copies = [copy for copy in self._known() if copy not in doomed]
+
+    # -- the children
+
+    def probe(self, code: Activate) -> Deferred[None]:
+        """See `ISourceArchive`."""
+
+        async def wait(process: Process) -> None:
+            await process.receive()
+
+        return self._begin(Job(code, None), wait)
+
+    def replay(self, order: Replay, runs: Sequence[EntryRun], store: ISnapshotStore) -> Deferred[Snapshot]:
+        """See `ISourceArchive`."""
+        return self._begin(Job(order.code, order), lambda process: _replay(process, order, runs, store), runs)
+
+    def _begin(self, job: Job, talk: Callable[[Process], Awaitable[R]], runs: Sequence[EntryRun] = ()) -> Deferred[R]:
+        def ended(result: Any) -> Any:
+            self._jobs.discard(done)
+            return result
+
+        done = Deferred.fromCoroutine(self._with_each_copy(job, talk, runs))
+        self._jobs.add(done)
+        return done.addBoth(ended)
+
+    async def _with_each_copy(self, job: Job, talk: Callable[[Process], Awaitable[R]], runs: Sequence[EntryRun]) -> R:
+        """Return the result with the first copy that works. :raises ChildFailed: why the newest one has failed."""
+        failures: list[ChildFailed] = []
+        fingerprint = job.code.fingerprint
+        for copy in [copy for copy in self._known() if copy.has(job.code)]:
+            scratch = os.path.join(self._folder.path, f"{archives.SCRATCH}{secrets.token_hex(8)}")
+            process = Process(self._reactor, Child(copy.path, scratch, self._search_path, self._silence_s))
+            try:
+                await process.start(job)
+                return await talk(process)
+            except FailedAtEntry as error:
+                why = f"the copy of code {fingerprint} fails at {_entry_in(runs, error.index)}: {error}"
+                failures.append(FailedAtEntry(why, error.raised, error.index))
+            except ChildFailed as error:
+                verb = "differs" if error.raised in (OtherExceptions.__name__, OtherResults.__name__) else "can't run"
+                failures.append(ChildFailed(f"the copy of code {fingerprint} {verb}: {error}", error.raised))
+            finally:
+                self._close(process)
+        raise failures[0] if failures else ChildFailed(f"{self._folder.path} has no copy of code {fingerprint}")
+
+    def _close(self, process: Process) -> None:
+        self._closing.add(closed := process.close())
+        closed.addCallback(lambda _: self._closing.discard(closed))
+
+
+def _entry_in(runs: Sequence[EntryRun], index: int) -> str:
+    """Return a text such as `entry 17, deposit("ann", 20)`."""
+    run = next(run for run in runs if index <= run.last_index)
+    call = call_in(run.kind, run.commands[index - run.first_index])
+    return f"entry {index}, {call}" if call else f"entry {index}"
+
+
+async def _replay(process: Process, order: Replay, runs: Sequence[EntryRun], store: ISnapshotStore) -> Snapshot:
+    if order.snapshot is not None:
+        reader = await _opened(store, order.snapshot)
+        try:
+            await _send_snapshot(process, reader)
+        finally:
+            reader.close()
+    pieces = channel.encode_runs(runs)
+    while (frame := await process.receive())[0] is Kind.NEXT:
+        await process.send_next(Kind.RUNS, pieces)
+    writer: ISnapshotWriter = store.begin(order.meta)
+    try:
+        while frame[0] is not Kind.END:
+            await (writer.write_sessions if frame[0] is Kind.SESSIONS else writer.write)(frame[1])
+            frame = await process.receive()
+        return await writer.commit()
+    except Exception:  # This includes `CancelledError`.
+        writer.abort()
+        raise
+
+
+def _opened(store: ISnapshotStore, snapshot: Snapshot) -> Deferred[ISnapshotReader]:
+    """Do `store.open`. If that is cancelled, close the reader when it comes."""
+    opened: Deferred[ISnapshotReader] = Deferred()
+    store.open(snapshot).addCallbacks(
+        lambda reader: reader.close() if opened.called else opened.callback(reader), opened.errback
+    )
+    return opened
+
+
+async def _send_snapshot(process: Process, reader: ISnapshotReader) -> None:
+    async def answer(kind: Kind, data: bytes | None) -> None:
+        await process.receive()
+        await process.send(kind, data)
+
+    chunk = await reader.next_chunk()
+    while (coming := reader.next_sessions()) is not None:
+        await answer(Kind.SESSIONS, await coming)
+    await answer(Kind.SESSIONS, None)
+    while chunk is not None:
+        await answer(Kind.CHUNK, chunk)
+        chunk = await reader.next_chunk()
+    await answer(Kind.CHUNK, None)

@@ -1,0 +1,162 @@
+"""
+Makes a child import the user's modules from a copy. Python, txraft and libraries come from the installed files.
+
+A command that can't find a module would only raise an exception. An exception is a result like any other, so the state
+would differ. So the child gives up at once if the code asks for a module that the copy lacks.
+"""
+
+from __future__ import annotations
+
+import functools
+import importlib.util
+import opcode
+import os
+import sys
+from collections.abc import Callable, Collection, Sequence
+from importlib.machinery import FileFinder, ModuleSpec, SourceFileLoader
+from types import ModuleType
+from typing import Any, NoReturn
+
+from txraft.deploy.source_archive.old_files import OldFiles
+from txraft.user_code.fingerprint import Module, is_users
+from txraft.user_code.layout import find_with_others, is_asked_by
+from txraft.user_code.libraries import directory_of, namespace
+
+_NOT_FOUND = ModuleNotFoundError.__name__
+_OPERATORS = "add sub mul matmul truediv floordiv mod divmod pow lshift rshift and or xor"
+_USES = (
+    "getattribute setattr call bool eq ne lt le gt ge hash repr str bytes format len iter next contains getitem "
+    "setitem delitem int float index round neg pos abs invert enter exit fspath instancecheck subclasscheck"
+)
+
+
+class Shadow:
+    """
+    The first finder in `sys.meta_path`.
+
+    :param modules: the copy's, with their paths in `files`. The first one has the machine.
+    :param alive: called at each import.
+    :param give_up: ends the process, with a reason and the name of an exception.
+    :ivar has_stand_ins: whether the code may import a missing library, as long as it doesn't use it.
+    """
+
+    def __init__(
+        self,
+        modules: Sequence[Module],
+        absent: Collection[str],
+        files: OldFiles,
+        alive: Callable[[], None],
+        give_up: Callable[[str, str], NoReturn],
+    ) -> None:
+        self.has_stand_ins = False
+        self._modules, self._home = {each.name: each for each in modules}, modules[0].spec
+        self._absent, self._files, self._alive, self._give_up = frozenset(absent), files, alive, give_up
+        self._is_judging = False
+        self._packages: dict[str, dict[str, None]] = {}
+        for each in modules:
+            name, place = f"{each.name}." if each.is_package else each.name, each.path
+            while name := name.rpartition(".")[0]:
+                place = os.path.dirname(place)
+                self._packages.setdefault(name, {})[place] = None
+
+    def install(self) -> None:
+        """Install the finder, for the rest of the process's life."""
+        # A .pth file or sitecustomize may have imported the installed versions of these modules.
+        for name in self._modules:
+            sys.modules.pop(name, None)
+        for name in self._absent:
+            if name.rpartition(".")[0] in self._packages or "." not in name:
+                # An optional import must fail, as it did when the copy was made.
+                sys.modules.setdefault(name, None)  # type: ignore[arg-type]
+        sys.meta_path.insert(0, self)
+        # Let Python's own finders see the old files, too. `pkgutil` asks them.
+        vars(sys.modules["importlib._bootstrap_external"])["_os"] = _Posix()
+        sys.path_importer_cache.clear()
+        for place in (place for name in self._modules for place in self._packages.get(name, ())):
+            # Python would choose a finder that reads the zip file of today.
+            sys.path_importer_cache[place] = FileFinder(place, (SourceFileLoader, [".py"]))
+
+    def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
+        """See `importlib.abc.MetaPathFinder`."""
+        self._alive()
+        if name in self._modules:
+            place = self._modules[name].path
+            is_python = place.endswith((".py", ".pyc"))
+            return importlib.util.spec_from_file_location(name, place if is_python else self._files.private(place))
+        if self._is_judging:
+            return None
+        spec: ModuleSpec | None = find_with_others(self, name, path, target)
+        is_module = spec is not None and (spec.origin is not None or spec.submodule_search_locations is None)
+        if spec is not None and is_module and not self._is_users(spec):
+            return spec
+        if name in self._packages:
+            # Libraries may have further portions of a namespace package.
+            portions = spec.submodule_search_locations if spec is not None and not is_module else None
+            return namespace(name, _NamespacePath({**self._packages[name], **dict.fromkeys(portions or ())}))
+        if is_module:
+            self._lacks(name)
+        return spec or self._missing(name)
+
+    def _missing(self, name: str) -> ModuleSpec | None:
+        """Return a stand-in, or None if the old code hasn't found the module either."""
+        package, _, last = name.rpartition(".")
+        if name in self._absent or not (package in self._modules or is_asked_by(self._modules)):
+            return None
+        if package in self._modules:
+            paths = [f"{place}/{last}{suffix}" for place in self._packages.get(package, ()) for suffix in ("", ".py")]
+            return None if all(self._files.was_there(each, each) is False for each in paths) else self._lacks(name)
+        if not self.has_stand_ins:
+            self._lacks(name, _NOT_FOUND)
+        loader: Any = _StandIn(functools.partial(self._give_up, f"it uses {name}, which isn't installed", _NOT_FOUND))
+        return ModuleSpec(name, loader, is_package=True)
+
+    def _is_users(self, spec: ModuleSpec) -> bool:
+        # `is_users` may import modules itself. The flag keeps `find_spec` from recursing.
+        self._is_judging = True
+        try:
+            # Python has modules that `sys.stdlib_module_names` lacks, such as its build's settings.
+            return is_users(spec, self._home) and directory_of(spec) != os.path.dirname(os.__file__)
+        finally:
+            self._is_judging = False
+
+    def _lacks(self, name: str, raised: str = "") -> NoReturn:
+        self._give_up(
+            f"it imports {name}, which the copy lacks. A copy has your packages and the modules that the class "
+            "imports, and libraries must still be installed",
+            raised,
+        )
+
+
+class _Posix:
+    """The module `posix`, with the functions of the overlay."""
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(os if name in ("stat", "listdir") else sys.modules["posix"], name)
+
+
+class _NamespacePath(list[str]):
+    def __repr__(self) -> str:
+        # `importlib.resources` knows a namespace package by this word.
+        return f"_NamespacePath({super().__repr__()})"
+
+
+class _StandIn:
+    """The loader of a missing library. An import statement gets any name from it, but each use ends the process."""
+
+    def __init__(self, give_up: Callable[[], NoReturn]) -> None:
+        self._give_up = give_up
+        names = [*_USES.split(), *(side + each for each in _OPERATORS.split() for side in ("", "r"))]
+        self._unusable = type("Unusable", (), {f"__{each}__": lambda *_, **__: give_up() for each in names})()
+
+    def create_module(self, spec: ModuleSpec) -> None:
+        return None
+
+    def exec_module(self, module: ModuleType) -> None:
+        vars(module)["__getattr__"] = self._attribute
+
+    def _attribute(self, name: str) -> object:
+        frame = sys._getframe(1)
+        if name.startswith("__") and name not in ("__all__", "__version__"):
+            raise AttributeError(name)
+        is_import = opcode.opname[frame.f_code.co_code[frame.f_lasti]] == "IMPORT_FROM"
+        return self._unusable if is_import or frame.f_code.co_name == "_handle_fromlist" else self._give_up()

@@ -1,0 +1,92 @@
+"""
+What a server with a user's state machine does at a clean stop, so that changed code has nothing to replay.
+
+Before the server transfers the leadership, another server must be able to take over (`Deployments.hand_over`). After
+its last answer to a client, the server records how far it has served, applies the entries that it has, and takes a
+snapshot. If these steps fail or are cut short, the stop counts as a crash.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from twisted.internet.defer import Deferred
+from twisted.internet.task import deferLater
+from twisted.logger import Logger
+
+from txraft.deploy.deployments import Deployments
+from txraft.errors import Refusal, StorageError
+from txraft.node.local_server import LocalServer
+from txraft.node.snapshots.keeper import SnapshotKeeper
+from txraft.node.state import State
+from txraft.seams import ILogStore
+
+HAND_OVER_S = 15.0
+"""How long the last server with the active code waits for a successor. Supervisors allow 30 s for the whole stop."""
+
+_log = Logger("txraft.node.deployments.stopping")
+
+
+class Stopping:
+    """The steps of one server's stop. None of them fails."""
+
+    def __init__(
+        self, server: LocalServer, state: State, store: ILogStore, snapshots: SnapshotKeeper, deployments: Deployments
+    ) -> None:
+        self._server, self._state, self._store = server, state, store
+        self._snapshots, self._deployments = snapshots, deployments
+        self._has_noted = False
+
+    def hand_over(self) -> Deferred[None]:
+        """Fire when the leadership may go to another server."""
+        return Deferred.fromCoroutine(self._until(self._deployments.hand_over, HAND_OVER_S))
+
+    def save_state(self) -> Deferred[None]:
+        """Take the last snapshot. Call this when no client can get a result any more."""
+        return Deferred.fromCoroutine(self._save_state())
+
+    def note_served(self) -> Deferred[None]:
+        """Store how far this server has served. Only the first call does so. A failing server calls this, too."""
+        return Deferred.fromCoroutine(self._note_served())
+
+    async def _note_served(self) -> None:
+        if self._has_noted or not self._deployments.is_enabled:
+            return
+        self._has_noted = True
+        try:
+            await self._store.note_served(self._deployments.served_index)
+        except StorageError as error:
+            _log.warn("cannot note that this server has stopped in order: {why}", why=error)
+
+    async def _save_state(self) -> None:
+        raft, state, settings = self._server.live, self._state, self._server.settings
+        if raft is None or state.code is None or not raft.is_restored:
+            return
+        self._deployments.is_leaving = True
+        await self.note_served()
+        if len(raft.membership.members) > 1:
+            # If all servers stop at once, a heartbeat must still tell each of them what is committed.
+            await self._until(lambda: False, 2 * settings.heartbeat_rate / 1000)
+        last_index = raft.log.last_index
+        await self._until(
+            lambda: raft.applied_index >= last_index or not state.is_trusted, raft.liveness.longest_timeout_s()
+        )
+        # Try twice: the first call may join a snapshot that had begun earlier, and lacks the last entries.
+        for _ in range(2):
+            changed_index = state.changed_index
+            if state.unconfirmed_index or self._server.is_quarantined or changed_index <= self._snapshots.newest_index:
+                return
+            try:
+                if (await self._snapshots.take()).meta.last_index >= changed_index:
+                    return
+            except Exception as error:
+                # The machine may raise anything.
+                if not isinstance(error, Refusal) or self._server.live is not None:
+                    _log.error("stopping without a snapshot, so the next start replays the log: {why}", why=error)
+                return
+
+    async def _until(self, is_done: Callable[[], bool], limit_s: float) -> None:
+        clock = self._server.clock
+        deadline = clock.seconds() + limit_s
+        while self._server.live is not None and clock.seconds() < deadline and not is_done():
+            await deferLater(clock, self._server.settings.tick_s)

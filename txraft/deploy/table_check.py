@@ -1,0 +1,52 @@
+"""
+Stops a server whose class doesn't fit the SQL tables.
+
+Its start can't tell, since a script after its snapshot may make them fit. So it stops when no such script can come.
+"""
+
+from __future__ import annotations
+
+from txraft.core.follower import Follower
+from txraft.core.log import EntryKind
+from txraft.core.raft import Raft
+from txraft.deploy.rules import Facts, Step, next_step
+from txraft.errors import WrongVersion
+from txraft.node.state import State
+
+LEADERLESS_S = 5.0
+"""How long to wait for a leader that may have a script. The other servers may have stopped for the same class."""
+
+
+class TableCheck:
+    """The check on one server. Its methods raise `WrongVersion`."""
+
+    def __init__(self, state: State) -> None:
+        self._state, self._extras = state, state.extras
+        self._leaderless_s = 0.0
+
+    def require_fit(self, raft: Raft, facts: Facts) -> None:
+        """Call this before the server takes a step of a deployment, or begins to serve."""
+        if not (self._extras.table_refusal and facts.is_current and _has_caught_up(raft)):
+            return
+        # New code makes other rows of old calls, at which a script may fail. The confirmed state will tell.
+        is_unsure = self._state.unconfirmed and self._extras.has_failed_script
+        if not is_unsure or next_step(facts) is not Step.NOTHING:
+            raise WrongVersion(self._extras.table_refusal)
+
+    def tick(self, raft: Raft, tick_s: float) -> None:
+        """Give up without a leader, unless this server's own log has a script to come."""
+        is_waiting = self._extras.table_refusal and raft.leader_id is None and raft.is_restored
+        self._leaderless_s = self._leaderless_s + tick_s if is_waiting else 0.0
+        if self._leaderless_s > max(LEADERLESS_S, 4 * raft.liveness.longest_timeout_s()):
+            self._leaderless_s = 0.0
+            runs = raft.log.runs(raft.applied_index + 1, raft.log.last_index + 1)
+            entries = (entry for run in runs if run.kind is EntryKind.COMMAND for entry in run.commands)
+            if not any(map(self._extras.changes_tables, entries)):
+                raise WrongVersion(
+                    f"{self._extras.table_refusal}. If this server has missed that script, start the others first"
+                )
+
+
+def _has_caught_up(raft: Raft) -> bool:
+    """Return whether a server that is current has applied all that its leader has committed."""
+    return not isinstance(raft.role, Follower) or 0 < raft.role.leader_commit <= raft.applied_index

@@ -1,0 +1,277 @@
+"""What a server tells operators about changed code. `txraft.deploy.rules` has the rules."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from typing import NamedTuple
+
+from msgspec import UNSET
+
+from txraft import reason_codes
+from txraft.deploy import rules
+from txraft.deploy.checksums import Mismatch
+from txraft.deploy.rules import Facts, Replay
+from txraft.node.reason import Reason
+from txraft.node.state import Unconfirmed
+from txraft.sessions.comparisons import Activate, differing_names
+from txraft.user_code.fingerprint import Code
+
+USUAL_ROLLOUT_S = 600.0
+"""A cluster that runs different code for longer than this isn't "Healthy"."""
+
+_MAX_NAMES = 5
+_PAGE = "See docs/deploy.md."
+
+FOR_CLIENTS = {
+    reason_codes.PAST_UNCONFIRMED: (
+        "the code has changed, and no server has a confirmed state (`raftctl health` says what to do)"
+    ),
+    reason_codes.NO_COMMON_CODE: "no majority of the servers has the same code (`raftctl health` says what to do)",
+}
+"""Why nobody serves, by the code of the reason."""
+
+LAST_CONFIRMED_STATE = (
+    "the changed code of the other servers gives another state, so the cluster serves nothing until this server is "
+    "back. Keep its data, and start it with the old code or the new one"
+)
+
+OTHER_LIBRARIES = (
+    "No server had the active versions of the libraries and of Python, so this one has replayed commands with its own."
+)
+OTHER_FILES = "The files that the code reads have changed, and no server could replay the commands with the old ones."
+OTHER_REPLAY = "A command may read the environment, a file or a clock. No other server is known to have the old state."
+MISSING_LIBRARY = (
+    "The old code needs a library that isn't installed, so the new code has replayed its commands. Their results were "
+    "the same, as far as this server can tell."
+)
+
+CAUSES = {Unconfirmed.LIBRARIES: OTHER_LIBRARIES, Unconfirmed.FILES: OTHER_FILES}
+"""Causes for `changed_past`, by why the state was unconfirmed."""
+
+
+class Found(NamedTuple):
+    """
+    What a server that doesn't serve knows beyond its `Facts`.
+
+    :ivar changes: see `changes`.
+    :ivar parts: the parts of its state that differed at the last check.
+    :ivar differs: see `DeploymentStatus`.
+    :ivar is_proven: see `Reporter`.
+    :ivar why_no_copy: see `Replays`, like `fatal_index`. `why_no_replay` is `Replays.problem`.
+    """
+
+    changes: str
+    parts: Sequence[str]
+    differs: bool
+    is_proven: bool
+    why_no_copy: str | None
+    why_no_replay: str
+    fatal_index: int
+
+
+def reason_of(facts: Facts, found: Found) -> Reason:
+    """Return why a server doesn't serve, and what to do."""
+    if found.is_proven:
+        code = reason_codes.STANDBY_DIFFERS if found.differs else reason_codes.CHANGED_CODE
+        return Reason(code, _standby(found), grace_s=USUAL_ROLLOUT_S)
+    voters = facts.voters.values()
+    if facts.knows_voters and not facts.is_paused and not any(each.serves for each in voters):
+        if reason := _outage(facts, found):
+            return reason
+    elif found.differs and found.why_no_copy:
+        return Reason(reason_codes.CODE_DIFFERS, _difference(found), is_out=True, private=found.why_no_copy)
+    return Reason(reason_codes.CONFIRMING, _confirming(facts, found), is_out=True)
+
+
+def _outage(facts: Facts, found: Found) -> Reason | None:
+    """Return why no server will serve without help; None if one soon will."""
+    has_code = not facts.has_inactive_code or any(rules.is_active(facts.active, each) for each in facts.voters.values())
+    if not has_code and not rules.majority(facts):
+        return Reason(reason_codes.NO_COMMON_CODE, _no_majority(facts), is_out=True)
+    if not facts.unconfirmed or any(each.is_confirmed for each in facts.voters.values()):
+        return None
+    if rules.is_replay_expected(facts) or rules.excuse_of(facts):
+        return None
+    if rules.lacks_libraries(facts):
+        return Reason(reason_codes.PAST_UNCONFIRMED, _awaiting_libraries(facts, found), is_out=True)
+    return Reason(
+        reason_codes.PAST_UNCONFIRMED, _refusal(facts, found), is_out=True, private=found.why_no_replay.rstrip(".")
+    )
+
+
+def changes(own: Code | None, active: Activate) -> str:
+    """Return the modules and libraries in which `own` differs from the active code, in parentheses; else empty."""
+    known = {*active.modules.values()}
+    names = [name for name, digest in own.modules.items() if digest not in known] if own else []
+    if own is not None and active.libraries is not UNSET:
+        names += _other_libraries(own.libraries, active.libraries)
+    if own is not None:
+        names += [*differing_names(active.further, own.further), *_other_builds(own, active)]
+    return f" (in {_some(names)})" if names else ""
+
+
+def _some(names: Sequence[str]) -> str:
+    more = f" and {len(names) - _MAX_NAMES} more" if len(names) > _MAX_NAMES else ""
+    return f"{', '.join(names[:_MAX_NAMES])}{more}"
+
+
+def _other_builds(own: Code, active: Activate) -> Iterator[str]:
+    for name in differing_names(active.builds, own.builds):
+        if name == "Python":
+            yield f"Python {own.builds.get(name)} instead of {(active.builds or {}).get(name)}"
+        elif active.libraries is UNSET or active.libraries.get(name) == own.libraries.get(name):
+            yield f"the files of {name}"
+
+
+def _other_libraries(own: Mapping[str, str], others: Mapping[str, str]) -> Iterator[str]:
+    for name in sorted({*own, *others}):
+        if own.get(name) != others.get(name):
+            instead = f" instead of {others[name]}" if name in own and name in others else ""
+            yield f"{name} {own.get(name, 'missing')}{instead}"
+
+
+def _standby(found: Found) -> str:
+    differs = (
+        f" It computes another state, in {', '.join(found.parts)}. No client sees that: this server takes the active "
+        "code's state when the last old server stops."
+    )
+    return (
+        f"This server's code differs from the active code{found.changes}, so another server answers its clients."
+        f"{differs if found.differs else ''} Finish the deployment on the other servers, or undo it here."
+    )
+
+
+def _confirming(facts: Facts, found: Found) -> str:
+    if facts.unconfirmed is Unconfirmed.DIGEST:
+        return (
+            "This server's replay of its log differs from what it had computed before its restart. It gives clients no "
+            "results until it has another server's state."
+        )
+    if facts.replay is Replay.OTHER_RESULTS and _down(facts) and not rules.is_served(facts):
+        return (
+            f"The code has changed{found.changes}, and the copy of the old code gives other results than the first "
+            f"time. To keep them, start {', '.join(_down(facts))} as it was, with the old code and environment. After "
+            f"{rules.RESULTS_WAIT_S:g} s, the cluster goes on with a warning."
+        )
+    if facts.replay is Replay.RUNNING and not rules.is_served(facts):
+        return (
+            f"The code has changed{found.changes}, and no running server has a confirmed state. So this server replays "
+            "its log with its copy of the old code. Commands wait until then."
+        )
+    awaited = "its code is active" if not facts.unconfirmed else "another server has confirmed its state"
+    return f"The code has changed{found.changes}. This server gives clients no results until {awaited}."
+
+
+def _difference(found: Found) -> str:
+    return (
+        f"This server's changed code{found.changes} gives another state than the active code, in "
+        f"{', '.join(found.parts)}. No client has seen that state. But this server couldn't take over after a crash, "
+        f"because {found.why_no_copy}. If the copy is missing, start the old code here once. Otherwise, deploy the "
+        "other servers although this one isn't ready, and stop the last old one with SIGTERM, so that it passes its "
+        f"state on. {_PAGE}"
+    )
+
+
+def _down(facts: Facts) -> list[str]:
+    return sorted({*facts.membership.members} - {facts.server_id, *facts.others})
+
+
+def _no_majority(facts: Facts) -> str:
+    codes = {name: each.fingerprint for name, each in facts.voters.items()} | {facts.server_id: facts.fingerprint}
+    down = ", ".join(filter(facts.membership.is_voter, _down(facts)))
+    if len({*codes.values()}) == 1:
+        wait = f"or {rules.LIBRARY_WAIT_S / 60:g} minutes have passed"
+        return f"The servers have different libraries, so nothing is served until {down} is back, {wait}. {_PAGE}"
+    listed = ", ".join(f"{name} has {code}" for name, code in sorted(codes.items()))
+    advice = f"Start {down}, or deploy" if down else "Deploy"
+    return (
+        f"No running voter has the active code, and no majority has the same code ({listed}), so nothing is served. "
+        f"{advice} the same code on a majority of the voters. {_PAGE}"
+    )
+
+
+def _awaiting_libraries(facts: Facts, found: Found) -> str:
+    return (
+        f"The libraries have changed{found.changes}, and no running server has a confirmed state, so nothing is "
+        f"served. Start {', '.join(_down(facts)) or 'a server'} with the old libraries. After "
+        f"{rules.LIBRARY_WAIT_S / 60:g} minutes, the cluster goes on without them, which can change acknowledged "
+        f"results. {_PAGE}"
+    )
+
+
+def _refusal(facts: Facts, found: Found) -> str:
+    result = f"The result differs in {', '.join(found.parts)}" if found.parts else "Nothing confirms the result"
+    replay = f"The old code can't replay them here: {found.why_no_replay.rstrip('.')}. " if found.why_no_replay else ""
+    others = f"Starting {', '.join(_down(facts))} may be enough. " if _down(facts) else ""
+    flag = f'`--set accept_changed_code={facts.fingerprint}` (embedded: `accept_changed_code="{facts.fingerprint}"`)'
+    if found.why_no_replay and found.fatal_index:
+        entry = f"entry {found.fatal_index}"
+        return (
+            f"The code has changed{found.changes}, and {found.why_no_replay.rstrip('.')}. So this server serves "
+            f"nothing. No data is lost. {others}If {entry} has stopped or hung the servers, and you have corrected "
+            f"that, restart this server with {flag}. The new code then applies {entry} and the later ones, and all "
+            f"earlier results stay. But if a server has got past {entry}, that can change acknowledged results. In "
+            "that case, start the old code once, and stop it when it serves. See docs/troubleshoot.md."
+        )
+    return (
+        f"The code has changed{found.changes}, and had to apply commands that the old code may have acknowledged. "
+        f"{result}, so this server serves nothing. No data is lost. {replay}{others}Start the old code once, with its "
+        "old files and environment, and stop it with Ctrl-C or SIGTERM when it serves. Then start the new code. "
+        "To keep what the new code computes, "
+        f"although that can change acknowledged results, restart with {flag}. {_PAGE}"
+    )
+
+
+def changed_past(cause: str, changes: str, mismatch: Mismatch | None) -> str:
+    found = f"The code has changed{changes}. " if changes else ""
+    found += f"In a replay of the log, {mismatch}. " if mismatch else ""
+    return (
+        f"The past may have changed: acknowledged results may be different now. {found}{cause} Check the data. This "
+        f"warning ends when you restart this server. {_PAGE}"
+    )
+
+
+def last_with_active_code(server_ids: Sequence[str]) -> str:
+    return (
+        f"only {', '.join(server_ids)} has the active code, and the other voters would be left with unconfirmed "
+        "states. Stop it with SIGTERM first, which lets the new code take over, and then repeat this"
+    )
+
+
+def never_alike(server_ids: Sequence[str]) -> str:
+    return (
+        f"The code of {', '.join(server_ids)} differs from this server's. Until all members have the same code, "
+        f"nothing keeps a deployment from changing acknowledged results. {_PAGE}"
+    )
+
+
+def uncounted(active: Activate | None) -> str:
+    """Return a warning if files or builds don't count as code; else empty."""
+    if active is None or not (names := rules.uncounted(active.further) + rules.uncounted(active.builds)):
+        return ""
+    return (
+        f"The servers differ in {_some(names)}, so a change there doesn't count as a deployment. If commands depend on "
+        f"that, give all servers the same, and restart them. {_PAGE}"
+    )
+
+
+def libraries_never_alike(facts: Facts) -> str:
+    """Return a line for the log if a member has this server's source, but other libraries that don't count yet."""
+    if facts.active is None or facts.active.libraries is not UNSET:
+        return ""
+    for name, each in facts.others.items():
+        if each.fingerprint == facts.fingerprint and each.libraries not in (None, facts.libraries):
+            return (
+                f"{name} has other libraries than this server: "
+                f"{', '.join(_other_libraries(each.libraries or {}, facts.libraries))}. An update of a library counts "
+                "as a deployment only after all members have had the same versions"
+            )
+    return ""
+
+
+def tables_differ(differences: str) -> str:
+    """Return the sentence for a class that doesn't declare the SQL tables as they are."""
+    return (
+        f"The tables aren't as this server's class declares them: {differences}. Deploy a class that declares them as "
+        "they are, or change them with a script; see docs/database.md#change-the-schema."
+    )

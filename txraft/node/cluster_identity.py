@@ -1,0 +1,369 @@
+"""
+Which cluster a server belongs to, and how a cluster is bootstrapped. `docs/identity.md` has the rule for users.
+
+`servers` in raft.conf is only the bootstrap list; the log defines the members. An empty server writes entry 1 only when
+every listed server has answered, is empty, and has the same list. That entry names their data directories, from which
+the cluster's id is computed. Any other empty server waits until a leader or a candidate asks for its data directory. An
+example is a server that has answered, and has crashed before it wrote entry 1. That entry names it, so it joins, and
+may vote at once.
+
+A server that is added later is named with its data directory only by the entry that makes it a voter. Otherwise, empty
+servers could elect a member that doesn't know that it was removed.
+
+Releases before 0.3 named no data directories in their first entries. So the leader appends an entry with a server's
+data directory as soon as it has met that server. A server that has only such an old entry 1, and has never had a
+leader, counts as empty.
+
+Two parts of the rule are elsewhere: `Raft.may_vote` decides on votes, and `txraft.net.handshake` on connections.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Iterable, Iterator, Mapping
+from enum import Enum
+
+import attrs
+from twisted.internet.defer import Deferred, fail
+from twisted.logger import Logger
+
+from txraft import reason_codes
+from txraft.compat.moved import also_has_names_of
+from txraft.core import cluster_id as ids
+from txraft.core.leader import Leader
+from txraft.core.membership import Membership
+from txraft.core.raft import Raft
+from txraft.errors import ChangeRefused, OutdatedData, Refusal, StorageError
+from txraft.node.local_server import LocalServer
+from txraft.node.reason import Reason
+from txraft.node.settings import NodeSettings
+from txraft.seams import CONNECTING, REFUSED, Identity, ILogStore, ITransport
+
+REDIAL_S = 1.2
+"""
+If a server belonged to a cluster earlier, the reachable members connect to it within this time after its start.
+
+So a server waits this long before it bootstraps alone, or by `raftctl bootstrap` without some listed servers.
+"""
+
+_log = Logger("txraft.node.belonging")
+
+
+def first_membership(servers: Iterable[Identity]) -> Membership:
+    """Return entry 1 of the cluster that these servers bootstrap. Each of them computes the same one."""
+    incarnations = tuple(sorted((server.server_id, server.incarnation) for server in servers))
+    voters = tuple(server_id for server_id, _ in incarnations)
+    return Membership(ids.of_directories(incarnations), voters, incarnations=incarnations)
+
+
+def wish_of(settings: NodeSettings) -> str:
+    """Return a digest of the cluster's name and the bootstrap list; empty if the list doesn't name this server."""
+    if settings.server_id not in settings.bootstrap:
+        return ""
+    text = "\n".join([settings.cluster_id, *sorted(settings.bootstrap)])
+    return hashlib.blake2b(text.encode(), digest_size=16).hexdigest()
+
+
+def known_cluster_id(identity: Identity, raft: Raft, transport: ITransport) -> str:
+    """
+    Return the id of this server's cluster, as far as it is known now; empty if it isn't.
+
+    :param identity: what was known before.
+    """
+    known, newest = identity.cluster_id, raft.membership.cluster_id
+    if ids.has_epoch(known):
+        # A recovery may have been interrupted after its entry, and before it stored the id.
+        return newest if newest != known and ids.recoveries(newest) > ids.recoveries(known) else known
+    if known:
+        # Before release 0.3, the first leader completed the id. Another leader may have drawn another one.
+        committed = raft.memberships.at(raft.commit_index).cluster_id
+        return newest if ids.recoveries(newest) else committed if ids.has_epoch(committed) else known
+    if first := _cluster_of_entry_1(identity, raft):
+        return first
+    # Take the leader's id. This server's log may begin with entries from before a recovery, which have an old id.
+    leader = transport.identities().get(raft.leader_id or "")
+    return leader.cluster_id if leader is not None else ""
+
+
+def _cluster_of_entry_1(identity: Identity, raft: Raft) -> str:
+    """Return the cluster's id in the first entry, if that entry names this data directory. Else an empty string."""
+    first = raft.memberships.at(1)
+    is_named = first.incarnation(identity.server_id) == identity.incarnation
+    return first.cluster_id if is_named and ids.has_epoch(first.cluster_id) else ""
+
+
+def restored_alone(us: Identity, raft: Raft | None, listed: Iterable[str], restored_name: str) -> Iterator[Reason]:
+    """
+    Yield a reason while a restored server is the only member, although `servers` lists others. The operator may have
+    restored each of them, and so made separate clusters.
+
+    :param restored_name: how the cluster's id begins after `raftctl restore` on this server.
+    """
+    if raft is None or raft.membership.members != (us.server_id,) or ids.name_of(us.cluster_id) != restored_name:
+        return
+    if others := sorted({*listed} - {us.server_id}):
+        sentence = (
+            f"This server is a cluster of its own, although `servers` lists {', '.join(others)}. Start the listed "
+            "servers with empty data directories, and run `raftctl add`. If you have restored the backup there, too, "
+            "they are separate clusters that take writes."
+        )
+        yield Reason(reason_codes.RESTORED_ALONE, sentence)
+
+
+class _Answer(Enum):
+    """What an empty server knows about another one. The values are for operators."""
+
+    READY = "is ready"
+    SILENT = "doesn't answer"
+    OTHER_WISH = "has another `servers` or `cluster_name`"
+    HAS_DATA = "has data"
+    OLD_RELEASE = "has begun a cluster with a release before 0.3, and needs an upgrade"
+    REFUSES = "refuses this server"
+
+
+_MAY_HAVE_DATA = (_Answer.HAS_DATA, _Answer.OLD_RELEASE, _Answer.REFUSES)
+
+
+class ClusterIdentity:
+    """
+    Finds the cluster of one server, or bootstraps it. Gives its id to `LocalServer.identity`, disk and transport.
+
+    :ivar others: the other listed servers; none if this one isn't listed.
+    """
+
+    def __init__(self, server: LocalServer, raft: Raft, stored: Identity, store: ILogStore) -> None:
+        """:raises StorageError: the log has lost all its entries."""
+        self._server, self._raft, self._store = server, raft, store
+        self._transport, self._clock = server.transport, server.clock
+        self._stored_id = stored.cluster_id
+        self._wish = wish_of(server.settings)
+        self.others = sorted({*server.settings.bootstrap} - {stored.server_id}) if self._wish else []
+        self._waits_until = server.clock.seconds() + REDIAL_S
+        self._requests: list[Deferred[Membership]] = []
+        self._is_writing_entry_1 = False
+        self.noted: Membership | None = None
+        """The membership at which the whole id was stored. `note` has nothing to do until the membership changes."""
+        is_empty = not stored.cluster_id and raft.log.last_index == 0
+        cluster_id = "" if is_empty else known_cluster_id(stored, raft, server.transport)
+        server.identity = attrs.evolve(stored, cluster_id=cluster_id, wish=self._wish if is_empty else "")
+        raft.expects_cluster = self._server.is_waiting(raft)
+        raft.may_have_lost_log = bool(stored.cluster_id) and raft.log.last_index == 0
+        if raft.may_have_lost_log and self._has_bootstrapped_alone:
+            raise StorageError(
+                f"the log is empty, but this server has written entries of the cluster {cluster_id}. Restore the log, "
+                "or move the data directory away and add this server to the cluster again"
+            )
+
+    @property
+    def _has_bootstrapped_alone(self) -> bool:
+        """Whether entry 1 named only this data directory. A restored or recovered cluster has another id."""
+        return self._server.identity.cluster_id == first_membership([self._server.identity]).cluster_id
+
+    def note(self) -> None:
+        """
+        Tell the transport and the disk when the cluster's id has become known.
+
+        Call this before each write, unless the membership is `noted`.
+        """
+        raft = self._raft
+        cluster_id = self._note_id()
+        if cluster_id == self._stored_id and ids.has_epoch(cluster_id):
+            self.noted = raft.membership
+        if cluster_id != self._stored_id and not self._awaits_entry_1(cluster_id):
+            self.store_id()
+
+    def _note_id(self) -> str:
+        cluster_id = known_cluster_id(self._server.identity, self._raft, self._transport)
+        if cluster_id != self._server.identity.cluster_id:
+            self._server.identity = attrs.evolve(self._server.identity, cluster_id=cluster_id, wish="")
+            self._transport.join(cluster_id)
+            if not self._is_writing_entry_1:
+                self.end(ChangeRefused(f"this server has just joined the cluster {cluster_id}"))
+        return cluster_id
+
+    def _awaits_entry_1(self, cluster_id: str) -> bool:
+        """
+        Return whether entry 1 may name this server, and has yet to reach its disk. The id is stored after that entry.
+
+        The order matters. A server that starts with an id and an empty log may have lost entries, so it doesn't vote.
+        If the id came first, a crash between the two writes could leave a new cluster without a majority for ever.
+        """
+        log = self._raft.log
+        if log.durable_index or self._stored_id or not self._wish:
+            return False
+        # With any other first entry, the id comes first: a restart couldn't tell which cluster the entries belong to.
+        return log.last_index == 0 or _cluster_of_entry_1(self._server.identity, self._raft) == cluster_id
+
+    def store_id(self) -> None:
+        """Store the cluster's id now, if it is known. Call this before a snapshot is received."""
+        self._note_id()
+        if (cluster_id := self._server.identity.cluster_id) == self._stored_id:
+            return
+        self._stored_id = cluster_id
+        self._store.join(cluster_id).addErrback(self._server.on_failure)
+        while self._requests:
+            self._requests.pop(0).callback(self._raft.memberships.at(1))
+
+    # -- bootstrapping
+
+    def tick(self) -> None:
+        """Bootstrap the cluster, if this server may do so now."""
+        raft = self._raft
+        if not self._server.is_waiting(raft):
+            raft.expects_cluster = False
+            return
+        us, peers = self._server.identity, self._transport.identities()
+        answers = self._answers(peers)
+        raft.expects_cluster = _Answer.REFUSES not in answers.values()
+        ready = [us, *(peers[server_id] for server_id in answers if answers[server_id] is _Answer.READY)]
+        has_waited = self._clock.seconds() >= self._waits_until
+        if len(ready) > len(answers) and (self.others or has_waited):
+            self._bootstrap(ready)
+        elif not self._requests:
+            return
+        elif obstacles := self._describe(answers, *_MAY_HAVE_DATA):
+            self.end(ChangeRefused(f"{obstacles}. A new cluster would be a second one; see `raftctl why`"))
+        elif has_waited and CONNECTING not in map(self._transport.link_status, self.others):
+            _log.warn("`raftctl bootstrap` leaves servers out: {missing}", missing=self._describe(answers))
+            self._bootstrap(ready)
+
+    def _answers(self, peers: Mapping[str, Identity]) -> dict[str, _Answer]:
+        """Return the answers of the other listed servers, and of any server with data that has connected."""
+        listed = [peers[server_id] for server_id in self.others if server_id in peers]
+        # A quicker server may have written the very entry that this one is about to write.
+        ours = first_membership([self._server.identity, *listed]).cluster_id if len(listed) == len(self.others) else ""
+        answers = {
+            server_id: _Answer.HAS_DATA if ids.has_epoch(peer.cluster_id) else _Answer.OLD_RELEASE
+            for server_id, peer in peers.items()
+            if peer.cluster_id not in ("", ours)
+        }
+        for server_id in self.others:
+            link, peer = self._transport.link_status(server_id), peers.get(server_id)
+            if link.startswith(REFUSED):
+                answers[server_id] = _Answer.REFUSES
+            elif peer is None or link != "connected":
+                answers.setdefault(server_id, _Answer.SILENT)
+            elif server_id not in answers:
+                is_ready = peer.cluster_id or peer.wish in (None, self._wish)
+                answers[server_id] = _Answer.READY if is_ready else _Answer.OTHER_WISH
+        return answers
+
+    def _bootstrap(self, servers: list[Identity]) -> None:
+        membership = first_membership(servers)
+        _log.info(
+            "bootstrapping the new, empty cluster {cluster_id} with {voters}",
+            cluster_id=membership.cluster_id,
+            voters=", ".join(membership.voters),
+        )
+        self._is_writing_entry_1 = True
+        self._raft.bootstrap(membership)
+        # With a new election timeout, which is short for a single server.
+        self._raft.become_follower(self._raft.term, None)
+
+    def bootstrap(self) -> Deferred[Membership]:
+        """See `RaftNode.bootstrap`."""
+        if self._server.identity.cluster_id or self._raft.log.last_index:
+            return fail(ChangeRefused(f"this server already belongs to the cluster {self._server.identity.cluster_id}"))
+        if not self._wish:
+            us = self._server.identity.server_id
+            return fail(ChangeRefused(f"`servers` in raft.conf doesn't name {us}; ask a server that it names"))
+        self._requests.append(Deferred())
+        return self._requests[-1]
+
+    def end(self, refusal: Refusal) -> None:
+        """Fail the pending requests."""
+        while self._requests:
+            self._requests.pop(0).errback(refusal)
+
+    # -- a bootstrap list with only this server
+
+    def claimed(self, claimant: str) -> None:
+        """
+        Handle a peer, `claimant`, whose cluster has this server as a member, but with another data directory.
+
+        If this server has bootstrapped alone, it has probably lost that directory. It stops, since it must not serve an
+        empty state instead. After a restore or a recovery it goes on, because an operator has chosen its data.
+        """
+        us = self._server.identity.server_id
+        is_alone = self._has_bootstrapped_alone and self._raft.membership.members == (us,)
+        if is_alone and self._server.live is not None:
+            error = OutdatedData(
+                f"{claimant} belongs to a cluster in which {us} has another data directory. So {us} has lost its data, "
+                "and has bootstrapped a second cluster alone. Its files are kept. `raftctl log` shows what clients "
+                "have written here. Move the data directory away, list all members in `servers`, and start this "
+                f"server. Then run `raftctl remove {us}` and `raftctl add {us}` on {claimant}"
+            )
+            # Bar later starts, too. A supervisor would restart the server, and it would serve until the next claim.
+            self._store.bar(str(error)).addErrback(self._server.on_failure)
+            self._server.fail_with(error)
+
+    # -- for operators
+
+    def reason(self) -> Reason:
+        """Say what a server waits for while `LocalServer.is_waiting`."""
+        answers = self._answers(self._transport.identities())
+        if exists := self._describe(answers, *_MAY_HAVE_DATA):
+            sentence = (
+                f"This server is empty, and bootstraps no cluster: {exists}. To add it to an existing cluster, run "
+                "`raftctl add` on a member. If it was a member, run `raftctl remove` first. If you have deleted that "
+                "cluster on purpose, restart this server."
+            )
+            return Reason(reason_codes.NOT_A_MEMBER, sentence, is_out=True)
+        sentence = "This server is empty, and bootstraps a new cluster in a moment."
+        if missing := self._describe(answers):
+            sentence = (
+                f"This server is empty, and waits for all of `servers` to bootstrap a new cluster: {missing}. If this "
+                "cluster has never had data, `raftctl bootstrap` begins without the missing servers."
+            )
+        return Reason(reason_codes.MISSING_FOUNDERS, sentence, is_out=True)
+
+    def _describe(self, answers: Mapping[str, _Answer], *kinds: _Answer) -> str:
+        """Name the servers with these answers, or all that aren't ready; empty if there are none."""
+        parts = []
+        for server_id, answer in sorted(answers.items()):
+            if answer in (kinds or {*_Answer} - {_Answer.READY}):
+                link = self._transport.link_status(server_id).removeprefix(REFUSED)
+                is_broken = answer in (_Answer.SILENT, _Answer.REFUSES) and link != "connected"
+                parts.append(f"{server_id} {answer.value}" + (f" ({link})" if is_broken else ""))
+        return "; ".join(parts)
+
+
+Position = tuple[int, int]
+"""A term, and the index of the last entry that is known to be on the disk in that term."""
+
+
+class PeerDisks:
+    """
+    The last known position of each peer's disk, to notice a peer that starts with an old copy of its disk.
+
+    A leader learns the positions from acknowledgements, and keeps them after its leadership. Other servers know at
+    least in which terms a peer has led. The positions are lost at a restart.
+    """
+
+    def __init__(self, raft: Raft) -> None:
+        self._raft = raft
+        self._positions: dict[tuple[str, int], Position] = {}
+
+    def position(self, server_id: str, incarnation: int) -> Position:
+        """Return the last known position of a peer's data directory, or (0, 0)."""
+        if isinstance(self._raft.role, Leader):
+            self.note_followers(self._raft.role)
+        return self._positions.get((server_id, incarnation), (0, 0))
+
+    def note_followers(self, leader: Leader) -> None:
+        """Note what the followers of this leadership have acknowledged."""
+        for server_id, progress in leader.progress.items():
+            if progress.has_answered:
+                self._note(server_id, (leader.term, progress.match_index))
+
+    def note_leader(self) -> None:
+        """Note that the present leader has its term on disk."""
+        if self._raft.leader_id is not None:
+            self._note(self._raft.leader_id, (self._raft.term, 0))
+
+    def _note(self, server_id: str, position: Position) -> None:
+        peer = server_id, self._raft.incarnations.get(server_id, 0)
+        self._positions[peer] = max(position, self._positions.get(peer, (0, 0)))
+
+
+also_has_names_of(__name__, "txraft.node.startup")

@@ -1,0 +1,151 @@
+"""
+The program that makes one backup of an earlier state. It runs none of the user's code.
+
+The server sends a `Task` as `JOB`. The director answers with a `CHUNK` for each progress, with the first entry that the
+backup lacks as `RUNS`, and with the result as `END`.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import socket
+import sys
+import time
+from collections.abc import Iterable, Iterator
+from typing import Any
+
+import msgspec
+
+from txraft.core.log import EntryRun
+from txraft.core.snapshot import SnapshotMeta
+from txraft.deploy.replay_job import Replay
+from txraft.deploy.source_archive import archives, channel
+from txraft.deploy.source_archive.archives import Copy, Folder
+from txraft.deploy.source_archive.channel import Job, Kind
+from txraft.deploy.source_archive.child import join_parent
+from txraft.deploy.source_archive.process import Child
+from txraft.errors import StorageError
+from txraft.server.history.replay_plan import Refused, Route, code_in
+from txraft.server.history.replaying import Replayer
+from txraft.server.history.service import Task
+from txraft.sessions.comparisons import Activate, Report
+from txraft.storage.files import FileSystem, Syncs
+from txraft.storage.history_reader import LogArchive
+from txraft.storage.snapshot_file import SnapshotFileReader, SnapshotFileWriter
+
+PROGRESS_S = 0.2
+
+
+def main() -> None:
+    """Do the server's task. The server then ends this process, and deletes its directory."""
+    connection, _, scratch = join_parent()
+    director = _Director(connection, msgspec.msgpack.decode(channel.receive(connection)[1], type=Task), scratch)
+    try:
+        result = director.work()
+    except Refused as error:
+        result = {"state": "refused", "problem": str(error), "is_unverified": error.is_unverified}
+        result |= {"nearest": error.nearest} if error.nearest else {}
+    except (StorageError, OSError) as error:
+        result = {"state": "refused", "problem": str(error)}
+    channel.send(connection, Kind.END, msgspec.msgpack.encode(director.facts | result))
+
+
+class _Director:
+    """:ivar facts: fields of `answers.Prepared` that each answer has."""
+
+    def __init__(self, connection: socket.socket, task: Task, scratch: str) -> None:
+        self._connection, self._task, self._scratch = connection, task, scratch
+        self._past = LogArchive(FileSystem(), task.paths, code_in)
+        self._syncs = Syncs(self._past.files, task.fsync)
+        self.facts: dict[str, Any] = {}
+        self._step, self._tell_at = "", 0.0
+
+    def work(self) -> dict[str, Any]:
+        order = self._task.order
+        os.makedirs(os.path.dirname(self._scratch), 0o700, exist_ok=True)
+        os.mkdir(self._scratch, 0o700)
+        route = Route(self._past, order, lambda index: self._tell("reading the log", index))
+        if route.entry is not None:
+            channel.send(self._connection, Kind.RUNS, next(channel.encode_runs([route.entry])))
+        # The backup, and the working copy of a database.
+        self._require_space(2 * route.start.size)
+        replayer = Replayer(self._past, order, route, self._replicas, self._scratch, self._create, self._tell)
+        self.facts |= {"first_index": route.start.index, "last_index": replayer.last_index}
+        replayer.run()
+        return {"state": "ready", "verified_index": replayer.verified_index, "problem": replayer.problem}
+
+    def _tell(self, step: str, index: int) -> None:
+        if step != self._step or time.monotonic() >= self._tell_at:
+            self._step, self._tell_at = step, time.monotonic() + PROGRESS_S
+            self._require_space()
+            progress = self.facts | {"state": "running", "step": step, "index": index}
+            channel.send(self._connection, Kind.CHUNK, msgspec.msgpack.encode(progress))
+
+    def _require_space(self, size: int = 0) -> None:
+        for directory, needed in self._task.needed_bytes.items():
+            if (free := self._past.files.free_bytes(directory)) < needed + size:
+                raise StorageError(
+                    f"{directory} has {free:,} free bytes, but the server and this replay need {needed + size:,}; free "
+                    "some space there"
+                )
+
+    def _create(self, path: str, meta: SnapshotMeta) -> SnapshotFileWriter:
+        return SnapshotFileWriter(self._past.files, self._syncs, path, meta, lambda written: self._require_space())
+
+    def _copies(self) -> list[Copy]:
+        found = Folder(self._task.paths.data_dir, self._syncs).load()[0]
+        for each in reversed(self._past.look().copies):
+            with contextlib.suppress(StorageError):
+                found.append(Copy(each.paths[-1], 0, "", archives.read(each.paths[-1])[0].sources))
+        return found
+
+    def _replicas(self, code: Activate | None, following: Activate | None) -> list[_Replica]:
+        if code is None:
+            return [_Replica(self._task, Activate("", {}, 0), "", self._scratch)] if self._task.installed else []
+        # A migration ends while the old code is active, and only the copy of the new code has both classes.
+        fitting = [copy for copy in self._copies() if copy.has(code)]
+        fitting.sort(key=lambda copy: following is None or not copy.has(following))
+        return [_Replica(self._task, code, copy.path, self._scratch) for copy in fitting]
+
+
+class _Replica:
+    """A `Replica` in a child. Between two methods, the child has sent `NEXT`, and waits."""
+
+    def __init__(self, task: Task, code: Activate, copy: str, scratch: str) -> None:
+        self._task, self._code, self._installed = task, code, None if copy else task.installed
+        self._child = Child(copy, os.path.join(scratch, "child"), sys.path, task.silence_s)
+
+    def restore(self, reader: SnapshotFileReader | None) -> None:
+        # The digests show whether other libraries matter.
+        order = Replay(self._code, reader.outline() if reader else None, self._task.order.meta, ignores_libraries=True)
+        self._child.start(Job(self._code, order, is_directed=True, installed=self._installed))
+        self._child.receive()
+        if reader is not None:
+            self._send(Kind.SESSIONS, [*reader.sessions(), None])
+            self._send(Kind.CHUNK, iter(reader.next_chunk, None))
+            self._send(Kind.CHUNK, [None])
+
+    def _send(self, kind: Kind, pieces: Iterable[bytes | None]) -> None:
+        for piece in pieces:
+            self._child.send(kind, piece)
+            self._child.receive()
+
+    def _ask(self, kind: Kind) -> Iterator[tuple[Kind, bytes]]:
+        self._child.send(kind, b"")
+        while (frame := self._child.receive())[0] is not Kind.NEXT:
+            yield frame
+
+    def apply(self, runs: Iterable[EntryRun]) -> None:
+        self._send(Kind.RUNS, channel.encode_runs(runs))
+
+    def digest(self) -> Report:
+        [(_, data)] = self._ask(Kind.DIGEST)
+        return msgspec.msgpack.decode(data, type=Report)
+
+    def save(self, writer: SnapshotFileWriter) -> None:
+        for kind, data in self._ask(Kind.SAVE):
+            (writer.write_sessions if kind is Kind.SESSIONS else writer.write)(data)
+
+    def close(self) -> None:
+        self._child.close()

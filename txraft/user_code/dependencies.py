@@ -1,0 +1,246 @@
+"""
+Finds the files that belong to a machine's code beside those of its fingerprint, and fills `Code.further`.
+
+These are the user's modules that its import loads or that an import statement can reach, and the files that the import
+only reads. Like the fingerprint, they leave out what only a `@migration` needs.
+"""
+
+from __future__ import annotations
+
+import functools
+import hashlib
+import re
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from typing import Any
+
+import attrs
+import msgspec
+
+from txraft.user_code import staleness
+from txraft.user_code.fingerprint import (
+    Code,
+    Module,
+    code_of,
+    hash_of_source,
+    is_own,
+    read_module,
+    running_imports,
+    with_imports,
+    with_packages,
+)
+from txraft.user_code.import_trace import DataFile, FileManifest, Findings, Request, survey
+from txraft.user_code.libraries import locate
+from txraft.user_code.loaded import globals_of, note_of
+from txraft.user_code.originals import HEAD, original_of
+from txraft.user_code.references import SCRIPTS, modules_in, obstacle_of, reference_to
+
+MAX_NAMES = 100
+"""Servers send each other the names. So any further ones share a single hash."""
+OTHERS = "other files"
+
+_PURE = re.compile(
+    r"(__future__|abc|attrs|base64|bisect|collections|contextlib|copy|dataclasses|datetime|decimal|enum|fractions"
+    r"|functools|hashlib|heapq|itertools|json|math|msgspec|operator|random|re|string|struct|time|txraft|typing|uuid|zope)\b"
+)
+"""Modules through which code reaches no file of the user's."""
+_IMPURE = re.compile(rb"(?<!def )(?<![.\w])(open|exec|eval|input|__import__)\s*[(,)]|__(file|loader|spec|builtins)__")
+
+
+@attrs.frozen
+class Dependencies:
+    """The further files of one class. `hashes` is its `Code.further`."""
+
+    modules: dict[str, Module]
+    files: list[DataFile]
+    hashes: dict[str, str]
+
+
+@attrs.frozen
+class Source:
+    """
+    All that another process needs to make a machine, as it was at the start.
+
+    :ivar modules: by name. The first one has the machine's class.
+    :ivar spare: the other modules of the user's packages.
+    :ivar absent: names that were imported, but were no modules.
+    :ivar surroundings: None if they are unknown.
+    :ivar further: by fingerprint.
+    :ivar failure: why another process can't make the machine; empty if it can.
+    :ivar stale: why this process runs other code than this; empty if it doesn't.
+    """
+
+    modules: dict[str, Module]
+    spare: dict[str, Module]
+    absent: frozenset[str]
+    files: list[DataFile]
+    surroundings: FileManifest | None
+    further: dict[str, Dependencies]
+    failure: str
+    stale: str
+    warnings: list[str]
+
+
+def source_of(kind: Any) -> Source:
+    """Return the source of one class, which must have a `Code`."""
+    code = code_of(kind)
+    assert code is not None
+    return gather([(kind, code)])
+
+
+def gather(machines: Sequence[tuple[Any, Code]], options: dict[str, str] | None = None, data_dir: str = "") -> Source:
+    """
+    Return the source of a class and its old classes, or of a plugin with its `options`. Fill each empty `Code.further`.
+
+    This may block for a `survey`.
+    """
+    (wanted, newest), root = machines[0], machines[0][1].files[0]
+    references = {code.fingerprint: found for kind, code in machines if (found := reference_to(kind))}
+    graph = _Graph([each for _, code in machines for each in code.files])
+    graph.add(name for each in references.values() for name in modules_in(each))
+    plugin = [] if options is None else [type(wanted).__module__]
+    graph.add(plugin)
+    request = Request([*graph.modules.values()], references, options, data_dir)
+    if newest.fingerprint not in references:
+        findings = Findings(failure=obstacle_of(wanted))
+    elif graph.is_plain({code.files[0].name for _, code in machines}):
+        findings = Findings(surroundings=FileManifest())
+    else:
+        findings = survey(request)
+    graph.add_loaded(findings)
+    further, warnings = {}, [*findings.warnings]
+    for _, code in machines:
+        # A package's `__init__.py` may import the newest class. That doesn't make it a part of an old one.
+        names = graph.reach(code, plugin, avoided={root.name} - code.modules.keys())
+        modules = {name: graph.modules[name] for name in sorted(names - code.modules.keys())}
+        files = [each for each in findings.files if each.readers & {*names, code.fingerprint}]
+        hashes = _hashes(modules.values(), files, code.files[0].name, root.name)
+        if (original := original_of(code.files[0].name)) is not None:
+            hashes = original.further_now(hash_of)
+        further[code.fingerprint] = Dependencies(modules, files, hashes)
+        code.further.update({} if code.further else hashes)
+    if OTHERS in newest.further:
+        warnings.append(
+            f"the state machine imports or reads more than {MAX_NAMES} further files. All count as code, but messages "
+            f'call the rest "{OTHERS}"; let its module and its package import less'
+        )
+    spare = {name: each for name, each in findings.modules.items() if name not in graph.modules}
+    stale = next(filter(None, _staleness(graph.modules.values(), findings, request)), "")
+    absent = frozenset(graph.absent - graph.modules.keys())
+    return Source(
+        graph.modules, spare, absent, findings.files, findings.surroundings, further, findings.failure, stale, warnings
+    )
+
+
+def hash_of(name: str, data: bytes) -> str:
+    """Return the hash of a further file. That of Python source ignores what a fingerprint ignores."""
+    return hash_of_source(data) if name.endswith(".py") else hashlib.sha256(data).hexdigest()[:12]
+
+
+def _hashes(modules: Iterable[Module], files: Iterable[DataFile], own: str, newest: str) -> dict[str, str]:
+    """Return `Code.further` for the class in the module `own`. An old class gets the names that it had when it ran."""
+    modules = [each for each in modules if not each.data.startswith(HEAD.encode())]
+    # Compiled modules differ between processors.
+    found = [(each.relative_path, hash_of_source(each.data)) for each in modules if each.path.endswith(".py")]
+    found = [each for each in found if each[1] != hash_of_source(b"")]
+    found += [(each.name, hash_of(each.name, each.data)) for each in files]
+    prefix, original = own.split(".")[:-1], newest.split(".")[:-1]
+    while prefix and prefix[-1:] == original[-1:]:
+        del prefix[-1], original[-1]
+    groups: dict[str, set[str]] = {}
+    for name, digest in found:
+        steps = name.split("/")
+        steps = [*original, *steps[len(prefix) :]] if prefix and steps[: len(prefix)] == prefix else steps
+        groups.setdefault("/".join(steps), set()).add(digest)
+    # Data files keep their names first, since one that belongs to a host must be able to stop counting alone.
+    if rest := sorted(groups, key=lambda name: (name.endswith(".py"), name))[MAX_NAMES:]:
+        groups[OTHERS] = {f"{name} {digest}" for name in rest for digest in groups.pop(name)}
+    joined = {name: " ".join(sorted(digests)) for name, digests in sorted(groups.items())}
+    return {name: hash_of("", text.encode()) if " " in text else text for name, text in joined.items()}
+
+
+def _staleness(modules: Collection[Module], findings: Findings, request: Request) -> Iterator[str]:
+    """Yield reasons, and empty texts. Without a note on a touched file, only a fresh import shows a change."""
+    yield from map(staleness.why_stale, modules)
+    unnoted = [(each.name, each.path) for each in modules if not note_of(each.name)]
+    unnoted += [(reader, each.path) for each in findings.files for reader in each.readers]
+    root = request.modules[0]
+    touched = {name: path for name, path in unnoted if globals_of(name) and staleness.may_be_newer(path, root)}
+    if not touched or findings.failure:
+        return
+    request = msgspec.structs.replace(request, compared=[*touched])
+    again = functools.cache(lambda: survey(request).values)
+    for name, fresh in survey(request).values.items():
+        own, first = staleness.values_of(name), staleness.values_of(name, as_imported=True)
+        # A value such as `time.time()` differs between any two imports.
+        for key, each in fresh.items():
+            if each not in (own.get(key, each), first.get(key)) and each == again().get(name, {}).get(key):
+                yield (
+                    f"{staleness.replaced(touched[name])}. A fresh import gives another {name}.{key.split()[0]}. If "
+                    "your program itself writes that file, let it do so before it imports txraft"
+                )
+
+
+class _Graph:
+    """The user's modules, and which imports which. The first one has the machine."""
+
+    def __init__(self, files: Sequence[Module]) -> None:
+        self.modules = {each.name: each for each in files}
+        self.absent: set[str] = set()
+        self._root, self._seen = files[0].spec, {*SCRIPTS}
+        self._loads: Mapping[str, set[str]] = {}
+        self.add(name for each in files for name in (each.name, *each.imports))
+
+    def add(self, names: Iterable[str]) -> None:
+        """Read these modules, their packages, and all that they may import, also for a migration."""
+        given = {*names}
+        waiting = {each for name in given for each in with_packages(name)}
+        while waiting := waiting - self._seen:
+            self._seen.add(name := waiting.pop())
+            if name not in self.modules:
+                # A plugin's file may be in a directory that only the running program has added to its package.
+                if (spec := locate(name) or globals_of(name).get("__spec__")) is None:
+                    self.absent.add(name)
+                elif spec.name == name and is_own(spec, self._root):
+                    self.modules[name] = read_module(spec)
+            if name in self.modules:
+                waiting |= self.modules[name].imports
+
+    def add_loaded(self, findings: Findings) -> None:
+        """Add the modules that a fresh import has loaded."""
+        self._loads = findings.loads
+        names = {name for each in findings.loads.values() for name in each if name in findings.modules}
+        self.add(names)
+        unfound = {name: with_imports(findings.modules[name]) for name in sorted(names - self.modules.keys())}
+        self.modules |= unfound
+        self.add(name for each in unfound.values() for name in each.imports)
+        self.absent |= findings.absent
+
+    def is_plain(self, homes: Collection[str]) -> bool:
+        """Return whether each class has a single module that can't reach a file. That needs no survey."""
+        for each in self.modules.values():
+            others = [name for name in each.imports if self.modules.keys().isdisjoint(with_packages(name))]
+            if not each.path.endswith(".py") or _IMPURE.search(each.data) or not all(map(_PURE.match, others)):
+                return False
+            if each.name not in homes and hash_of_source(each.data) != hash_of_source(b""):
+                return False
+        return True
+
+    def reach(self, code: Code, starts: Iterable[str], avoided: Collection[str]) -> set[str]:
+        """Return the modules that a code needs while no migration runs."""
+        seen: set[tuple[str, bool]] = set()
+        waiting = {(name, True) for name in (*code.recipe.roots, *starts, *self._loads.get(code.fingerprint, ()))}
+        while waiting := waiting - seen:
+            name, is_used = waiting.pop()
+            seen.add((name, is_used))
+            module = self.modules.get(name)
+            if name and name not in avoided:
+                # Python loads the packages of a module, but no command calls their functions, such as `create_app`.
+                waiting.add((name.rpartition(".")[0], is_used and name in self.absent))
+            if module is not None and name not in avoided:
+                loads = self._loads.get(name, set())
+                stated = running_imports(module, in_functions=True)
+                if not is_used and name not in code.modules:
+                    called = {each for each in stated if each in loads or each.rpartition(".")[0] in loads}
+                    stated = running_imports(module, in_functions=False) | called
+                waiting |= {(each, True) for each in stated | (loads - module.imports)}
+        return {name for name, _ in seen if name in self.modules and name not in avoided}

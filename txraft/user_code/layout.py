@@ -1,0 +1,186 @@
+"""Says which files around a machine's modules are the user's, and gives each a name that is the same on all hosts."""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import importlib.util
+import io
+import itertools
+import os
+import re
+import sys
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from importlib.machinery import ModuleSpec
+from types import FrameType, ModuleType
+from typing import Any
+
+from txraft.user_code.fingerprint import Module, has_libraries
+from txraft.user_code.import_trace import MAX_BYTES
+from txraft.user_code.libraries import directory_of, owner_of
+from txraft.user_code.overlay import is_below
+
+_MAX_ENTRIES = 2000
+"""A search ends after so many files, and skips larger directories."""
+_NEVER = re.compile(r"(^|/)(\.(?!\.?(/|$))|__pycache__|dropin\.cache)|\.(dist|egg)-info(/|$)|[\ud800-\udfff]")
+"""Dot-files, caches, the notes of installers, and names that aren't text."""
+
+
+def real_path(module: Module) -> str:
+    """Return a module's path in a child. A link such as `current` may lead to another release by then."""
+    root = directory_of(module.spec)
+    return os.path.join(os.path.realpath(root), os.path.relpath(module.path, root))
+
+
+def mark_of(path: str) -> str:
+    """Return the hash of a real file; empty if it can't be read."""
+    try:
+        with io.FileIO(path) as file:
+            return hashlib.file_digest(file, "sha256").hexdigest()[:16]
+    except OSError:
+        return ""
+
+
+def find_with_others(own: object, name: str, path: Sequence[str] | None, target: ModuleType | None) -> Any:
+    """Return the spec that the finders after this one in `sys.meta_path` have for a module, or None."""
+    finders: list[Any] = sys.meta_path
+    for finder in finders[finders.index(own) + 1 :]:
+        if hasattr(finder, "find_spec"):
+            if (spec := finder.find_spec(name, path, target)) is not None:
+                return spec
+        elif sys.version_info < (3, 12) and (loader := finder.find_module(name, path)) is not None:
+            return importlib.util.spec_from_loader(name, loader)
+    return None
+
+
+def is_asked_by(modules: Collection[str]) -> bool:
+    """Return whether one of these modules has begun the import for which the calling finder works."""
+    frame: FrameType | None = sys._getframe(1)
+    passed = ("importlib", sys._getframe(1).f_globals["__name__"])
+    while frame is not None and str(frame.f_globals.get("__name__")).startswith(passed):
+        frame = frame.f_back
+    return frame is not None and frame.f_globals.get("__name__") in modules
+
+
+class ProjectLayout:
+    """
+    The directories of a project.
+
+    :param modules: the user's.
+    :param directory: the working directory.
+    :ivar roots: the items of `sys.path` that have the modules.
+    """
+
+    def __init__(self, modules: Sequence[Module], directory: str, data_dir: str) -> None:
+        self.modules, self._directory = modules, directory
+        roots = {each: os.path.realpath(directory_of(each.spec)) for each in modules}
+        self.roots = sorted({*roots.values()})
+        self._packages = {_package_of(each, root): root for each, root in roots.items() if "/" in each.relative_path}
+        self._tops = [*{each.name.partition(".")[0]: each for each in modules}.values()]
+        self._folders = sorted({os.path.dirname(real_path(each)) for each in modules})
+        text = b"\n".join(each.data for each in modules).decode(errors="replace")
+        self._words = {*re.findall(r"""(?<=["'/*}])[\w.-]+(?=["'/])""", text)}
+        self._literals = {*re.findall(r"""["'](/[^"'\n]+)""", text)}
+        others = [data_dir, sys.prefix, sys.base_prefix, os.path.dirname(os.path.dirname(__file__))]
+        others += filter(has_libraries, map(os.path.abspath, sys.path))
+        self._others = [*map(os.path.realpath, filter(None, others))]
+
+    def name_of(self, path: str, given: str) -> str:
+        """Return the name of a path that the code has `given`, such as "shop/schema.sql". Empty: not the user's."""
+        real = os.path.join(os.path.realpath(os.path.dirname(path)), os.path.basename(path))
+        for each in (path, real):
+            if base := self._base_of(each, given):
+                name = os.path.relpath(each, base)
+                inner = [other for other in self._others if not is_below(base, [other])]
+                is_others = (
+                    is_below(each, inner) or is_below(real, inner) or (each in sys.path and os.path.isfile(each))
+                )
+                return "" if is_others or _NEVER.search(name) or self._is_installed(each, base) else name
+        return ""
+
+    def _base_of(self, path: str, given: str) -> str:
+        if not os.path.isabs(given) and is_below(path, [self._directory]):
+            return self._directory
+        for package, root in self._packages.items():
+            if is_below(path, [package]):
+                return root
+        bases = [*self.roots, self._directory]
+        if self.is_derived(path):
+            # With `src/shop`, a project has files above its root. They count whatever the working directory is.
+            parents = map(os.path.dirname, self.roots)
+            bases += [each for each in parents if os.path.relpath(path, each).split("/")[0] in self._words]
+        # Below / lies the whole host.
+        return max((each for each in bases if each != "/" and is_below(path, [each])), key=len, default="")
+
+    def is_derived(self, given: str) -> bool:
+        """Return whether the code has probably made a path from `__file__`, so that the file comes with a release."""
+        return os.path.isabs(given) and not is_below(given, self._literals)
+
+    def _is_installed(self, path: str, base: str) -> bool:
+        """Return whether a library has a path, in a directory that it shares with the user's modules."""
+        if not has_libraries(base) or is_below(path, self._packages):
+            return False
+        steps = os.path.relpath(path, base).replace(".", "_").split("/")
+        if path != base and (owner := owner_of(ModuleSpec(".".join(steps), None, origin=path))):
+            return all(owner_of(each.spec) != owner for each in self._tops)
+        return path == base or os.path.exists(os.path.join(base, steps[0], "__init__.py"))
+
+    def visible(self, directory: str, names: Iterable[str]) -> list[str]:
+        """Return those names in a directory that may be the user's."""
+        return [name for name in names if not _NEVER.search(name) and f"{directory}/{name}" not in self._others]
+
+    def neighbours(self) -> dict[str, list[str]]:
+        """Return what the directories of the modules have."""
+        found = {each: self._listing(each) for each in self._folders if not has_libraries(each)}
+        return {directory: names for directory, names in found.items() if names}
+
+    def hashes(self, known: Collection[str]) -> dict[str, str]:
+        """Return the hash of each file that a command may read, because the source has its name or its suffix."""
+
+        def is_named(path: str) -> bool:
+            return not self._words.isdisjoint((os.path.basename(path), os.path.splitext(path)[1]))
+
+        starts = [*self._folders, *self._packages, *self.roots, *map(os.path.dirname, self.roots)]
+        paths = self._walk(starts, lambda path: is_named(path) and path not in known and bool(self.name_of(path, path)))
+        return {path: mark_of(path) or "unreadable" for path in paths}
+
+    def other_modules(self) -> Iterator[Module]:
+        """Yield the other modules of the user's packages. A command may import one by a name that it computes."""
+
+        def is_module(path: str) -> bool:
+            return "." not in os.path.basename(path).removesuffix(".py") and (path[-3:] == ".py" or os.path.isdir(path))
+
+        known = {each.name for each in self.modules}
+        for package, root in self._packages.items():
+            for path in self._walk([package], is_module):
+                name = os.path.relpath(path, root).removesuffix(".py").removesuffix("/__init__").replace("/", ".")
+                if name not in known and not name.startswith("twisted."):
+                    with contextlib.suppress(OSError), open(path, "rb") as file:
+                        yield Module(name, path, path.endswith("/__init__.py"), file.read())
+
+    def _walk(self, starts: Iterable[str], is_wanted: Callable[[str], bool]) -> Iterator[str]:
+        """Yield the wanted files in wanted directories, the nearest first, up to the limits."""
+        directories, space = [*dict.fromkeys(starts)], MAX_BYTES
+        paths = (os.path.join(each, name) for each in directories for name in sorted(self._listing(each)))
+        for path in itertools.islice(filter(is_wanted, paths), _MAX_ENTRIES):
+            with contextlib.suppress(OSError):
+                if os.path.isdir(path) and path not in directories:
+                    directories.append(path)
+                elif os.path.isfile(path) and (size := os.path.getsize(path)) <= space:
+                    space -= size
+                    yield path
+
+    def _listing(self, directory: str) -> list[str]:
+        try:
+            names = os.listdir(directory)
+        except OSError:
+            return []
+        return self.visible(directory, names) if len(names) <= _MAX_ENTRIES else []
+
+
+def _package_of(module: Module, root: str) -> str:
+    """Return the directory of a module's outermost package. Libraries may share a namespace package with it."""
+    steps = os.path.relpath(real_path(module), root).split("/")[:-1]
+    folders = [*itertools.accumulate(steps, os.path.join, initial=root)][1:] or [root]
+    own = (each for each in folders if not has_libraries(root) or os.path.exists(f"{each}/__init__.py"))
+    return next(own, folders[-1])

@@ -1,0 +1,269 @@
+"""
+The program of a fresh interpreter that imports a machine, and notes what that loads and reads. See `survey`.
+
+It runs at each start, so the import's side effects mustn't happen again. Its writes go to an `Overlay`. It ends early
+if the user's code is about to reach another process.
+"""
+
+from __future__ import annotations
+
+import collections
+import contextlib
+import functools
+import importlib
+import importlib.util
+import io
+import os
+import posix
+import signal
+import stat
+import sys
+import zipfile
+from collections.abc import Iterator, Sequence
+from importlib.machinery import ModuleSpec, SourceFileLoader
+from types import FrameType, ModuleType
+from typing import Any, NoReturn
+
+import msgspec
+
+from txraft.user_code.fingerprint import Module, is_own, with_packages
+from txraft.user_code.import_trace import (
+    DIRECTORY,
+    MAX_BYTES,
+    MISSING,
+    NESTED,
+    PRESENT,
+    SILENCE_S,
+    DataFile,
+    FileManifest,
+    Findings,
+    Request,
+)
+from txraft.user_code.layout import ProjectLayout, find_with_others, is_asked_by, real_path
+from txraft.user_code.overlay import Overlay, mode_of, read_real
+from txraft.user_code.references import resolve
+from txraft.user_code.staleness import values_of
+from txraft.util.breakpoints import skip_in_child
+
+_EFFECTS = {
+    **dict.fromkeys(("socket.connect", "socket.sendto", "socket.sendmsg"), "uses the network"),
+    **dict.fromkeys(("subprocess.Popen", "os.system", "os.posix_spawn", "os.exec", "os.fork"), "starts a process"),
+    **dict.fromkeys(("os.kill", "os.killpg"), "sends a signal"),
+}
+"""Audit events."""
+_HARMLESS = ("platform", "uuid", "ctypes.util")
+"""These modules start processes only to learn about the host."""
+
+
+def main() -> NoReturn:
+    """Answer the request in the directory that the first argument names."""
+    scratch = sys.argv[1]
+    del sys.argv[1:]
+    skip_in_child()
+    signal.signal(signal.SIGALRM, signal.SIG_DFL)
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGALRM])
+    surveyor = _Surveyor(scratch, msgspec.msgpack.decode(read_real(f"{scratch}/request"), type=Request))
+    try:
+        surveyor.build()
+    except BaseException as error:
+        surveyor.finish(f"it raised {type(error).__name__} while it was imported: {error}".removesuffix(": "))
+    surveyor.finish()
+
+
+class _Surveyor(Overlay):
+    """The files of this process, and the first finder in `sys.meta_path`."""
+
+    def __init__(self, scratch: str, request: Request) -> None:
+        super().__init__(scratch)
+        self._request, self._directory = request, os.getcwd()
+        self._findings = Findings(modules={each.name: each for each in request.modules})
+        self._readers = [""]
+        self._reads: dict[str, set[str]] = collections.defaultdict(set)
+        self._given: dict[str, str] = {}
+        self._listings: dict[str, list[str]] = {}
+        self._libraries = {"txraft"}
+        self._zipped: set[str] = set()
+        self._is_judging = False
+
+    def build(self) -> None:
+        for each in self._request.modules:
+            sys.modules.pop(each.name, None)
+            self._add_module(each)
+        self.install()
+        sys.meta_path.insert(0, self)
+        sys.addaudithook(self._audit)
+        # A finder doesn't hear of a module that is loaded already, perhaps only for a migration.
+        vars(importlib)["import_module"] = functools.partial(self._import_module, importlib.import_module)
+        for fingerprint, reference in self._request.machines.items():
+            machine = resolve(reference)
+            with self.reading(fingerprint):
+                if self._request.options is not None:
+                    machine.build(self._request.options)
+                elif isinstance(machine, type):
+                    # Only `txraft.typed` can build a class with type arguments.
+                    machine()
+
+    @contextlib.contextmanager
+    def reading(self, reader: str) -> Iterator[None]:
+        self._readers.append(reader)
+        try:
+            yield
+        finally:
+            self._readers.remove(reader)
+
+    # -- modules
+
+    def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
+        signal.setitimer(signal.ITIMER_REAL, SILENCE_S)
+        if self._is_judging or not self._libraries.isdisjoint(with_packages(name)):
+            return None
+        if name not in self._findings.modules:
+            spec: ModuleSpec | None = find_with_others(self, name, path, target)
+            if spec is None and is_asked_by(self._findings.modules):
+                self._findings.absent.add(name)
+            if spec is None or not spec.has_location or not self._adopt(spec):
+                return spec
+        self._findings.loads.setdefault(self._readers[-1], set()).add(name)
+        place = real_path(self._findings.modules[name])
+        loader = _Loader(name, place, self) if place.endswith(".py") else None
+        return importlib.util.spec_from_file_location(name, place, loader=loader)
+
+    def _adopt(self, spec: ModuleSpec) -> bool:
+        """Add a module if it is the user's, and return whether it is."""
+        self._is_judging = True
+        try:
+            if is_own(spec, self._request.modules[0].spec) and hasattr(loader := spec.loader, "get_data"):
+                path, is_package = os.path.abspath(spec.origin or ""), spec.submodule_search_locations is not None
+                self._add_module(Module(spec.name, path, is_package, loader.get_data(path)))  # type: ignore[union-attr]
+                return True
+            if spec.name not in ("twisted", "twisted.plugins"):
+                self._libraries.add(spec.name)
+            return False
+        finally:
+            self._is_judging = False
+
+    def _add_module(self, module: Module) -> None:
+        self._findings.modules[module.name] = module
+        path = real_path(module)
+        archive = path
+        while not mode_of(archive):
+            archive = os.path.dirname(archive)
+        if archive != path and path not in self.own and zipfile.is_zipfile(archive):
+            self._unzip(archive, os.path.relpath(os.path.dirname(path), archive))
+        self.add(path, module.data)
+
+    def _unzip(self, archive: str, package: str) -> None:
+        """Let a package in a zip file seem a directory."""
+        with zipfile.ZipFile(archive) as zipped:
+            for name in zipped.namelist():
+                is_inside = name.startswith(f"{package}/") or "/" not in name
+                if is_inside and not name.endswith("/") and os.pardir not in name.split("/"):
+                    self._zipped.add(path := f"{archive}/{name}")
+                    if path not in self.own:
+                        self.add(path, zipped.read(name))
+
+    def _import_module(self, real: Any, name: str, package: str | None = None) -> Any:
+        module = real(name, package)
+        self._findings.loads.setdefault(self._readers[-1], set()).add(importlib.util.resolve_name(name, package))
+        return module
+
+    def _audit(self, event: str, arguments: tuple[Any, ...]) -> None:
+        if event == NESTED:
+            self.finish("its import starts a server; define the class in a module that doesn't")
+        if event not in _EFFECTS or (event == "os.kill" and not arguments[1]):
+            return
+        frame: FrameType | None = sys._getframe(1)
+        while frame is not None and (name := frame.f_globals.get("__name__")) not in self._findings.modules:
+            if name in _HARMLESS or (frame.f_code.co_name == "<module>" and name != "__main__"):
+                # What a library does at its own import is safe to repeat.
+                return
+            frame = frame.f_back
+        where = f"{frame.f_code.co_filename}:{frame.f_lineno}" if frame else "a thread"
+        self._findings.warnings.append(
+            f"{where} {_EFFECTS[event]} while the state machine is imported. txraft doesn't repeat that at a start, so "
+            "the copy of this code is untested, and lacks the files that the import reads later; move that step out of "
+            "the import"
+        )
+        self.finish()
+
+    # -- files
+
+    def find(self, path: str, given: str, is_read: bool) -> str:
+        if not self._is_judging:
+            self._given.setdefault(path, given)
+            if is_read:
+                self._reads[path].add(self._readers[-1])
+        return super().find(path, given, is_read)
+
+    def has_source(self, path: str) -> bool:
+        # A file that the code loads by its path is a data file, and must be read. An import keeps its bytecode.
+        frame: FrameType | None = sys._getframe()
+        while frame is not None and frame.f_code.co_name != "exec_module":
+            frame = frame.f_back
+        return path in self.own or not (frame and frame.f_back and frame.f_back.f_code.co_name == "_load_unlocked")
+
+    def names(self, path: str, given: str) -> list[str]:
+        self.find(path, given, False)
+        names = super().names(path, given)
+        if not self._is_judging:
+            self._listings.setdefault(path, [*names])
+        return names
+
+    def finish(self, failure: str = "") -> NoReturn:
+        """Write the answer, and exit at once, whatever threads the import has started."""
+        try:
+            self._is_judging = True
+            findings = self._findings
+            findings.failure = " ".join(failure.split())[:1000].encode(errors="replace").decode()
+            findings.values = {name: values_of(name) for name in self._request.compared}
+            places = ProjectLayout([*findings.modules.values()], self._directory, self._request.data_dir)
+            self._collect_files(places)
+            findings.surroundings = self._surroundings(places)
+            findings.modules |= {each.name: each for each in places.other_modules()}
+            with io.BufferedWriter(io.FileIO(f"{self._scratch}/findings", "w")) as file:
+                file.write(msgspec.msgpack.encode(findings))
+            os._exit(0)
+        finally:
+            os._exit(1)
+
+    def _collect_files(self, places: ProjectLayout) -> None:
+        sizes = {}
+        # A command may read any file of a zipped package, and a child can't get that from today's archive.
+        for path in {*self._reads, *self._zipped} - self.written - {*map(real_path, places.modules)}:
+            name = places.name_of(path, self._given.get(path, path))
+            if name and os.path.isfile(path) and posix.access(self.find(path, path, False), os.R_OK):
+                sizes[name, path] = os.path.getsize(path)
+        total, left_out = 0, []
+        for name, path in sorted(sizes, key=lambda each: (each[1] not in self._reads, sizes[each], each)):
+            if (total := total + sizes[name, path]) <= MAX_BYTES:
+                data = read_real(self.find(path, path, False))
+                self._findings.files.append(DataFile(name, path, data, frozenset(self._reads.get(path, ()))))
+            elif path in self._reads:
+                left_out.append(name)
+        if left_out:
+            self._findings.warnings.append(
+                f"the import of the state machine reads more than {MAX_BYTES >> 20} MiB, so these files don't count as "
+                f"code, and aren't kept: {', '.join(left_out[:5])}{', ...' * (len(left_out) > 5)}. Don't change them, "
+                "or load such data through commands"
+            )
+
+    def _surroundings(self, places: ProjectLayout) -> FileManifest:
+        seen = {path: mode_of(path) for path, given in [*self._given.items()] if places.name_of(path, given)}
+        marks = {path: DIRECTORY if stat.S_ISDIR(mode) else PRESENT if mode else MISSING for path, mode in seen.items()}
+        marks |= places.hashes(self.own | {each.path for each in self._findings.files})
+        return FileManifest(
+            self._directory,
+            {path: marks[path] for path in sorted(marks.keys() - self.own) if marks[path] or not os.path.exists(path)},
+            {path: places.visible(path, names) for path, names in self._listings.items() if path in seen},
+            places.neighbours(),
+        )
+
+
+class _Loader(SourceFileLoader):
+    def __init__(self, name: str, path: str, surveyor: _Surveyor) -> None:
+        super().__init__(name, path)
+        self._surveyor = surveyor
+
+    def exec_module(self, module: ModuleType) -> None:
+        with self._surveyor.reading(self.name):
+            super().exec_module(module)
