@@ -39,6 +39,8 @@ DATA_CLASSES = ("frozen", "define", "dataclass", "Struct", "NamedTuple")
 """Decorators and bases: the arguments of such a class are its fields."""
 PROPERTIES = {"property", "cached_property", "functools.cached_property", "_of_entry"}
 """Decorators: such a method is read like an attribute."""
+SHOWN_AS_BASE = {"RaftNode"}
+"""Classes whose base is private, and has all of their public members."""
 
 logger = logging.getLogger(__name__)
 
@@ -200,6 +202,10 @@ def render_class(node: ast.ClassDef, path: pathlib.Path, without: Sequence[str])
     def is_internal(member: str) -> bool:
         return any(fnmatch.fnmatchcase(f"{node.name}.{member}", pattern) for pattern in without)
 
+    if node.name in SHOWN_AS_BASE:
+        path, base = find_definition(ast.unparse(node.bases[0]), path)
+        LISTED.add(base)
+        node = ast.ClassDef(**vars(base) | {"name": node.name})
     inherited = inherited_names(node, path)
     texts = [docstring(node, node.name, path)]
     members: list[str] = []

@@ -326,7 +326,7 @@ REQUESTS = {
 }
 
 
-@pytest.mark.parametrize("flag", ["is_quarantined", "is_on_standby"])
+@pytest.mark.parametrize("flag", ["is_quarantined", "refuses_clients"])
 def test_monitor_gets_nothing_and_unfit_server_gives_nothing(site, flag):
     admin = Admin(site.cluster, site.node, token=TOKEN, monitor_token=MONITOR)
 

@@ -94,7 +94,7 @@ def test_a_program_leaves_its_server_while_that_is_cut_off_and_comes_back():
     assert program.wires == []
 
 
-@pytest.mark.parametrize("state", ["is_quarantined", "is_on_standby"])
+@pytest.mark.parametrize("state", ["is_quarantined", "refuses_clients"])
 def test_an_own_server_that_must_not_serve_gives_no_result(state):
     program = Program(leads=False)
     program.work(1)

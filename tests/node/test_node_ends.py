@@ -15,6 +15,7 @@ from txraft.core.log import LogSlice
 from txraft.core.messages import AppendEntries
 from txraft.errors import CommandTooLarge, NotLeader, OutcomeUnknown, Stopped, StorageError
 from txraft.node import RaftNode
+from txraft.node import node as node_module
 from txraft.node.diagnosis.status import Phase
 from txraft.testing.workloads.recording import RecordingMachine
 from txraft.testing.world.cluster import Cluster
@@ -167,7 +168,7 @@ class LifeCycle(SynchronousTestCase):
         cluster.network.partition([node.settings.server_id], others_than(cluster, node))
         read = Outcome(node.read(b""))
         self.patch(node._forwarder, "end", lambda why, stopped: 1 / 0)
-        self.patch(node, "_log", Logger(observer=logged.append))
+        self.patch(node_module, "_log", Logger(observer=logged.append))
         stopped = Outcome(node.stopService())
         cluster.run(0.1)
         self.assertEqual((node.phase, stopped.fired), (Phase.CLOSED, [None]))

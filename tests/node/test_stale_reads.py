@@ -177,10 +177,10 @@ def test_a_server_on_standby_refuses_also_once_its_state_is_unconfirmed(monkeypa
     world.deploy("s1", capped)
     world.run(0.5)
     server = world.node("s1")._server
-    assert (server.is_on_standby, server.is_unconfirmed) == (True, False)
+    assert (server.refuses_clients, server.must_not_lead) == (True, False)
     assert "on standby" in read(world.cluster, "s1")
     world.sell(1, "s2")
-    world.wait(lambda: server.is_unconfirmed)
+    world.wait(lambda: server.must_not_lead)
     assert "on standby" in read(world.cluster, "s1")
 
 

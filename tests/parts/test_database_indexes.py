@@ -7,8 +7,8 @@ import pytest
 from tests.support.typed_log import Log
 from txraft import Machine, command
 from txraft.core.log import EntryKind, EntryRun
+from txraft.deploy.tracked_state import TrackedState
 from txraft.errors import DatabaseFailed
-from txraft.node.state import State
 from txraft.parts import Database
 from txraft.parts.database import indexes, store
 from txraft.sessions.comparisons import Activate, encode
@@ -42,7 +42,7 @@ def update(log):
 
 def activate(log, *versions):
     entries = [encode(Activate(str(at), {"SQLite": each}, 9)) for at, each in enumerate(versions)]
-    State(log.replica).apply(EntryRun(7, 1, EntryKind.CHECK, 1000, entries))
+    TrackedState(log.replica).apply(EntryRun(7, 1, EntryKind.CHECK, 1000, entries))
 
 
 def count(log, where):

@@ -1,4 +1,4 @@
-"""Real servers get changed code. tests/node/test_kept_code.py has more cases in the simulator."""
+"""Real servers get changed code. tests/deploy/test_replays.py has more cases in the simulator."""
 
 from __future__ import annotations
 

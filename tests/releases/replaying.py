@@ -14,7 +14,7 @@ import tarfile
 
 from twisted.python.failure import Failure
 
-from txraft.node.state import State
+from txraft.deploy.tracked_state import TrackedState
 from txraft.storage.files import FileSystem
 from txraft.storage.snapshot_file import SnapshotFileReader
 from txraft.storage.stopped import Paths, StoppedServer
@@ -38,12 +38,12 @@ def unpack(archive: pathlib.Path, directory: pathlib.Path, start: int | None = N
             path.unlink()
 
 
-def replay(data: pathlib.Path, machine: type) -> tuple[dict[str, str], State]:
+def replay(data: pathlib.Path, machine: type) -> tuple[dict[str, str], TrackedState]:
     """Start from the newest snapshot. Return the result of each later entry and the state after it, by index."""
     paths = Paths(*(str(data / name) for name in ("", "raft.log", "raft.state", "snapshots")))
     with contextlib.closing(StoppedServer(FileSystem(), paths)) as server:
         found = server.log()
-    state, steps, start = State(TypedStateMachine(machine)), {}, 0
+    state, steps, start = TrackedState(TypedStateMachine(machine)), {}, 0
     if found.snapshot is not None:
         start = found.snapshot.meta.last_index
         [path] = data.glob(f"snapshots/{start:020}-*.snapshot")
@@ -60,7 +60,7 @@ def replay(data: pathlib.Path, machine: type) -> tuple[dict[str, str], State]:
     return steps, state
 
 
-def digests(state: State) -> dict[str, str]:
+def digests(state: TrackedState) -> dict[str, str]:
     """Return what a server would report at a check."""
     found = state.machine.digest(lambda count: None) | {"keys": state.sessions.idempotency.digest(lambda count: None)}
     return {"method": state.machine.digest_method} | {name: _hash(value) for name, value in found.items()}

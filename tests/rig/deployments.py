@@ -8,7 +8,7 @@ servers has the active code and they have no majority for another one.
 
 The search is breadth-first. A forked process takes each step, since a simulated cluster can't be copied. Two orders
 count as one if they lead to the same `Trial.outline`, and the cluster runs for a while after each step. The random test
-in tests/node/test_deployments.py has the finer timings.
+in tests/deploy/test_deployments.py has the finer timings.
 """
 
 from __future__ import annotations

@@ -11,8 +11,8 @@ from tests.support.simulated_deployments import World, show_code
 from tests.support.tills import capped, first, host, priced, renamed
 from txraft.core.log import EntryKind
 from txraft.deploy.replay_job import Replay, first_state, report_on
+from txraft.deploy.tracked_state import TrackedState
 from txraft.errors import ChildFailed, WrongVersion
-from txraft.node.state import State
 from txraft.server.history.replay_plan import Order, Refused, Route, code_in
 from txraft.server.history.replaying import BACKUP, Replayer
 from txraft.server.history.service import CATCH_UP_S, HistoryService
@@ -42,7 +42,7 @@ def values_of(machine):
 @pytest.fixture(autouse=True)
 def recorded(monkeypatch):
     """Gives each server a history. Returns the values that a server which may answer had, by index."""
-    found, apply = {}, State.apply
+    found, apply = {}, TrackedState.apply
 
     def store(disk, *more, **named):
         return SnapshotStore(disk, *more, **named, history=history_on(disk))
@@ -58,7 +58,7 @@ def recorded(monkeypatch):
     show_code(monkeypatch)
     monkeypatch.setattr("txraft.testing.world.server.DEATHS", 0)
     monkeypatch.setattr("txraft.testing.world.cluster.SnapshotStore", store)
-    monkeypatch.setattr(State, "apply", record)
+    monkeypatch.setattr(TrackedState, "apply", record)
     return found
 
 

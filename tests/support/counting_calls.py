@@ -14,7 +14,8 @@ from types import FrameType
 
 from txraft.node import RaftNode
 
-_ASKED_BY_CHECKS = ("RaftNode.failure", "RaftNode.identity")
+_LAYERS = ("txraft.deploy", "txraft.node", "txraft.core")
+_ASKED_BY_CHECKS = ("Node.failure", "Node.identity")
 """The simulator reads these after each event."""
 
 
@@ -42,12 +43,12 @@ def is_in(frame: FrameType, *modules: str) -> bool:
 
 
 def node_of(frame: FrameType | None) -> RaftNode | None:
-    """Return the node for which a function of `node` or `core` runs, or None."""
-    if frame is None or not is_in(frame, "txraft.node", "txraft.core") or frame.f_code.co_qualname in _ASKED_BY_CHECKS:
+    """Return the node for which a function of `deploy`, `node` or `core` runs, or None."""
+    if frame is None or not is_in(frame, *_LAYERS) or frame.f_code.co_qualname in _ASKED_BY_CHECKS:
         return None
     # The simulator's checks call the core, too.
     while frame is not None and not is_in(frame, "txraft.testing"):
-        if frame.f_code.co_qualname.startswith("RaftNode.") and (node := frame.f_locals.get("self")):
+        if frame.f_code.co_qualname.startswith("Node.") and (node := frame.f_locals.get("self")):
             return node
         frame = frame.f_back
     return None

@@ -27,9 +27,9 @@ from tests.support.processes import (
     wait_until,
 )
 from txraft.core.log import EntryKind
+from txraft.deploy.tracked_state import TrackedState
 from txraft.kv.store.entries import GET_PREFIX
 from txraft.kv.store.machine import KeyValueMachine
-from txraft.node.state import State
 from txraft.storage.files import FileSystem
 from txraft.storage.snapshot_file import SnapshotFileReader
 from txraft.storage.snapshots import SnapshotStore
@@ -91,7 +91,7 @@ class Server:
             snapshots=SnapshotStore(FileSystem(), str(data_dir / "snapshots"), 2, True, FakeWriter(Clock())),
         )
         machine, recovered = KeyValueMachine(), store.open()
-        state = State(machine)
+        state = TrackedState(machine)
         first_index = 1
         if recovered.snapshot is not None:
             first_index = recovered.snapshot.meta.last_index + 1

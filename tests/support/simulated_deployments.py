@@ -188,7 +188,7 @@ class World:
         usual, self.cluster._settings = self.cluster._settings, self.cluster._settings | settings
         self.cluster.start(name)
         self.cluster._settings = usual
-        kept = self.node(name)._replays.kept = self.kept.setdefault(name, KeptCode(self, name))
+        kept = self.node(name)._protection.replays.kept = self.kept.setdefault(name, KeptCode(self, name))
         evidence = self.node(name).evidence
         evidence.store = self.notes.setdefault(name, Notes())
         evidence.start(self.node(name).raft)
@@ -232,7 +232,7 @@ class World:
 
     def serves(self, name):
         node = self.node(name)
-        return node.raft.leader_id is not None and node._server.can_serve and not node._server.is_on_standby
+        return node.raft.leader_id is not None and node._server.can_serve and not node._server.refuses_clients
 
     def reasons(self, name):
         return {reason.code: reason for reason in self.node(name).rollout.reasons()}

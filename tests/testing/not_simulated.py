@@ -48,6 +48,6 @@ OUTSIDE = {
     **dict.fromkeys(["T03", "T04", "T05", "T06", "T07", "T09", "T10", "T12", "T13", "T14", "T15"], _PROCESS),
     **dict.fromkeys(["T16", "T17", "T18"], "users are for clients; the tests called test_*users.py have some"),
     **dict.fromkeys(["T19", "T20", "T21", "T22"], "simulated states never differ; test_replicas.py makes them"),
-    "T23": "the servers of a profile have one code; tests/node/test_deployments.py changes it under faults",
+    "T23": "the servers of a profile have one code; tests/deploy/test_deployments.py changes it under faults",
 }
 """By row: why the simulation can't test it."""

@@ -11,10 +11,10 @@ import attrs
 from msgspec import Meta
 
 from txraft.admin.problems import KINDS_BY_CODE
-from txraft.deploy.replicas.status import ComparisonStatus
 from txraft.monitoring.monitor import Event, Sample
 from txraft.monitoring.verdict import Verdict
-from txraft.node.diagnosis.status import CatchingUp, MachineStatus, MemberStatus, NodeStatus
+from txraft.node.diagnosis.machine_status import ComparisonStatus, MachineStatus
+from txraft.node.diagnosis.status import CatchingUp, MemberStatus, NodeStatus
 from txraft.node.dry_run import Constitution
 from txraft.node.snapshots.transfer import TransferStatus
 from txraft.storage.history import Reach

@@ -27,7 +27,7 @@ from txraft.api.exchange import BaseExchange
 from txraft.api.problems import Kind, Problem
 from txraft.errors import NotLeader, OutcomeUnknown, Quarantined, Stopped
 from txraft.frontend import Host, User
-from txraft.node.requests.tunnels import IDLE_TICKS, Tunnel
+from txraft.frontend.tunnels import IDLE_TICKS, Tunnel
 from txraft.util.presence import Presence
 
 MIN_PAUSE_S, MAX_PAUSE_S = 0.002, 0.2

@@ -16,5 +16,3 @@ Start at `rules`, which are pure. ARCHITECTURE.md follows one deployment through
   code may apply the later entries, since no client has seen their effect. Code with a higher version still prefers a
   replay by the old code. It would otherwise drop its writes to new fields, which the old version lacks.
 """
-
-import txraft.node  # noqa: F401 (the node still imports this package)

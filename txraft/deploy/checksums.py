@@ -101,7 +101,8 @@ class ResultChecksums:
     def restored(self, origin: int) -> None:
         """Go on from a snapshot. A note with a mark at that snapshot gives this state its earlier marks, too."""
         self.forget(origin)
-        self.stops = sorted({index for note in self._notes for index in note.marks if index > origin})
+        # In place, since `State.stops` is the same list.
+        self.stops[:] = sorted({index for note in self._notes for index in note.marks if index > origin})
         for note in self._notes:
             if origin in note.marks:
                 offset = _minus(note.marks[origin], self._marks[origin])

@@ -17,14 +17,14 @@ from txraft.deploy import rules, texts
 from txraft.deploy.replays import Replays
 from txraft.deploy.replicas.comparison import Replicas
 from txraft.deploy.replicas.confirmation import Confirmation, Result
-from txraft.deploy.rules import MAY, DeploymentStatus, Facts, Leaving, Step
+from txraft.deploy.rules import MAY, DeploymentStatus, Facts, Leaving, Step, Unconfirmed
 from txraft.deploy.statuses import PeerStatuses
 from txraft.deploy.table_check import TableCheck
+from txraft.deploy.tracked_state import TrackedState
 from txraft.deploy.verifier import ReplayVerifier
 from txraft.errors import ChangeRefused, Quarantined, Refusal
 from txraft.node.local_server import LocalServer
 from txraft.node.snapshots.keeper import SnapshotKeeper
-from txraft.node.state import State, Unconfirmed
 from txraft.node.upgrades import Upgrades
 from txraft.sessions.comparisons import Activate, encode
 
@@ -49,7 +49,7 @@ class Deployments:
     def __init__(
         self,
         server: LocalServer,
-        state: State,
+        state: TrackedState,
         replicas: Replicas,
         snapshots: SnapshotKeeper,
         upgrades: Upgrades,
@@ -247,13 +247,13 @@ class Deployments:
             self._served_index, self._served_under = facts.served_index, self._table.code
         if leader is not None and not self._awaits_own_entry(raft):
             self._take(rules.next_step(facts), leader, facts)
-        may, held, was_on_standby = MAY[rules.stage_of(facts)], server.holds_commands, server.is_on_standby
+        may, held, was_on_standby = MAY[rules.stage_of(facts)], server.holds_commands, server.refuses_clients
         server.holds_commands = not (may.append and leader is not None and facts.is_current)
         server.hold_time(raft, self, server.holds_commands or not may.count_time)
-        server.is_on_standby, server.is_unconfirmed = not may.serve, not may.lead
-        self.is_busy = server.is_on_standby or (server.holds_commands and leader is not None)
+        server.refuses_clients, server.must_not_lead = not may.serve, not may.lead
+        self.is_busy = server.refuses_clients or (server.holds_commands and leader is not None)
         self._needs_snapshot |= state.has_inactive_code or state.unconfirmed > Unconfirmed.DIGEST
-        if server.is_on_standby and not was_on_standby:
+        if server.refuses_clients and not was_on_standby:
             self._end_reads(self.refusal(raft))
         if held and not server.holds_commands:
             server.arm_flush()

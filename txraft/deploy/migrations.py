@@ -27,6 +27,7 @@ from txraft.compat.sentences import private_in_migration
 from txraft.core.leader import Leader
 from txraft.core.levels import Level
 from txraft.core.raft import Raft
+from txraft.deploy.tracked_state import TrackedState
 from txraft.errors import ChangeRefused, ChangeUnderWay
 from txraft.machine_extras import Attempt, Switching
 from txraft.node.forking import IForker
@@ -34,7 +35,6 @@ from txraft.node.local_server import LocalServer, Phase
 from txraft.node.notices import FRESH_S, NoticeKind, Notices
 from txraft.node.reason import Reason
 from txraft.node.snapshots.keeper import SnapshotKeeper
-from txraft.node.state import State
 from txraft.node.upgrades import Upgrades
 
 _log = Logger("txraft.node.deployments.migrations")
@@ -80,11 +80,16 @@ class Migrations:
     """One server's share in migrations. It does nothing for a machine that has no `switching`."""
 
     def __init__(
-        self, server: LocalServer, state: State, upgrades: Upgrades, snapshots: SnapshotKeeper, forker: IForker | None
+        self,
+        server: LocalServer,
+        state: TrackedState,
+        upgrades: Upgrades,
+        snapshots: SnapshotKeeper,
+        forker: IForker | None,
     ) -> None:
         self._server, self._clock, self._state = server, server.clock, state
         self._upgrades, self._snapshots, self._forker = upgrades, snapshots, forker
-        self._switching: Switching | None = upgrades.switching
+        self.switching: Switching | None = state.extras.switching
         self._notes, self._sent = Notices(server, _KIND), MigrationStatus()
         self.receive = self._notes.receive
         self._work: _Work | None = None
@@ -94,10 +99,9 @@ class Migrations:
         """The pending entry, and when this server has applied it."""
         self._logged_problem = ""
 
-    def tick(self, raft: Raft) -> None:
-        """Do what is due. Call this after each tick."""
-        switching = self._switching
-        if switching is None or not raft.is_restored or self._server.phase is not Phase.RUNNING:
+    def tick(self, raft: Raft, switching: Switching) -> None:
+        """Advance a migration: run it on this server, report the progress, and as the leader begin or end it."""
+        if not raft.is_restored or self._server.phase is not Phase.RUNNING:
             return
         if switching.switched_index:
             self._leave_behind(raft, switching.switched_index)
@@ -138,7 +142,7 @@ class Migrations:
             self._switched_index = index
             self._snapshots.keep_nothing_before(index)
         # Wait until the new code is active. Its activation needs a snapshot, too, and one is enough for both.
-        if raft.log.base_index < index and self._server.can_serve and not self._server.is_on_standby:
+        if raft.log.base_index < index and self._server.can_serve and not self._server.refuses_clients:
             self._snapshots.take_unless_kept(index)
 
     def _own_note(self, raft: Raft, switching: Switching) -> MigrationStatus:
@@ -225,7 +229,7 @@ class Migrations:
     @property
     def distribution(self) -> str:
         """`Code.release` of the running class. Empty for an old class, whose copy lies in the new class's package."""
-        code, switching = self._state.code, self._switching
+        code, switching = self._state.code, self.switching
         return "" if code is None or (switching is not None and switching.is_old) else code.release
 
     def retry(self) -> str:
@@ -234,7 +238,7 @@ class Migrations:
 
         :raises Refusal: this server doesn't lead, or no migration was abandoned.
         """
-        leader, switching = self._server.leadership(), self._switching
+        leader, switching = self._server.leadership(), self.switching
         if switching is None or not switching.problem:
             raise ChangeRefused("no migration has failed; one begins by itself when all members have the new class")
         if not self._upgrades.may_migrate(leader):
@@ -244,7 +248,7 @@ class Migrations:
 
     def reasons(self) -> Iterator[Reason]:
         """See `RaftNode.checks`. Only a failure counts for the verdict, since a rollout waits for "healthy"."""
-        raft, switching = self._server.live, self._switching
+        raft, switching = self._server.live, self.switching
         if raft is None or switching is None or not raft.is_restored:
             return
         if switching.pending_index:
@@ -304,7 +308,7 @@ class _Work:
     :ivar result: the digest and the problem. Both are empty until the attempt is over.
     """
 
-    def __init__(self, server: LocalServer, state: State, forker: IForker | None, attempt: Attempt) -> None:
+    def __init__(self, server: LocalServer, state: TrackedState, forker: IForker | None, attempt: Attempt) -> None:
         self._server, self._state, self._forker, self._attempt = server, state, forker, attempt
         self.result = "", ""
         self._forks, self._began = 0, server.clock.seconds()

@@ -18,9 +18,11 @@ from txraft.core.log import EntryRun
 from txraft.core.snapshot import SnapshotMeta
 from txraft.deploy.checksums import Checkpoints, ResultChecksums
 from txraft.deploy.replicas.digests import Digester
+from txraft.deploy.rules import Unconfirmed
+from txraft.deploy.tracked_state import TrackedState
 from txraft.errors import ChildFailed, WrongVersion
 from txraft.interfaces import IStateMachine
-from txraft.node.state import Restoring, State, Unconfirmed
+from txraft.node.state import Restoring
 from txraft.seams import ISnapshotStore, Snapshot
 from txraft.sessions.comparisons import Activate, Report, differing_parts
 from txraft.user_code.fingerprint import code_of
@@ -103,7 +105,7 @@ def replay(
     chunks: Iterable[bytes],
     runs: Iterable[EntryRun],
     alive: Callable[[], None],
-) -> State:
+) -> TrackedState:
     """
     Return the state after an order's entries. This is the job of a child, with a new machine of the kept code.
 
@@ -129,9 +131,9 @@ def replay(
 
 def first_state(
     machine: IStateMachine, order: Replay, sessions: Iterable[bytes], chunks: Iterable[bytes], alive: Callable[[], None]
-) -> State:
+) -> TrackedState:
     """Return the state before an order's entries. See `replay`."""
-    state = State(machine, code=code_of(type(machine)))
+    state = TrackedState(machine, code=code_of(type(machine)))
     # The server has chosen the copy by its further files.
     state.ignored = [Unconfirmed.FILES, *[Unconfirmed.LIBRARIES] * order.ignores_libraries]
     if order.is_substitute:
@@ -155,7 +157,7 @@ def _cut(runs: Iterable[EntryRun], outcomes: ResultChecksums) -> Iterator[EntryR
         yield run
 
 
-def _require_outcomes(state: State, order: Replay) -> None:
+def _require_outcomes(state: TrackedState, order: Replay) -> None:
     found = state.outcomes.compare()
     # Up to its check, the digest decides.
     if found is None or (order.expected is not None and found.last_index <= order.expected.index):
@@ -164,7 +166,7 @@ def _require_outcomes(state: State, order: Replay) -> None:
         raise (OtherExceptions if found.is_of_exceptions else OtherResults)(f"{found}. {CAUSES}")
 
 
-def report_on(state: State, alive: Callable[[], None]) -> Report:
+def report_on(state: TrackedState, alive: Callable[[], None]) -> Report:
     """Return the digest of a state, for `differing_parts`. Its method is empty if the machine has no digests."""
     digester = Digester(state, None)
     if digester.machine is None:
@@ -172,6 +174,6 @@ def report_on(state: State, alive: Callable[[], None]) -> Report:
     return Report(0, "", 0, method=str(digester.machine.digest_method), digests=digester.compute(alive).parts)
 
 
-def _require_digest(state: State, expected: Report, alive: Callable[[], None]) -> None:
+def _require_digest(state: TrackedState, expected: Report, alive: Callable[[], None]) -> None:
     if parts := differing_parts(report_on(state, alive), [expected]):
         raise WrongVersion(f"it gives another state than it gave the first time, in {', '.join(parts)}. {CAUSES}")

@@ -30,11 +30,11 @@ from txraft.deploy import replay_job, texts
 from txraft.deploy.checksums import Mismatch
 from txraft.deploy.replay_job import FailedAtEntry, ISourceArchive, OtherExceptions, OtherResults
 from txraft.deploy.replicas.confirmation import last_digest, unapplied
-from txraft.deploy.rules import Replay
+from txraft.deploy.rules import Replay, Unconfirmed
+from txraft.deploy.tracked_state import TrackedState
 from txraft.deploy.verifier import ReplayVerifier
 from txraft.node.local_server import LocalServer
 from txraft.node.snapshots.keeper import SnapshotKeeper
-from txraft.node.state import State, Unconfirmed
 from txraft.seams import ISnapshotStore
 from txraft.sessions.comparisons import Activate, differing_names
 
@@ -64,7 +64,7 @@ class Replays:
     def __init__(
         self,
         server: LocalServer,
-        state: State,
+        state: TrackedState,
         store: ISnapshotStore,
         snapshots: SnapshotKeeper,
         evidence: ReplayVerifier,

@@ -15,11 +15,11 @@ from txraft.deploy.replays import Replays
 from txraft.deploy.replicas.comparison import Replicas
 from txraft.deploy.replicas.confirmation import Result
 from txraft.deploy.rules import Facts
+from txraft.deploy.tracked_state import TrackedState
 from txraft.errors import WrongVersion
-from txraft.node.diagnosis.status import MemberCode
+from txraft.node.diagnosis.machine_status import MemberCode
 from txraft.node.local_server import LocalServer, Phase
 from txraft.node.reason import USUAL_WAIT_S, Reason
-from txraft.node.state import State
 from txraft.sessions.comparisons import Activate
 
 _log = Logger("txraft.node.deployments.reporter.Reporter")
@@ -29,7 +29,7 @@ class Reporter:
     """Reports on the `Deployments` of one server, and remembers what it has logged."""
 
     def __init__(
-        self, server: LocalServer, state: State, deployments: Deployments, replicas: Replicas, replays: Replays
+        self, server: LocalServer, state: TrackedState, deployments: Deployments, replicas: Replicas, replays: Replays
     ) -> None:
         self._server, self._clock, self._state, self._table = server, server.clock, state, state.sessions.comparisons
         self._deployments, self._replicas, self._replays = deployments, replicas, replays

@@ -28,22 +28,35 @@ decisions. The effect of an entry never depends on them.
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping
-from enum import Enum, auto
+from enum import Enum, IntEnum, auto
 from itertools import combinations
-from typing import NamedTuple
+from typing import NamedTuple, Protocol
 
 from msgspec import UNSET, Struct, UnsetType
 
 from txraft.core.membership import Membership
 from txraft.core.quorum import is_quorum
 from txraft.deploy.replicas.confirmation import Result
-from txraft.node.state import Unconfirmed
 from txraft.sessions.comparisons import UNCOUNTED, Activate, differing_names
 
 STANDING = b"\xc1"
 """How the payload of a `Report` begins if it is a `DeploymentStatus`."""
 
 CHECK, SNAPSHOT = "check", "snapshot"
+
+
+class Unconfirmed(IntEnum):
+    """Why a state is unconfirmed. Of several causes, the highest counts."""
+
+    NONE = 0
+    DIGEST = 1
+    """The active code has replayed the log, and has given another digest or other outcomes than before the restart."""
+    LIBRARIES = 2
+    """The active source has applied an entry, but with other libraries or another Python."""
+    FILES = 3
+    """Code with the active fingerprint has applied an entry, but with other further files."""
+    SOURCE = 4
+    """Source that wasn't the active source has applied an entry."""
 
 
 class DeploymentStatus(Struct, frozen=True, omit_defaults=True):
@@ -102,7 +115,7 @@ class Replay(Enum):
 
 class Facts(Struct, frozen=True, kw_only=True):
     """
-    All that one server knows about a deployment. In the list below, "it" is that server. `State` explains
+    All that one server knows about a deployment. In the list below, "it" is that server. `TrackedState` explains
     `has_inactive_code` and the four fields after it.
 
     :ivar membership_index: the entry of the last change of the members.
@@ -174,6 +187,101 @@ class Facts(Struct, frozen=True, kw_only=True):
     def are_all_up(self) -> bool:
         """Whether each voter is up."""
         return all(each in self.others or each == self.server_id for half in self.membership.halves for each in half)
+
+
+# -- whether a state is confirmed
+
+
+class ServerCode(Protocol):
+    """The hashes and versions that identify the code on one server. `Code` explains them."""
+
+    @property
+    def fingerprint(self) -> str: ...
+
+    @property
+    def further(self) -> dict[str, str]: ...
+
+    @property
+    def libraries(self) -> dict[str, str] | None: ...
+
+    @property
+    def builds(self) -> dict[str, str]: ...
+
+
+def difference_from(active: Activate | None, own: ServerCode, ignored: Collection[Unconfirmed] = ()) -> Unconfirmed:
+    """
+    Return the most serious way in which a server's code differs from the active code; `NONE` if there is none.
+
+    Each entry that such code applies leaves the state unconfirmed, with this cause.
+    """
+    if active is None:
+        return Unconfirmed.NONE
+    is_same = {
+        Unconfirmed.SOURCE: active.fingerprint == own.fingerprint,
+        Unconfirmed.FILES: not differing_names(active.further, own.further),
+        Unconfirmed.LIBRARIES: active.has_libraries(own.libraries, own.builds),
+    }
+    return next((way for way in is_same if not is_same[way] and way not in ignored), Unconfirmed.NONE)
+
+
+class UnconfirmedRange(NamedTuple):
+    """The entries whose effect on a state may be wrong: all from `first_index` on. The default has no entries."""
+
+    cause: Unconfirmed = Unconfirmed.NONE
+    first_index: int = 0
+
+    def including(self, index: int, cause: Unconfirmed) -> UnconfirmedRange:
+        """Return the range that also has the entry at `index`. Of the two causes, it keeps the more serious one."""
+        return UnconfirmedRange(max(self.cause, cause), min(self.first_index or index, index))
+
+
+def is_confirmed_by(snapshot_index: int, unconfirmed_index: int, origin: int) -> bool:
+    """Return whether a snapshot has a state's first unconfirmed entry, and is newer than the one that it came from."""
+    return 0 < unconfirmed_index <= snapshot_index and snapshot_index > origin
+
+
+def covers(activation: Activate, index: int) -> bool:
+    """
+    Return whether an activation makes its code active for the entry at `index`, which may precede the activation.
+
+    If it covers all unconfirmed entries of a state, their comparison with the earlier code no longer matters.
+    """
+    return index >= activation.first_index
+
+
+def unconfirmed_by(
+    activation: Activate, index: int, is_first: bool, difference: Unconfirmed, origin: int, changed_index: int
+) -> UnconfirmedRange:
+    """
+    Return the applied entries that become unconfirmed, since the activation at `index` names other code for them.
+
+    :param is_first: whether no code was active before.
+    :param difference: how this server's code differs from the activated code.
+    :param origin: see `State`, like `changed_index`.
+    """
+    found = UnconfirmedRange()
+    if not is_first and covers(activation, origin):
+        # The old code has applied the entries that are in the snapshot.
+        found = found.including(index, Unconfirmed.SOURCE)
+    if difference and covers(activation, changed_index):
+        found = found.including(max(activation.first_index, origin + 1), difference)
+    return found
+
+
+def may_lack_writes(active: Activate | None, has_inactive_code: bool, lacked_fields: bool) -> bool:
+    """
+    Return whether a restored snapshot is unconfirmed, because it may lack writes of the active code.
+
+    Under release 0.4, new code could fill new fields before a server with the old class wrote the snapshot.
+
+    :param lacked_fields: whether the snapshot lacks fields that this server's class has.
+    """
+    return active is not None and not active.versions and not has_inactive_code and lacked_fields
+
+
+def collects_writes(active: Activate | None) -> bool:
+    """Return whether a standby keeps its writes to new attributes until the switch. It does from release 0.6 on."""
+    return active is not None and active.further is not UNSET
 
 
 # -- what a server may do
@@ -280,7 +388,7 @@ def excuse_of(facts: Facts) -> OverrideReason | None:
 
 def keeps_writes(facts: Facts) -> bool:
     """Return whether this leader's `Activate` covers calls that its new version will answer. See `Activate`."""
-    has_collected = facts.has_new_versions and facts.active is not None and facts.active.further is not UNSET
+    has_collected = facts.has_new_versions and collects_writes(facts.active)
     return has_collected and excuse_of(facts) is OverrideReason.UNSERVED
 
 
@@ -380,7 +488,7 @@ def _counts_libraries(facts: Facts) -> bool:
     return facts.active is not None and facts.active.libraries is not UNSET
 
 
-def _code_of(active: Activate | None, server: DeploymentStatus | Facts) -> tuple[object, ...]:
+def _code_of(active: Activate | None, server: ServerCode) -> tuple[object, ...]:
     """Return what counts of a server's code: its fingerprint, its libraries, its further files and its builds."""
     if active is None:
         return (server.fingerprint,)

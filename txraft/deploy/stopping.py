@@ -15,10 +15,10 @@ from twisted.internet.task import deferLater
 from twisted.logger import Logger
 
 from txraft.deploy.deployments import Deployments
+from txraft.deploy.tracked_state import TrackedState
 from txraft.errors import Refusal, StorageError
 from txraft.node.local_server import LocalServer
 from txraft.node.snapshots.keeper import SnapshotKeeper
-from txraft.node.state import State
 from txraft.seams import ILogStore
 
 HAND_OVER_S = 15.0
@@ -31,7 +31,12 @@ class Stopping:
     """The steps of one server's stop. None of them fails."""
 
     def __init__(
-        self, server: LocalServer, state: State, store: ILogStore, snapshots: SnapshotKeeper, deployments: Deployments
+        self,
+        server: LocalServer,
+        state: TrackedState,
+        store: ILogStore,
+        snapshots: SnapshotKeeper,
+        deployments: Deployments,
     ) -> None:
         self._server, self._state, self._store = server, state, store
         self._snapshots, self._deployments = snapshots, deployments

@@ -10,8 +10,8 @@ from txraft.core.follower import Follower
 from txraft.core.log import EntryKind
 from txraft.core.raft import Raft
 from txraft.deploy.rules import Facts, Step, next_step
+from txraft.deploy.tracked_state import TrackedState
 from txraft.errors import WrongVersion
-from txraft.node.state import State
 
 LEADERLESS_S = 5.0
 """How long to wait for a leader that may have a script. The other servers may have stopped for the same class."""
@@ -20,7 +20,7 @@ LEADERLESS_S = 5.0
 class TableCheck:
     """The check on one server. Its methods raise `WrongVersion`."""
 
-    def __init__(self, state: State) -> None:
+    def __init__(self, state: TrackedState) -> None:
         self._state, self._extras = state, state.extras
         self._leaderless_s = 0.0
 

@@ -10,9 +10,8 @@ from msgspec import UNSET
 from txraft import reason_codes
 from txraft.deploy import rules
 from txraft.deploy.checksums import Mismatch
-from txraft.deploy.rules import Facts, Replay
+from txraft.deploy.rules import Facts, Replay, Unconfirmed
 from txraft.node.reason import Reason
-from txraft.node.state import Unconfirmed
 from txraft.sessions.comparisons import Activate, differing_names
 from txraft.user_code.fingerprint import Code
 

@@ -21,9 +21,10 @@ from txraft.core.log import EntryKind, EntryRun
 from txraft.core.raft import Raft
 from txraft.core.snapshot import SnapshotMeta
 from txraft.deploy.checksums import Checkpoints, Mismatch, decode
+from txraft.deploy.rules import Unconfirmed
+from txraft.deploy.tracked_state import TrackedState
 from txraft.node.local_server import LocalServer
 from txraft.node.notices import NoticeKind, Notices
-from txraft.node.state import State, Unconfirmed
 
 NOTE = b"\xc2"
 """How the payload of a `Report` begins if it is a `Checkpoints`."""
@@ -59,7 +60,7 @@ class ReplayVerifier:
     :ivar unproven: see `DeploymentStatus`.
     """
 
-    def __init__(self, server: LocalServer, state: State) -> None:
+    def __init__(self, server: LocalServer, state: TrackedState) -> None:
         self.store: ChecksumStore | None = None
         self.is_enabled = state.outcomes.is_kept and state.code is not None
         self.is_rolling = False

@@ -17,8 +17,9 @@ from txraft.frontend.connection import Connection, ConnectionFactory, Connection
 from txraft.frontend.logins import Logins
 from txraft.frontend.port import Port
 from txraft.net.addresses import format_address, is_wildcard, parse_address
-from txraft.node import NodeStatus, RaftNode
+from txraft.node import NodeStatus
 from txraft.node.diagnosis.memory import peak_bytes, resident_bytes
+from txraft.node.node import Node
 from txraft.node.reason import Check, Reason
 from txraft.node.requests.pending import Waiter
 from txraft.util.presence import presence_of, with_presence
@@ -46,7 +47,7 @@ class Host(MultiService):
     :ivar ports: what `listen` has declared.
     """
 
-    def __init__(self, node: RaftNode, reactor: Any, client_port: tuple[str, int, str] | None = None) -> None:
+    def __init__(self, node: Node, reactor: Any, client_port: tuple[str, int, str] | None = None) -> None:
         super().__init__()
         self._node = node
         self._client_port = client_port
@@ -217,7 +218,7 @@ class Host(MultiService):
     @property
     def is_quarantined(self) -> bool:
         """Whether this server's state differs from the others'. Then `query` may give wrong answers."""
-        return self._node.replicas.is_quarantined
+        return self._node.inspector.server.is_quarantined
 
     @property
     def has_installed_reactor(self) -> bool:

@@ -30,7 +30,7 @@ from twisted.python.failure import Failure
 
 from txraft.core.levels import Level
 from txraft.errors import UserRefused
-from txraft.node import RaftNode
+from txraft.node.node import Node
 from txraft.sessions.passwords import MAX_PASSWORD_BYTES, PasswordHash
 from txraft.sessions.users import ChangeKind, User, UserChange
 
@@ -74,7 +74,7 @@ class Logins:
     """
 
     def __init__(
-        self, node: RaftNode, clock: IReactorTime, run_in_thread: Callable[..., Deferred[Any]], has_keys: bool = False
+        self, node: Node, clock: IReactorTime, run_in_thread: Callable[..., Deferred[Any]], has_keys: bool = False
     ) -> None:
         self.has_keys = has_keys
         self.is_ready = False

@@ -15,7 +15,8 @@ from txraft.monitoring import reports
 from txraft.monitoring.reports import Absence, ServerReport
 from txraft.monitoring.verdict import HEALTHY, Verdict, judge, leader_in, rough, voters_down
 from txraft.node import MemberStatus, NodeStatus, RaftNode
-from txraft.node.diagnosis.status import LINKED, VOTING, MachineStatus
+from txraft.node.diagnosis.machine_status import MachineStatus
+from txraft.node.diagnosis.status import LINKED, VOTING
 from txraft.node.diagnosis.why import silent_voters
 from txraft.node.notices import FRESH_S, NoticeKind, Notices
 from txraft.node.reason import USUAL_WAIT_S, Reason

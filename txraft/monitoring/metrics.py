@@ -19,11 +19,11 @@ from prometheus_client.utils import floatToGoString
 from twisted.logger import Logger
 
 from txraft import __version__
-from txraft.deploy.replicas.status import DIFFERS, EQUAL, NOT_CHECKED
 from txraft.monitoring.health import Health
 from txraft.monitoring.timers import failing_timers
 from txraft.monitoring.verdict import STATES
 from txraft.node import NodeStatus
+from txraft.node.diagnosis.machine_status import DIFFERS, EQUAL, NOT_CHECKED
 from txraft.node.meters import Meters
 from txraft.util.histogram import BOUNDS_S, Histogram
 

@@ -4,8 +4,9 @@ One server of a cluster, to embed in a program.
 `RaftNode` is the server. A `Session` makes it safe to repeat commands. The other public names are their arguments and
 results.
 
-Start at `node`, which has the flush. `state` applies entries, `leadership` says who should lead, and `belonging` says
-which cluster this server belongs to. The packages below this one have the rest.
+Start at `node`, which has the flush. `state` applies entries, `leadership` says who should lead, and `cluster_identity`
+says which cluster this server belongs to. The packages below this one have the rest. What isn't Raft is added through
+`extension`, and you can read this package without it.
 
 A single request needs several flushes on each server, so a flush must be cheap. `tests/node/test_budgets.py` counts its
 calls, messages and syncs.
@@ -23,20 +24,27 @@ calls, messages and syncs.
   arrived, so it doesn't mistake its own pause for a silent leader.
 """
 
+from typing import TYPE_CHECKING
+
+from txraft.compat.moved import also_has_names_of
 from txraft.core.change import Change
 from txraft.core.membership import Membership
-from txraft.deploy.replicas.status import ComparisonStatus
-from txraft.node.diagnosis.status import CatchingUp, MachineStatus, MemberStatus, NodeStatus
+from txraft.node.diagnosis.machine_status import ComparisonStatus, MachineStatus
+from txraft.node.diagnosis.status import CatchingUp, MemberStatus, NodeStatus
 from txraft.node.dry_run import ChangePlan, Constitution
 from txraft.node.forking import IForker
 from txraft.node.local_server import Phase
-from txraft.node.node import RaftNode
 from txraft.node.requests.session import Session
 from txraft.node.settings import NodeSettings
 from txraft.node.snapshots.keeper import SnapshotsStatus
 from txraft.node.snapshots.taking import TakingStatus
 from txraft.node.snapshots.transfer import TransferStatus
 from txraft.sessions.table import SessionCommand
+
+# `RaftNode` is defined above this package, and is imported when a program asks for it.
+if TYPE_CHECKING:
+    from txraft.deploy.raft_node import RaftNode
+also_has_names_of(__name__, "txraft.deploy.raft_node")
 
 __all__ = [
     "CatchingUp", "Change", "ChangePlan", "ComparisonStatus", "Constitution", "IForker", "MachineStatus",

@@ -77,7 +77,7 @@ class Applier:
 
         while raft.applied_index < index and not self.is_paused:
             stop_index = min(index, raft.applied_index + self._chunk) + 1
-            if stops := self._state.outcomes.stops:
+            if stops := self._state.stops:
                 stop_index = min(stop_index, stops[0] + 1)
             if self.watch is not None:
                 stop_index = self.watch.stop_index(raft.applied_index + 1, stop_index)

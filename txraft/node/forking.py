@@ -218,7 +218,7 @@ def _keep_only(kept: Collection[int]) -> None:
 
     Otherwise a connection that the parent closes would stay open, and a lock would outlive the parent. The numbers stay
     taken, since the user's objects still have them: a write to `app.log` must not land in a snapshot that has got its
-    number. A read fails, so that a migration can't take a file for empty.
+    number. A read fails, so that the user's code can't take a file for empty.
     """
     inherited = _open_descriptors()
     for mode, descriptors in ((os.O_RDWR, {*_STREAMS}), (os.O_WRONLY, inherited - {*_STREAMS, *kept})):

@@ -14,6 +14,7 @@ from txraft.core.leader import Leader
 from txraft.core.levels import Level
 from txraft.core.raft import Raft
 from txraft.errors import CommandTooLarge, FatalError, NotLeader, Stopped
+from txraft.node.extension import Extension
 from txraft.node.settings import TICKS_PER_HEARTBEAT, NodeSettings
 from txraft.seams import Addresses, Identity, ITransport
 
@@ -33,18 +34,18 @@ class Phase(IntEnum):
 
 class LocalServer:
     """
-    This server, as its components see it. They know nothing else of `RaftNode`.
+    This server, as its components see it. They know nothing else of `Node`.
 
     Each flag has one component that writes it.
 
     :ivar live: the core while this server may act, which is from the start until it closes or fails; else None.
-    :ivar is_quarantined: whether this server must give its clients no results. See `txraft.deploy.replicas.comparison`.
+    :ivar is_quarantined: whether this server's state differs from the majority's, so that no client may see it.
     :ivar is_replaying: whether this server has yet to catch up with the cluster after its start, or after a snapshot
         has replaced its state. See `txraft.node.leadership`.
-    :ivar is_on_standby: whether this server refuses clients because of a deployment. See
-        `txraft.deploy.rules`.
-    :ivar is_unconfirmed: whether changed code has made this server's state, and nothing has confirmed the result.
-    :ivar holds_commands: whether this server, as a leader, must append no command yet: its code may not be active.
+    :ivar extension: see `Extension`. It writes `is_quarantined`, and the next three flags.
+    :ivar refuses_clients: whether this server must give its clients no results for now. It still votes.
+    :ivar must_not_lead: whether this server's state may be wrong, so that it should leave the leadership to another.
+    :ivar holds_commands: whether this server, as a leader, must append no command yet.
     :ivar may_owe_floor: whether it must first raise the counters of a restored state. See `txraft.node.token_floor`.
     :ivar found_level: the state shows that the cluster uses this level. See `txraft.node.upgrades`.
     :ivar was_busy_at: when the last slow command has ended here.
@@ -62,13 +63,14 @@ class LocalServer:
         self.settings, self.transport, self.clock = settings, transport, clock
         self._flush, self.fail_with = flush, fail_with
         self.identity = Identity("", settings.server_id, 0)
+        self.extension = Extension()
         self.addresses = Addresses()
         self.raft: Raft | None = None
         self.live: Raft | None = None
         self.phase = Phase.NEW
         self.failure: FatalError | None = None
         self.is_quarantined = self.is_replaying = self.is_flush_armed = False
-        self.is_on_standby = self.is_unconfirmed = self.holds_commands = self.may_owe_floor = False
+        self.refuses_clients = self.must_not_lead = self.holds_commands = self.may_owe_floor = False
         self.found_level = Level.V0_1
         self.was_busy_at = self.patient_until = self._slow_began = -inf
         self._time_holds: dict[object, bool] = {}
@@ -76,7 +78,7 @@ class LocalServer:
     @property
     def can_serve(self) -> bool:
         """Whether this server's state is fit to answer clients. If not, it can't be a successor or stay the leader."""
-        return not (self.is_replaying or self.is_quarantined or self.is_unconfirmed)
+        return not (self.is_replaying or self.is_quarantined or self.must_not_lead)
 
     def is_down(self, leader: Leader, server_id: str) -> bool:
         """Return whether a peer of this leader is silent or has no link. A closed link is known sooner."""

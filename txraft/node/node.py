@@ -1,5 +1,5 @@
 """
-RaftNode: one server of a cluster.
+`Node`: one server of a cluster. The public `RaftNode` is this class with an `Extension`.
 
 The core (`txraft.core`) decides, and the node does the I/O. An input, such as a message, changes only memory. A *flush*
 then does the resulting work: it sends messages, begins the next disk write, applies entries and answers clients.
@@ -34,18 +34,10 @@ from txraft.core.change import Change
 from txraft.core.errors import InvalidMessage, TwoHistories
 from txraft.core.leader import Leader
 from txraft.core.levels import Level
-from txraft.core.log import EntryKind, EntryRun
+from txraft.core.log import EntryKind
 from txraft.core.membership import Membership
 from txraft.core.messages import CLIENT_MESSAGES, ClientMessage, Message, Report
 from txraft.core.raft import Persist, Raft, Ready
-from txraft.deploy.deployments import Deployments
-from txraft.deploy.migrations import Migrations
-from txraft.deploy.replay_job import ISourceArchive
-from txraft.deploy.replays import Replays
-from txraft.deploy.replicas.comparison import Replicas
-from txraft.deploy.reporter import Reporter
-from txraft.deploy.stopping import Stopping
-from txraft.deploy.verifier import ReplayVerifier
 from txraft.errors import (
     FatalError,
     HistoryDiffers,
@@ -63,6 +55,7 @@ from txraft.node.diagnosis.log_lines import LogLines
 from txraft.node.diagnosis.status import Inspector, NodeStatus
 from txraft.node.diagnosis.why import timing_of
 from txraft.node.dry_run import ChangePlan, plan_change
+from txraft.node.extension import Extension
 from txraft.node.forking import IForker
 from txraft.node.leadership import Succession
 from txraft.node.links import Links, contacts_key
@@ -90,22 +83,23 @@ from txraft.node.state import State
 from txraft.node.upgrades import Upgrades
 from txraft.seams import Addresses, Identity, ILogStore, ITransport, Snapshot
 from txraft.sessions.table import Opening, SessionCommand, SessionTable
-from txraft.user_code.fingerprint import code_of
 from txraft.util.clock import use_monotonic_clock
 
 LONE_ENTRIES = 4
 """With at most this many uncommitted entries, a leader may block briefly for its disk write, to save a flush."""
 
+_log = Logger("txraft.node.node.RaftNode")
+
 _P = ParamSpec("_P")
 _R = TypeVar("_R")
 
 
-def _internal(method: Callable[Concatenate[LocalServer, _P], _R]) -> Callable[Concatenate[RaftNode, _P], _R]:
+def _internal(method: Callable[Concatenate[LocalServer, _P], _R]) -> Callable[Concatenate[Node, _P], _R]:
     """Offer a method of `LocalServer` on the node, where earlier releases had it."""
     return wraps(method)(lambda node, /, *arguments, **keywords: method(node._server, *arguments, **keywords))
 
 
-class RaftNode(Service):
+class Node(Service):
     """
     One server of a cluster, as a Twisted service. Start it once and stop it once.
 
@@ -121,7 +115,6 @@ class RaftNode(Service):
     :ivar on_failing: called when this server fails, while it can still send a `Report`.
     """
 
-    _log = Logger()
     # What the last flush saw, to notice changes.
     _role: object = None
     _term_and_leader: tuple[object, ...] = ()
@@ -153,7 +146,7 @@ class RaftNode(Service):
         self.settings = settings
         self.machine = machine
         self.raft: Raft | None = None
-        self.belonging: ClusterIdentity | None = None
+        self._cluster_identity: ClusterIdentity | None = None
         self.sessions = SessionTable()
         self._core_settings = settings.for_core()
         self._store = log_store = with_defaults(log_store, LogStoreDefaults())
@@ -165,9 +158,8 @@ class RaftNode(Service):
         self._proposals, self._reads = Proposals(self.meters), Reads(self.meters)
         self._forwarder = Forwarder(server, self._proposals, self._reads, self.reserve, rng)
         self._changes = PendingChanges(transport.link_status)
-        self._state = state = State(machine, self.sessions, code_of(type(machine)))
+        self._state = state = self._make_state()
         self.query = partial(state.run, machine.query)  # type: ignore[call-arg]
-        self.applier = Applier(state, self._proposals, clock, settings.apply_slice_ms / 1000, self._applied)
         self.tunnels, self.typed_tunnels = Tunnels(server), Tunnels(server, TYPED_FRAME)
         self._disk_room = DiskRoom(log_store, clock)
         self._round_trips = RoundTrips(server)
@@ -175,7 +167,7 @@ class RaftNode(Service):
         self._make_readers(forker)
         self._intake = Intake(
             server, self._proposals, self._reads, self._forwarder, self._disk_room, self.snapshots, self.upgrades,
-            self.replicas, self.deployments, self.succession,
+            self.succession,
         )  # fmt: skip
         self.read_each = self._intake.read_each
         self._wire()
@@ -193,55 +185,36 @@ class RaftNode(Service):
         )
 
     def _make_keepers(self, forker: IForker | None) -> None:
-        """Create the components that manage versions, snapshots, replicas and the leadership."""
+        """Create the components that apply entries, and that manage versions, snapshots and the leadership."""
         server, state, store = self._server, self._state, self._store
         self.upgrades = upgrades = Upgrades(server, self.machine)
         self.keyed = KeyedCommands(server, self.sessions.idempotency, upgrades, self.submit_in_session)
         self.snapshots = snapshots = SnapshotKeeper(server, state, store, forker, self.snapshot_replaced_log)
         self.purger = Purger(server, snapshots, store, self.catch_up)
-        propose, end_reads = self.propose_check_entry, self.end_reads
-        self.replicas = replicas = Replicas(
-            server, state, store.snapshots, snapshots, upgrades, forker, propose, end_reads
-        )
-        self.evidence = evidence = ReplayVerifier(server, state)
-        self._replays = replays = Replays(server, state, store.snapshots, snapshots, evidence)
-        self.kept_code: ISourceArchive | None = None  # The copies of the user's source. Set it before the start.
-        self.deployments = deployments = Deployments(
-            server, state, replicas, snapshots, upgrades, replays, evidence, end_reads
-        )
-        self.rollout = Reporter(server, state, deployments, replicas, replays)
-        self.migrations = Migrations(server, state, upgrades, snapshots, forker)
-        self._stopping = Stopping(server, state, store, snapshots, deployments)
-        self.succession = Succession(server, state, self.applier, replicas.quarantined, self._transfer)
-        self.inspector = Inspector(server, store, self.sessions, snapshots, replicas, upgrades, self.rollout.codes)
+        self._extension = server.extension = extension = self._make_extension(forker)
+        slice_s = self.settings.apply_slice_ms / 1000
+        self.applier = Applier(state, self._proposals, self._clock, slice_s, extension.on_applied)
+        self.succession = Succession(server, state, self.applier, extension.excluded_leaders, self._transfer)
+        self.inspector = Inspector(server, store, self.sessions, snapshots, upgrades)
         self.checks: list[Check] = self.inspector.checks
+
+    def _make_state(self) -> State:
+        return State(self.machine, self.sessions)
+
+    def _make_extension(self, forker: IForker | None) -> Extension:
+        return Extension()
 
     def _wire(self) -> None:
         """Let each component call those that were created after it. No component sets a callback of another one."""
-        snapshots, replicas, deployments = self.snapshots, self.replicas, self.deployments
+        receiver, extension = self.snapshots.receiver, self._extension
         self._state.extras.answer_for(self._proposals.is_awaited)
         self._reads.finish = self.slow_queries.finish
         self._forwarder.is_too_early = self.keyed.is_too_early
-        snapshots.before_taking = self.evidence.before_snapshot
-        snapshots.on_restored = self._restored
-        snapshots.is_rebuilding = lambda: bool(replicas.rebuild_index)
-        snapshots.receiver.is_wanted = replicas.wants
-        snapshots.receiver.offered = lambda: self.belonging.store_id() if self.belonging else None
-        snapshots.receiver.before_receiving = replicas.before_receiving
-        replicas.witnesses = deployments.witnesses
-        replicas.on_compared = deployments.note
-        replicas.on_other_replay = self.evidence.note_own_mismatch
-        replicas.is_rolling = deployments.is_rolling
-        self._replays.on_unsure = deployments.warn
-        deployments.on_looked = self.rollout.announce
-        deployments.explain_outage = self.rollout.explain_outage
-        self.succession.preferred += (
-            deployments.serving,
-            deployments.confirmed,
-            deployments.with_majority,
-            replicas.sources,
-        )
-        self.checks += self.succession.reasons, self.rollout.reasons, self.migrations.reasons
+        receiver.is_wanted = extension.wants_snapshot
+        receiver.offered = lambda: self._cluster_identity.store_id() if self._cluster_identity else None
+        receiver.before_receiving = extension.before_receiving
+        self.succession.preferred += extension.preferred_leaders
+        self.checks += self.succession.reasons, *extension.checks
 
     @property
     def identity(self) -> Identity:
@@ -373,11 +346,11 @@ class RaftNode(Service):
         self._intake.reserve(size, longest, count, forward, needs_state)
 
     def why_not_serving(self) -> Refusal | None:
-        """Return why this server refuses all clients: it isn't running, is on standby, or is quarantined. Else None."""
+        """Return why this server refuses all clients: it isn't running, or its state may be wrong. Else None."""
         raft = self.raft
         if raft is None or self._server.phase is not Phase.RUNNING:
             return self._server.stopped()
-        return self._intake.refusal(raft) if self._server.is_quarantined or self._server.is_on_standby else None
+        return self._extension.refusal(raft) if self._server.is_quarantined or self._server.refuses_clients else None
 
     # -- reads
 
@@ -389,7 +362,7 @@ class RaftNode(Service):
         from its own state machine. A learner does so, too.
 
         Fails with `NotLeader`, `Overloaded`, `CommandTooLarge` or `Stopped`, or with the exception that the machine's
-        `query` raised. A read can always be repeated. A server in quarantine or on standby fails with `Quarantined`.
+        `query` raised. A read can always be repeated. A server whose state may be wrong fails with `Quarantined`.
 
         :param forward: False: fail with `NotLeader` at once if this server doesn't lead.
         """
@@ -408,7 +381,7 @@ class RaftNode(Service):
         """
         Fire when this server has applied every write that was acknowledged before this call. Fails like `read`.
 
-        Use this before reading the table of users. Unlike `read`, it also works on standby and in quarantine.
+        Use this before reading the table of users. Unlike `read`, it never fails with `Quarantined`.
         """
         return self._intake.read((), True, True, needs_state=False)
 
@@ -442,7 +415,7 @@ class RaftNode(Service):
         """
         try:
             leader = self._server.leadership()
-            self.deployments.require_successor(leader.raft, change)
+            self._extension.check_change(leader.raft, change)
         except Refusal as refusal:
             return fail(refusal)
         if dry_run:
@@ -456,9 +429,9 @@ class RaftNode(Service):
 
         Fails with `ChangeRefused` if this server or one that answers has data, or with `Stopped`.
         """
-        if self.belonging is None or self._server.phase is not Phase.RUNNING:
+        if self._cluster_identity is None or self._server.phase is not Phase.RUNNING:
             return fail(self._server.stopped())
-        return self.belonging.bootstrap()
+        return self._cluster_identity.bootstrap()
 
     def transfer_leadership(self, server_id: str) -> Deferred[Membership]:
         """
@@ -545,8 +518,8 @@ class RaftNode(Service):
         try:
             recovered = without_stored_wish(recovered)
             raft = raft_from_disk(self.settings, self._core_settings, self._rng, recovered)
-            belonging = ClusterIdentity(self._server, raft, recovered.identity, self._store)
-            self._transport.watch_claims(belonging.claimed)
+            cluster_identity = ClusterIdentity(self._server, raft, recovered.identity, self._store)
+            self._transport.watch_claims(cluster_identity.claimed)
             if watch_links := getattr(self._transport, "watch_links", None):
                 watch_links(self._arriving, self._port_closed)
             self._peer_disks = PeerDisks(raft)
@@ -556,8 +529,8 @@ class RaftNode(Service):
                 self._peer_disks.position,
                 lambda reason: self.fail_with(OutdatedData(reason)),
             )
-            self._log_lines = LogLines(self._server, self._log)
-            self._links = Links(raft, self._transport, belonging.others, self._log_lines.check_timing)
+            self._log_lines = LogLines(self._server, _log)
+            self._links = Links(raft, self._transport, cluster_identity.others, self._log_lines.check_timing)
             self._transport.set_timing(timing_of(self.settings))
             self._transport.set_peers(self._links.contacts())
             self._transport.start(self.identity, self._receive, self._met_peer, self.snapshots.receiver.accept)
@@ -566,11 +539,10 @@ class RaftNode(Service):
             raise
         self.succession.start(raft)
         self.raft = self._server.raft = raft
-        self.belonging = self.inspector.belonging = belonging
+        self._cluster_identity = self.inspector.cluster_identity = cluster_identity
         Service.startService(self)
         self._server.enter(Phase.RUNNING)
-        self._replays.kept = self.kept_code
-        self.deployments.start(raft, recovered.served_index)
+        self._extension.start(raft, recovered.served_index)
         self.snapshots.start(recovered.snapshot)
         self._tick_due = self._clock.seconds()
         self._schedule_tick()
@@ -578,7 +550,7 @@ class RaftNode(Service):
 
     def leave(self) -> Deferred[None]:
         """Prepare a stop: let another server take over, so that clients don't wait for an election. Never fails."""
-        return self._stopping.hand_over().addCallback(lambda _: self.succession.leave())
+        return self._extension.before_leaving().addCallback(lambda _: self.succession.leave())
 
     def stopService(self) -> Deferred[None]:
         """
@@ -600,7 +572,7 @@ class RaftNode(Service):
 
     def _stop(self, _: None) -> Deferred[None]:
         self._end_pending("this server is stopping")
-        return self._stopping.save_state().addCallback(self._saved)
+        return self._extension.save_state().addCallback(self._saved)
 
     def _saved(self, _: None) -> Deferred[None]:
         self._server.enter(Phase.CLOSED)
@@ -616,19 +588,19 @@ class RaftNode(Service):
         failure = error if isinstance(error, FatalError) else FatalError(f"{type(error).__name__}: {error}")
         self._server.failure = failure
         if self.on_failing is not None:
-            with self._log.failuresHandled("cannot tell the peers why this server stops"):
+            with _log.failuresHandled("cannot tell the peers why this server stops"):
                 self.on_failing(failure)
         self._server.enter(Phase.FAILED)
         if failure is not error or isinstance(error, MachineError):
             # Our other errors need no traceback. For a `MachineError`, log its cause, whose traceback leads into the
             # user's code.
-            self._log.failure("this server stops: {why}", Failure(error.__cause__ or error), why=str(failure))
+            _log.failure("this server stops: {why}", Failure(error.__cause__ or error), why=str(failure))
         self._end_pending(str(failure))
         self._close().addCallback(lambda _: self._failed.callback(failure))
         self._note_drained()
 
     def _not_barred(self, failure: Failure) -> None:
-        self._log.error("don't restart this server, or it loses its history: {why}", why=failure.getErrorMessage())
+        _log.error("don't restart this server, or it loses its history: {why}", why=failure.getErrorMessage())
 
     def _note_drained(self) -> None:
         if not self._drained.called:
@@ -642,14 +614,12 @@ class RaftNode(Service):
             lambda: self._forwarder.end(why, stopped),
             lambda: self._proposals.end(why, kept_index=0),
             lambda: self.end_reads(stopped),
-            lambda: self.replicas.end(stopped),
-            self.migrations.stop,
-            self._replays.stop,
+            lambda: self._extension.end(stopped),
             lambda: self._changes.end(why, stopped),
-            lambda: self.belonging.end(stopped) if self.belonging else None,
+            lambda: self._cluster_identity.end(stopped) if self._cluster_identity else None,
         ):
             # If one step fails, the other requests must still end, and network and disk must still be closed.
-            with self._log.failuresHandled("cannot end all pending requests"):
+            with _log.failuresHandled("cannot end all pending requests"):
                 end()
 
     def _close(self) -> Deferred[None]:
@@ -657,8 +627,7 @@ class RaftNode(Service):
         if self._closed is None:
             if self._tick_call is not None and self._tick_call.active():
                 self._tick_call.cancel()
-            self._stopping.note_served()
-            self.evidence.stop()
+            self._extension.close()
             stopped = self.snapshots.stop().addCallback(lambda _: self._transport.stop())
             self._closed = stopped.addCallback(lambda _: self._store.close())
         return self._within_timeout(self._closed)
@@ -703,14 +672,7 @@ class RaftNode(Service):
 
     def _receive_for_node(self, raft: Raft, sender: str, message: ClientMessage) -> None:
         if isinstance(message, Report):
-            parts = (
-                self.tunnels,
-                self.typed_tunnels,
-                self._round_trips,
-                self.deployments,
-                self.evidence,
-                self.migrations,
-            )
+            parts = self.tunnels, self.typed_tunnels, self._round_trips, self._extension
             if not any(part.receive(sender, message.payload) for part in parts):
                 self.on_report(sender, message.payload)
         else:
@@ -733,18 +695,16 @@ class RaftNode(Service):
 
     def _tick(self) -> None:
         raft = self._server.live
-        if raft is None or self.belonging is None:
+        if raft is None or self._cluster_identity is None:
             return
         self._schedule_tick()
         self._has_chores = True
         try:
-            self.belonging.tick()
+            self._cluster_identity.tick()
             self._set_time(raft)
             raft.tick()
             check_timer(raft, self._state)
-            self.replicas.tick(raft)
-            self.deployments.tick(raft)
-            self.migrations.tick(raft)
+            self._extension.tick(raft)
             self.keyed.tick()
             self.succession.tick(raft)
             self.stale_reads.tick(raft)
@@ -883,9 +843,7 @@ class RaftNode(Service):
 
     def _apply_slice(self, raft: Raft) -> None:
         """Apply entries and answer reads for at most `apply_slice_ms`. Go on in the next turn if there are more."""
-        if self.snapshots.taker.holds_state or self.replicas.holds_state:
-            return
-        if self.deployments.is_leaving and self.deployments.holds_state:
+        if self.snapshots.taker.holds_state or self._extension.holds_state():
             return
         seconds, reads = self._clock.seconds, self._reads
         began = seconds()
@@ -900,27 +858,6 @@ class RaftNode(Service):
             self._server.note_queries(began)
         if raft.applied_index < self._apply_index or (reads.confirmed and reads.can_answer(raft.applied_index)):
             self._server.arm_flush()
-
-    def _applied(self, raft: Raft, run: EntryRun) -> bool:
-        """React to a run of entries that was just applied. Return whether applying must pause after it."""
-        if self.evidence.is_enabled:
-            self.evidence.applied(raft, run)
-        is_trusted = self._state.is_trusted
-        if run.kind is EntryKind.CHECK:
-            self.replicas.applied(raft, run)
-        elif self._server.is_quarantined:
-            self._proposals.end("the state of this server differs from the others'", kept_index=0)
-        elif self._state.unconfirmed_index:
-            self._proposals.end("this server is on standby during a deployment", kept_index=0)
-        if is_trusted and run.kind is not EntryKind.CHECK and not self.deployments.is_busy:
-            return False
-        self.deployments.note(raft)
-        return self.replicas.holds_state or self.deployments.holds_state
-
-    def _restored(self) -> None:
-        assert self.raft is not None
-        self.replicas.restored()
-        self.deployments.note(self.raft)
 
     # -- what has changed since the last flush
 
@@ -938,9 +875,9 @@ class RaftNode(Service):
         # Store the cluster's id before updating the links. While this server catches up, an old membership is active,
         # which may list the peers with earlier data directories. The transport tolerates that only between servers of
         # the same cluster.
-        assert self.belonging is not None
-        if raft.memberships.current is not self.belonging.noted:
-            self.belonging.note()
+        assert self._cluster_identity is not None
+        if raft.memberships.current is not self._cluster_identity.noted:
+            self._cluster_identity.note()
         if (key := contacts_key(raft)) != self._contacts_key:
             self._contacts_key = key
             self._links.note()
@@ -954,7 +891,7 @@ class RaftNode(Service):
     def _note_leadership(self, raft: Raft) -> None:
         """End the requests of a leadership that was lost."""
         before, self._role, self._has_chores = self._role, raft.role, True
-        self.deployments.note(raft)
+        self._extension.on_role_change(raft)
         if isinstance(before, Leader):
             self._peer_disks.note_followers(before)
             # Proposals up to this index stay pending, since their entries are applied soon. Later ones fail now: they
@@ -972,4 +909,4 @@ class RaftNode(Service):
         self._proposals.end("a snapshot replaced the log", kept_index=0)
 
 
-also_has_names_of(__name__, "txraft.node.startup")
+also_has_names_of(__name__, "txraft.node.startup", "txraft.deploy.raft_node")

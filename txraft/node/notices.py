@@ -1,5 +1,5 @@
 """
-Notices: what each member tells the others about itself, such as its health or where it stands in a deployment.
+Notices: what each member tells the others about itself, such as its health.
 
 A notice is the payload of a `Report`, and isn't in the log. It may get lost, so a server repeats it. Its sender may
 die, so it expires. Each notice replaces the sender's last one of that kind.

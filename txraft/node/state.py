@@ -6,18 +6,15 @@ A snapshot from disk becomes the state in small steps, so that heartbeats are ne
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Generator, Sequence
+from collections.abc import Callable, Generator, Sequence
 from contextvars import copy_context
 from decimal import getcontext, setcontext
-from enum import IntEnum
 from functools import partial
 from typing import Any
 
-from msgspec import UNSET
 from twisted.internet.defer import Deferred, inlineCallbacks
 
 from txraft.core.log import EntryKind, EntryRun
-from txraft.deploy.checksums import ResultChecksums
 from txraft.errors import DatabaseFailed, FatalError, MachineError, WrongVersion
 from txraft.interfaces import (
     IPreparedRestore,
@@ -29,33 +26,15 @@ from txraft.interfaces import (
 )
 from txraft.machine_extras import extras_of
 from txraft.seams import ISnapshotReader, ISnapshotStore, Snapshot
-from txraft.sessions.comparisons import Activate, Point, differing_names
+from txraft.sessions.comparisons import Point
 from txraft.sessions.idempotency import KeyedCommand
 from txraft.sessions.table import CARRY_OUT, PENDING, Opening, SessionCommand, SessionPack, SessionTable, decode_entry
 from txraft.sessions.users import UserChange
-from txraft.user_code.fingerprint import Code
-
-UNKNOWN_CODE = "0" * 12
-"""The fingerprint of a machine without source."""
 
 _CALLS = (EntryKind.COMMAND, EntryKind.SESSION)
 
 _SEQUENCES = (list, Sequence)
 """`list` comes first, since the test for an abstract class is slow."""
-
-
-class Unconfirmed(IntEnum):
-    """Why a state is unconfirmed. Of several causes, the highest counts."""
-
-    NONE = 0
-    DIGEST = 1
-    """The active code has replayed the log, and has given another digest or other outcomes than before the restart."""
-    LIBRARIES = 2
-    """The active source has applied an entry, but with other libraries or another Python."""
-    FILES = 3
-    """Code with the active fingerprint has applied an entry, but with other further files."""
-    SOURCE = 4
-    """Source that wasn't the active source has applied an entry."""
 
 
 class State:
@@ -69,37 +48,16 @@ class State:
     :ivar proposing: the machine, if it is an `IProposingMachine`; else None.
     :ivar extras: see `MachineExtras`.
     :ivar run: calls a method of the machine with its arguments. The method finds the same `contextvars` in each call.
-    :ivar code: the user's code that applies the next entry; None if the machine is txraft's, or has no source.
-    :ivar changed_index: the last entry that this process has passed to `code`; 0: none since the snapshot.
-    :ivar has_inactive_code: whether `code` differs from the active code. See `txraft.deploy.rules`.
-    :ivar unconfirmed: why the state is unconfirmed, if it is.
-    :ivar unconfirmed_index: the first entry whose effect is unconfirmed; 0: none.
-    :ivar is_trusted: whether `code` is active and the state is confirmed.
-    :ivar activations: the code that was active at `origin`, if there was any, and each later one.
-    :ivar ignored: the ways in which `code` may differ, and still count as the active code. Only a child sets this.
-    :ivar outcomes: see `ResultChecksums`.
-    :ivar unchecked_index: the entry of a check. When the replay reaches it, the state must be compared with the digest
-        that this server had there before its restart. 0: no such comparison is pending.
+    :ivar changed_index: the last entry that may have changed the machine; 0: none since the snapshot.
+    :ivar stops: the coming entries at which a run must end, in order, so that a subclass sees the state there.
     """
 
-    def __init__(self, machine: IStateMachine, sessions: SessionTable | None = None, code: Code | None = None) -> None:
-        """
-        :param code: the machine's code, unless the machine has an attribute `code`. A typed machine has one, since a
-            migration changes its code.
-        """
-        self.code = self._code = code
-        self.changed_index = self.unconfirmed_index = self.unchecked_index = 0
-        self.unconfirmed, self.activations = Unconfirmed.NONE, list[Activate]()
-        self.ignored: Collection[Unconfirmed] = ()
-        self._difference = Unconfirmed.NONE
-        """How `code` differs from the active code."""
-        self._compared: tuple[Code | None, Activate | None] = None, None
-        self._since_equal = Unconfirmed.NONE, 0
-        """What `unconfirmed` and `unconfirmed_index` would be if each equal digest had confirmed the state."""
-        self.has_inactive_code, self.is_trusted = False, True
+    stops: Sequence[int] = ()
+
+    def __init__(self, machine: IStateMachine, sessions: SessionTable | None = None) -> None:
         self.machine = machine
         self.sessions = SessionTable() if sessions is None else sessions
-        self.elapsed_ms = self.origin = 0
+        self.elapsed_ms = self.origin = self.changed_index = 0
         self._comparisons = self.sessions.comparisons
         # With asyncio, each task of a program may have another precision of `Decimal`, and any task may lead to a call.
         context = copy_context()
@@ -110,156 +68,10 @@ class State:
         self.proposing: Any = IProposingMachine(machine, None)
         self._by_day: Any = ITimeOfDayMachine(machine, None)
         self.extras = extras_of(machine)
-        self.extras.defer_table_check()
-        self.outcomes = ResultChecksums(self.extras.outcomes)
-        self._note_code()
-
-    @property
-    def fingerprint(self) -> str:
-        """The fingerprint of `code`; `UNKNOWN_CODE` if there is none."""
-        return self.code.fingerprint if self.code else UNKNOWN_CODE
-
-    @property
-    def libraries(self) -> dict[str, str]:
-        """The versions of the libraries that `code` uses, by name."""
-        return self.code.libraries if self.code else {}
-
-    @property
-    def further(self) -> dict[str, str]:
-        """See `Code`."""
-        return self.code.further if self.code else {}
-
-    @property
-    def builds(self) -> dict[str, str]:
-        """See `Code`."""
-        return self.code.builds if self.code else {}
-
-    @property
-    def unequal_index(self) -> int:
-        """Like `unconfirmed_index`, for the entries after the last equal digest."""
-        return self._since_equal[1]
-
-    @property
-    def is_equal(self) -> bool:
-        """Whether the state is confirmed, or at least `==` to a confirmed one."""
-        return not self._since_equal[0]
-
-    @property
-    def awaits_versions(self) -> bool:
-        """Whether this server's code is active, and the versions that come with it aren't yet."""
-        return not self.has_inactive_code and self.lacks_versions_of(self._comparisons.code)
-
-    @property
-    def has_new_versions(self) -> bool:
-        """Whether the versions of this server's class differ from the active versions."""
-        own = self.extras.class_versions
-        return bool(own) and self.extras.versions() not in ({}, own)
-
-    @property
-    def keeps_writes(self) -> bool:
-        """Whether new attributes hold writes that count, although no snapshot can have them yet. See `Activate`."""
-        active = self._comparisons.code
-        return active is not None and active.keeps_writes is True and self.lacks_versions_of(active)
-
-    def lacks_versions_of(self, code: Activate | None) -> bool:
-        """Return whether `code` names the versions of this server's class, but they aren't active yet."""
-        return code is not None and code.versions == self.extras.class_versions and self.has_new_versions
-
-    def is_confirmed_by(self, snapshot_index: int) -> bool:
-        """Return whether a snapshot that ends at this entry would replace unconfirmed effects."""
-        return 0 < self.unconfirmed_index <= snapshot_index and snapshot_index > self.origin
-
-    def note_equal(self, index: int) -> None:
-        """Note that the state is `==` to a confirmed one at the entry that was just applied. Its order may differ."""
-        self._since_equal = Unconfirmed.NONE, 0
-        self.outcomes.forget(index)
-        if not self.keeps_writes:
-            self._drop_writes()
-
-    def _drop_writes(self) -> None:
-        if (additions := self.extras.txraft_additions) is not None and additions.is_protected:
-            self.run(additions.drop_writes)
-
-    def settle_for_equal(self) -> bool:
-        """Count the state as confirmed up to its last equal digest. Return whether that changes anything."""
-        before = self.unconfirmed_index
-        self.unconfirmed, self.unconfirmed_index = self._since_equal
-        self._note_code()
-        return self.unconfirmed_index != before
-
-    def confirm(self, index: int) -> None:
-        """Mark the state as what the active code has made, up to the entry that was just applied."""
-        self.note_equal(index)
-        self.settle_for_equal()
-
-    def mark_unconfirmed(self, index: int, cause: Unconfirmed) -> None:
-        """Mark the state as unconfirmed from this entry on. An earlier index and a higher cause are kept."""
-        self.unconfirmed = max(self.unconfirmed, cause)
-        self.unconfirmed_index = min(self.unconfirmed_index or index, index)
-        self._since_equal = max(self._since_equal[0], cause), min(self._since_equal[1] or index, index)
-        self.is_trusted = False
 
     def restored(self, snapshot: Snapshot) -> None:
         """Call this after the machine and the sessions were restored from this snapshot."""
         self.elapsed_ms, self.origin, self.changed_index = snapshot.meta.elapsed_ms, snapshot.meta.last_index, 0
-        active, additions = self._comparisons.code, self.extras.txraft_additions
-        self.activations = [] if active is None else [active]
-        self._drop_writes()
-        self.confirm(self.origin)
-        self.outcomes.restored(self.origin)
-        if self.origin >= self.unchecked_index:
-            self.unchecked_index = 0
-        # Under release 0.4, this code may have filled new fields before the old class wrote the snapshot.
-        if active and not active.versions and not self.has_inactive_code and additions and additions.lacked_fields:
-            self.mark_unconfirmed(self.origin, Unconfirmed.SOURCE)
-
-    def _note_code(self) -> None:
-        own, active, additions = self.extras.code, self._comparisons.code, self.extras.txraft_additions
-        self.code = own if isinstance(own, Code) else self._code
-        if self._compared[0] is not self.code or self._compared[1] is not active:
-            self._compared = self.code, active
-            self._difference = Unconfirmed.NONE if active is None else self._difference_from(active)
-        self.has_inactive_code = bool(self._difference)
-        self.is_trusted = not (self.has_inactive_code or self.unconfirmed)
-        if additions is None:
-            return
-        additions.collects_writes = self.has_inactive_code and active is not None and active.further is not UNSET
-        additions.keeps_writes = self.keeps_writes
-        if additions.is_protected is (active is None):
-            self.run(additions.protect, active is not None)
-
-    def _difference_from(self, active: Activate) -> Unconfirmed:
-        is_same = {
-            Unconfirmed.SOURCE: active.fingerprint == self.fingerprint,
-            Unconfirmed.FILES: not differing_names(active.further, self.further),
-            Unconfirmed.LIBRARIES: active.has_libraries(self.libraries, self.builds),
-        }
-        return next((way for way in is_same if not is_same[way] and way not in self.ignored), Unconfirmed.NONE)
-
-    def _note_change(self, run: EntryRun) -> None:
-        self.changed_index = run.last_index
-        if self.has_inactive_code:
-            self._mark_own_code_unconfirmed(run.first_index)
-
-    def _mark_own_code_unconfirmed(self, index: int) -> None:
-        self.mark_unconfirmed(index, self._difference)
-
-    def _note_activation(self, index: int, code: Activate) -> None:
-        """Note that the entry at `index` has activated `code`, from `code.first_index` on. That may be in the past."""
-        is_first, first_index = not self.activations, code.first_index
-        if not is_first and self.extras.txraft_files is not None:
-            self.extras.txraft_files.note_switch(self.activations[-1].modules, code.modules)
-        self.activations.append(code)
-        if self.unconfirmed_index >= first_index:
-            self.confirm(index)
-        elif self._since_equal[1] >= first_index:
-            self.note_equal(index)
-        self._note_code()
-        if not is_first and first_index <= self.origin:
-            # The activation covers entries that are in the snapshot, and the old code has applied those.
-            self.mark_unconfirmed(index, Unconfirmed.SOURCE)
-        if self.has_inactive_code and self.changed_index >= first_index:
-            self._mark_own_code_unconfirmed(max(first_index, self.origin + 1))
 
     @property
     def next_timer_ms(self) -> int | None:
@@ -286,37 +98,33 @@ class State:
             self._advance(run)
         if run.kind is EntryKind.COMMAND:
             self._comparisons.is_stale = True
-            return self._apply_command_entries(run, is_late if self._is_sliced else None)
-        if run.kind is EntryKind.SESSION:
+            results = self._apply_commands(
+                run.first_index, run.commands, run.time_ms, is_late if self._is_sliced else None
+            )
+            self._after_commands(run.first_index)
+        elif run.kind is EntryKind.SESSION:
             self._comparisons.is_stale = True
-            self._note_change(run)
+            self._before_change(run.first_index)
             results = self._apply_session_entries(run, is_late)
-            self.changed_index = run.first_index + len(results) - 1
-            return results
-        return self._apply_check_entries(run) if run.kind is EntryKind.CHECK else ()
-
-    def _apply_command_entries(self, run: EntryRun, is_late: Callable[[], bool] | None) -> Sequence[object]:
-        had_inactive_code = self.has_inactive_code
-        results = self._apply_commands(run.first_index, run.commands, run.time_ms, is_late)
+        else:
+            return self._apply_check_entries(run) if run.kind is EntryKind.CHECK else ()
         self.changed_index = run.first_index + len(results) - 1
-        if self.code is not None:
-            self._note_code()
-        # The entry that switches a typed machine to another class runs no command. So the state is unconfirmed only if
-        # the code was inactive both before and after.
-        if had_inactive_code and self.has_inactive_code:
-            self._mark_own_code_unconfirmed(run.first_index)
         return results
 
+    def _before_change(self, first_index: int) -> None:
+        """A hook for subclasses: a timer or the calls of sessions are about to change the machine."""
+
+    def _after_commands(self, first_index: int) -> None:
+        """A hook for subclasses: the machine has applied entries of the kind COMMAND."""
+
     def _apply_check_entries(self, run: EntryRun) -> Sequence[object]:
-        """The result of each entry is its index."""
+        """Apply entries that concern the replicas, and never reach the machine. The result of each is its index."""
         for index, data in enumerate(run.commands, run.first_index):
-            before = self._comparisons.code
-            self._comparisons.apply(Point(index, run.time_ms), data)
-            if (active := self._comparisons.code) is not before and active is not None:
-                self._note_activation(index, active)
-            if active is not before or ((last := self._comparisons.last) and last.current.at.index == index):
-                self.outcomes.mark(index)
+            self._apply_check(Point(index, run.time_ms), data)
         return range(run.first_index, run.last_index + 1)
+
+    def _apply_check(self, at: Point, data: bytes) -> None:
+        self._comparisons.apply(at, data)
 
     def _advance(self, run: EntryRun) -> None:
         """Tell the machine the time of the entries that come next."""
@@ -331,7 +139,8 @@ class State:
                 # The leader appends a no-op with a new time when a timer of its code is due. This server's code may
                 # lack that timer, so count the entry as a change.
                 if is_due or run.kind is EntryKind.NOOP:
-                    self._note_change(run)
+                    self.changed_index = run.last_index
+                    self._before_change(run.first_index)
             self.run(self._timed.advance, run.first_index, run.time_ms, run.elapsed_ms)
         except DatabaseFailed:
             raise

@@ -43,8 +43,8 @@ class TokenFloor:
     def propose(self, leader: Leader) -> None:
         """Append the entry if it is due, and let the cluster go on. Call this before each flush of a leader."""
         raft, server = leader.raft, self._server
-        # A standby answers no queries. It may wait for an operator, whose login needs a read.
-        raft.holds_reads = not server.is_on_standby
+        # A server that refuses clients answers no queries. It may wait for an operator, whose login needs a read.
+        raft.holds_reads = not server.refuses_clients
         if server.holds_commands or not raft.is_restored or raft.log.term(raft.applied_index) != raft.term:
             return
         if (entry := self._machine.floor_entry(server.identity.cluster_id)) is not None:

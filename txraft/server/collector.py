@@ -24,10 +24,10 @@ from twisted.python.failure import Failure
 
 from txraft.core.leader import Leader
 from txraft.core.raft import Raft
+from txraft.node import RaftNode
 from txraft.node.diagnosis.memory import recent_memory_reasons, resident_bytes
 from txraft.node.diagnosis.why import silent_voters
 from txraft.node.forking import IForker, has_children
-from txraft.node.node import RaftNode
 from txraft.util.clock import Periodic
 
 LOOK_S = 0.1

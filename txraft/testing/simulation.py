@@ -28,6 +28,7 @@ from twisted.logger import ILogObserver, LogEvent, Logger
 from zope.interface import implementer
 
 from txraft.node import RaftNode
+from txraft.node import node as node_module
 from txraft.testing.checks.bootstrap import SecondCluster, check_bootstrap, require_noticed
 from txraft.testing.checks.endings import Endings
 from txraft.testing.checks.invariants import require
@@ -158,12 +159,12 @@ def _ignore(event: LogEvent) -> None:
 @contextlib.contextmanager
 def _without_log() -> Iterator[None]:
     """Turn off the servers' log. Simulated failures aren't errors, but trial fails a test for each logged error."""
-    before = RaftNode._log
-    RaftNode._log = Logger(namespace="txraft.testing", observer=_ignore)
+    before = node_module._log
+    node_module._log = Logger(namespace="txraft.testing", observer=_ignore)
     try:
         yield
     finally:
-        RaftNode._log = before
+        node_module._log = before
 
 
 @contextlib.contextmanager

@@ -34,7 +34,7 @@ from txraft.errors import (
     Stopped,
 )
 from txraft.frontend import ANYBODY, Connection, ConnectionFactory, ConnectionLimits, Host, Session
-from txraft.node.requests.tunnels import Tunnel
+from txraft.frontend.tunnels import Tunnel
 from txraft.sessions.table import SessionCommand, SessionPack
 from txraft.typed.calls.packs import MAX_PACK_CALLS, calls_in
 from txraft.typed.calls.prefixes import UPGRADE
@@ -69,7 +69,7 @@ from txraft.typed.calls.wire import (
     encode,
     encode_all,
 )
-from txraft.typed.relay import Relay, Relayed, Route
+from txraft.typed.relay import Relay, Relayed, Upstream
 from txraft.util.presence import Presence
 
 REASSURE_S = 1
@@ -213,8 +213,8 @@ class ClientConnection(Connection):
             self._send(refusal)
             return
         match request:
-            case StaleQuery() | Open() if not self._serves and (route := self._route()):
-                self._pass_on(route, request)
+            case StaleQuery() | Open() if not self._serves and (upstream := self._upstream()):
+                self._pass_on(upstream, request)
             case StaleQuery():
                 size = len(request.body)
                 self.pending += 1
@@ -238,18 +238,18 @@ class ClientConnection(Connection):
 
     # -- on standby
 
-    def _route(self) -> Route | None:
-        return self._relay.route() if self._relay is not None else None
+    def _upstream(self) -> Upstream | None:
+        return self._relay.upstream() if self._relay is not None else None
 
     @property
     def _user_name(self) -> str:
         return self.user.name if self.user is not None and self.user.password else ""
 
-    def _pass_on(self, route: Route, request: Open | Query | StaleQuery) -> None:
+    def _pass_on(self, upstream: Upstream, request: Open | Query | StaleQuery) -> None:
         size = 0 if isinstance(request, Open) else len(request.body)
         self.pending += 1
         self.pending_bytes += size
-        outcome = self._passed[request.id] = route.ask(self._user_name, request)
+        outcome = self._passed[request.id] = upstream.ask(self._user_name, request)
         outcome.addBoth(self.answer, request.id, size).addCallback(self._end_passed, request.id)
 
     def _end_passed(self, _: None, request_id: int) -> None:
@@ -316,10 +316,10 @@ class ClientConnection(Connection):
         Give the node a group of commands, or of queries. A group takes much less time than its requests one by one.
         """
         size = sum([len(request.body) for request in group])
-        route = None if self._serves else self._route()
-        if route is not None and isinstance(group[0], Query):
+        upstream = None if self._serves else self._upstream()
+        if upstream is not None and isinstance(group[0], Query):
             for query in group:
-                self._pass_on(route, query)
+                self._pass_on(upstream, query)
             return
         if isinstance(group[0], Query):
             self.pending += len(group)
@@ -330,10 +330,10 @@ class ClientConnection(Connection):
         # A standby checks the commands, too. At the leader, a wrong one would close the tunnel of all clients.
         entries = _entries(group)
         outcome: Deferred[Any]
-        if route is None:
+        if upstream is None:
             outcome = self.host.propose_in_sessions(entries).addCallback(self._tell_costs)
         else:
-            outcome = gatherResults([route.ask(self._user_name, command) for command in group])
+            outcome = gatherResults([upstream.ask(self._user_name, command) for command in group])
         # Each call of a pack may have a long result.
         calls = len(group) + sum([len(calls_in(each.body)) - 1 for each in group if type(each) is Pack])
         self.pending += calls
@@ -370,8 +370,8 @@ class ClientConnection(Connection):
             return not isinstance(outcome, bytes) or digest(outcome) != watch.seen
 
         unchanged = partial(self._send, Unchanged(watch.id))
-        if not self._serves and (route := self._route()):
-            outcome = route.ask(self._user_name, watch, unchanged)
+        if not self._serves and (upstream := self._upstream()):
+            outcome = upstream.ask(self._user_name, watch, unchanged)
         else:
             outcome = self.host.watch(watch.request, is_news, unchanged)
         self._watches[watch.id] = outcome

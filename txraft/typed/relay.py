@@ -22,7 +22,7 @@ from twisted.internet.defer import Deferred, succeed
 
 from txraft.errors import Quarantined
 from txraft.frontend import Host
-from txraft.node.requests.tunnels import FULL_BYTES, IDLE_TICKS, Tunnel
+from txraft.frontend.tunnels import FULL_BYTES, IDLE_TICKS, Tunnel
 from txraft.typed.calls.wire import (
     MAX_OVERHEAD_BYTES,
     MAX_RESULT_BYTES,
@@ -57,20 +57,20 @@ class Relay:
 
     def __init__(self, host: Host) -> None:
         self._host = host
-        self._routes: dict[str, Route] = {}
+        self._upstreams: dict[str, Upstream] = {}
 
-    def route(self) -> Route | None:
+    def upstream(self) -> Upstream | None:
         """Return the route for a request that arrives now. None: this server answers or refuses it."""
         refusal, tunnels = self._host.why_not_serving(), self._host.typed_tunnels
         if not isinstance(refusal, Quarantined) or refusal.leader_id is None or tunnels.is_too_old(refusal.leader_id):
             return None
-        route = self._routes.get(refusal.leader_id)
-        if route is None or route.tunnel.is_closed:
-            route = self._routes[refusal.leader_id] = Route(tunnels.open(refusal.leader_id))
-        return route
+        upstream = self._upstreams.get(refusal.leader_id)
+        if upstream is None or upstream.tunnel.is_closed:
+            upstream = self._upstreams[refusal.leader_id] = Upstream(tunnels.open(refusal.leader_id))
+        return upstream
 
 
-class Route:
+class Upstream:
     """The requests that this standby has passed to one server."""
 
     def __init__(self, tunnel: Tunnel) -> None:

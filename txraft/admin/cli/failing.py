@@ -26,9 +26,10 @@ from txraft.admin.cli.offline import packed_calls
 from txraft.admin.operations.entries import call_in, without_secrets
 from txraft.core.log import EntryKind, EntryRun
 from txraft.deploy.checksums import Checkpoints
+from txraft.deploy.tracked_state import TrackedState
 from txraft.errors import MachineError, TxraftError
 from txraft.interfaces import IStateMachine
-from txraft.node.state import State, prepare
+from txraft.node.state import prepare
 from txraft.seams import ISnapshotStore, Recovered
 from txraft.sessions.comparisons import Report, decode
 from txraft.sessions.table import Opening, SessionCommand, decode_entry
@@ -241,7 +242,7 @@ def _replay(
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     threading.Thread(target=_end_with_parent, daemon=True).start()
     try:
-        _apply_all(recovered, snapshots, State(build()), skipped, current)
+        _apply_all(recovered, snapshots, TrackedState(build()), skipped, current)
     except TxraftError as error:
         cause = error.__cause__
         why = str(error) if cause is None else f"{type(cause).__name__}: {cause}".splitlines()[0]
@@ -259,7 +260,7 @@ def _end_with_parent() -> None:
 
 
 def _apply_all(
-    recovered: Recovered, snapshots: ISnapshotStore, state: State, skipped: Container[int], current: Any
+    recovered: Recovered, snapshots: ISnapshotStore, state: TrackedState, skipped: Container[int], current: Any
 ) -> None:
     first_index = 1
     if recovered.snapshot is not None:

@@ -32,13 +32,14 @@ from txraft.core.levels import Level
 from txraft.core.log import EntryKind
 from txraft.core.membership import Membership
 from txraft.core.raft import Raft
-from txraft.deploy.replicas.status import ComparisonStatus, alarm_of
+from txraft.deploy.replicas.status import alarm_of
 from txraft.errors import ChangeRefused, CommandRefused, SnapshotRefused, Stopped, StorageError, UserRefused
 from txraft.frontend import Host
 from txraft.monitoring.health import ClusterHealth, Health
 from txraft.monitoring.monitor import History
 from txraft.net.addresses import format_address, parse_address
 from txraft.node import MemberStatus, NodeStatus, RaftNode
+from txraft.node.diagnosis.machine_status import ComparisonStatus
 from txraft.node.diagnosis.status import LINKED
 from txraft.node.dry_run import ChangePlan, Constitution, already_so
 from txraft.node.forking import IForker

@@ -40,13 +40,15 @@ from txraft.deploy.replicas.confirmation import (
 )
 from txraft.deploy.replicas.digests import Digest, Digester
 from txraft.deploy.replicas.rebuilding import Rebuilder, RebuildSender, can_take
-from txraft.deploy.replicas.status import ComparisonStatus, alarm_of, describe_findings
+from txraft.deploy.replicas.status import alarm_of, describe_findings
+from txraft.deploy.rules import Unconfirmed
+from txraft.deploy.tracked_state import TrackedState
 from txraft.errors import CheckRefused, Quarantined, Refusal, Stopped
+from txraft.node.diagnosis.machine_status import ComparisonStatus
 from txraft.node.forking import IForker
 from txraft.node.local_server import LocalServer
 from txraft.node.reason import Reason
 from txraft.node.snapshots.keeper import SnapshotKeeper
-from txraft.node.state import State, Unconfirmed
 from txraft.node.upgrades import Upgrades
 from txraft.seams import ISnapshotStore, Snapshot
 from txraft.sessions.comparisons import Alarm, Check, Entry, Findings, Rebuild, Report, differing_parts, encode
@@ -87,7 +89,7 @@ class Replicas:
     def __init__(
         self,
         server: LocalServer,
-        state: State,
+        state: TrackedState,
         store: ISnapshotStore,
         snapshots: SnapshotKeeper,
         upgrades: Upgrades,
@@ -154,7 +156,8 @@ class Replicas:
     @property
     def holds_state(self) -> bool:
         """Whether applying must pause, because the state is being confirmed, or saved before a rebuild."""
-        return self._confirming is not None or self._rebuilder.holds_state
+        taker = self._rebuilder.taker
+        return self._confirming is not None or (taker is not None and taker.holds_state)
 
     def wants(self, offer: Snapshot) -> bool:
         """Return whether this server needs a snapshot although its log may have all entries of it."""
@@ -239,7 +242,7 @@ class Replicas:
             return
         self.confirmation = attrs.evolve(found, is_live=begun.is_live)
         if found.is_equal:
-            state.note_equal(raft.applied_index)
+            state.mark_equal(raft.applied_index)
         if found.result is Result.EQUAL:
             state.confirm(raft.applied_index)
             self.on_compared(raft)

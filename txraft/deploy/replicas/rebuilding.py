@@ -51,6 +51,7 @@ class Rebuilder:
     Rebuilds the state of this server.
 
     :ivar problem: why the last step has failed; empty if it hasn't.
+    :ivar taker: saves the old state before a rebuild; None if there was no rebuild yet.
     """
 
     def __init__(
@@ -62,14 +63,9 @@ class Rebuilder:
         self._saved: tuple[int, int] | None = None
         """The origin of the state that was saved last, and the rebuild that it was saved for."""
         self._saving = DeferredLock()
-        self._taker: SnapshotTaker | None = None
+        self.taker: SnapshotTaker | None = None
         self._is_restoring = False
         self._retry_at = 0.0
-
-    @property
-    def holds_state(self) -> bool:
-        """See `SnapshotTaker`."""
-        return self._taker is not None and self._taker.holds_state
 
     def save(self, offer: Snapshot, index: int) -> Deferred[None]:
         """
@@ -93,8 +89,8 @@ class Rebuilder:
             # Just after a start there is nothing more to save: the old snapshots have the whole state.
             if raft.is_restored and raft.applied_index:
                 settings, describe = self._server.settings, self._keeper.describe
-                self._taker = SnapshotTaker(self._state, aside, describe, self._clock, self._forker, settings)
-                await self._taker.take().addBoth(self._released)
+                self.taker = SnapshotTaker(self._state, aside, describe, self._clock, self._forker, settings)
+                await self.taker.take().addBoth(self._released)
         except StorageError as error:
             self._wait(error)
             raise
@@ -146,8 +142,8 @@ class Rebuilder:
 
     def stop(self) -> None:
         """End the child process that saves the old state, if there is one."""
-        if self._taker is not None:
-            self._taker.stop()
+        if self.taker is not None:
+            self.taker.stop()
 
 
 @attrs.define(eq=False)

@@ -2,54 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from itertools import chain
+from collections.abc import Iterator, Mapping
+from itertools import chain, zip_longest
 
-import attrs
-
+from txraft import reason_codes
+from txraft.node.diagnosis.machine_status import DIFFERS, EQUAL, NOT_CHECKED, ComparisonStatus
+from txraft.node.reason import Reason
 from txraft.sessions.comparisons import Findings, Point, Report, Round
-
-EQUAL, DIFFERS, NOT_CHECKED = "equal", "differs", "not checked"
-
-
-@attrs.frozen(kw_only=True)
-class ComparisonStatus:
-    """
-    The last comparison of the members' states. It is replicated, so each server that has caught up says the same.
-
-    :ivar result: "equal": all members had the same state at `index`. "differs": at least two states differ. This result
-        stays until they are found equal or are rebuilt. "not checked": no difference is known, but not all were
-        compared.
-    :ivar index: the entry at which the states were last compared; 0: never.
-    :ivar age_s: how many seconds ago that was; None: never. An idle cluster isn't compared again.
-    :ivar agreed_index: the last entry at which the states agreed; 0: none. With a difference, this is about the
-        differing servers. Otherwise it is about all members.
-    :ivar agreed_time_ms: the time of that entry, in ms since 1970.
-    :ivar equal: the members that had the same state at `index`.
-    :ivar differing: the members whose state differs from another's.
-    :ivar quarantined: the differing members that give clients no results, since a majority or the operator chose
-        another state. If this is empty although states differ, no majority agrees, and all servers go on serving.
-    :ivar rebuilding: the differing members that wait for a snapshot, after `raftctl rebuild`.
-    :ivar with_changed_code: the members whose state differs because their code isn't the active one. No client sees
-        that state, so they count as unchecked.
-    :ivar unchecked: the members that weren't compared.
-    :ivar parts: the parts of the state that differ, such as attributes of a typed machine.
-    :ivar why_unchecked: why not all members were compared; empty if all were.
-    """
-
-    result: str = NOT_CHECKED
-    index: int = 0
-    age_s: float | None = None
-    agreed_index: int = 0
-    agreed_time_ms: int = 0
-    equal: tuple[str, ...] = ()
-    differing: tuple[str, ...] = ()
-    quarantined: tuple[str, ...] = ()
-    rebuilding: tuple[str, ...] = ()
-    unchecked: tuple[str, ...] = ()
-    parts: tuple[str, ...] = ()
-    why_unchecked: str = ""
-    with_changed_code: tuple[str, ...] = ()
 
 
 def describe_findings(
@@ -100,6 +59,12 @@ def _cause(server_id: str, shown: Round, model: Report | None) -> str:
     if not report.problem and model is not None and report.method != model.method:
         return f"it has another version of txraft or of the state machine than {model.server_id}"
     return report.problem
+
+
+def differences(comparison: ComparisonStatus) -> Iterator[Reason]:
+    """Yield a reason for each replica in quarantine, and one if no majority has the same state."""
+    for sentence, server_id in zip_longest(alarm_of(comparison), comparison.quarantined, fillvalue=""):
+        yield Reason(reason_codes.DIVERGED, sentence, server_id, is_out=bool(server_id))
 
 
 def alarm_of(status: ComparisonStatus) -> list[str]:

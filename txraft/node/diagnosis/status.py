@@ -2,9 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
-from typing import NamedTuple
-
 import attrs
 
 from txraft import __version__, reason_codes
@@ -13,11 +10,10 @@ from txraft.compat.sentences import diagnose_link, private_in_comparison
 from txraft.core.leader import Leader
 from txraft.core.membership import Membership
 from txraft.core.raft import Raft
-from txraft.deploy.replicas.comparison import Replicas
-from txraft.deploy.replicas.status import ComparisonStatus
 from txraft.errors import HistoryDiffers
 from txraft.node.cluster_identity import ClusterIdentity
 from txraft.node.diagnosis import why
+from txraft.node.diagnosis.machine_status import ComparisonStatus, MachineStatus, MemberCode
 from txraft.node.local_server import LocalServer, Phase
 from txraft.node.reason import Check, Reason, hide, private_in_failure
 from txraft.node.snapshots.keeper import SnapshotKeeper, SnapshotsStatus
@@ -73,30 +69,6 @@ class MemberStatus:
     has_active_code: bool | None = None
     code_differs: bool = False
     round_trip_s: float | None = None
-
-
-class MemberCode(NamedTuple):
-    """The last fields of a `MemberStatus`."""
-
-    fingerprint: str = ""
-    has_active_code: bool | None = None
-    code_differs: bool = False
-
-
-@attrs.frozen
-class MachineStatus:
-    """
-    The state machine, and what is active in the cluster as far as this server has applied the log.
-
-    :ivar name: the name of a typed machine's class, such as "Bank", or of the plugin, such as "kv".
-    :ivar version: the active version, followed by those of the parts: "2", or "2,mails=1". Empty if there is none yet,
-        and for a plugin that is no `IVersionedMachine`.
-    :ivar fingerprint: that of the active code; empty if there is none.
-    """
-
-    name: str = ""
-    version: str = ""
-    fingerprint: str = ""
 
 
 @attrs.frozen
@@ -171,17 +143,15 @@ class Inspector:
     store: ILogStore
     sessions: SessionTable
     snapshots: SnapshotKeeper
-    replicas: Replicas
     upgrades: Upgrades
-    codes: Callable[[Raft], Mapping[str, MemberCode]]
-    belonging: ClusterIdentity | None = None
+    cluster_identity: ClusterIdentity | None = None
     checks: list[Check] = attrs.field(factory=list)
 
     def inspect(self) -> tuple[NodeStatus, list[Reason]]:
         """Return the status, and each thing that blocks this server."""
         server, storage, snapshots = self.server, self.store.status(), self.snapshots.status()
         raft, server_id = server.raft, server.settings.server_id
-        comparison = self.replicas.status()
+        comparison = server.extension.comparison()
         reasons = self._reasons(storage, snapshots, comparison)
         if raft is None:
             return NodeStatus(
@@ -189,7 +159,7 @@ class Inspector:
             ), reasons
         is_stopped = server.phase in (Phase.DRAINING, Phase.CLOSED)
         leader = raft.role if isinstance(raft.role, Leader) and not is_stopped else None
-        machine, codes = self.machine(), self.codes(raft)
+        machine, codes = self.machine(), server.extension.codes(raft)
         return NodeStatus(
             server_id=server_id,
             cluster_id=server.identity.cluster_id,
@@ -255,12 +225,12 @@ class Inspector:
             code = reason_codes.LOG_DIFFERS if isinstance(server.failure, HistoryDiffers) else reason_codes.FAILED
             sentence = f"This server has failed: {server.failure}."
             return [Reason(code, sentence, is_out=True, private=private_in_failure(server.failure))]
-        if raft is None or self.belonging is None or server.phase is not Phase.RUNNING:
+        if raft is None or self.cluster_identity is None or server.phase is not Phase.RUNNING:
             return [Reason(reason_codes.NOT_RUNNING, "This server is not running.", is_out=True)]
-        found = [*why.differences(compared), *self.replicas.reasons()]
+        found = [*server.extension.differences(compared)]
         found += why.storage_problems(raft, storage, snapshots, self.snapshots.taker.private_failure)
         if server.is_waiting(raft):
-            found.append(self.belonging.reason())
+            found.append(self.cluster_identity.reason())
         else:
             found += why.cluster_problems(server, raft, self.upgrades.missing(raft))
         return [*found, *why.delays(server, raft), *self._checked()]

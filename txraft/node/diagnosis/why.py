@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable, Iterator
-from itertools import zip_longest
 
 from txraft import reason_codes
 from txraft.core.candidate import Candidate, PreCandidate, pre_vote_receivers, reported_leaders
@@ -21,7 +20,6 @@ from txraft.core.messages import Refusal, RefusalReason
 from txraft.core.progress import Progress, ReplicationState
 from txraft.core.quorum import VoteResult, vote_result
 from txraft.core.raft import Raft
-from txraft.deploy.replicas.status import ComparisonStatus, alarm_of
 from txraft.node.local_server import LocalServer
 from txraft.node.reason import USUAL_WAIT_S, Reason
 from txraft.node.settings import NodeSettings
@@ -100,12 +98,6 @@ def late_heartbeats(raft: Raft, server: LocalServer) -> dict[str, str]:
 def timing_of(settings: NodeSettings) -> Timing:
     """Return what this server tells its peers of its timeouts."""
     return Timing(settings.heartbeat_rate, settings.min_election_timeout)
-
-
-def differences(comparison: ComparisonStatus) -> Iterator[Reason]:
-    """Yield a reason for each replica in quarantine, and one if no majority has the same state."""
-    for sentence, server_id in zip_longest(alarm_of(comparison), comparison.quarantined, fillvalue=""):
-        yield Reason(reason_codes.DIVERGED, sentence, server_id, is_out=bool(server_id))
 
 
 def _waits(code: str, sentence: str, server_id: str = "") -> Reason:

@@ -528,6 +528,7 @@ class Forwarder:
         Send a follower the read index. The core has confirmed that this server still led after the follower asked.
         """
         sender, question = self._questions.pop(read_id)
-        # A leader on standby confirms reads before its token floor, but the follower may answer queries. It asks again.
-        if not (self._server.may_owe_floor and self._server.is_on_standby):
+        # A leader that refuses clients confirms reads before its token floor, but the follower may answer queries. It
+        # asks again.
+        if not (self._server.may_owe_floor and self._server.refuses_clients):
             self._send(sender, ReadIndexResponse(question.term, question.stream, question.id, index))

@@ -20,8 +20,6 @@ from txraft.core.errors import UncommittedFull
 from txraft.core.leader import Leader
 from txraft.core.log import ENTRY_OVERHEAD_BYTES, EntryKind
 from txraft.core.raft import Raft
-from txraft.deploy.deployments import Deployments
-from txraft.deploy.replicas.comparison import Replicas
 from txraft.errors import DiskFull, Overloaded, Refusal
 from txraft.node.diagnosis.disk_space import DiskRoom
 from txraft.node.leadership import Succession
@@ -47,8 +45,6 @@ class Intake:
     _disk_room: DiskRoom
     _snapshots: SnapshotKeeper
     _upgrades: Upgrades
-    _replicas: Replicas
-    _deployments: Deployments
     _succession: Succession
     _reserved_by: Leader | None = None
     """The leadership of this server that has counted the gathered proposals towards its limit."""
@@ -121,8 +117,8 @@ class Intake:
         :raises Refusal: the commands can't be taken; nothing was done.
         """
         raft = self._server.running_raft(longest)
-        if needs_state and (self._server.is_quarantined or self._server.is_on_standby):
-            raise self.refusal(raft)
+        if needs_state and (self._server.is_quarantined or self._server.refuses_clients):
+            raise self._server.extension.refusal(raft)
         leader = raft.role
         if not isinstance(leader, Leader):
             if not forward or raft.is_outside:
@@ -130,8 +126,8 @@ class Intake:
             self._forwarder.make_room(size + count * ENTRY_OVERHEAD_BYTES, count)
             self._server.arm_flush()
             return
-        if self._server.holds_commands and self._server.is_on_standby:
-            raise self.refusal(raft)
+        if self._server.holds_commands and self._server.refuses_clients:
+            raise self._server.extension.refusal(raft)
         if leader is not self._reserved_by:
             # Proposals from before this leadership don't count towards its limit yet. Move them to the outbox, which
             # checks the limits when it appends them.
@@ -147,10 +143,6 @@ class Intake:
             raise Overloaded("max_uncommitted_bytes", self._server.settings.max_uncommitted_bytes) from None
         self._server.arm_flush()
 
-    def refusal(self, raft: Raft) -> Refusal:
-        """Return why this server's state gives no results."""
-        return (self._replicas if self._server.is_quarantined else self._deployments).refusal(raft)
-
     def append_proposals(self, raft: Raft) -> None:
         """Append the gathered proposals to the log, if their batch is due, or pass them on to the leader."""
         role, is_writing, outbox = raft.role, raft.write_age_ticks is not None, self._forwarder.outbox
@@ -161,9 +153,8 @@ class Intake:
         if role.reconfiguration.transfer_to or self._succession.planned or self._upgrades.holds_commands:
             return
         if self._server.holds_commands:
-            if self._server.is_unconfirmed:
-                # An unconfirmed leader may wait for an operator. Move the proposals to the outbox, where they can time
-                # out.
+            if self._server.must_not_lead:
+                # Such a leader may wait for an operator. Move the proposals to the outbox, where they can time out.
                 self._forwarder.set_aside(raft)
             return
         if role is not self._reserved_by:
@@ -220,8 +211,8 @@ class Intake:
         limit = self._server.settings.max_pending_reads
         try:
             raft = self._server.running_raft(longest)
-            if needs_state and (self._server.is_quarantined or self._server.is_on_standby):
-                raise self.refusal(raft)
+            if needs_state and (self._server.is_quarantined or self._server.refuses_clients):
+                raise self._server.extension.refusal(raft)
             if not isinstance(raft.role, Leader) and (type(waiter) is OnlyHere or raft.is_outside):
                 raise self._server.not_leader(raft)
             if self._reads.count and self._reads.count + len(requests) > limit:

@@ -37,7 +37,7 @@ PRESENCE_S = 0.1
 """How often the server checks whether the callers of slow queries still wait."""
 
 STAYED_CHECKS = 10
-"""A client may close its side at once. A standby or a lost packet delays that news, by less than so many checks."""
+"""A client may close its side at once. A tunnel or a lost packet delays that news, by less than so many checks."""
 
 MAX_BYTES = 1 << 30
 """The memory that a child may need beyond what it shares with the server."""

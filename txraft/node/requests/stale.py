@@ -2,7 +2,7 @@
 Stale reads: a server answers a query from its own state, and sends no message for it.
 
 The answer may be old, but it is never wrong: it comes from a state that the cluster has had. So a server refuses while
-its state is unconfirmed, and until it has caught up once since its start. Before that, the state may be the empty one.
+its state may be wrong, and until it has caught up once since its start. Before that, the state may be the empty one.
 
 The age of the state is the time since the server has heard from a leader, or as a leader from a majority. A message
 counts only when the server has applied what was committed at its arrival. Otherwise a server that returns after an hour

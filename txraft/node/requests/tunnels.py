@@ -1,5 +1,5 @@
 """
-Tunnels: connections between two members, inside of Raft's links. A standby passes its clients' requests through one.
+Tunnels: connections between two members, inside of Raft's links. A server can pass clients' requests through one.
 
 A server's port for clients may be unreachable, for example if it listens on 127.0.0.1. The links between members always
 work and are authenticated. They have two drawbacks, which a tunnel hides:
@@ -42,7 +42,7 @@ TICK_S = 0.25
 """At this interval, each end checks the link and sends a frame, even an empty one."""
 
 IDLE_TICKS = 40
-"""A standby closes a tunnel after so many of its ticks without a request."""
+"""The server that has opened a tunnel closes it after so many of its ticks without a request."""
 
 _OVERHEAD_BYTES = 8
 

@@ -20,7 +20,6 @@ from txraft.core.levels import Level
 from txraft.core.log import Log
 from txraft.core.raft import Raft
 from txraft.core.snapshot import SnapshotMeta
-from txraft.deploy.replicas.confirmation import awaits_other_code
 from txraft.errors import SnapshotRefused
 from txraft.interfaces import IPreparedRestore
 from txraft.node.forking import IForker
@@ -100,9 +99,6 @@ class SnapshotKeeper:
 
     :ivar look_at_bytes: once `Log.added_bytes` reaches this, call `carry_out` in each flush. Before, once a tick is
         enough.
-    :ivar is_rebuilding: returns whether this server waits for a snapshot that replaces its state.
-    :ivar before_taking: called when the present state is about to become a snapshot.
-    :ivar on_restored: called when a snapshot has become the state.
     """
 
     def __init__(
@@ -116,9 +112,6 @@ class SnapshotKeeper:
         """:param forker: see `SnapshotTaker`."""
         self._server, self._clock, self._state = server, server.clock, state
         self._log_store, self._on_log_replaced = log_store, on_log_replaced
-        self.is_rebuilding: Callable[[], bool] = lambda: False
-        self.before_taking: Callable[[SnapshotMeta], None] = lambda meta: None
-        self.on_restored: Callable[[], None] = lambda: None
         self._store: ISnapshotStore = log_store.snapshots
         store, clock = self._store, server.clock
         self._sender = SnapshotSender(store, server.transport, clock, self._take_in_time)
@@ -240,31 +233,22 @@ class SnapshotKeeper:
         return snapshot
 
     def _describe(self) -> SnapshotMeta:
-        self.require_confirmed()
+        self.require_savable()
         meta = self.describe()
-        self.before_taking(meta)
+        self._server.extension.before_taking(meta)
         return meta
 
-    def require_confirmed(self) -> None:
+    def require_savable(self) -> None:
         """:raises SnapshotRefused: this server's state must not get into a snapshot."""
-        if self.is_rebuilding():
-            # Our own snapshot would be mistaken for the one that is to replace this state.
-            raise SnapshotRefused("this server is being rebuilt, and takes no snapshot until then")
-        raft, state = self._server.raft, self._state
-        assert raft is not None
-        if state.unconfirmed_index or (state.code and awaits_other_code(raft, state.code, state.changed_index)):
-            raise SnapshotRefused("changed code has made this server's state, and nothing has confirmed it yet")
-        if state.keeps_writes:
-            raise SnapshotRefused("the new version is about to become active; try again in a moment")
-        if state.unchecked_index or state.outcomes.stops:
-            raise SnapshotRefused("this server has yet to compare its replay with what it computed before")
+        assert self._server.raft is not None
+        self._server.extension.check_snapshot(self._server.raft)
 
     def describe(self, index: int = 0) -> SnapshotMeta:
         """Return the metadata for a snapshot of the present state, or for one that ends at an earlier `index`."""
         raft = self._server.live
         if raft is None:
             raise SnapshotRefused("this server is not running")
-        # The key-value store has no active code, so its own version shows the level.
+        # For the key-value store, only its own version shows the level.
         level = Level(max(self._server.found_level, self._state.extras.txraft_level))
         return dataclasses.replace(raft.snapshot_meta(index), machine=self._server.identity.machine, level=level)
 
@@ -331,7 +315,8 @@ class SnapshotKeeper:
         """Replace the state by the one of a snapshot."""
         began = self._clock.seconds()
         restore()
-        self.on_restored()
+        assert self._server.raft is not None
+        self._server.extension.on_restored(self._server.raft)
         self._restore_stall_s = stall_s = self._clock.seconds() - began
         if stall_s >= NOTABLE_STALL_S:
             _log.warn(

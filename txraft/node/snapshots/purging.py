@@ -89,7 +89,7 @@ class Purger:
             raise SnapshotRefused("this server is not running")
         if self._server.is_quarantined:
             raise SnapshotRefused("this server is quarantined, since its state differs from the others'")
-        self._keeper.require_confirmed()
+        self._keeper.require_savable()
         return raft
 
     async def _new_snapshot(self) -> Snapshot:

@@ -137,7 +137,7 @@ def test_the_old_code_does_not_confirm_a_state_without_the_fields_that_the_new_c
     world.wait(lambda: world.is_ready("s3"))
     world.run(3)
     # Its digest is equal, but only because the others' digests leave the filled field out.
-    assert world.node("s3")._server.is_unconfirmed
+    assert world.node("s3")._server.must_not_lead
     world.deploy("s3", unguarded)
     assert common_state(world, unguarded).sales[2].amount == 30
 

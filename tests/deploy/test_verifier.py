@@ -145,7 +145,7 @@ def test_a_server_that_has_missed_the_last_digest_does_not_silence_the_alarm():
 def test_a_stop_that_is_cut_short_excuses_no_difference():
     world = shop(1)
     world.sell(20)
-    world.node("s1")._stopping.note_served()
+    world.node("s1")._protection.stopping.note_served()
     world.sell(0)
     crash(world, ["s1"], environment=RAISES)
     world.wait(world.alarms, 5)
@@ -188,7 +188,7 @@ def test_a_server_keeps_its_note_and_takes_no_snapshot_until_it_has_compared():
     world.start("s1")
     world.run(1)
     with pytest.raises(SnapshotRefused, match="yet to compare"):
-        world.node("s1").snapshots.require_confirmed()
+        world.node("s1").snapshots.require_savable()
     assert world.notes["s1"].read(OWN) == note
 
 

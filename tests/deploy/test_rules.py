@@ -6,8 +6,7 @@ import pytest
 
 from txraft.core.membership import Membership
 from txraft.deploy import rules
-from txraft.deploy.rules import MAY, DeploymentStatus, Facts, OverrideReason, Replay, Stage, Step
-from txraft.node.state import Unconfirmed
+from txraft.deploy.rules import MAY, DeploymentStatus, Facts, OverrideReason, Replay, Stage, Step, Unconfirmed
 from txraft.sessions.comparisons import Activate
 
 THREE = Membership("c", ("s1", "s2", "s3"))

@@ -7,9 +7,9 @@ from tests.support.simulated_deployments import World, show_code
 from tests.support.tills import capped, first, listing, third, unguarded
 from txraft.core.change import Change
 from txraft.deploy import rules
+from txraft.deploy.rules import Unconfirmed
 from txraft.errors import WrongVersion
 from txraft.monitoring.health import Health
-from txraft.node.state import Unconfirmed
 from txraft.testing.world import server as simulated
 from txraft.user_code.fingerprint import code_of
 
@@ -266,7 +266,7 @@ def test_health_says_whether_the_last_old_server_may_fail(has_copies):
 def test_the_cluster_is_unavailable_while_its_children_replay():
     world = before_the_last_restart()
     world.kill("s3")
-    world.wait(lambda: any(node._replays._child for node in world.cluster.running()))
+    world.wait(lambda: any(node._protection.replays._child for node in world.cluster.running()))
     assert verdict(world, "s1").state == "unavailable"
 
 

@@ -1,0 +1,45 @@
+"""`Node` is a whole Raft server without `txraft.deploy`."""
+
+import sys
+from types import SimpleNamespace
+
+import pytest
+
+from tests.support.nodes import Outcome, started
+from tests.support.processes import run
+from txraft.node import ComparisonStatus
+from txraft.node.node import Node
+from txraft.testing.simulation import run_seed
+
+
+class PlainNode(Node):
+    # The simulator asks whether a server is being rebuilt, since only then may its state go back.
+    replicas = SimpleNamespace(
+        digester=SimpleNamespace(), rebuild_index=0, is_unconfirmed=False, status=ComparisonStatus
+    )
+
+
+@pytest.fixture(autouse=True)
+def plain_nodes(monkeypatch):
+    monkeypatch.setattr("txraft.testing.world.cluster.RaftNode", PlainNode)
+
+
+def test_importing_the_node_loads_no_deployments(tmp_path):
+    program = "import sys, txraft.node.node; print(sum(name.startswith('txraft.deploy') for name in sys.modules))"
+    assert run([sys.executable, "-c", program], tmp_path).stdout == "0\n"
+
+
+def test_a_plain_leader_commits_takes_a_snapshot_and_leaves():
+    cluster, leader = started(size=3)
+    assert type(leader) is PlainNode
+    for request in (lambda: leader.propose(b"a"), leader.take_snapshot, leader.leave, leader.stopService):
+        outcome = Outcome(request())
+        cluster.run(0.5)
+        assert not isinstance(outcome.value, Exception)
+    assert cluster.leader() not in (None, leader)
+
+
+@pytest.mark.parametrize("profile", ["standard", "partitions", "membership", "snapshots"])
+def test_plain_nodes_are_safe_and_linearizable_under_faults(profile):
+    report = run_seed(1, profile)
+    assert report.leaders > 1 and not report.is_undecided

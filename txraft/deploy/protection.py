@@ -1,0 +1,182 @@
+"""Connects the components of this package to each other, and to the hooks of a node."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterable, Mapping
+from contextlib import ExitStack
+from typing import Any
+
+from twisted.internet.defer import Deferred
+
+from txraft.core.change import Change
+from txraft.core.log import EntryKind, EntryRun
+from txraft.core.raft import Raft
+from txraft.core.snapshot import SnapshotMeta
+from txraft.deploy.deployments import Deployments
+from txraft.deploy.migrations import Migrations
+from txraft.deploy.replays import Replays
+from txraft.deploy.replicas.comparison import Replicas
+from txraft.deploy.replicas.confirmation import awaits_other_code
+from txraft.deploy.replicas.status import differences
+from txraft.deploy.reporter import Reporter
+from txraft.deploy.stopping import Stopping
+from txraft.deploy.tracked_state import TrackedState
+from txraft.deploy.verifier import ReplayVerifier
+from txraft.errors import Refusal, SnapshotRefused, Stopped
+from txraft.node.diagnosis.machine_status import ComparisonStatus, MemberCode
+from txraft.node.extension import Extension
+from txraft.node.forking import IForker
+from txraft.node.local_server import LocalServer
+from txraft.node.reason import Reason
+from txraft.node.requests.pending import Proposals
+from txraft.node.snapshots.keeper import SnapshotKeeper
+from txraft.node.upgrades import Upgrades
+from txraft.seams import ILogStore, Snapshot
+
+
+class Protection(Extension):
+    """Keeps clients from seeing a wrong state, after a change of the code or when replicas differ. See `Extension`."""
+
+    def __init__(
+        self,
+        server: LocalServer,
+        state: TrackedState,
+        store: ILogStore,
+        snapshots: SnapshotKeeper,
+        upgrades: Upgrades,
+        proposals: Proposals,
+        forker: IForker | None,
+        propose: Callable[..., Deferred[Any]],
+        end_reads: Callable[[Refusal], None],
+    ) -> None:
+        """For `propose` and `end_reads`, see `Node.propose_check_entry` and `Node.end_reads`."""
+        self._server, self._state, self._proposals = server, state, proposals
+        self.replicas = replicas = Replicas(
+            server, state, store.snapshots, snapshots, upgrades, forker, propose, end_reads
+        )
+        self.verifier = verifier = ReplayVerifier(server, state)
+        self.replays = replays = Replays(server, state, store.snapshots, snapshots, verifier)
+        self.deployments = deployments = Deployments(
+            server, state, replicas, snapshots, upgrades, replays, verifier, end_reads
+        )
+        self.reporter = Reporter(server, state, deployments, replicas, replays)
+        self.migrations = Migrations(server, state, upgrades, snapshots, forker)
+        self.stopping = Stopping(server, state, store, snapshots, deployments)
+        self.preferred_leaders = deployments.serving, deployments.confirmed, deployments.with_majority, replicas.sources
+        self.checks = self.reporter.reasons, self.migrations.reasons
+        self._wire()
+
+    def _wire(self) -> None:
+        """Let each component call those that were created after it. No component sets a callback of another one."""
+        replicas, deployments = self.replicas, self.deployments
+        replicas.witnesses = deployments.witnesses
+        replicas.on_compared = deployments.note
+        replicas.on_other_replay = self.verifier.note_own_mismatch
+        replicas.is_rolling = deployments.is_rolling
+        self.replays.on_unsure = deployments.warn
+        deployments.on_looked = self.reporter.announce
+        deployments.explain_outage = self.reporter.explain_outage
+
+    # -- events
+
+    def start(self, raft: Raft, served_index: int | None) -> None:
+        self.deployments.start(raft, served_index)
+
+    def tick(self, raft: Raft) -> None:
+        self.replicas.tick(raft)
+        self.deployments.tick(raft)
+        if (switching := self.migrations.switching) is not None:
+            self.migrations.tick(raft, switching)
+
+    def receive(self, sender: str, payload: bytes) -> bool:
+        return any(each.receive(sender, payload) for each in (self.deployments, self.verifier, self.migrations))
+
+    def on_applied(self, raft: Raft, run: EntryRun) -> bool:
+        if self.verifier.is_enabled:
+            self.verifier.applied(raft, run)
+        is_trusted = self._state.is_trusted
+        if run.kind is EntryKind.CHECK:
+            self.replicas.applied(raft, run)
+        elif self._server.is_quarantined:
+            self._proposals.end("the state of this server differs from the others'", kept_index=0)
+        elif self._state.unconfirmed_index:
+            self._proposals.end("this server is on standby during a deployment", kept_index=0)
+        if is_trusted and run.kind is not EntryKind.CHECK and not self.deployments.is_busy:
+            return False
+        self.deployments.note(raft)
+        return self.holds_state()
+
+    def on_role_change(self, raft: Raft) -> None:
+        self.deployments.note(raft)
+
+    # -- what the node may do
+
+    def holds_state(self) -> bool:
+        # Testing `is_leaving` first saves a call for each request.
+        return self.replicas.holds_state or (self.deployments.is_leaving and self.deployments.holds_state)
+
+    def refusal(self, raft: Raft) -> Refusal:
+        return (self.replicas if self._server.is_quarantined else self.deployments).refusal(raft)
+
+    def excluded_leaders(self) -> Collection[str]:
+        return self.replicas.quarantined()
+
+    def check_change(self, raft: Raft, change: Change) -> None:
+        self.deployments.require_successor(raft, change)
+
+    # -- snapshots
+
+    def check_snapshot(self, raft: Raft) -> None:
+        state = self._state
+        if self.replicas.rebuild_index:
+            # Our own snapshot would be mistaken for the one that is to replace this state.
+            raise SnapshotRefused("this server is being rebuilt, and takes no snapshot until then")
+        if state.unconfirmed_index or (state.code and awaits_other_code(raft, state.code, state.changed_index)):
+            raise SnapshotRefused("changed code has made this server's state, and nothing has confirmed it yet")
+        if state.keeps_writes:
+            raise SnapshotRefused("the new version is about to become active; try again in a moment")
+        if state.unchecked_index or state.outcomes.stops:
+            raise SnapshotRefused("this server has yet to compare its replay with what it computed before")
+
+    def before_taking(self, meta: SnapshotMeta) -> None:
+        self.verifier.before_snapshot(meta)
+
+    def wants_snapshot(self, offer: Snapshot) -> bool:
+        return self.replicas.wants(offer)
+
+    def before_receiving(self, raft: Raft, offer: Snapshot) -> Deferred[None]:
+        return self.replicas.before_receiving(raft, offer)
+
+    def on_restored(self, raft: Raft) -> None:
+        self.replicas.restored()
+        self.deployments.note(raft)
+
+    # -- the status
+
+    def comparison(self) -> ComparisonStatus:
+        return self.replicas.status()
+
+    def differences(self, comparison: ComparisonStatus) -> Iterable[Reason]:
+        return [*differences(comparison), *self.replicas.reasons()]
+
+    def codes(self, raft: Raft) -> Mapping[str, MemberCode]:
+        return self.reporter.codes(raft)
+
+    # -- a stop
+
+    def before_leaving(self) -> Deferred[None]:
+        return self.stopping.hand_over()
+
+    def end(self, stopped: Stopped) -> None:
+        # The children must end even if an earlier step raises.
+        with ExitStack() as afterwards:
+            afterwards.callback(self.replays.stop)
+            afterwards.callback(self.migrations.stop)
+            self.replicas.end(stopped)
+
+    def save_state(self) -> Deferred[None]:
+        return self.stopping.save_state()
+
+    def close(self) -> None:
+        self.stopping.note_served()
+        self.verifier.stop()

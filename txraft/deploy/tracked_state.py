@@ -1,0 +1,211 @@
+"""Tracks which code has computed a server's state. `txraft.deploy.rules` decides what follows from that."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+
+from txraft.deploy import rules
+from txraft.deploy.checksums import ResultChecksums
+from txraft.deploy.rules import Unconfirmed, UnconfirmedRange
+from txraft.interfaces import IStateMachine
+from txraft.node.state import State
+from txraft.seams import Snapshot
+from txraft.sessions.comparisons import Activate, Point
+from txraft.sessions.table import SessionTable
+from txraft.user_code.fingerprint import Code
+
+UNKNOWN_CODE = "0" * 12
+"""The fingerprint of a machine without source."""
+
+
+class TrackedState(State):
+    """
+    A `State` that knows whether the cluster's active code has computed it, so that clients may see it.
+
+    :ivar code: the user's code that applies the next entry; None if the machine is txraft's, or has no source.
+    :ivar has_inactive_code: whether `code` differs from the active code.
+    :ivar unconfirmed: why the state may differ from what the active code computes, if it may.
+    :ivar unconfirmed_index: the first entry whose effect is unconfirmed; 0: none.
+    :ivar is_trusted: whether `code` is active and the state is confirmed.
+    :ivar activations: the code that was active at `origin`, if there was any, and each later one.
+    :ivar ignored: the ways in which `code` may differ, and still count as the active code. Only a child sets this.
+    :ivar outcomes: the checksums of the results of applied calls.
+    :ivar unchecked_index: the entry of a check. When the replay reaches it, the state must be compared with the digest
+        that this server had there before its restart. 0: no such comparison is pending.
+    """
+
+    def __init__(self, machine: IStateMachine, sessions: SessionTable | None = None, code: Code | None = None) -> None:
+        """
+        :param code: the machine's code, unless the machine has an attribute `code`. A typed machine has one, since a
+            migration changes its code.
+        """
+        super().__init__(machine, sessions)
+        self.code = self._code = code
+        self.unconfirmed_index = self.unchecked_index = 0
+        self.unconfirmed, self.activations = Unconfirmed.NONE, list[Activate]()
+        self.ignored: Collection[Unconfirmed] = ()
+        self._difference = Unconfirmed.NONE
+        """How `code` differs from the active code."""
+        self._compared: tuple[Code | None, Activate | None] = None, None
+        self._since_equal = UnconfirmedRange()
+        """The entries that would be unconfirmed if an equal digest sufficed, although it ignores the order of dicts."""
+        self.has_inactive_code, self.is_trusted = False, True
+        self.extras.defer_table_check()
+        self.outcomes = ResultChecksums(self.extras.outcomes)
+        self.stops = self.outcomes.stops
+        self._update_code()
+
+    # -- this server's code
+
+    @property
+    def fingerprint(self) -> str:
+        """The hash of this server's source; `UNKNOWN_CODE` if the machine has none."""
+        return self.code.fingerprint if self.code else UNKNOWN_CODE
+
+    @property
+    def libraries(self) -> dict[str, str]:
+        """The versions of the libraries that `code` uses, by name."""
+        return self.code.libraries if self.code else {}
+
+    @property
+    def further(self) -> dict[str, str]:
+        """The hashes of the code's dependencies by name: the other modules and files that its import loads or reads."""
+        return self.code.further if self.code else {}
+
+    @property
+    def builds(self) -> dict[str, str]:
+        """Python's minor version, and a hash of each library's files, by name."""
+        return self.code.builds if self.code else {}
+
+    @property
+    def has_new_versions(self) -> bool:
+        """Whether this server's class, or one of its parts, declares another `version` than the cluster uses."""
+        own = self.extras.class_versions
+        return bool(own) and self.extras.versions() not in ({}, own)
+
+    def lacks_versions_of(self, code: Activate | None) -> bool:
+        """Return whether an activation announces this class's versions, and their own entry is yet to be applied."""
+        return code is not None and code.versions == self.extras.class_versions and self.has_new_versions
+
+    @property
+    def awaits_versions(self) -> bool:
+        """Whether the state is between the two entries of a switch: this code is active, but its versions aren't."""
+        return not self.has_inactive_code and self.lacks_versions_of(self._comparisons.code)
+
+    @property
+    def keeps_writes(self) -> bool:
+        """Whether writes to the coming version's new attributes must be kept. No snapshot could store them yet."""
+        active = self._comparisons.code
+        return active is not None and active.keeps_writes is True and self.lacks_versions_of(active)
+
+    def _update_code(self) -> None:
+        """Compare this server's code with the active code. Call this whenever either may have changed."""
+        own, active, additions = self.extras.code, self._comparisons.code, self.extras.txraft_additions
+        self.code = own if isinstance(own, Code) else self._code
+        if self._compared[0] is not self.code or self._compared[1] is not active:
+            self._compared = self.code, active
+            self._difference = rules.difference_from(active, self, self.ignored)
+        self.has_inactive_code = bool(self._difference)
+        self.is_trusted = not (self.has_inactive_code or self.unconfirmed)
+        if additions is None:
+            return
+        additions.collects_writes = self.has_inactive_code and rules.collects_writes(active)
+        additions.keeps_writes = self.keeps_writes
+        if additions.is_protected is (active is None):
+            self.run(additions.protect, active is not None)
+
+    # -- confirmation
+
+    @property
+    def unequal_index(self) -> int:
+        """The first unconfirmed entry since the state's digest last equalled a verified replica's; 0: none."""
+        return self._since_equal.first_index
+
+    @property
+    def is_equal(self) -> bool:
+        """Whether the state is confirmed, or at least `==` to a confirmed one."""
+        return not self._since_equal.cause
+
+    def is_confirmed_by(self, snapshot_index: int) -> bool:
+        """Return whether restoring the snapshot that ends at this entry would replace unconfirmed effects."""
+        return rules.is_confirmed_by(snapshot_index, self.unconfirmed_index, self.origin)
+
+    def mark_equal(self, index: int) -> None:
+        """Record that the state is `==` to a confirmed one at the entry that was just applied. Its order may differ."""
+        self._since_equal = UnconfirmedRange()
+        self.outcomes.forget(index)
+        if not self.keeps_writes:
+            self._drop_writes()
+
+    def _drop_writes(self) -> None:
+        if (additions := self.extras.txraft_additions) is not None and additions.is_protected:
+            self.run(additions.drop_writes)
+
+    def settle_for_equal(self) -> bool:
+        """Count the state as confirmed up to its last equal digest. Return whether that changes anything."""
+        before = self.unconfirmed_index
+        self.unconfirmed, self.unconfirmed_index = self._since_equal
+        self._update_code()
+        return self.unconfirmed_index != before
+
+    def confirm(self, index: int) -> None:
+        """Record that the state is what the active code computes, up to the entry that was just applied."""
+        self.mark_equal(index)
+        self.settle_for_equal()
+
+    def mark_unconfirmed(self, index: int, cause: Unconfirmed) -> None:
+        """Record that the state may be wrong from this entry on, so that no client or snapshot gets it."""
+        known = UnconfirmedRange(self.unconfirmed, self.unconfirmed_index)
+        self.unconfirmed, self.unconfirmed_index = known.including(index, cause)
+        self._since_equal = self._since_equal.including(index, cause)
+        self.is_trusted = False
+
+    # -- what `State` calls
+
+    def restored(self, snapshot: Snapshot) -> None:
+        super().restored(snapshot)
+        active, additions = self._comparisons.code, self.extras.txraft_additions
+        self.activations = [] if active is None else [active]
+        self._drop_writes()
+        self.confirm(self.origin)
+        self.outcomes.restored(self.origin)
+        if self.origin >= self.unchecked_index:
+            self.unchecked_index = 0
+        if additions and rules.may_lack_writes(active, self.has_inactive_code, additions.lacked_fields):
+            self.mark_unconfirmed(self.origin, Unconfirmed.SOURCE)
+
+    def _before_change(self, first_index: int) -> None:
+        if self.has_inactive_code:
+            self.mark_unconfirmed(first_index, self._difference)
+
+    def _after_commands(self, first_index: int) -> None:
+        had_inactive_code = self.has_inactive_code
+        if self.code is not None:
+            self._update_code()
+        # The entry that switches a typed machine to another class runs no command. So inactive code has applied a
+        # command only if the code was inactive both before and after.
+        if had_inactive_code and self.has_inactive_code:
+            self.mark_unconfirmed(first_index, self._difference)
+
+    def _apply_check(self, at: Point, data: bytes) -> None:
+        before = self._comparisons.code
+        super()._apply_check(at, data)
+        if (active := self._comparisons.code) is not before and active is not None:
+            self._on_activation(at.index, active)
+        if active is not before or ((last := self._comparisons.last) and last.current.at.index == at.index):
+            self.outcomes.mark(at.index)
+
+    def _on_activation(self, index: int, code: Activate) -> None:
+        """Judge the state anew, since the entry at `index` has made `code` active, perhaps also for earlier entries."""
+        is_first = not self.activations
+        if not is_first and self.extras.txraft_files is not None:
+            self.extras.txraft_files.note_switch(self.activations[-1].modules, code.modules)
+        self.activations.append(code)
+        if rules.covers(code, self.unconfirmed_index):
+            self.confirm(index)
+        elif rules.covers(code, self.unequal_index):
+            self.mark_equal(index)
+        self._update_code()
+        found = rules.unconfirmed_by(code, index, is_first, self._difference, self.origin, self.changed_index)
+        if found.cause:
+            self.mark_unconfirmed(found.first_index, found.cause)

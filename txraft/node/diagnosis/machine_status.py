@@ -1,0 +1,73 @@
+"""The fields of the public status that describe the state machine and its code. Raft itself reads none of them."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+import attrs
+
+EQUAL, DIFFERS, NOT_CHECKED = "equal", "differs", "not checked"
+
+
+@attrs.frozen(kw_only=True)
+class ComparisonStatus:
+    """
+    The last comparison of the members' states. It is replicated, so each server that has caught up says the same.
+
+    :ivar result: "equal": all members had the same state at `index`. "differs": at least two states differ. This result
+        stays until they are found equal or are rebuilt. "not checked": no difference is known, but not all were
+        compared.
+    :ivar index: the entry at which the states were last compared; 0: never.
+    :ivar age_s: how many seconds ago that was; None: never. An idle cluster isn't compared again.
+    :ivar agreed_index: the last entry at which the states agreed; 0: none. With a difference, this is about the
+        differing servers. Otherwise it is about all members.
+    :ivar agreed_time_ms: the time of that entry, in ms since 1970.
+    :ivar equal: the members that had the same state at `index`.
+    :ivar differing: the members whose state differs from another's.
+    :ivar quarantined: the differing members that give clients no results, since a majority or the operator chose
+        another state. If this is empty although states differ, no majority agrees, and all servers go on serving.
+    :ivar rebuilding: the differing members that wait for a snapshot, after `raftctl rebuild`.
+    :ivar with_changed_code: the members whose state differs because their code isn't the active one. No client sees
+        that state, so they count as unchecked.
+    :ivar unchecked: the members that weren't compared.
+    :ivar parts: the parts of the state that differ, such as attributes of a typed machine.
+    :ivar why_unchecked: why not all members were compared; empty if all were.
+    """
+
+    result: str = NOT_CHECKED
+    index: int = 0
+    age_s: float | None = None
+    agreed_index: int = 0
+    agreed_time_ms: int = 0
+    equal: tuple[str, ...] = ()
+    differing: tuple[str, ...] = ()
+    quarantined: tuple[str, ...] = ()
+    rebuilding: tuple[str, ...] = ()
+    unchecked: tuple[str, ...] = ()
+    parts: tuple[str, ...] = ()
+    why_unchecked: str = ""
+    with_changed_code: tuple[str, ...] = ()
+
+
+class MemberCode(NamedTuple):
+    """The fields of a `MemberStatus` that say which code the member runs."""
+
+    fingerprint: str = ""
+    has_active_code: bool | None = None
+    code_differs: bool = False
+
+
+@attrs.frozen
+class MachineStatus:
+    """
+    The state machine, and what is active in the cluster as far as this server has applied the log.
+
+    :ivar name: the name of a typed machine's class, such as "Bank", or of the plugin, such as "kv".
+    :ivar version: the active version, followed by those of the parts: "2", or "2,mails=1". Empty if there is none yet,
+        and for a plugin that is no `IVersionedMachine`.
+    :ivar fingerprint: that of the active code; empty if there is none.
+    """
+
+    name: str = ""
+    version: str = ""
+    fingerprint: str = ""

@@ -1,0 +1,116 @@
+"""The one interface through which a `Node` calls the layer above it. It isn't public."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+
+from twisted.internet.defer import Deferred, succeed
+
+from txraft.core.change import Change
+from txraft.core.log import EntryRun
+from txraft.core.raft import Raft
+from txraft.core.snapshot import SnapshotMeta
+from txraft.errors import Quarantined, Refusal, Stopped
+from txraft.node.diagnosis.machine_status import ComparisonStatus, MemberCode
+from txraft.node.reason import Check, Reason
+from txraft.seams import Snapshot
+
+
+class Extension:
+    """
+    Hooks that add rules about the state machine to a node. The defaults add none, which gives plain Raft.
+
+    Raft keeps the logs equal, and assumes that equal logs give equal states. `txraft.deploy` overrides these hooks to
+    check that assumption. It holds the node back with the flags of `LocalServer`, such as `refuses_clients`.
+
+    :ivar preferred_leaders: functions that return the servers which should lead. See `Succession.preferred`.
+    :ivar checks: functions that report problems to operators. See `Node.checks`.
+    """
+
+    preferred_leaders: Sequence[Callable[[], Collection[str] | None]] = ()
+    checks: Sequence[Check] = ()
+
+    # -- events
+
+    def start(self, raft: Raft, served_index: int | None) -> None:
+        """Called when the log is recovered, before the state is restored. For `served_index`, see `Recovered`."""
+
+    def tick(self, raft: Raft) -> None:
+        """Called after each tick of the core."""
+
+    def receive(self, sender: str, payload: bytes) -> bool:
+        """Handle a peer's `Report` if it is meant for the extension, and return whether it was."""
+        return False
+
+    def on_applied(self, raft: Raft, run: EntryRun) -> bool:
+        """Called after each run of entries, before clients get its results. Return True to pause applying."""
+        return False
+
+    def on_role_change(self, raft: Raft) -> None:
+        """Called when this server has become a follower, a candidate or the leader."""
+
+    # -- what the node may do
+
+    def holds_state(self) -> bool:
+        """Return True while the state must stay unchanged. The node then applies no entries, and answers no reads."""
+        return False
+
+    def refusal(self, raft: Raft) -> Refusal:
+        """Return the error for clients while `LocalServer.refuses_clients` or `is_quarantined` is set."""
+        return Quarantined(None)
+
+    def excluded_leaders(self) -> Collection[str]:
+        """Return the servers to which the leadership must not be transferred."""
+        return ()
+
+    def check_change(self, raft: Raft, change: Change) -> None:
+        """Raise `ChangeRefused` to forbid a change of the membership."""
+
+    # -- snapshots
+
+    def check_snapshot(self, raft: Raft) -> None:
+        """Raise `SnapshotRefused` if the present state must not get into a snapshot."""
+
+    def before_taking(self, meta: SnapshotMeta) -> None:
+        """Called when the present state is about to become a snapshot."""
+
+    def wants_snapshot(self, offer: Snapshot) -> bool:
+        """Return True to accept the leader's snapshot although this server's log has all of its entries."""
+        return False
+
+    def before_receiving(self, raft: Raft, offer: Snapshot) -> Deferred[None]:
+        """Called before the leader's snapshot is received. The transfer waits for the Deferred."""
+        return succeed(None)
+
+    def on_restored(self, raft: Raft) -> None:
+        """Called when a snapshot has replaced the state."""
+
+    # -- the status
+
+    def comparison(self) -> ComparisonStatus:
+        """Return the field `comparison` of `NodeStatus`."""
+        return ComparisonStatus()
+
+    def differences(self, comparison: ComparisonStatus) -> Iterable[Reason]:
+        """Return the problems of replicas whose states differ. The status lists them before all others."""
+        return ()
+
+    def codes(self, raft: Raft) -> Mapping[str, MemberCode]:
+        """Return which code each member runs, by server id, for `MemberStatus`."""
+        return {}
+
+    # -- a stop, in this order. A failing server calls only `end` and `close`.
+
+    def before_leaving(self) -> Deferred[None]:
+        """Fire when a stopping server may transfer the leadership. Never fails."""
+        return succeed(None)
+
+    def end(self, stopped: Stopped) -> None:
+        """Fail pending requests with `stopped`, and end child processes."""
+
+    def save_state(self) -> Deferred[None]:
+        """Store what the next start needs, when no client can get a result any more. Never fails."""
+        return succeed(None)
+
+    def close(self) -> None:
+        """Called before the network and the disk are closed."""
