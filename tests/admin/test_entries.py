@@ -80,9 +80,9 @@ def test_log_finds_the_data_by_a_configuration(tmp_path, monkeypatch, capsys):
 
 def test_simulator_shows_the_call_its_time_and_both_results():
     chronicle = Chronicle(splits=False)
-    chronicle.note_result("s1", (7, 1), CALL, 1000, repr(b"=\x14"))
+    chronicle.check_result("s1", (7, 1), CALL, 1000, repr(b"=\x14"))
     with pytest.raises(StateDiverged) as caught:
-        chronicle.note_result("s2", (7, 1), CALL, 1000, repr(encode_error(KeyError("x"))))
+        chronicle.check_result("s2", (7, 1), CALL, 1000, repr(encode_error(KeyError("x"))))
     assert str(caught.value).splitlines() == [
         f"two replicas differ in a result: command {SHOWN} of 1970-01-01T00:00:01.000Z at index 7 gave",
         "  20 on s1",

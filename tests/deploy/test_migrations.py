@@ -203,7 +203,7 @@ def test_a_late_note_about_an_abandoned_attempt_counts_for_no_other_one():
     late = migrations.MigrationStatus(
         switching.offer, True, True, switching.pending_index - 1, problem="KeyError: 'bob'"
     )
-    leader.migrations.receive(sender, migrations.NOTE + msgspec.msgpack.encode(late))
+    leader.migrations.receive(sender, migrations.PREFIX + msgspec.msgpack.encode(late))
     leader.migrations.tick(leader.raft)
     world.wait(lambda: world.versions() == {2} or switching.problem, 10)
     assert not switching.problem

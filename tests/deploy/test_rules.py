@@ -100,8 +100,8 @@ def after_a_clean_stop(served_index=9, **facts):
     ],
 )
 def test_an_unconfirmed_state_is_kept_only_with_an_excuse(facts, excuse):
-    assert rules.excuse_of(facts) is excuse
-    assert rules.stage_of(facts) is (Stage.EXCUSED if excuse else Stage.UNCONFIRMED)
+    assert rules.override_reason(facts) is excuse
+    assert rules.stage_of(facts) is (Stage.OVERRIDDEN if excuse else Stage.UNCONFIRMED)
 
 
 @pytest.mark.parametrize(

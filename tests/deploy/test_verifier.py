@@ -6,7 +6,7 @@ import pytest
 from tests.support.simulated_deployments import World, show_code
 from tests.support.tills import priced, reordered
 from txraft.deploy import rules
-from txraft.deploy.checksums import MAX_MARKS, decode
+from txraft.deploy.checksums import MAX_CHECKPOINTS, decode
 from txraft.deploy.verifier import OWN, RECEIVED
 from txraft.errors import SnapshotRefused
 from txraft.testing.world import server as simulated
@@ -145,7 +145,7 @@ def test_a_server_that_has_missed_the_last_digest_does_not_silence_the_alarm():
 def test_a_stop_that_is_cut_short_excuses_no_difference():
     world = shop(1)
     world.sell(20)
-    world.node("s1")._protection.stopping.note_served()
+    world.node("s1")._protection.stopping.record_served()
     world.sell(0)
     crash(world, ["s1"], environment=RAISES)
     world.wait(world.alarms, 5)
@@ -158,7 +158,7 @@ def test_a_replay_of_many_checks_leaves_a_small_note():
         world.run(2.3)
     crash(world, ["s1"])
     world.sell(1)
-    assert len(decode(world.notes["s1"].read(OWN)).marks) <= 3
+    assert len(decode(world.notes["s1"].read(OWN)).sums_at) <= 3
 
 
 def test_changed_code_refuses_if_other_calls_raise_and_the_evidence_outlives_that():
@@ -197,7 +197,7 @@ def test_a_note_about_another_log_is_no_evidence(change):
     world = shop(1)
     world.sell(20)
     note = decode(world.notes["s1"].read(OWN))
-    note.marks[note.index] = 1, 1
+    note.sums_at[note.index] = 1, 1
     wrong = msgspec.msgpack.encode(msgspec.structs.replace(note, **change)) if change else b"\x95\x01"
     world.notes["s1"].write(OWN, wrong)
     crash(world, ["s1"])
@@ -206,11 +206,11 @@ def test_a_note_about_another_log_is_no_evidence(change):
 
 def test_a_note_stays_small_without_digests():
     world = shop(1)
-    for _ in range(MAX_MARKS + 4):
+    for _ in range(MAX_CHECKPOINTS + 4):
         world.node("s1").take_snapshot()
         world.run(0.2)
         world.sell(20)
-    assert len(decode(world.notes["s1"].read(OWN)).marks) == MAX_MARKS + 1
+    assert len(decode(world.notes["s1"].read(OWN)).sums_at) == MAX_CHECKPOINTS + 1
     crash(world, ["s1"], environment=RAISES)
     world.wait(world.alarms, 5)
 

@@ -247,7 +247,7 @@ def test_an_empty_server_accepts_one_that_lists_it_and_believes_only_the_answer_
 def test_a_claim_is_that_another_cluster_has_this_member_with_another_directory(changes, is_claim) -> None:
     registry, claimants = registry_of(""), []
     registry.claimed = claimants.append
-    registry.note_claim(attrs.evolve(GOOD, **{"cluster_id": "red.0.0000000c", "receiver_incarnation": 12, **changes}))
+    registry.report_claim(attrs.evolve(GOOD, **{"cluster_id": "red.0.0000000c", "receiver_incarnation": 12, **changes}))
     assert claimants == ["'s2'"] * is_claim
 
 

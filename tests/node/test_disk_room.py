@@ -128,13 +128,13 @@ def test_a_server_writes_again_although_room_was_found_before_it_heard_of_the_re
     server, store = make_server(), Store()
     disk_room = DiskRoom(store, Clock())  # type: ignore[arg-type]
     store.full = "No space left on device"
-    disk_room.note(server)
+    disk_room.update(server)
     server.become_follower(1 + server.term, None)
     assert server.ready().persist is not None
     store.full = ""
-    disk_room.note(server)
+    disk_room.update(server)
     server.write_refused()
-    disk_room.note(server)
+    disk_room.update(server)
     assert not server.is_disk_full
 
 

@@ -389,7 +389,7 @@ class KeyClients(RegisterClients):
     def answered(self, write, answer):
         if write.answer is None:
             write.answer = answer
-            self.note_answer(answer, write.value, write.seen_before)
+            self.record_answer(answer, write.value, write.seen_before)
             write.call.returned(answer[0])
         else:
             self.repeated += 1

@@ -38,7 +38,7 @@ class Server:
     def apply(self, state: int) -> None:
         self.state = state
         self.raft.applied_index += 1
-        self.watches.note(self.raft.applied_index)
+        self.watches.update(self.raft.applied_index)
 
     def watch(self, seen: int = 0, request: bytes = b"state") -> tuple[Deferred[Any], list[Any]]:
         outcomes: list[Any] = []

@@ -231,7 +231,7 @@ class Cluster:
     def wipe(self, server_id: str) -> None:
         """Restart a server with an empty disk."""
         self.crash(server_id)
-        self.invariants.note_wipe(server_id)
+        self.invariants.record_wipe(server_id)
         self._begin(Server(self._empty_disk(server_id), self._new_rng()))
 
     def raise_term(self, server_id: str) -> None:

@@ -3,7 +3,7 @@
 from msgspec.msgpack import encode
 
 from txraft.deploy.checksum_file import NAME, ChecksumFile
-from txraft.deploy.checksums import MAX_MARKS, Checkpoints, decode
+from txraft.deploy.checksums import MAX_CHECKPOINTS, Checkpoints, decode
 
 
 def test_each_slot_has_its_last_note(tmp_path):
@@ -16,7 +16,7 @@ def test_each_slot_has_its_last_note(tmp_path):
 
 def test_the_largest_note_fits(tmp_path):
     most = 2**64 - 1
-    note = Checkpoints("c" * 300, most, most, {most - each: (most, most) for each in range(MAX_MARKS + 1)})
+    note = Checkpoints("c" * 300, most, most, {most - each: (most, most) for each in range(MAX_CHECKPOINTS + 1)})
     file = ChecksumFile(str(tmp_path))
     file.write(0, encode(note))
     file.close()

@@ -144,7 +144,7 @@ class World:
         self.cluster = Cluster(seed, size, machine_of=self.new_machine, passive=passive, **settings)
         self.ids, self.run, self.node = self.cluster.founders, self.cluster.run, self.cluster.node
         # An unconfirmed state may differ from any replay. `check` judges snapshots and the final state instead.
-        self.cluster.record.note_state = lambda position, chunks: True
+        self.cluster.record.check_state = lambda position, chunks: True
         self.cluster.record.is_replayed = lambda position, chunks: self.snapshots.append(chunks) or True
         same_table = self.cluster.record.require_table
         self.cluster.record.require_table = lambda *facts: (
@@ -188,7 +188,7 @@ class World:
         usual, self.cluster._settings = self.cluster._settings, self.cluster._settings | settings
         self.cluster.start(name)
         self.cluster._settings = usual
-        kept = self.node(name)._protection.replays.kept = self.kept.setdefault(name, KeptCode(self, name))
+        kept = self.node(name)._protection.replays.archive = self.kept.setdefault(name, KeptCode(self, name))
         evidence = self.node(name).evidence
         evidence.store = self.notes.setdefault(name, Notes())
         evidence.start(self.node(name).raft)

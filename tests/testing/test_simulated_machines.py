@@ -220,9 +220,9 @@ class ReplicaTests(SynchronousTestCase):
     def test_large_snapshots_are_compared_at_some_indexes(self) -> None:
         chronicle = Chronicle(splits=False)
         for index in range(1, 100):
-            chronicle.note_result("s1", (index, 1), b"c", 0, "r")
+            chronicle.check_result("s1", (index, 1), b"c", 0, "r")
             if chronicle.wants_snapshot(index):
-                chronicle.note_snapshot("s1", (index, 1), (b"x" * 10 * 1024,))
+                chronicle.check_snapshot("s1", (index, 1), (b"x" * 10 * 1024,))
         looked = [index for (index, _), entry in chronicle.entries.items() if entry.chunks is not None]
         self.assertTrue(4 < len(looked) < 9, looked)
         self.assertEqual(looked, [index for index in range(1, 100) if chronicle.wants_snapshot(index)])

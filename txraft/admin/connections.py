@@ -63,7 +63,7 @@ class Connections(WrappingFactory):
             return True
         idle = [each for each in self.protocols if each not in self._replaced and not self._is_in_use(each)]
         if not idle:
-            self._refusals.note()
+            self._refusals.record()
             return False
         hosts = [getattr(each.getPeer(), "host", None) for each in idle]
         [(greediest, _)] = Counter(hosts).most_common(1)

@@ -105,9 +105,9 @@ class Watch(Answer):
 
     def _ask(self) -> None:
         self._waiting = self._exchange.server.watch(self._call, lambda outcome: outcome != self._seen)
-        with_presence(self._waiting, self._exchange.presence).addBoth(self._note)
+        with_presence(self._waiting, self._exchange.presence).addBoth(self._deliver)
 
-    def _note(self, outcome: Any) -> None:
+    def _deliver(self, outcome: Any) -> None:
         self._waiting, self._seen = None, outcome
         self.callback(outcome)
 

@@ -400,7 +400,7 @@ class Config:
         FINGERPRINT,
         None,
         "Overrides the refusal of changed code, for the code with this fingerprint only. The refusal shows the value. "
-        "If no server and no kept copy of the old code can confirm the commands that are in the log at this start, "
+        "If no server and no archive of the old code can confirm the commands that are in the log at this start, "
         "this server's state is kept, and acknowledged results can change.",
     )
     api_port: int | None = key(

@@ -203,7 +203,7 @@ class CatchUp:
         self.idle_ticks = self.idle_ticks + 1 if is_idle else 0
 
     def advance(self, match_index: int, last_index: int, election_ticks: int) -> None:
-        """Note that the server has all entries up to `match_index`. The leader's log ends at `last_index`."""
+        """Record that the server has all entries up to `match_index`. The leader's log ends at `last_index`."""
         if match_index > self._match_index:
             self._match_index, self.idle_ticks = match_index, 0
         # With an empty log, a match index of 0 doesn't prove that the server is running.
@@ -420,8 +420,8 @@ class Reconfiguration:
     def _counts_for(self, server_id: str) -> bool:
         return self._raft.liveness.counts(self._raft.liveness.to(server_id))
 
-    def note_receiving(self, server_id: str) -> None:
-        """Note that a long message is arriving at a server. A new one isn't idle then."""
+    def on_receiving(self, server_id: str) -> None:
+        """Record that a long message is arriving at a server. A new one isn't idle then."""
         if server_id in self.catching_up:
             self.catching_up[server_id].idle_ticks = 0
 

@@ -231,7 +231,7 @@ class Leader(Role):
 
     def on_append_entries_response(self, sender: str, message: AppendEntriesResponse) -> None:
         """
-        Note what the peer has on disk, and commit what a quorum has.
+        Record what the peer has on disk, and commit what a quorum has.
 
         :raises InvalidMessage: the peer acknowledges an entry or a round that this leader never sent.
         """
@@ -244,7 +244,7 @@ class Leader(Role):
             self.reads.min_index = min(message.shared_index, self.raft.log.last_index)
         if message.is_receiving:
             progress.delayed()
-            self.reconfiguration.note_receiving(sender)
+            self.reconfiguration.on_receiving(sender)
         else:
             progress.silence.end(message.match_index - message.unapplied)
         progress.heard(message.round)

@@ -143,7 +143,7 @@ class Liveness:
     # -- slow commands
 
     def was_busy(self, index: int, ticks: int) -> None:
-        """Note that applying the entry at `index` has just taken this long."""
+        """Record that applying the entry at `index` has just taken this long."""
         self._slow = [*(each for each in self._slow if each[0] < index and each[1] > ticks), (index, ticks)]
 
     def patience_ticks(self, busy_ticks: int) -> int:
@@ -162,7 +162,7 @@ class Liveness:
 
     def lose_leader(self, leader_id: str, server_id: str, voters: Sequence[str]) -> int:
         """
-        Note that the leader has crashed. Return after how many ticks the server `server_id` campaigns.
+        Record that the leader has crashed. Return after how many ticks the server `server_id` campaigns.
 
         All followers notice at the same moment, and would split the vote. So they go in the order of their ids.
 

@@ -470,12 +470,12 @@ class Log:
         return list(entries.runs)
 
     def not_written(self) -> None:
-        """Note that the disk had no room for the entries of the last `take_unwritten`."""
+        """Record that the disk had no room for the entries of the last `take_unwritten`."""
         self.written_index = self.durable_index
 
     def made_durable(self, last_index: int, last_term: int) -> None:
         """
-        Note that a write has finished. It ended at `last_index`, with an entry of `last_term`.
+        Record that a write has finished. It ended at `last_index`, with an entry of `last_term`.
 
         If the entry there has another term now, it was replaced during the write, and `durable_index` stays.
         """

@@ -83,12 +83,12 @@ class Progress:
         self.confirmed_round = max(self.confirmed_round, round_)
 
     def delayed(self) -> None:
-        """Note that a long message is on its way, to the peer or from it. The wait for an answer is the network's."""
+        """Record that a long message is on its way, to the peer or from it. The wait for an answer is the network's."""
         self.stalled_ticks, self.silent_ticks = max(0, self.stalled_ticks - self.silent_ticks), 0
 
     def matched(self, match_index: int, is_accepted: bool) -> bool:
         """
-        Note that the peer has all entries up to `match_index` on disk. Return whether `match_index` grew.
+        Record that the peer has all entries up to `match_index` on disk. Return whether `match_index` grew.
 
         Only an accepted request ends PROBE. Further refusals may be in flight when the first one has begun it.
         """

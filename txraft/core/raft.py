@@ -211,7 +211,7 @@ class Raft:
         self.memberships = MembershipHistory()
         if snapshot is not None:
             self._continue_from(snapshot)
-        self._note_memberships(log.base_index + 1)
+        self._record_memberships(log.base_index + 1)
         self.durable_state = HardState(hard_state.term, hard_state.voted_for)
         """The term and vote on disk."""
         self.write_age_ticks: int | None = None
@@ -423,7 +423,7 @@ class Raft:
         :raises InvalidMessage: no correct server sends this message. Nothing was changed.
         """
         if isinstance(message, PreVoteResponse) and message.refusal is not None:
-            self._note_reported_leader(message.refusal)
+            self._record_reported_leader(message.refusal)
         is_claim = isinstance(message, AppendEntries) and message.term == self.term and self.role.leader_id is None
         if is_claim and not self.believes(sender):
             return
@@ -471,8 +471,8 @@ class Raft:
         patience = STRANGER_TIMEOUTS * self.settings.max_election_ticks
         return self.leaderless_ticks >= patience and not self.hears_leader()
 
-    def _note_reported_leader(self, refusal: Refusal) -> None:
-        """Note that a member hears a leader, although this server may not."""
+    def _record_reported_leader(self, refusal: Refusal) -> None:
+        """Record that a member hears a leader, although this server may not."""
         if refusal.reason is RefusalReason.LEADER and refusal.server_id and not self.is_outsider(refusal.server_id):
             self.leaderless_ticks = 0
 
@@ -506,7 +506,7 @@ class Raft:
         self.has_news = True
 
     def persisted(self) -> None:
-        """Note that the write in the last `Ready.persist` is durable. `has_news` tells whether anything follows."""
+        """Record that the write in the last `Ready.persist` is durable. `has_news` tells whether anything follows."""
         write = self._outstanding
         assert write is not None
         self._outstanding = self.write_age_ticks = None
@@ -518,7 +518,9 @@ class Raft:
         self.role.durable_advanced()
 
     def write_refused(self) -> None:
-        """Note that the disk had no room for the write in the last `Ready.persist`. Its term and vote may be there."""
+        """
+        Record that the disk had no room for the write in the last `Ready.persist`. Its term and vote may be there.
+        """
         assert self._outstanding is not None
         self._outstanding = self.write_age_ticks = None
         self.log.not_written()
@@ -530,12 +532,12 @@ class Raft:
         self.has_news = True
 
     def applied(self, index: int) -> None:
-        """Note that the state machine has applied all entries up to `index`."""
+        """Record that the state machine has applied all entries up to `index`."""
         assert self.applied_index <= index <= self.commit_index, (self.applied_index, index, self.commit_index)
         self.applied_index = index
 
     def rewind(self, index: int) -> None:
-        """Note that the state machine was rebuilt from a snapshot that ends at `index`. The log stays as it is."""
+        """Record that the state machine was rebuilt from a snapshot that ends at `index`. The log stays as it is."""
         assert self.log.base_index <= index <= min(self.commit_index, self.log.durable_index), index
         self.applied_index = index
         self.has_news = True
@@ -670,7 +672,7 @@ class Raft:
             (self.holds_time and self.log.last_elapsed_ms) or self.elapsed_ms,
         )
         if kind is EntryKind.CONFIGURATION:
-            self._note_memberships(first_index)
+            self._record_memberships(first_index)
             if isinstance(self.role, Leader):
                 self.role.membership_changed()
         self.has_news = True
@@ -687,10 +689,10 @@ class Raft:
         if changed <= self.memberships.current_index:
             self.memberships.truncate(changed - 1)
         if configurations:
-            self._note_memberships(changed)
+            self._record_memberships(changed)
         return True
 
-    def _note_memberships(self, first_index: int) -> None:
+    def _record_memberships(self, first_index: int) -> None:
         if first_index > self.log.last_index:
             return
         for run in self.log.runs(first_index, self.log.last_index + 1):

@@ -1,13 +1,13 @@
 """
-Compares the outcomes of replayed calls with those that the calls had the first time. It does no I/O.
+Checks that replayed calls have the same results and exceptions as the first time. It does no I/O.
 
-A digest proves a replay only up to the last check. For the calls after it, a typed machine keeps two running sums: of
-which calls raised which class, and of the results (`MachineExtras.outcomes`). A *mark* is a reading of the sums after
-an entry. Each process counts from zero, so only the difference of two marks can be compared.
+A digest of the state verifies a replay only up to the last check. For the calls after it, a typed machine keeps two
+running checksums: of which calls raised which class, and of the results (`MachineExtras.outcomes`). A *checkpoint* is
+their value after an entry. Each process counts from zero, so only the difference of two checkpoints can be compared.
 
-A server sets a mark at each check, activation and snapshot. Its `Checkpoints` has the marks since the last digest that
-it shared with a majority. A replay pauses at each of them. For example, with marks after the entries 40 and 57, the
-sums must grow by the same amounts in the entries 41 to 57.
+A server adds a checkpoint at each check, activation and snapshot. It stores those since the last digest that it shared
+with a majority, and a replay pauses at each of them. For example, with checkpoints after the entries 40 and 57, the
+checksums must grow by the same amounts in the entries 41 to 57.
 """
 
 from __future__ import annotations
@@ -21,36 +21,38 @@ import msgspec
 
 Sums = tuple[int, int]
 
-MAX_MARKS = 16
-"""Without digests, a note would grow with each snapshot."""
+MAX_CHECKPOINTS = 16
+"""Without digests, a record would grow with each snapshot."""
 
 RECENT_RUNS = 8192
-"""A server remembers its sums after this many runs, to compare them with the note of a server that has crashed."""
+"""A server remembers its sums after this many runs, to compare them with the record of a server that has crashed."""
 
 _MASK = 2**64 - 1
 
 
 class Checkpoints(msgspec.Struct, frozen=True, array_like=True, tag=1):
     """
-    What a confirmed server has computed, up to the entry at `index`. It is stored and sent as a msgpack array.
+    A record of one server's result checksums up to the entry at `index`, against which a replay is verified.
 
-    :ivar term: of that entry. With `cluster_id`, it says which log the note is about.
-    :ivar marks: the sums by index, also at `index`.
+    It is stored and sent as a msgpack array.
+
+    :ivar term: of that entry. With `cluster_id`, it says which log the record is about.
+    :ivar sums_at: the sums by index, also at `index`.
     """
 
     cluster_id: str
     term: int
     index: int
-    marks: dict[int, Sums]
+    sums_at: dict[int, Sums]
 
 
-_notes = msgspec.msgpack.Decoder(Checkpoints)
+_decoder = msgspec.msgpack.Decoder(Checkpoints)
 
 
 def decode(data: bytes) -> Checkpoints | None:
-    """Return a note, or None if it is damaged or has a later format."""
+    """Decode a stored or received record of checksums. Return None if it is damaged or has a later format."""
     try:
-        return _notes.decode(data)
+        return _decoder.decode(data)
     except (ValueError, RecursionError, msgspec.DecodeError):
         return None
 
@@ -79,7 +81,7 @@ class Mismatch(NamedTuple):
 
 class ResultChecksums:
     """
-    The marks of one state.
+    Records a machine's result checksums at certain entries, and compares them with stored ones during a replay.
 
     :ivar stops: the entries after which to call `compare`, in order. A run must not go past one.
     """
@@ -88,62 +90,72 @@ class ResultChecksums:
         self.is_kept = read() is not None
         self.stops: list[int] = []
         self._read = read
-        self._notes: Sequence[Checkpoints] = ()
-        self._marks: dict[int, Sums] = {}
+        self._expected: Sequence[Checkpoints] = ()
+        self._sums_at: dict[int, Sums] = {}
         self._recent: deque[tuple[int, Sums]] = deque(maxlen=RECENT_RUNS)
-        self.mark(0)
+        self.add_checkpoint(0)
 
-    def expect(self, notes: Sequence[Checkpoints]) -> None:
-        """Plan to compare the replay with these notes. Call this before the state is restored."""
-        self._notes = notes if self.is_kept else ()
+    def expect(self, records: Sequence[Checkpoints]) -> None:
+        """Set the stored checksums that the coming replay must reproduce. Call this before the state is restored."""
+        self._expected = records if self.is_kept else ()
         self.restored(0)
 
     def restored(self, origin: int) -> None:
-        """Go on from a snapshot. A note with a mark at that snapshot gives this state its earlier marks, too."""
+        """
+        Restart the checkpoints at `origin`, the last entry of the snapshot that was just restored.
+
+        If a stored record has a checkpoint at that entry, its earlier checkpoints are taken over, too.
+        """
         self.forget(origin)
         # In place, since `State.stops` is the same list.
-        self.stops[:] = sorted({index for note in self._notes for index in note.marks if index > origin})
-        for note in self._notes:
-            if origin in note.marks:
-                offset = _minus(note.marks[origin], self._marks[origin])
-                self._marks |= {index: _minus(sums, offset) for index, sums in note.marks.items() if index < origin}
+        self.stops[:] = sorted({index for record in self._expected for index in record.sums_at if index > origin})
+        for record in self._expected:
+            if origin in record.sums_at:
+                offset = _minus(record.sums_at[origin], self._sums_at[origin])
+                self._sums_at |= {
+                    index: _minus(sums, offset) for index, sums in record.sums_at.items() if index < origin
+                }
 
     def forget(self, index: int) -> None:
-        """Forget the outcomes up to the entry that was just applied. Other code may have computed them."""
-        self._marks = {}
+        """Drop all checkpoints, since other code may have computed them, and begin anew at the entry just applied."""
+        self._sums_at = {}
         self._recent.clear()
-        self.mark(index)
+        self.add_checkpoint(index)
 
-    def mark(self, index: int) -> None:
-        """Set a mark after the entry that was just applied."""
+    def add_checkpoint(self, index: int) -> None:
+        """Remember the machine's checksums as they are after the entry at `index`, which was just applied."""
         if (sums := self._read()) is not None:
-            self._marks[index] = sums[0] & _MASK, sums[1] & _MASK
+            self._sums_at[index] = sums[0] & _MASK, sums[1] & _MASK
             self._recent.append((index, sums))
 
     def compare(self) -> Mismatch | None:
-        """Return how the outcomes differ, if they do. Call this when the first of `stops` was just applied."""
-        index, own, found = self.stops.pop(0), self._marks, []
-        self.mark(index)
-        for marks in (note.marks for note in self._notes if index in note.marks):
-            if (begin := max((each for each in marks if each < index and each in own), default=None)) is not None:
-                then, now = _minus(marks[index], marks[begin]), _minus(own[index], own[begin])
+        """
+        Compare the replay's checksums with the stored ones. Return the entries that differ, or None.
+
+        Call this when the first entry of `stops` was just applied.
+        """
+        index, own, found = self.stops.pop(0), self._sums_at, []
+        self.add_checkpoint(index)
+        for sums_at in (record.sums_at for record in self._expected if index in record.sums_at):
+            if (begin := max((each for each in sums_at if each < index and each in own), default=None)) is not None:
+                then, now = _minus(sums_at[index], sums_at[begin]), _minus(own[index], own[begin])
                 found += [Mismatch(then[0] != now[0], begin + 1, index)] * (then != now)
         return max(found, default=None)
 
-    def note(self, cluster_id: str, term: int, index: int) -> Checkpoints:
-        """Return the note for the entry that was just applied. It replaces the expected ones."""
+    def export(self, cluster_id: str, term: int, index: int) -> Checkpoints:
+        """Return the checkpoints up to the entry that was just applied, to store or send. This ends `expect`."""
         raised, results = sums = self._read() or (0, 0)
         self._recent.append((index, sums))
-        self._notes = ()
-        return Checkpoints(cluster_id, term, index, {**self._marks, index: (raised & _MASK, results & _MASK)})
+        self._expected = ()
+        return Checkpoints(cluster_id, term, index, {**self._sums_at, index: (raised & _MASK, results & _MASK)})
 
-    def agrees_with(self, note: Checkpoints) -> bool:
-        """Return whether the entries of another server's note are known to have had the same outcomes here."""
-        begin, end = min(note.marks, default=0), max(note.marks, default=0)
+    def agrees_with(self, record: Checkpoints) -> bool:
+        """Return whether this server has computed the same checksums as a peer's record. False if that is unknown."""
+        begin, end = min(record.sums_at, default=0), max(record.sums_at, default=0)
         before, after = self._sums_after(begin), self._sums_after(end)
-        if not (note.marks and before and after):
+        if not (record.sums_at and before and after):
             return False
-        return _minus(after, before) == _minus(note.marks[end], note.marks[begin])
+        return _minus(after, before) == _minus(record.sums_at[end], record.sums_at[begin])
 
     def _sums_after(self, index: int) -> Sums | None:
         recent = self._recent
@@ -153,10 +165,10 @@ class ResultChecksums:
         return sums if found == index or (at > 0 and recent[at - 1][1] == sums) else None
 
     def prune(self, digest_index: int) -> None:
-        """Drop the marks before a check at which a majority had this state, and those beyond `MAX_MARKS`."""
-        kept = sorted(index for index in self._marks if index >= digest_index)
+        """Drop the checkpoints before `digest_index`, which a digest has verified, and those beyond the limit."""
+        kept = sorted(index for index in self._sums_at if index >= digest_index)
         # The first one stays, since the other servers have it, too.
-        self._marks = {index: self._marks[index] for index in kept[:1] + kept[1 - MAX_MARKS :]}
+        self._sums_at = {index: self._sums_at[index] for index in kept[:1] + kept[1 - MAX_CHECKPOINTS :]}
 
 
 def _minus(left: Sums, right: Sums) -> Sums:

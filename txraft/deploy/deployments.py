@@ -28,21 +28,23 @@ from txraft.node.snapshots.keeper import SnapshotKeeper
 from txraft.node.upgrades import Upgrades
 from txraft.sessions.comparisons import Activate, encode
 
-CALM_S = 0.1
-"""While all servers serve, a server evaluates the rules at this interval, and whenever a standing arrives."""
+IDLE_POLL_S = 0.1
+"""While all servers serve, a server evaluates the rules at this interval, and whenever a status arrives."""
 
 _log = Logger("txraft.node.deployments.deployments.Deployments")
 
 
 class Deployments:
     """
-    Follows the rules on one server. It does nothing for the key-value store, whose code is txraft's.
+    Moves one server through a deployment: puts it on standby, gets its state confirmed, and activates new code.
 
-    :ivar is_busy: whether to call `note` after each run of entries.
+    It does nothing for the key-value store, whose code is txraft's.
+
+    :ivar is_busy: whether to call `evaluate` after each run of entries.
     :ivar is_leaving: whether this server is about to stop.
     :ivar was_compared: whether a check has compared this standby since it caught up, and has found no difference.
     :ivar changed_past: the warning that acknowledged results may have changed; empty if there is none.
-    :ivar on_looked: called with the facts after a tick has followed the rules.
+    :ivar on_evaluated: called with the facts after a tick has followed the rules.
     :ivar explain_outage: see `Reporter`.
     """
 
@@ -54,17 +56,17 @@ class Deployments:
         snapshots: SnapshotKeeper,
         upgrades: Upgrades,
         replays: Replays,
-        evidence: ReplayVerifier,
+        verifier: ReplayVerifier,
         end_reads: Callable[[Refusal], None],
     ) -> None:
         self.is_busy = self.is_leaving = False
         self._server, self._clock, self._state, self._end_reads = server, server.clock, state, end_reads
         self._replicas, self._snapshots, self._upgrades, self._replays = replicas, snapshots, upgrades, replays
-        self._table, self.standings = state.sessions.comparisons, PeerStatuses(server)
+        self._table, self.statuses = state.sessions.comparisons, PeerStatuses(server)
         self._served_index = self._accepted_index = self._wanted_index = 0
-        self._waited_s = self._leaves_at = self._look_at = 0.0
+        self._waited_s = self._leaves_at = self._due_at = 0.0
         self._served_under: Activate | None = None
-        self._evidence, self._table_check = evidence, TableCheck(state)
+        self._verifier, self._table_check = verifier, TableCheck(state)
         self._is_joining, self._equal_s = False, 0.0
         """See `rules.has_host_files`."""
         self._is_new = False
@@ -73,12 +75,14 @@ class Deployments:
         """The leadership that has last appended an entry for a switch, and the index of that entry."""
         self._is_handing_over = self.was_compared = self._needs_snapshot = False
         self.changed_past = ""
-        self.on_looked: Callable[[Raft, Facts], None] = lambda raft, facts: None
+        self.on_evaluated: Callable[[Raft, Facts], None] = lambda raft, facts: None
         self.explain_outage: Callable[[], str] = lambda: ""
 
     @property
     def is_enabled(self) -> bool:
-        """Whether the rules apply. A machine needs digests for them."""
+        """
+        Whether this machine is protected against changes of its code. That needs its source, and digests of its state.
+        """
         return self._table.code is not None or not (self._state.code is None or self._replicas.digester.machine is None)
 
     @property
@@ -88,7 +92,9 @@ class Deployments:
 
     @property
     def served_index(self) -> int:
-        """See `DeploymentStatus`. After a crash, it is the end of the log."""
+        """
+        The last entry whose effect a client of this server may have seen. After a crash, it is the end of the log.
+        """
         raft = self._server.raft
         is_serving = raft is not None and raft.is_restored and self._state.is_trusted
         applied_index = raft.applied_index if raft is not None and is_serving else 0
@@ -97,28 +103,32 @@ class Deployments:
         return max(self._served_index, applied_index, self._snapshots.newest_index)
 
     def start(self, raft: Raft, served_index: int | None) -> None:
-        """:param served_index: see `Recovered`."""
+        """
+        Prepare to verify the replay of the log, and decide whether this server begins on standby.
+
+        :param served_index: see `Recovered`.
+        """
         self._served_index = raft.log.last_index if served_index is None else served_index
         self._accepted_index = raft.log.last_index if self._server.settings.accept_changed_code else 0
         self._is_new = self._is_joining = raft.log.last_index == 0
         self._upgrades.start(raft)
         if self.is_enabled:
             self._replicas.check_replay(raft)
-        self._evidence.start(raft)
-        self.note(raft)
+        self._verifier.start(raft)
+        self.evaluate(raft)
 
     # -- the facts
 
     def receive(self, sender: str, payload: bytes) -> bool:
-        """See `PeerStatuses.receive`."""
-        if is_standing := self.standings.receive(sender, payload):
-            self._look_at = 0.0
-        return is_standing
+        """Store a peer's deployment status. Return False if the payload is another kind of message."""
+        if is_status := self.statuses.receive(sender, payload):
+            self._due_at = 0.0
+        return is_status
 
     def facts(self, raft: Raft) -> Facts:
-        """Return all that this server knows now."""
+        """Collect the input of the rules: this server's code and state, and what its peers have reported."""
         server, state, role = self._server, self._state, raft.role
-        others, members, level = self.standings.others(raft), raft.membership.members, 0
+        others, members, level = self.statuses.others(raft), raft.membership.members, 0
         if isinstance(role, Leader):
             # A switch can't be undone. So even after a quick failover, each member gets a whole timeout to be heard.
             awaited = [each for each, peer in role.progress.items() if not (peer.has_answered or role.is_silent(each))]
@@ -168,14 +178,16 @@ class Deployments:
 
     @property
     def _has_migrated(self) -> bool:
-        """See `Facts`. This server has served under the active code, and has other code now."""
+        """Whether a migration has just switched this server to the new class, which the log has yet to activate."""
         has_inactive_code = self._state.has_inactive_code and not self._state.unconfirmed
         return has_inactive_code and self._served_under is not None and self._served_under is self._table.code
 
     @property
     def differs(self) -> bool:
         """
-        See `DeploymentStatus`. A new member's difference doesn't count: it may come from calls before the deployment.
+        Whether this server's new code has computed another state than the active code.
+
+        A new member's difference doesn't count: it may come from calls before the deployment.
         """
         state = self._state
         is_differing = bool(state.unconfirmed) and self._replicas.confirmation.result is Result.DIFFERS
@@ -186,22 +198,28 @@ class Deployments:
         """Whether this server asks for the leader's snapshot as soon as its state differs."""
         return self._is_new or self._is_accepted
 
-    def witnesses(self, raft: Raft) -> list[str]:
+    def verified_replicas(self, raft: Raft) -> list[str]:
         """Return the other members that are up, and have a confirmed state."""
-        return [server_id for server_id, each in self.standings.others(raft).items() if each.is_confirmed]
+        return [server_id for server_id, each in self.statuses.others(raft).items() if each.is_confirmed]
 
     def is_rolling(self, raft: Raft) -> bool:
-        """Return whether a server doesn't serve, so that it needs exact digests and notes. Release 0.6 begins them."""
+        """
+        Return whether a rollout is under way: this server or a peer can't answer clients.
+
+        Servers then exchange exact digests and result checksums. This is False until all members have release 0.6.
+        """
         active = self._table.code
         if active is None or active.further is UNSET:
             return False
-        return not (self._state.is_trusted and all(each.serves for each in self.standings.others(raft).values()))
+        return not (self._state.is_trusted and all(each.serves for each in self.statuses.others(raft).values()))
 
-    def standing(self, raft: Raft, facts: Facts) -> DeploymentStatus:
-        """Return what this server tells the others."""
+    def status(self, raft: Raft, facts: Facts) -> DeploymentStatus:
+        """Return the deployment status that this server sends to its peers."""
         last, active = self._replicas.confirmation.result, facts.active
         needs_snapshot = self._snapshots.is_due or (last is Result.DIFFERS and self._takes_snapshot)
-        wish = "" if self._replicas.rebuild_index else rules.wish_of(facts, last, self.was_compared, needs_snapshot)
+        request = (
+            "" if self._replicas.rebuild_index else rules.request_of(facts, last, self.was_compared, needs_snapshot)
+        )
         is_confirmed = not (facts.unconfirmed or facts.is_quarantined)
         serves = is_confirmed and not facts.has_inactive_code
         has_copy = self._replays.why_no_copy == "" and not (active and self._replays.lacks_libraries_of(active))
@@ -211,9 +229,9 @@ class Deployments:
             is_confirmed=is_confirmed,
             is_leaving=self.is_leaving,
             served_index=0 if serves else facts.served_index,
-            wants=wish,
+            wants=request,
             # A leader of release 0.4 sends no snapshot to a server that says `differs`.
-            differs=self.differs and not wish,
+            differs=self.differs and not request,
             libraries=facts.libraries,
             wanted_index=self._wanted_index,
             has_copy=has_copy,
@@ -221,24 +239,25 @@ class Deployments:
             lacks_room=not raft.has_room,
             further=facts.further,
             builds=facts.builds,
-            unproven=self._evidence.unproven,
-            agrees=self._evidence.agreeing([name for name, each in facts.others.items() if not each.is_confirmed]),
+            unproven=self._verifier.unproven,
+            agrees=self._verifier.agreeing([name for name, each in facts.others.items() if not each.is_confirmed]),
             has_host_files=rules.has_host_files(facts, self._is_joining, self._equal_s if self.was_compared else 0.0),
         )
 
     # -- what this server may do
 
-    def note(self, raft: Raft) -> None:
+    def evaluate(self, raft: Raft) -> None:
         """
         Apply the rules again, so that a server that may no longer serve stops before it answers a client.
 
         Call this after a change of the role, and after each run of entries while `is_busy`.
         """
         if self.is_enabled:
-            self._look_at = 0.0
+            self._due_at = 0.0
             self._follow(raft, self.facts(raft))
 
     def _follow(self, raft: Raft, facts: Facts) -> None:
+        """Take the leader's next step, and set the node's flags to what this server's stage allows."""
         server, state, leader = self._server, self._state, raft.role if isinstance(raft.role, Leader) else None
         self._table_check.require_fit(raft, facts)
         if not state.unconfirmed:
@@ -260,7 +279,7 @@ class Deployments:
 
     def is_starting(self, raft: Raft) -> bool:
         """Return whether no leader can take commands yet, as far as this server knows."""
-        leader = self.standings.others(raft).get(raft.leader_id or "")
+        leader = self.statuses.others(raft).get(raft.leader_id or "")
         if raft.leader_id == raft.server_id:
             return self._server.holds_commands
         return raft.leader_id is None or (leader is not None and not leader.serves)
@@ -268,8 +287,8 @@ class Deployments:
     def refusal(self, raft: Raft) -> Quarantined:
         """Return what a server on standby tells its clients. It names the leader unless that one is on standby, too."""
         leader, why = self._server.not_leader(raft), "this server is on standby during a deployment"
-        standing = self.standings.others(raft).get(leader.leader_id or "")
-        if leader.leader_id != raft.server_id and (standing is None or standing.serves):
+        status = self.statuses.others(raft).get(leader.leader_id or "")
+        if leader.leader_id != raft.server_id and (status is None or status.serves):
             return Quarantined(leader.leader_id, leader.client_address, leader.admin_address, why)
         return Quarantined(None, why=self.explain_outage() or why)
 
@@ -311,22 +330,24 @@ class Deployments:
             self._upgrades.append_versions(leader)
 
     def serving(self) -> Collection[str] | None:
-        """Return the first choice of leaders: the servers that serve. See `Succession.preferred`."""
+        """Return the servers that answer clients, which are the first choice as leaders. None: no preference."""
         raft = self._server.raft
         if raft is None or self._table.code is None or self._awaits_own_entry(raft):
             return None
         own = [raft.server_id] if self._state.is_trusted or self._has_migrated else []
-        return own + rules.serving(self.standings.others(raft).items())
+        return own + rules.serving(self.statuses.others(raft).items())
 
     def confirmed(self) -> Collection[str] | None:
-        """Return the servers that should lead if none of `serving` can."""
+        """Return the servers with a confirmed state. They should lead if no server with the active code can."""
         raft = self._server.raft
         if raft is None or self._table.code is None:
             return None
-        return self.witnesses(raft) + ([] if self._state.unconfirmed else [raft.server_id])
+        return self.verified_replicas(raft) + ([] if self._state.unconfirmed else [raft.server_id])
 
     def with_majority(self) -> Collection[str] | None:
-        """Return the servers whose code may become active. Among those of `confirmed`, they should lead."""
+        """
+        Return the voters that share the majority's code. One of them should lead, since it can activate that code.
+        """
         raft = self._server.raft
         return None if raft is None or not self._state.has_inactive_code else rules.majority(self.facts(raft))
 
@@ -347,17 +368,17 @@ class Deployments:
         if raft is None or self._table.code is None:
             return True
         facts = self.facts(raft)
-        self.standings.tell(raft, self.standing(raft, facts))
+        self.statuses.tell(raft, self.status(raft, facts))
         leaving = rules.leaving_of(facts)
         if leaving is not Leaving.HAND_OVER:
             return leaving is Leaving.NOW or (leaving is Leaving.SOON and now >= self._leaves_at)
         if not self._is_handing_over:
             _log.info("this is the last server with the active code; it lets the others confirm their states")
             self._is_handing_over = True
-            self.note(raft)
+            self.evaluate(raft)
         if not self._replicas.check_at_once(raft):
             return False
-        if rules.has_no_taker(facts):
+        if rules.is_hand_over_impossible(facts):
             _log.warn(texts.LAST_CONFIRMED_STATE)
             return True
         return rules.has_successor(facts, raft.leader().successors())
@@ -365,12 +386,12 @@ class Deployments:
     # -- each tick
 
     def tick(self, raft: Raft) -> None:
-        """Call this after each tick."""
-        if not self.is_enabled or self._clock.seconds() < self._look_at:
+        """Advance the deployment: evaluate the rules, start a replay if one is due, and send this server's status."""
+        if not self.is_enabled or self._clock.seconds() < self._due_at:
             return
         state, active = self._state, self._table.code
         self._table_check.tick(raft, self._server.settings.tick_s)
-        self._note_comparison()
+        self._update_was_compared()
         self._replays.tick(raft, _is_current(raft) and not self._server.is_replaying)
         if state.is_confirmed_by(self._snapshots.newest_index):
             self._replicas.restore_confirmed(raft)
@@ -379,7 +400,7 @@ class Deployments:
             facts = self.facts(raft)
         self._follow(raft, facts)
         self._settle_mismatch(facts)
-        self._note_standby(raft, facts)
+        self._update_standby_time(raft, facts)
         if facts.is_current and (state.is_trusted or rules.is_served(facts)):
             # New commands may come now. `accept_changed_code` was only meant for the entries before the start.
             self._waited_s, self._accepted_index = 0.0, 0
@@ -399,25 +420,26 @@ class Deployments:
             self._needs_snapshot = False
             if state.changed_index:
                 self._snapshots.take().addErrback(lambda _: None)
-        self.on_looked(raft, facts)
+        self.on_evaluated(raft, facts)
         if active and facts.is_current and state.is_trusted and all(each.serves for each in facts.others.values()):
-            self._look_at = self._clock.seconds() + CALM_S
+            self._due_at = self._clock.seconds() + IDLE_POLL_S
 
     def _settle_mismatch(self, facts: Facts) -> None:
         """After a replay that differed, warn unless the state that has replaced it is known to be right."""
-        evidence = self._evidence
-        if evidence.mismatch is None:
+        verifier = self._verifier
+        if verifier.mismatch is None:
             return
-        noted_index = evidence.lost_note.index if evidence.lost_note is not None else 0
-        is_right = not evidence.is_wrong_state_kept and rules.is_vouched_for(
-            facts, evidence.mismatch.last_index, noted_index
+        checkpoint_index = verifier.disputed.index if verifier.disputed is not None else 0
+        is_right = not verifier.is_wrong_state_kept and rules.is_verified_by_peer(
+            facts, verifier.mismatch.last_index, checkpoint_index
         )
         if is_right:
-            evidence.settle()
+            verifier.settle()
         elif is_right is not None:
             self.warn(texts.OTHER_REPLAY)
 
-    def _note_standby(self, raft: Raft, facts: Facts) -> None:
+    def _update_standby_time(self, raft: Raft, facts: Facts) -> None:
+        """Count how long this standby has differed only in files, with an equal state. See `rules.has_host_files`."""
         if not rules.differs_only_in_files(facts):
             self._equal_s = 0.0
         elif self.differs:
@@ -432,8 +454,10 @@ class Deployments:
         if facts.active and facts.is_trusted and facts.server_id in facts.membership.members and has_joined:
             self._is_joining = False
 
-    def _note_comparison(self) -> None:
-        """Note whether a check has compared this standby since it caught up. Checks in the replayed log don't count."""
+    def _update_was_compared(self) -> None:
+        """
+        Record whether a check has compared this standby since it caught up. Checks in the replayed log don't count.
+        """
         state, last = self._state, self._replicas.confirmation
         if not state.unconfirmed and last.result is Result.DIFFERS:
             self._replicas.confirmation = last = Confirmation()
@@ -445,11 +469,11 @@ class Deployments:
             self.was_compared |= is_live or not state.unconfirmed
 
     def _exchange(self, raft: Raft, facts: Facts) -> None:
-        """Say what this server needs. As a confirmed leader, give the others what they need."""
-        state, standing = self._state, self.standing(raft, facts)
-        self._evidence.tell(raft, facts.others, self.is_rolling(raft), facts.is_current)
-        self.standings.tell(raft, standing)
-        if not rules.takes_snapshot(facts, standing.wants):
+        """Send this server's status to its peers. As the leader, provide the checks and snapshots that they ask for."""
+        state, status = self._state, self.status(raft, facts)
+        self._verifier.tell(raft, facts.others, self.is_rolling(raft), facts.is_current)
+        self.statuses.tell(raft, status)
+        if not rules.takes_snapshot(facts, status.wants):
             self._wanted_index = 0
         elif self._wanted_index <= state.origin:
             # Keep the index until a snapshot arrives. If it grew with each command, no snapshot would be new enough.
@@ -462,19 +486,19 @@ class Deployments:
             self._replicas.send_state(raft, given.rebuilds)
 
     def warn(self, cause: str) -> None:
-        """Say that the past may have changed, until this server is restarted."""
+        """Log that acknowledged results may have changed. Health shows this warning until the server is restarted."""
         active = self._table.code
         changes = texts.changes(self._state.code, active) if active else ""
-        self.changed_past = texts.changed_past(cause, changes, self._evidence.mismatch)
-        self._evidence.settle()
+        self.changed_past = texts.changed_past(cause, changes, self._verifier.mismatch)
+        self._verifier.settle()
         _log.error("{sentence}", sentence=self.changed_past)
 
 
 def _level_of(active: Activate) -> Level:
-    """Return the level that all members had when this code was activated."""
+    """Return the feature level that all members had when this entry was written, as its fields show."""
     return Level.V0_4 if active.versions is UNSET else Level.V0_5 if active.further is UNSET else Level.V0_6
 
 
 def _is_current(raft: Raft) -> bool:
-    """See `Facts`."""
+    """Return whether this server has a leader, and has applied an entry of that leader's term."""
     return raft.leader_id is not None and raft.is_restored and raft.log.term(raft.applied_index) == raft.term

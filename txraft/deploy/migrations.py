@@ -7,8 +7,8 @@ member migrates its state in a forked child, and reads the result in slices. So 
 queries, and can kill a method that never returns. The leader switches to the new class only if all members have the
 same result. Otherwise, the old class goes on.
 
-Members report their progress to each other in a `MigrationStatus`. A lost or old note can only delay a switch. It can't
-cause a wrong one, since each result names the entry of the log that it belongs to.
+Members report their progress to each other in a `MigrationStatus`. A lost or old status can only delay a switch. It
+can't cause a wrong one, since each result names the entry of the log that it belongs to.
 """
 
 from __future__ import annotations
@@ -39,11 +39,11 @@ from txraft.node.upgrades import Upgrades
 
 _log = Logger("txraft.node.deployments.migrations")
 
-NOTE = b"\xc0"
+PREFIX = b"\xc0"
 """How the payload of a `Report` begins if it is a `MigrationStatus`. The monitor's reports are JSON."""
 
 SILENCE_S = FRESH_S
-"""Commands wait this long for a member that has failed. By then, its last note has expired."""
+"""Commands wait this long for a member that has failed. By then, its last status has expired."""
 MAX_PAUSE_S = 60.0
 """If a member stops during a migration, the leader tries again after 1 s. That pause doubles, up to this limit."""
 MAX_LAG = 1000
@@ -57,7 +57,7 @@ class MigrationStatus(msgspec.Struct, frozen=True, omit_defaults=True):
     """
     One member's progress with migrations.
 
-    :ivar asks: whether it has old classes. Then it needs the notes of the others, also of those that have none.
+    :ivar asks: whether it has old classes. Then it needs the statuses of the others, also of those that have none.
     :ivar is_ready: whether it could begin to migrate at once.
     :ivar index: the pending entry. `digest` and `problem` are those of its attempt.
     :ivar clean_index: the entry of the last switch, if the member's snapshot and log no longer need the old class; else
@@ -73,11 +73,11 @@ class MigrationStatus(msgspec.Struct, frozen=True, omit_defaults=True):
     clean_index: int = -1
 
 
-_KIND = NoticeKind(NOTE, Level.V0_4, repeat_s=0.5, decode=msgspec.msgpack.Decoder(MigrationStatus).decode)
+_KIND = NoticeKind(PREFIX, Level.V0_4, repeat_s=0.5, decode=msgspec.msgpack.Decoder(MigrationStatus).decode)
 
 
 class Migrations:
-    """One server's share in migrations. It does nothing for a machine that has no `switching`."""
+    """Runs migrations of the state on this server, and coordinates them if it leads. Only typed machines have any."""
 
     def __init__(
         self,
@@ -90,8 +90,8 @@ class Migrations:
         self._server, self._clock, self._state = server, server.clock, state
         self._upgrades, self._snapshots, self._forker = upgrades, snapshots, forker
         self.switching: Switching | None = state.extras.switching
-        self._notes, self._sent = Notices(server, _KIND), MigrationStatus()
-        self.receive = self._notes.receive
+        self._statuses, self._sent = Notices(server, _KIND), MigrationStatus()
+        self.receive = self._statuses.receive
         self._work: _Work | None = None
         self._switched_index = self._announced_index = 0
         self._begin_at, self._pause_s = 0.0, 1.0
@@ -104,12 +104,12 @@ class Migrations:
         if not raft.is_restored or self._server.phase is not Phase.RUNNING:
             return
         if switching.switched_index:
-            self._leave_behind(raft, switching.switched_index)
+            self._compact_after_switch(raft, switching.switched_index)
         if switching.pending_index != self._pending[0]:
-            self._note_pending(switching)
-        if not (switching.old_files or switching.pending_index or self._notes.heard):
+            self._on_pending_changed(switching)
+        if not (switching.old_files or switching.pending_index or self._statuses.heard):
             return
-        self._send_note(raft, switching)
+        self._send_status(raft, switching)
         self._announce(raft, switching)
         if isinstance(raft.role, Leader) and self._upgrades.may_migrate(raft.role):
             if switching.pending_index:
@@ -118,14 +118,14 @@ class Migrations:
                 self._begin_if_due(raft.role, switching)
 
     def stop(self) -> None:
-        """End this server's attempt."""
+        """Cancel the migration that runs on this server, if there is one."""
         if self._work is not None:
             self._work.cancel()
 
     # -- each member
 
-    def _note_pending(self, switching: Switching) -> None:
-        """A migration has begun or ended."""
+    def _on_pending_changed(self, switching: Switching) -> None:
+        """Start or release this server's conversion of the state, since an entry has begun or ended a migration."""
         if self._work is not None:
             self._work.release()
             self._work = None
@@ -136,7 +136,7 @@ class Migrations:
             _log.info("the {title} begins; commands wait until it has ended", title=switching.title)
             self._work = _Work(self._server, self._state, self._forker, attempt)
 
-    def _leave_behind(self, raft: Raft, index: int) -> None:
+    def _compact_after_switch(self, raft: Raft, index: int) -> None:
         """Take a snapshot after the switch, and drop the log before it. Only the old class can run that log."""
         if index != self._switched_index:
             self._switched_index = index
@@ -145,7 +145,7 @@ class Migrations:
         if raft.log.base_index < index and self._server.can_serve and not self._server.refuses_clients:
             self._snapshots.take_unless_kept(index)
 
-    def _own_note(self, raft: Raft, switching: Switching) -> MigrationStatus:
+    def _own_status(self, raft: Raft, switching: Switching) -> MigrationStatus:
         is_ready = raft.commit_index - raft.applied_index <= MAX_LAG and self._server.can_serve
         is_clean = not switching.is_old and raft.log.base_index >= switching.switched_index
         clean_index = switching.switched_index if is_clean else -1
@@ -154,16 +154,16 @@ class Migrations:
             switching.offer, bool(switching.old_files), is_ready, self._pending[0], digest, problem, clean_index
         )
 
-    def _send_note(self, raft: Raft, switching: Switching) -> None:
-        note = self._sent = self._own_note(raft, switching)
+    def _send_status(self, raft: Raft, switching: Switching) -> None:
+        status = self._sent = self._own_status(raft, switching)
         # A server without old classes only answers, so that a cluster without any sends nothing.
-        is_asked = note.asks or note.index or any(each.asks for each in self._notes.fresh().values())
-        self._notes.tell(note, note, None if is_asked else ())
+        is_asked = status.asks or status.index or any(each.asks for each in self._statuses.fresh().values())
+        self._statuses.tell(status, status, None if is_asked else ())
 
     def _members(self, raft: Raft) -> dict[str, MigrationStatus | None]:
-        """Return the note of each member; None for one that is silent."""
-        notes = self._notes.fresh() | {raft.server_id: self._sent}
-        return {server_id: notes.get(server_id) for server_id in raft.membership.members}
+        """Return the status of each member; None for one that is silent."""
+        statuses = self._statuses.fresh() | {raft.server_id: self._sent}
+        return {server_id: statuses.get(server_id) for server_id in raft.membership.members}
 
     def _announce(self, raft: Raft, switching: Switching) -> None:
         if switching.problem != self._logged_problem and raft.applied_index >= raft.commit_index:
@@ -180,13 +180,15 @@ class Migrations:
 
     def _needing(self, raft: Raft, switching: Switching) -> list[str]:
         members = self._members(raft).items()
-        return [name for name, note in members if (note.clean_index if note else -1) < switching.switched_index]
+        return [name for name, status in members if (status.clean_index if status else -1) < switching.switched_index]
 
     # -- the leader
 
     def _lacking(self, raft: Raft, switching: Switching) -> list[str]:
         """Return the members that aren't known to offer this server's migration."""
-        return [name for name, note in self._members(raft).items() if note is None or note.offer != switching.offer]
+        return [
+            name for name, status in self._members(raft).items() if status is None or status.offer != switching.offer
+        ]
 
     def _begin_if_due(self, leader: Leader, switching: Switching) -> None:
         raft = leader.raft
@@ -199,16 +201,18 @@ class Migrations:
     def _unready(self, raft: Raft) -> list[str]:
         progress = raft.role.progress if isinstance(raft.role, Leader) else {}
         late = [name for name, each in progress.items() if each.match_index < raft.commit_index - MAX_LAG]
-        return [name for name, note in self._members(raft).items() if name in late or not (note and note.is_ready)]
+        return [
+            name for name, status in self._members(raft).items() if name in late or not (status and status.is_ready)
+        ]
 
     def _decide(self, leader: Leader, switching: Switching) -> None:
-        index, notes = switching.pending_index, self._members(leader.raft)
-        results = {name: note for name, note in notes.items() if note is not None and note.index == index}
+        index, statuses = switching.pending_index, self._members(leader.raft)
+        results = {name: status for name, status in statuses.items() if status is not None and status.index == index}
         is_late = self._clock.seconds() >= self._pending[1] + SILENCE_S
-        left = [name for name, note in notes.items() if note is not None and note.offer != switching.offer]
-        left += [name for name in notes if is_late and name not in (*results, *left)]
-        problems = [f"on {name}: {note.problem}" for name, note in results.items() if note.problem]
-        digests = {name: note.digest for name, note in results.items() if note.digest}
+        left = [name for name, status in statuses.items() if status is not None and status.offer != switching.offer]
+        left += [name for name in statuses if is_late and name not in (*results, *left)]
+        problems = [f"on {name}: {status.problem}" for name, status in results.items() if status.problem]
+        digests = {name: status.digest for name, status in results.items() if status.digest}
         if problems:
             entry = switching.end(index, problem=problems[0])
         elif len({*digests.values()}) > 1:
@@ -218,7 +222,7 @@ class Migrations:
             _log.warn("the {title} is put off: {names} stopped or has other code", title=switching.title, names=names)
             self._begin_at, self._pause_s = self._clock.seconds() + self._pause_s, min(2 * self._pause_s, MAX_PAUSE_S)
             entry = switching.end(index)
-        elif digests.keys() == notes.keys():
+        elif digests.keys() == statuses.keys():
             entry = switching.end(index, digest=digests[min(digests)])
         else:
             return
@@ -228,7 +232,11 @@ class Migrations:
 
     @property
     def distribution(self) -> str:
-        """`Code.release` of the running class. Empty for an old class, whose copy lies in the new class's package."""
+        """
+        The name and version of the installed package that has the running class, for operators.
+
+        It is empty for an old class, whose vendored version lies in the new class's package.
+        """
         code, switching = self._state.code, self.switching
         return "" if code is None or (switching is not None and switching.is_old) else code.release
 
@@ -247,12 +255,14 @@ class Migrations:
         return switching.title
 
     def reasons(self) -> Iterator[Reason]:
-        """See `RaftNode.checks`. Only a failure counts for the verdict, since a rollout waits for "healthy"."""
+        """
+        Yield a migration's progress, for `raftctl why`. Only a failure degrades the health, which a rollout waits for.
+        """
         raft, switching = self._server.live, self.switching
         if raft is None or switching is None or not raft.is_restored:
             return
         if switching.pending_index:
-            busy = [name for name, note in self._members(raft).items() if not (note and note.digest)]
+            busy = [name for name, status in self._members(raft).items() if not (status and status.digest)]
             sentence = f"The {switching.title} runs on {', '.join(busy) or 'all members'}. Commands wait for it."
             yield Reason(reason_codes.MIGRATION_RUNS, sentence, grace_s=math.inf)
         elif switching.offer:
@@ -266,7 +276,7 @@ class Migrations:
 
     def _why_not_begun(self, raft: Raft, switching: Switching) -> Reason:
         # Don't report the failure while the members' code differs: a correction or a rollback is being deployed.
-        is_changing = any(note and note.offer != switching.offer for note in self._members(raft).values())
+        is_changing = any(status and status.offer != switching.offer for status in self._members(raft).values())
         if switching.problem and not is_changing:
             return Reason(
                 reason_codes.MIGRATION_FAILED, _failed(switching), private=private_in_migration(switching.problem)
@@ -303,7 +313,8 @@ def _differing(digests: dict[str, str]) -> str:
 
 class _Work:
     """
-    Runs one attempt beside the server's other work.
+    Migrates a copy of the state in a child process, and loads the result in slices, so that the server stays
+    responsive.
 
     :ivar result: the digest and the problem. Both are empty until the attempt is over.
     """

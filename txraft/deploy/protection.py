@@ -69,12 +69,12 @@ class Protection(Extension):
     def _wire(self) -> None:
         """Let each component call those that were created after it. No component sets a callback of another one."""
         replicas, deployments = self.replicas, self.deployments
-        replicas.witnesses = deployments.witnesses
-        replicas.on_compared = deployments.note
-        replicas.on_other_replay = self.verifier.note_own_mismatch
+        replicas.verified_replicas = deployments.verified_replicas
+        replicas.on_compared = deployments.evaluate
+        replicas.on_other_replay = self.verifier.record_own_mismatch
         replicas.is_rolling = deployments.is_rolling
-        self.replays.on_unsure = deployments.warn
-        deployments.on_looked = self.reporter.announce
+        self.replays.on_tolerated = deployments.warn
+        deployments.on_evaluated = self.reporter.announce
         deployments.explain_outage = self.reporter.explain_outage
 
     # -- events
@@ -103,11 +103,11 @@ class Protection(Extension):
             self._proposals.end("this server is on standby during a deployment", kept_index=0)
         if is_trusted and run.kind is not EntryKind.CHECK and not self.deployments.is_busy:
             return False
-        self.deployments.note(raft)
+        self.deployments.evaluate(raft)
         return self.holds_state()
 
     def on_role_change(self, raft: Raft) -> None:
-        self.deployments.note(raft)
+        self.deployments.evaluate(raft)
 
     # -- what the node may do
 
@@ -135,7 +135,7 @@ class Protection(Extension):
             raise SnapshotRefused("changed code has made this server's state, and nothing has confirmed it yet")
         if state.keeps_writes:
             raise SnapshotRefused("the new version is about to become active; try again in a moment")
-        if state.unchecked_index or state.outcomes.stops:
+        if state.unchecked_index or state.checksums.stops:
             raise SnapshotRefused("this server has yet to compare its replay with what it computed before")
 
     def before_taking(self, meta: SnapshotMeta) -> None:
@@ -149,7 +149,7 @@ class Protection(Extension):
 
     def on_restored(self, raft: Raft) -> None:
         self.replicas.restored()
-        self.deployments.note(raft)
+        self.deployments.evaluate(raft)
 
     # -- the status
 
@@ -178,5 +178,5 @@ class Protection(Extension):
         return self.stopping.save_state()
 
     def close(self) -> None:
-        self.stopping.note_served()
+        self.stopping.record_served()
         self.verifier.stop()

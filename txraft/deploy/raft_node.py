@@ -36,6 +36,6 @@ class RaftNode(Node):
         return made
 
     def startService(self) -> None:
-        self._protection.replays.kept = self.kept_code
+        self._protection.replays.archive = self.kept_code
         super().startService()
         self.belonging = self._cluster_identity

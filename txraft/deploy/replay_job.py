@@ -1,9 +1,9 @@
 """
-What a node needs from the copies of the user's source that its server keeps, and what a child does with one.
+Replays entries with old code, which is the job of a child process. This module has no I/O.
 
-A restarted server may lack the code that its log needs. So a fresh interpreter imports a copy of that code, applies the
-entries, and makes a snapshot. `txraft.deploy.replays` decides when, and `txraft.deploy.source_archive` has the
-files and the processes.
+A restarted server may lack the code that its log needs. So a fresh interpreter imports that code from an archive,
+applies the entries, and makes a snapshot. `txraft.deploy.replays` decides when, and `txraft.deploy.source_archive` has
+the files and the processes.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ class Replay:
     :ivar meta: the metadata of the new snapshot. Its `last_index` is the last entry to apply.
     :ivar expected: the last digest of a confirmed server among these entries; None if there is none.
     :ivar ignores_libraries: whether the installed libraries may have other versions than that code had.
-    :ivar notes: the outcomes that these entries had the first time.
+    :ivar notes: the result checksums that these entries had the first time.
     :ivar ignores_results: whether calls may have other results, as long as the same ones raise.
     :ivar is_substitute: `code` is the server's own, and runs instead of the code that was active.
     """
@@ -56,7 +56,7 @@ class Replay:
 
     @property
     def proven_index(self) -> int:
-        """The last entry that a server is known to have applied; 0 if there is no evidence."""
+        """The last entry up to which a digest or checksums can verify this replay; 0 if there are none."""
         return max([self.expected.index if self.expected else 0, *(each.index for each in self.notes)])
 
 
@@ -69,7 +69,7 @@ class OtherResults(WrongVersion):
 
 
 class FailedAtEntry(ChildFailed):
-    """The kept code has crashed, hung or raised a fatal exception while it applied the entry at `index`."""
+    """The archived code has crashed, hung or raised a fatal exception while it applied the entry at `index`."""
 
     def __init__(self, why: str, raised: str, index: int) -> None:
         super().__init__(why, raised)
@@ -78,24 +78,28 @@ class FailedAtEntry(ChildFailed):
 
 class ISourceArchive(Interface):
     """
-    The copies of the user's source on one server. A copy has the code of a class, and that of its old classes.
-    `Activate.has_source` says whether a copy has a code. Of several, the one that ran last is tried first.
+    Keeps the versions of the user's source that this server has run, and runs them in child processes.
+
+    An archive has the code of a class, and that of its old classes. If several match an activation
+    (`Activate.has_source`), the one that ran last is tried first.
 
     The Deferreds fail with `ChildFailed` or `StorageError`, whose message tells an operator why. Cancelling one kills
     its child, and leaves nothing behind.
     """
 
     def has(code: Activate) -> bool:
-        """Return whether a copy has this code. It is called in each tick, so it must not touch the disk."""
+        """Return whether an archive has this code. It is called in each tick, so it must not touch the disk."""
 
     def keep_only(codes: Collection[Activate]) -> None:
-        """Delete the copies that have none of these codes, in the background. The running code's copy always stays."""
+        """
+        Delete the archives that have none of these codes, in the background. That of the running code always stays.
+        """
 
     def probe(code: Activate) -> Deferred[None]:
-        """Fire when a child has imported this code, and has made a machine with it."""
+        """Test that archived code can run. Fires when a child process has imported it, and has made a machine."""
 
     def replay(order: Replay, runs: Sequence[EntryRun], store: ISnapshotStore) -> Deferred[Snapshot]:
-        """Let a child do `replay`, and fire when `store` has the snapshot of the result."""
+        """Apply `runs` with the archived code in a child process. Fires when `store` has a snapshot of the result."""
 
 
 def replay(
@@ -107,7 +111,7 @@ def replay(
     alive: Callable[[], None],
 ) -> TrackedState:
     """
-    Return the state after an order's entries. This is the job of a child, with a new machine of the kept code.
+    Restore a snapshot into a new machine, apply `runs`, verify the result, and return the state. It runs in a child.
 
     :param sessions: the chunks of the table of sessions in `order.snapshot`. They are read before `chunks`.
     :param alive: called after each chunk and each run.
@@ -115,15 +119,15 @@ def replay(
     :raises FatalError: see `State.apply`.
     """
     state = first_state(machine, order, sessions, chunks, alive)
-    for run in _cut(runs, state.outcomes):
+    for run in _cut(runs, state.checksums):
         state.apply(run)
         alive()
         if state.unconfirmed is Unconfirmed.LIBRARIES:
             raise WrongVersion(f"other libraries were installed at entry {state.unconfirmed_index}")
         if order.expected is not None and run.first_index <= order.expected.index <= run.last_index:
             _require_digest(state, order.expected, alive)
-        if state.outcomes.stops[:1] == [run.last_index]:
-            _require_outcomes(state, order)
+        if state.checksums.stops[:1] == [run.last_index]:
+            _require_checksums(state, order)
     if state.unconfirmed_index:
         raise WrongVersion(f"the copy isn't the code that was active at entry {state.unconfirmed_index}")
     return state
@@ -132,13 +136,13 @@ def replay(
 def first_state(
     machine: IStateMachine, order: Replay, sessions: Iterable[bytes], chunks: Iterable[bytes], alive: Callable[[], None]
 ) -> TrackedState:
-    """Return the state before an order's entries. See `replay`."""
+    """Return the state at which a replay begins: a new machine, restored from the snapshot if there is one."""
     state = TrackedState(machine, code=code_of(type(machine)))
-    # The server has chosen the copy by its further files.
+    # The server has chosen the archive by its dependencies.
     state.ignored = [Unconfirmed.FILES, *[Unconfirmed.LIBRARIES] * order.ignores_libraries]
     if order.is_substitute:
         state.ignored = [*Unconfirmed]
-    state.outcomes.expect(order.notes)
+    state.checksums.expect(order.notes)
     if order.snapshot is not None:
         restoring = Restoring(state, order.snapshot)
         for add, source in ((restoring.add_sessions, sessions), (restoring.add, chunks)):
@@ -149,16 +153,17 @@ def first_state(
     return state
 
 
-def _cut(runs: Iterable[EntryRun], outcomes: ResultChecksums) -> Iterator[EntryRun]:
+def _cut(runs: Iterable[EntryRun], checksums: ResultChecksums) -> Iterator[EntryRun]:
+    """Split runs so that one ends at each checkpoint, where the checksums are compared."""
     for run in runs:
-        while outcomes.stops and (index := outcomes.stops[0] + 1) <= run.last_index:
+        while checksums.stops and (index := checksums.stops[0] + 1) <= run.last_index:
             yield run.before(index)
             run = run.having(index, run.commands[index - run.first_index :])
         yield run
 
 
-def _require_outcomes(state: TrackedState, order: Replay) -> None:
-    found = state.outcomes.compare()
+def _require_checksums(state: TrackedState, order: Replay) -> None:
+    found = state.checksums.compare()
     # Up to its check, the digest decides.
     if found is None or (order.expected is not None and found.last_index <= order.expected.index):
         return
@@ -167,7 +172,7 @@ def _require_outcomes(state: TrackedState, order: Replay) -> None:
 
 
 def report_on(state: TrackedState, alive: Callable[[], None]) -> Report:
-    """Return the digest of a state, for `differing_parts`. Its method is empty if the machine has no digests."""
+    """Hash a state, to compare it with the digests in the log. The report is empty if the machine has no digests."""
     digester = Digester(state, None)
     if digester.machine is None:
         return Report(0, "", 0)

@@ -1,15 +1,15 @@
 """
-Confirms this server's state with the code that it has kept. `txraft.deploy.replay_job` has the child's job.
+Repairs an unconfirmed state by replaying the log with the archived old code. `replay_job` has what the child does.
 
 A child process begins at the newest snapshot, and applies the entries for which one code was active. It writes a
 snapshot, which counts as confirmed, and the server restores that. If the log has entries of several codes, one child
 runs after the other.
 
-The kept code may crash or hang at an entry, such as the one that has stopped all servers. The next child then ends
+The archived code may crash or hang at an entry, such as the one that has stopped all servers. The next child then ends
 before that entry, so all earlier results are confirmed. The rest needs an `OverrideReason`, because a child's timeout
 or lack of memory doesn't prove that no server has applied the entry.
 
-A child compares its replay with the last digest and the notes of outcomes. If it fails, and no voter can do better, the
+A child compares its replay with the last digest and the result checksums. If it fails, and no voter can do better, the
 next child may get a `Tolerance`.
 """
 
@@ -42,23 +42,25 @@ _log = Logger("txraft.node.deployments.replays")
 
 
 class Tolerance(Enum):
-    """What a child may overlook, since a stricter one has failed. Health then warns, with this cause."""
+    """Which difference the next replay may accept, after a stricter one has failed. The value is the warning's text."""
 
     NONE = ""
     RESULTS = texts.OTHER_REPLAY
     LIBRARIES = texts.OTHER_LIBRARIES
     OWN_CODE = texts.MISSING_LIBRARY
-    """The kept code needs a library that is gone. This server's code replays instead, and all evidence must agree."""
+    """
+    The archived code needs a library that is gone. This server's code replays instead, and all checksums must agree.
+    """
 
 
 class Replays:
     """
-    Runs one server's child processes for replays, and manages the copies of the source that they need.
+    Runs the child processes that replay this server's log with old code, and deletes source archives that none needs.
 
-    :ivar kept: the copies; None if this server has none.
+    :ivar archive: the source archives; None if this server has none.
     :ivar problem: why the last child has failed; empty if it hasn't.
     :ivar fatal_index: the entry at which the last child has crashed or hung, if all earlier ones are confirmed; else 0.
-    :ivar on_unsure: called with the cause when a child has replayed entries with a `Tolerance`.
+    :ivar on_tolerated: called with the cause when a child has replayed entries with a `Tolerance`.
     """
 
     def __init__(
@@ -67,17 +69,17 @@ class Replays:
         state: TrackedState,
         store: ISnapshotStore,
         snapshots: SnapshotKeeper,
-        evidence: ReplayVerifier,
+        verifier: ReplayVerifier,
     ) -> None:
-        self.kept: ISourceArchive | None = None
+        self.archive: ISourceArchive | None = None
         self.problem = ""
         self.fatal_index = 0
-        self.on_unsure: Callable[[str], None] = lambda cause: None
-        self._evidence = evidence
+        self.on_tolerated: Callable[[str], None] = lambda cause: None
+        self._verifier = verifier
         self._server, self._state, self._store, self._snapshots = server, state, store, snapshots
         self._child: Deferred[Any] | None = None
-        self._concession = Tolerance.NONE
-        """That of the next child."""
+        self._tolerance = Tolerance.NONE
+        """What the next child may accept."""
         self._stop_index = 0
         """A child that begins before this entry also ends before it."""
         self._probe: Deferred[Any] | None = None
@@ -87,19 +89,21 @@ class Replays:
 
     @property
     def progress(self) -> Replay:
-        """See `Replay`. A replay counts as running until its snapshot has become the state."""
+        """
+        Whether a replay with the archived code is possible or running. It runs until its snapshot has become the state.
+        """
         state = self._state
         if self._child is not None or state.is_confirmed_by(self._snapshots.newest_index):
             return Replay.RUNNING
-        if state.unconfirmed < Unconfirmed.FILES or self.kept is None:
+        if state.unconfirmed < Unconfirmed.FILES or self.archive is None:
             return Replay.NO
-        if self._concession is not Tolerance.NONE:
-            return Replay.OTHER_RESULTS if self._concession is Tolerance.RESULTS else Replay.LACKS_LIBRARIES
+        if self._tolerance is not Tolerance.NONE:
+            return Replay.OTHER_RESULTS if self._tolerance is Tolerance.RESULTS else Replay.LACKS_LIBRARIES
         return Replay.NO if self.problem else Replay.POSSIBLE
 
     @property
     def why_no_copy(self) -> str | None:
-        """Why a child can't import the active code. Empty if it can, and None until that is known."""
+        """Why the active code can't be imported from its archive. Empty if it can, and None until that was tried."""
         active = self._state.sessions.comparisons.code
         return self._probed[1] if active is not None and active == self._probed[0] else None
 
@@ -111,7 +115,7 @@ class Replays:
 
     def tick(self, raft: Raft, is_current: bool) -> None:
         """
-        Test the copy of the active code, and delete unneeded copies. Call this after each tick.
+        Test that the active code's archive can be imported, and delete unneeded archives. Call this after each tick.
 
         :param is_current: whether this server has caught up. During a replay, the state names an earlier active code.
         """
@@ -120,17 +124,19 @@ class Replays:
             return
         if state.has_inactive_code and active != self._probed[0]:
             self._begin_probe(active)
-        if not state.unconfirmed and self.kept is not None:
-            self._prune(raft, self.kept, active)
+        if not state.unconfirmed and self.archive is not None:
+            self._prune(raft, self.archive, active)
 
     def forget(self) -> None:
-        """Cancel the child once the state is confirmed. Its snapshot would keep this server from taking its own."""
+        """
+        Cancel the replay, since the state is confirmed by now. Its snapshot would keep this server from taking its own.
+        """
         if self._child is not None:
             self._child.cancel()
-        self.problem, self._concession, self._stop_index = "", Tolerance.NONE, 0
+        self.problem, self._tolerance, self._stop_index = "", Tolerance.NONE, 0
 
     def stop(self) -> None:
-        """End the children."""
+        """Kill the child processes that replay the log or test an archive."""
         for child in (self._child, self._probe):
             if child is not None:
                 child.cancel()
@@ -141,41 +147,44 @@ class Replays:
 
         if self._probe is not None:
             self._probe.cancel()
-        if self.kept is None or not self.kept.has(code):
+        if self.archive is None or not self.archive.has(code):
             self._probed = code, _no_copy(code.fingerprint)
             return
         self._probed = code, None
-        self._probe = self.kept.probe(code)
+        self._probe = self.archive.probe(code)
         self._probe.addBoth(ended)
 
-    def _prune(self, raft: Raft, kept: ISourceArchive, active: Activate) -> None:
+    def _prune(self, raft: Raft, archive: ISourceArchive, active: Activate) -> None:
         """
-        Delete the copies that no replay from the two newest snapshots needs. The older one is the fallback for damage.
+        Delete the archives that no replay from the two newest snapshots needs. The older one is the fallback for
+        damage.
         """
         first_index = min((each.meta.last_index for each in self._store.kept()[:2]), default=0) + 1
         if first_index <= self._state.origin or self._pruned == (first_index, active):
             return
         self._pruned = first_index, active
         later = [entry for _, entry in unapplied(raft) if isinstance(entry, Activate)]
-        kept.keep_only([*self._codes_from(first_index), *later])
+        archive.keep_only([*self._codes_from(first_index), *later])
 
     def _codes_from(self, index: int) -> list[Activate]:
-        """Return the code that was active at an entry after the state's origin, and each later one."""
+        """Return the activation that holds for the entry at `index`, and all later ones."""
         codes = self._state.activations
         return codes[max((at for at, each in enumerate(codes) if each.first_index <= index), default=0) :]
 
     def begin(self, raft: Raft) -> None:
-        """Start a child for the first entries that no snapshot has. Do nothing while a snapshot is being taken."""
+        """
+        Start a child process that replays the entries after the newest snapshot. Do nothing while one is being taken.
+        """
         if self._snapshots.taker.status().way:
             return
         state, snapshot = self._state, next(iter(self._store.kept()), None)
-        first_index, concession = self._snapshots.newest_index + 1, self._concession
-        self._concession, self.fatal_index = Tolerance.NONE, 0
+        first_index, tolerance = self._snapshots.newest_index + 1, self._tolerance
+        self._tolerance, self.fatal_index = Tolerance.NONE, 0
         if first_index <= max(raft.log.base_index, state.origin):
             self.problem = "this server has lost its newest snapshot"
             return
         code, ends = _first_source(self._codes_from(self._first_change(raft, first_index)))
-        if self.kept is None or not self.kept.has(code):
+        if self.archive is None or not self.archive.has(code):
             self.problem = _no_copy(code.fingerprint)
             return
         last_index = min(ends, default=raft.applied_index)
@@ -183,72 +192,75 @@ class Replays:
             last_index = min(last_index, self._stop_index - 1)
         expected = last_digest(raft, first_index, last_index, state.sessions.comparisons.last)
         meta = self._snapshots.describe(last_index)
-        order = self._concede(
-            replay_job.Replay(code, snapshot, meta, expected, notes=self._evidence.notes(raft)), concession
+        order = self._with_tolerance(
+            replay_job.Replay(code, snapshot, meta, expected, notes=self._verifier.expected(raft)), tolerance
         )
         _log.info(
-            "no running server has a confirmed state, so the kept code {code} replays the entries {first} to {last}",
+            "no running server has a confirmed state, so the archived code {code} replays the "
+            "entries {first} to {last}",
             code=order.code.fingerprint,
             first=first_index,
             last=last_index,
         )
-        self._child = self.kept.replay(order, raft.log.runs(first_index, last_index + 1), self._store)
-        self._child.addBoth(self._ended, order, concession)
+        self._child = self.archive.replay(order, raft.log.runs(first_index, last_index + 1), self._store)
+        self._child.addBoth(self._ended, order, tolerance)
 
-    def _concede(self, order: replay_job.Replay, concession: Tolerance) -> replay_job.Replay:
-        if concession is Tolerance.OWN_CODE:
+    def _with_tolerance(self, order: replay_job.Replay, tolerance: Tolerance) -> replay_job.Replay:
+        if tolerance is Tolerance.OWN_CODE:
             own = Activate(self._state.fingerprint, {}, 0, further=self._state.further)
             return attrs.evolve(order, code=own, is_substitute=True)
         return attrs.evolve(
             order,
-            ignores_results=concession is not Tolerance.NONE,
-            ignores_libraries=concession is Tolerance.LIBRARIES,
+            ignores_results=tolerance is not Tolerance.NONE,
+            ignores_libraries=tolerance is Tolerance.LIBRARIES,
         )
 
     def _first_change(self, raft: Raft, first_index: int) -> int:
         """
-        Return the first entry that may have changed the state. A code that has applied no such entry needs no copy.
+        Return the first entry from `first_index` on that may have changed the state.
+
+        The replay uses the code that was active there, so it needs no archive of earlier code.
         """
         state = self._state
         if self._codes_from(first_index)[0].has_source(state.fingerprint, state.further):
-            # This code's timers have left no mark.
+            # This server's own code was active, so the entries at which timers fired aren't known.
             return first_index
         unconfirmed_index = max(first_index, state.unconfirmed_index)
         runs = raft.log.runs(first_index, unconfirmed_index)
         calls = (run.first_index for run in runs if run.kind in (EntryKind.COMMAND, EntryKind.SESSION))
         return next(calls, unconfirmed_index)
 
-    def _ended(self, outcome: object, order: replay_job.Replay, concession: Tolerance) -> None:
+    def _ended(self, outcome: object, order: replay_job.Replay, tolerance: Tolerance) -> None:
         self._child, before, self.problem = None, self.problem, ""
         if not isinstance(outcome, Failure):
-            self._evidence.note_proof(min(order.proven_index, order.meta.last_index))
-            if concession is not Tolerance.NONE:
-                self.on_unsure(concession.value)
+            self._verifier.record_verified(min(order.proven_index, order.meta.last_index))
+            if tolerance is not Tolerance.NONE:
+                self.on_tolerated(tolerance.value)
         elif not outcome.check(CancelledError):
             why, raised = outcome.getErrorMessage(), getattr(outcome.value, "raised", "")
-            _log.warn("the kept code {code} can't replay the log: {why}", code=order.code.fingerprint, why=why)
+            _log.warn("the archived code {code} can't replay the log: {why}", code=order.code.fingerprint, why=why)
             if order.is_substitute:
                 # The operator needs to know which library is missing.
                 self.problem = before or why
                 return
-            self.problem, self._concession = why, self._next_concession(order, raised)
+            self.problem, self._tolerance = why, self._next_tolerance(order, raised)
             if raised in (OtherExceptions.__name__, OtherResults.__name__):
                 entries = self._snapshots.newest_index + 1, order.proven_index
-                self._evidence.note_child_mismatch(Mismatch(raised == OtherExceptions.__name__, *entries))
+                self._verifier.record_child_mismatch(Mismatch(raised == OtherExceptions.__name__, *entries))
             if isinstance(outcome.value, FailedAtEntry):
-                self._note_failing_entry(outcome.value.index, order)
+                self._record_failing_entry(outcome.value.index, order)
 
-    def _next_concession(self, failed: replay_job.Replay, raised: str) -> Tolerance:
+    def _next_tolerance(self, failed: replay_job.Replay, raised: str) -> Tolerance:
         if raised == OtherResults.__name__:
             return Tolerance.RESULTS
         may_be_gone = not {*(failed.code.libraries or ())} <= {*self._state.libraries}
         if not failed.ignores_libraries and (may_be_gone or self.lacks_libraries_of(failed.code)):
             return Tolerance.LIBRARIES
-        has_evidence = failed.proven_index > self._snapshots.newest_index
+        can_verify = failed.proven_index > self._snapshots.newest_index
         is_gone = may_be_gone and raised == ModuleNotFoundError.__name__
-        return Tolerance.OWN_CODE if is_gone and has_evidence else Tolerance.NONE
+        return Tolerance.OWN_CODE if is_gone and can_verify else Tolerance.NONE
 
-    def _note_failing_entry(self, index: int, order: replay_job.Replay) -> None:
+    def _record_failing_entry(self, index: int, order: replay_job.Replay) -> None:
         if index <= order.proven_index:
             # A server has applied the entry before. So the child differs, and its earlier results may differ, too.
             return
@@ -260,9 +272,10 @@ class Replays:
 
 def _first_source(codes: list[Activate]) -> tuple[Activate, list[int]]:
     """
-    Return the first of these codes, and the entry before each activation of other source.
+    Return the activation whose source the next replay needs, and the last entry before each later switch.
 
-    An activation may only let files begin or stop to count. The one that names more files chooses the copy.
+    Consecutive activations may name the same source, and differ only in which dependencies they list. They count as
+    one. The one that lists more is returned, since it identifies the archive more exactly.
     """
     code, *later = codes
     while later:

@@ -49,24 +49,25 @@ class Reporter:
         if raft is None or not self._state.has_inactive_code:
             return False
         # If this server's state differs, it needs the leader's snapshot. For a large state, the transfer may take
-        # longer than the leader's stop. So require a kept copy of the active code, which can replay the log instead.
+        # longer than the leader's stop. So require a source archive of the active code, which can replay the log
+        # instead.
         can_take_over = self._replays.why_no_copy == "" if self._deployments.differs else self._deployments.was_compared
-        return can_take_over and any(each.serves for each in self._deployments.standings.others(raft).values())
+        return can_take_over and any(each.serves for each in self._deployments.statuses.others(raft).values())
 
     def codes(self, raft: Raft) -> dict[str, MemberCode]:
         """Return the code of this server, and of each other member that is up."""
         if not self._deployments.is_enabled:
             return {}
-        active, standings = self._table.code, self._deployments.standings.others(raft)
-        standings[raft.server_id] = self._deployments.standing(raft, self._deployments.facts(raft))
+        active, statuses = self._table.code, self._deployments.statuses.others(raft)
+        statuses[raft.server_id] = self._deployments.status(raft, self._deployments.facts(raft))
         return {
             name: MemberCode(each.fingerprint, rules.is_active(active, each) if active else None, each.differs)
-            for name, each in standings.items()
+            for name, each in statuses.items()
         }
 
     def outlook(self, spare: int) -> tuple[int, list[str]]:
         """
-        Return how many voters may fail during this deployment, and the voters that serve.
+        Return how many voters may fail without an outage during this deployment, and the voters that answer clients.
 
         :param spare: how many may fail as far as Raft is concerned.
         """
@@ -76,14 +77,14 @@ class Reporter:
         facts = self._deployments.facts(raft)
         up = facts.voters
         if raft.membership.is_voter(raft.server_id):
-            up[raft.server_id] = self._deployments.standing(raft, facts)
+            up[raft.server_id] = self._deployments.status(raft, facts)
         serving = rules.serving(up.items())
         if not serving or all(rules.is_active(facts.active, each) for each in up.values()):
             return spare, serving
         return rules.failures_survived(raft.membership, self._table.code, up, spare), serving
 
     def reasons(self) -> Iterator[Reason]:
-        """See `RaftNode.checks`."""
+        """Yield the problems of this server's code and deployment, for `raftctl why` and the health."""
         raft, state, active = self._server.live, self._state, self._table.code
         if self._deployments.changed_past:
             yield Reason(reason_codes.PAST_CHANGED, self._deployments.changed_past)
@@ -92,7 +93,7 @@ class Reporter:
         if raft is None or not self._deployments.is_enabled or self._server.is_replaying or raft.leader_id is None:
             return
         if active is None:
-            others = self._deployments.standings.others(raft)
+            others = self._deployments.statuses.others(raft)
             if odd := [each for each, one in others.items() if one.fingerprint != state.fingerprint]:
                 yield Reason(reason_codes.CHANGED_CODE, texts.never_alike(odd), grace_s=texts.USUAL_ROLLOUT_S)
         elif reason := self._why_not_serving(self._deployments.facts(raft)):
@@ -104,7 +105,11 @@ class Reporter:
 
     @property
     def _early_write(self) -> str:
-        """See `Additions`. With one switch, only a standby writes early, and no client sees that."""
+        """
+        The warning that a command has written a new attribute before its version was active; empty if none has.
+
+        Where versions become active with their code, only a standby does so, and no client sees that.
+        """
         additions, active = self._state.extras.txraft_additions, self._table.code
         return "" if additions is None or (active and active.versions) else str(additions.early_write)
 
@@ -125,7 +130,9 @@ class Reporter:
 
     def announce(self, raft: Raft, facts: Facts) -> None:
         """
-        Log what an operator should know. Stop a one-server cluster that can't serve, since no peer can confirm it.
+        Log each change of the deployment's progress once.
+
+        This also stops a single server whose state can't be confirmed, since no peer can help it.
         """
         server, active, now = self._server, self._table.code, self._clock.seconds()
         if server.is_replaying or server.phase is not Phase.RUNNING or raft.leader_id is None:

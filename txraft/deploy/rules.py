@@ -11,7 +11,7 @@ out to be right. The state becomes confirmed by whichever of these comes first:
 
 1. an equal exact digest in the log (`txraft.deploy.replicas.confirmation`)
 2. a snapshot from a confirmed leader
-3. a snapshot from a child that has run the kept copy of the active code (`txraft.deploy.replays`)
+3. a snapshot from a child that has run the source archive of the active code (`txraft.deploy.replays`)
 
 **One switch.** While a voter with the active code is up and has space in its log, it leads and answers each call. When
 no such voter is left, a confirmed leader activates its own code, but only if a majority of the voters has that code.
@@ -46,22 +46,24 @@ CHECK, SNAPSHOT = "check", "snapshot"
 
 
 class Unconfirmed(IntEnum):
-    """Why a state is unconfirmed. Of several causes, the highest counts."""
+    """Why a server's state may differ from what the active code computes. Of several causes, the highest counts."""
 
     NONE = 0
     DIGEST = 1
-    """The active code has replayed the log, and has given another digest or other outcomes than before the restart."""
+    """The active code has replayed the log, and has given another digest or other results than before the restart."""
     LIBRARIES = 2
     """The active source has applied an entry, but with other libraries or another Python."""
     FILES = 3
-    """Code with the active fingerprint has applied an entry, but with other further files."""
+    """Code with the active fingerprint has applied an entry, but with other dependencies."""
     SOURCE = 4
     """Source that wasn't the active source has applied an entry."""
 
 
 class DeploymentStatus(Struct, frozen=True, omit_defaults=True):
     """
-    What a server tells the others about its code. Release 0.4 sends only the fields without a default.
+    What a server tells the others about its code and its state, so that the leader can decide on a switch.
+
+    Release 0.4 sends only the fields without a default. In the list below, "it" is the sender.
 
     :ivar serves: it has the active code and a confirmed state.
     :ivar is_confirmed: its state is confirmed, and it isn't quarantined.
@@ -74,10 +76,10 @@ class DeploymentStatus(Struct, frozen=True, omit_defaults=True):
     :ivar has_copy: a child could replay its log with the active code, and with the active libraries.
     :ivar may_replay: it has a child that may yet confirm its state, or is about to start one.
     :ivar lacks_room: its log has no space for commands. So no leader chooses it as a successor, and none waits for it.
-    :ivar further: see `Code`, like `builds`.
+    :ivar further: the hashes of its code's dependencies. See `Code`, also for `builds`.
     :ivar unproven: it has caught up with the entries above the first index and up to the second one, but had no
-        evidence of their outcomes.
-    :ivar agrees: by server id, the index of that server's note, if it has computed the same outcomes.
+        checksums to verify their results.
+    :ivar agrees: by server id, the index of that server's `Checkpoints`, if it has computed the same results.
     :ivar has_host_files: the files and builds in which it differs seem to belong to its host. See `has_host_files`.
     """
 
@@ -101,16 +103,16 @@ class DeploymentStatus(Struct, frozen=True, omit_defaults=True):
 
 
 class Replay(Enum):
-    """Whether the kept source can confirm this server's state."""
+    """Whether this server can repair its unconfirmed state by replaying the log with the archived old code."""
 
     NO = auto()
     """There is no need, no copy, or the child has failed."""
     POSSIBLE = auto()
     RUNNING = auto()
     LACKS_LIBRARIES = auto()
-    """The kept source could confirm it, but the installed libraries differ from those of the active code."""
+    """The archived code could confirm it, but the installed libraries differ from those of the active code."""
     OTHER_RESULTS = auto()
-    """The kept source could confirm it, but gives other results than the first time."""
+    """The archived code could confirm it, but gives other results than the first time."""
 
 
 class Facts(Struct, frozen=True, kw_only=True):
@@ -120,8 +122,8 @@ class Facts(Struct, frozen=True, kw_only=True):
 
     :ivar membership_index: the entry of the last change of the members.
     :ivar is_current: it has applied an entry of its leader's term, and so all entries of earlier leaders.
-    :ivar others: the standings of the other members that are up.
-    :ivar unheard: the members that are up, but have sent no standing. A follower only knows that of its leader.
+    :ivar others: the statuses of the other members that are up.
+    :ivar unheard: the members that are up, but have sent no status. A follower only knows that of its leader.
     :ivar active: the active code; None if there is none yet.
     :ivar level: the highest of the levels 4 to 6 that all members have; else 0. Only a leader needs it.
     :ivar served_index: see `DeploymentStatus`.
@@ -165,22 +167,22 @@ class Facts(Struct, frozen=True, kw_only=True):
 
     @property
     def is_trusted(self) -> bool:
-        """Whether it has the active code and a confirmed state."""
+        """Whether this server has the active code and a confirmed state, so that clients may see its results."""
         return not (self.has_inactive_code or self.unconfirmed)
 
     @property
     def voters(self) -> dict[str, DeploymentStatus]:
-        """The standings of the other voters that are up."""
+        """The deployment status of each other voter that is up, by server id."""
         return {name: each for name, each in self.others.items() if self.membership.is_voter(name)}
 
     @property
     def staying(self) -> dict[str, DeploymentStatus]:
-        """Those of `voters` that aren't about to stop."""
+        """The deployment status of each other voter that is up and isn't shutting down."""
         return {name: each for name, each in self.voters.items() if not each.is_leaving}
 
     @property
     def knows_voters(self) -> bool:
-        """Whether it has a leader, has caught up with that leader's term, and has heard from the voters that are up."""
+        """Whether this server knows enough to decide: it has caught up, and has heard from the voters that are up."""
         return self.is_current and not any(map(self.membership.is_voter, self.unheard))
 
     @property
@@ -236,7 +238,11 @@ class UnconfirmedRange(NamedTuple):
 
 
 def is_confirmed_by(snapshot_index: int, unconfirmed_index: int, origin: int) -> bool:
-    """Return whether a snapshot has a state's first unconfirmed entry, and is newer than the one that it came from."""
+    """
+    Return whether restoring a snapshot would repair an unconfirmed state.
+
+    The snapshot must include the first unconfirmed entry, and be newer than `origin`, from which the state began.
+    """
     return 0 < unconfirmed_index <= snapshot_index and snapshot_index > origin
 
 
@@ -300,13 +306,13 @@ class Stage(Enum):
     """Its code isn't the active code, but its state is confirmed."""
     UNCONFIRMED = auto()
     """Its state may not be what the active code has made."""
-    EXCUSED = auto()
+    OVERRIDDEN = auto()
     """It is unconfirmed, but its state may become the cluster's. See `OverrideReason`."""
 
 
 class May(NamedTuple):
     """
-    What a server may do.
+    What a server is allowed to do in one stage of a deployment.
 
     :ivar serve: give results to its clients.
     :ivar append: as the leader, append commands and checks.
@@ -326,15 +332,15 @@ MAY = {
     Stage.SWITCHING: May(serve=False, append=False, count_time=False, lead=True),
     Stage.STANDBY: May(serve=False, append=False, count_time=False, lead=True),
     Stage.UNCONFIRMED: May(serve=False, append=False, count_time=False, lead=False),
-    Stage.EXCUSED: May(serve=False, append=False, count_time=False, lead=True),
+    Stage.OVERRIDDEN: May(serve=False, append=False, count_time=False, lead=True),
 }
-"""What each stage allows. Snapshots are allowed in all stages except `UNCONFIRMED` and `EXCUSED`."""
+"""What each stage allows. Snapshots are allowed in all stages except `UNCONFIRMED` and `OVERRIDDEN`."""
 
 
 def stage_of(facts: Facts) -> Stage:
     """Return the server's stage in a deployment."""
     if facts.unconfirmed:
-        return Stage.UNCONFIRMED if excuse_of(facts) is None else Stage.EXCUSED
+        return Stage.UNCONFIRMED if override_reason(facts) is None else Stage.OVERRIDDEN
     if facts.has_inactive_code:
         return Stage.STANDBY
     if facts.awaits_versions:
@@ -352,25 +358,33 @@ RESULTS_WAIT_S = 15.0
 
 
 def wait_s(replay: Replay) -> float:
-    """Return how long to wait for a voter that is down, before the cluster goes on with a warning."""
+    """
+    Return how many seconds to wait for a voter that is down, and may have the right state.
+
+    After that, the cluster accepts a state that it couldn't verify, and warns.
+    """
     return RESULTS_WAIT_S if replay is Replay.OTHER_RESULTS else LIBRARY_WAIT_S
 
 
 class OverrideReason(Enum):
-    """Why an unconfirmed state may become the cluster's. Only `UNSERVED` is sure to keep all acknowledged results."""
+    """
+    Why the cluster may adopt an unconfirmed state instead of staying unavailable.
+
+    Only `UNSERVED` is sure to keep all acknowledged results.
+    """
 
     UNSERVED = auto()
     """All members have stopped cleanly, and the unconfirmed entries came later. No client has seen their effect."""
     SAME_SOURCE = auto()
-    """The fingerprint is unchanged. But libraries or further files differ, or a replay does. Health then warns."""
+    """The fingerprint is unchanged. But libraries or dependencies differ, or a replay does. Health then warns."""
     ACCEPTED = auto()
     """All else has failed, and the operator has set `accept_changed_code`."""
 
 
-def excuse_of(facts: Facts) -> OverrideReason | None:
-    """Return why this unconfirmed server's state may become the cluster's; None if it may not."""
-    # Don't require `knows_voters` here. It is false just after an election, so a new leader would lose its excuse, and
-    # the leadership would go back and forth.
+def override_reason(facts: Facts) -> OverrideReason | None:
+    """Return why the cluster may adopt this server's unconfirmed state; None if it must wait for a confirmed one."""
+    # Don't require `knows_voters` here. It is false just after an election, so a new leader would lose its override,
+    # and the leadership would go back and forth.
     if any(each.is_confirmed for each in facts.staying.values()):
         return None
     may_activate = not facts.has_inactive_code or has_majority(facts)
@@ -387,12 +401,18 @@ def excuse_of(facts: Facts) -> OverrideReason | None:
 
 
 def keeps_writes(facts: Facts) -> bool:
-    """Return whether this leader's `Activate` covers calls that its new version will answer. See `Activate`."""
+    """
+    Return whether the new code's writes to its new attributes must survive the switch that this leader makes.
+
+    A standby usually drops such writes, since the old code has answered those calls. But calls that were left
+    unanswered at a clean stop get their results from the new code, so their writes count.
+    """
     has_collected = facts.has_new_versions and collects_writes(facts.active)
-    return has_collected and excuse_of(facts) is OverrideReason.UNSERVED
+    return has_collected and override_reason(facts) is OverrideReason.UNSERVED
 
 
 def _is_unserved(facts: Facts) -> bool:
+    """Return whether no client can have seen the effect of this server's unconfirmed entries."""
     if facts.unconfirmed is Unconfirmed.DIGEST:
         # The difference was seen at `unconfirmed_index`, but has begun earlier.
         return False
@@ -405,7 +425,11 @@ def _is_unserved(facts: Facts) -> bool:
 
 
 def lacks_libraries(facts: Facts) -> bool:
-    """Return whether this unconfirmed server would go on, if it didn't hope for a voter with the active libraries."""
+    """
+    Return whether this server's state is unconfirmed because other versions of libraries are installed now.
+
+    The cluster then waits for a while, since a voter that is down may still have the old versions.
+    """
     if facts.unconfirmed is Unconfirmed.FILES and facts.active is not None:
         return not facts.active.has_libraries(facts.libraries, facts.builds)
     return facts.unconfirmed is Unconfirmed.LIBRARIES or facts.replay is Replay.LACKS_LIBRARIES
@@ -416,7 +440,7 @@ def _awaits_no_voter(facts: Facts) -> bool:
 
 
 def may_replay(facts: Facts) -> bool:
-    """Return whether a child of this server may yet confirm its state."""
+    """Return whether this server may still confirm its state, by a replay with the archived code in a child process."""
     if facts.replay in (Replay.LACKS_LIBRARIES, Replay.OTHER_RESULTS):
         has_better = any(each.may_replay or each.is_confirmed for each in facts.voters.values())
         return _awaits_no_voter(facts) and not has_better
@@ -424,25 +448,37 @@ def may_replay(facts: Facts) -> bool:
 
 
 def is_replay_expected(facts: Facts) -> bool:
-    """Return whether a child of any voter may yet confirm a state."""
+    """Return whether any voter may still confirm its state by a replay. If so, the cluster waits for that."""
     is_possible = may_replay(facts) or facts.replay is Replay.OTHER_RESULTS
     return is_possible or any(each.may_replay for each in facts.voters.values())
 
 
 def is_replay_due(facts: Facts) -> bool:
-    """Return whether to start a child now. Each voter with a copy runs its own, so that none waits for a transfer."""
+    """
+    Return whether to start a replay with the archived code now, because no voter can share a confirmed state.
+
+    Each voter runs its own replay, so that none waits for the transfer of a snapshot.
+    """
     if facts.replay is Replay.RUNNING or not may_replay(facts) or not facts.knows_voters or facts.is_leaving:
         return False
-    return not _has_witness(facts) and excuse_of(facts) is None and facts.membership.is_voter(facts.server_id)
+    return (
+        not _has_verified_replica(facts)
+        and override_reason(facts) is None
+        and facts.membership.is_voter(facts.server_id)
+    )
 
 
-def _has_witness(facts: Facts) -> bool:
+def _has_verified_replica(facts: Facts) -> bool:
     return any(each.is_confirmed and not each.lacks_room for each in facts.voters.values())
 
 
 def settles_for_equal(facts: Facts) -> bool:
-    """Return whether a digest that was only `==` confirms this server's state, since nobody can make an exact one."""
-    if not facts.unconfirmed or not facts.knows_voters or facts.is_paused or _has_witness(facts):
+    """
+    Return whether to accept a state that equals a confirmed one, although its dicts may have another order.
+
+    This is the last resort, when no verified replica and no replay can give the exact state.
+    """
+    if not facts.unconfirmed or not facts.knows_voters or facts.is_paused or _has_verified_replica(facts):
         return False
     has_child = facts.replay in (Replay.POSSIBLE, Replay.RUNNING) or any(
         each.may_replay for each in facts.voters.values()
@@ -450,38 +486,39 @@ def settles_for_equal(facts: Facts) -> bool:
     return not has_child and facts.membership.is_voter(facts.server_id)
 
 
-def is_vouched_for(facts: Facts, index: int, noted_index: int) -> bool | None:
+def is_verified_by_peer(facts: Facts, index: int, checkpoint_index: int) -> bool | None:
     """
-    Return whether another server knows that the cluster's state is right at this entry. None: that is still open.
+    Return whether another server has verified the cluster's state at this entry. None: it is too early to tell.
 
-    Ask this if a replay of the entry has differed. When all servers crash, only the leader may have noted the last
-    outcomes. The others then count as confirmed, although their replay may be as wrong as the leader's.
+    A server whose replay has differed takes another server's state, and asks this to decide whether to warn. When all
+    servers crash, only the leader may have checksums of the last results. The others then count as confirmed, although
+    their replay may be as wrong as the leader's.
 
-    :param noted_index: that of a note with which the other server must agree, or 0. If the others have had another
-        environment all along, they never had the results that this server gave its clients.
+    :param checkpoint_index: that of the `Checkpoints` with which the other server must agree, or 0. If the others have
+        had another environment all along, they never had the results that this server gave its clients.
     """
-    witnesses = [each for each in facts.others.values() if each.is_confirmed]
-    if facts.unconfirmed or not facts.knows_voters or not witnesses:
+    verified_replicas = [each for each in facts.others.values() if each.is_confirmed]
+    if facts.unconfirmed or not facts.knows_voters or not verified_replicas:
         return None
-    ranges = [each.unproven for each in witnesses if noted_index in (0, each.agrees.get(facts.server_id))]
+    ranges = [each.unproven for each in verified_replicas if checkpoint_index in (0, each.agrees.get(facts.server_id))]
     return any(not first < index <= last for first, last in ranges)
 
 
 # -- whose code
 
 
-def is_active(active: Activate | None, standing: DeploymentStatus) -> bool:
+def is_active(active: Activate | None, status: DeploymentStatus) -> bool:
     """Return whether a server has the active code."""
     return (
         active is not None
-        and active.has_source(standing.fingerprint, standing.further)
-        and active.has_libraries(standing.libraries, standing.builds)
+        and active.has_source(status.fingerprint, status.further)
+        and active.has_libraries(status.libraries, status.builds)
     )
 
 
-def is_alike(facts: Facts, standing: DeploymentStatus) -> bool:
+def is_alike(facts: Facts, status: DeploymentStatus) -> bool:
     """Return whether another server has this server's code."""
-    return _code_of(facts.active, standing) == _code_of(facts.active, facts)
+    return _code_of(facts.active, status) == _code_of(facts.active, facts)
 
 
 def _counts_libraries(facts: Facts) -> bool:
@@ -489,7 +526,9 @@ def _counts_libraries(facts: Facts) -> bool:
 
 
 def _code_of(active: Activate | None, server: ServerCode) -> tuple[object, ...]:
-    """Return what counts of a server's code: its fingerprint, its libraries, its further files and its builds."""
+    """
+    Return a key that is equal for servers with the same code. It has only what the log records as part of the code.
+    """
     if active is None:
         return (server.fingerprint,)
     libraries = None if active.libraries is UNSET else server.libraries
@@ -506,7 +545,7 @@ def _changes(recorded: Hashes, found: dict[str, str]) -> dict[str, str | None]:
 
 
 def majority(facts: Facts) -> list[str]:
-    """Return the voters whose code may become active; empty if no code may."""
+    """Return a quorum of voters that have the same code, which may therefore become active. Empty if there is none."""
     codes = {name: _code_of(facts.active, each) for name, each in facts.staying.items()}
     if not facts.is_leaving:
         codes[facts.server_id] = _code_of(facts.active, facts)
@@ -523,7 +562,7 @@ def majority(facts: Facts) -> list[str]:
 
 
 def has_majority(facts: Facts) -> bool:
-    """Return whether this server's code may become active."""
+    """Return whether a quorum of the voters has this server's code, so that it may become active."""
     return facts.server_id in majority(facts)
 
 
@@ -536,7 +575,7 @@ def _quorum_among(membership: Membership, codes: Mapping[str, object]) -> list[s
 
 
 class Step(Enum):
-    """What a leader does next."""
+    """What the leader does next to advance a deployment."""
 
     NOTHING = auto()
     PROTECT = auto()
@@ -554,7 +593,7 @@ class Step(Enum):
 
 
 def next_step(facts: Facts) -> Step:
-    """Return what this server has to do, if it leads."""
+    """Return what the leader must do next to advance a deployment. For any other server, that is `NOTHING`."""
     if facts.leader_id != facts.server_id or not facts.is_current:
         return Step.NOTHING
     stage = stage_of(facts)
@@ -564,8 +603,8 @@ def next_step(facts: Facts) -> Step:
         return Step.NOTHING
     if stage is Stage.SWITCHING:
         return Step.ADD_VERSIONS
-    if stage is Stage.EXCUSED and facts.knows_voters:
-        return Step.GO_ON if excuse_of(facts) is OverrideReason.SAME_SOURCE else Step.CLAIM
+    if stage is Stage.OVERRIDDEN and facts.knows_voters:
+        return Step.GO_ON if override_reason(facts) is OverrideReason.SAME_SOURCE else Step.CLAIM
     if stage is Stage.STANDBY and facts.has_migrated:
         return Step.ACTIVATE
     if stage is not Stage.STANDBY or not facts.knows_voters or is_served(facts):
@@ -585,7 +624,11 @@ def _may_protect(facts: Facts) -> bool:
 
 
 def records_libraries(facts: Facts) -> bool:
-    """Return whether libraries count as code from this leader's next `Activate` on."""
+    """
+    Return whether this leader's next `Activate` entry lists the versions of the libraries.
+
+    From then on, an update of a library is a deployment. That begins when all members have the same versions.
+    """
     if _counts_libraries(facts):
         return True
     others = [facts.others.get(each) for each in facts.membership.members if each != facts.server_id]
@@ -598,10 +641,11 @@ Hashes = dict[str, str] | UnsetType
 
 def hashes_to_record(facts: Facts) -> tuple[Hashes, Hashes]:
     """
-    Return `further` and `builds` for this leader's next `Activate`.
+    Return the hashes of dependencies, and of Python and the libraries, for this leader's next `Activate` entry.
 
-    Some files belong to a host, and would keep all servers but one on standby. So a name begins to count when all
-    members have the same hash. It stops counting if a server that is to serve has another one.
+    A server with another hash than the recorded one goes on standby. But some files differ on each host, such as a
+    local configuration. So a file is recorded only once all members have the same hash. It is marked as ignored if a
+    server that has to serve has another one.
     """
     further, builds = (facts.active.further, facts.active.builds) if facts.active else (UNSET, UNSET)
     # At a switch, the majority is to serve. Otherwise, a server that differs is part of a rollout.
@@ -627,7 +671,7 @@ def _common(own: dict[str, str], others: list[dict[str, str]], before: Hashes) -
 
 
 def uncounted(recorded: Hashes) -> list[str]:
-    """Return the names that don't count as code."""
+    """Return the files that the log marks as differing between hosts. A change of them isn't a deployment."""
     return [name for name, value in (recorded or {}).items() if value == UNCOUNTED]
 
 
@@ -636,7 +680,9 @@ HOST_FILES_S = 600.0
 
 
 def differs_only_in_files(facts: Facts) -> bool:
-    """Return whether only further files or builds keep this server from having the active code."""
+    """
+    Return whether this standby has the active source and libraries, but other dependencies or another Python build.
+    """
     active = facts.active
     if active is None or not facts.has_inactive_code:
         return False
@@ -645,7 +691,9 @@ def differs_only_in_files(facts: Facts) -> bool:
 
 def has_host_files(facts: Facts, is_joining: bool, equal_s: float) -> bool:
     """
-    Return whether the files and builds in which this standby differs should stop counting.
+    Return whether the files in which this standby differs seem specific to its host, and not part of a rollout.
+
+    The leader then marks these files as ignored, so that this server can serve.
 
     :param is_joining: it has started empty, and has never had the active code.
     :param equal_s: for how long it has been on standby without computing another state. A file that changes the state
@@ -673,7 +721,11 @@ class Help(NamedTuple):
 
 
 def help_of(facts: Facts, changed_index: int) -> Help:
-    """Return what this server does for the others. For `changed_index`, see `State`."""
+    """
+    Return the snapshots and checks with which this leader confirms the other servers' states.
+
+    `changed_index` is the last entry that has changed the leader's state.
+    """
     is_sharing, is_serving = next_step(facts) is Step.SHARE_STATE, facts.is_trusted
     others = facts.others if facts.leader_id == facts.server_id and (is_sharing or is_serving) else {}
     needy = {name: each for name, each in others.items() if is_sharing or each.wants == SNAPSHOT}
@@ -702,7 +754,7 @@ class Leaving(Enum):
 
 
 def leaving_of(facts: Facts) -> Leaving:
-    """Return what a stop of this server has to wait for."""
+    """Return when this stopping server may leave, so that the cluster keeps a voter with a confirmed state."""
     if all(is_alike(facts, each) for each in facts.staying.values()) or not facts.is_trusted:
         return Leaving.NOW
     if facts.leader_id == facts.server_id:
@@ -710,21 +762,29 @@ def leaving_of(facts: Facts) -> Leaving:
     can_lead = facts.membership.is_voter(facts.server_id) and is_quorum(
         facts.membership, [facts.server_id, *facts.staying]
     )
-    return Leaving.NOT_YET if can_lead and not _has_witness(facts) else Leaving.SOON
+    return Leaving.NOT_YET if can_lead and not _has_verified_replica(facts) else Leaving.SOON
 
 
 def has_successor(facts: Facts, caught_up: Collection[str]) -> bool:
-    """Return whether a hand-over is complete: one of the voters that have the leader's log is confirmed."""
+    """Return whether the last server with the old code may stop: a voter in `caught_up` has a confirmed state."""
     return any(each.is_confirmed and name in caught_up for name, each in facts.staying.items())
 
 
-def has_no_taker(facts: Facts) -> bool:
-    """Return whether a hand-over can't succeed. A server of release 0.4 whose state differs accepts no snapshot."""
+def is_hand_over_impossible(facts: Facts) -> bool:
+    """
+    Return whether the stopping leader can confirm no other voter's state, so that waiting is useless.
+
+    That is so if all of them run release 0.4 and have computed another state. They then accept no snapshot.
+    """
     return all(each.differs and each.libraries is None for each in facts.staying.values())
 
 
 def last_with_active_code(facts: Facts, ending: Collection[str]) -> list[str]:
-    """Return the voters that serve during a deployment, if all of them are among those whose vote is ending."""
+    """
+    Return the voters with the active code, if a change of the membership would take out all of them during a rollout.
+
+    The leader refuses such a change. `ending` has the servers that would lose their vote.
+    """
     names = [facts.server_id] * facts.is_trusted + serving(facts.voters.items())
     is_deploying = not all(is_alike(facts, each) for each in facts.voters.values())
     return names if facts.active and is_deploying and all(name in ending for name in names) else []
@@ -734,16 +794,16 @@ def last_with_active_code(facts: Facts, ending: Collection[str]) -> list[str]:
 
 
 def is_served(facts: Facts) -> bool:
-    """Return whether another voter serves, and goes on serving."""
+    """Return whether another voter answers clients with the active code, and is neither stopping nor out of space."""
     # Check the code, too. A server that has just started claims to serve, until its snapshot or its log tells it which
     # code is active.
     able = (each for each in facts.staying.values() if each.serves and not each.lacks_room)
     return any(facts.active is None or is_active(facts.active, each) for each in able)
 
 
-def wish_of(facts: Facts, last: Result, was_compared: bool, needs_snapshot: bool) -> str:
+def request_of(facts: Facts, last: Result, was_compared: bool, needs_snapshot: bool) -> str:
     """
-    Return what this server needs from the leader. See `DeploymentStatus.wants`.
+    Return what this server asks of the leader to get its state confirmed: `CHECK`, `SNAPSHOT`, or "" for nothing.
 
     :param last: what the last check has said about its state.
     :param was_compared: whether a check has compared it since it has caught up.
@@ -766,10 +826,10 @@ def wish_of(facts: Facts, last: Result, was_compared: bool, needs_snapshot: bool
     return CHECK if is_urgent or not was_compared else ""
 
 
-def takes_snapshot(facts: Facts, wish: str) -> bool:
+def takes_snapshot(facts: Facts, request: str) -> bool:
     """Return whether this server would take a confirmed leader's snapshot: it has asked for one, or nobody serves."""
     is_stuck = facts.is_current and facts.replay is not Replay.RUNNING and not is_served(facts)
-    return bool(facts.unconfirmed) and (wish == SNAPSHOT or is_stuck)
+    return bool(facts.unconfirmed) and (request == SNAPSHOT or is_stuck)
 
 
 # -- operators
@@ -779,7 +839,7 @@ def failures_survived(membership: Membership, active: Activate, up: Mapping[str,
     """
     Return how many of these voters may fail, up to `most`, without an outage that lasts until one of them is back.
 
-    :param up: the standings of the voters that are up. One of them serves.
+    :param up: the statuses of the voters that are up. One of them serves.
     """
     for count in range(1, most + 1):
         for failed in combinations(sorted(up), count):
@@ -796,6 +856,6 @@ def _can_serve(membership: Membership, active: Activate, up: Mapping[str, Deploy
     return bool(has_code) and any(each.has_copy for each in up.values())
 
 
-def serving(standings: Iterable[tuple[str, DeploymentStatus]]) -> list[str]:
-    """Return the servers that serve."""
-    return sorted(name for name, each in standings if each.serves)
+def serving(statuses: Iterable[tuple[str, DeploymentStatus]]) -> list[str]:
+    """Return the ids of the servers that answer clients, sorted."""
+    return sorted(name for name, each in statuses if each.serves)

@@ -16,26 +16,26 @@ _KIND = NoticeKind(STANDING, Level.V0_4, repeat_s=1.0, decode=msgspec.msgpack.De
 
 
 class PeerStatuses:
-    """What one server has heard from the others, and has told them."""
+    """Exchanges deployment statuses with the other members, and keeps the newest one of each."""
 
     def __init__(self, server: LocalServer) -> None:
         self._server, self._transport, self._notices = server, server.transport, Notices(server, _KIND)
         self.receive = self._notices.receive
 
     def others(self, raft: Raft) -> dict[str, DeploymentStatus]:
-        """Return the standings of the other members that are up."""
+        """Return the statuses of the other members that are up."""
         members, role = raft.membership.members, raft.role
         # An open link doesn't prove that a server is up: the link to a paused server stays open.
         silent = [*filter(role.is_silent, role.progress)] if isinstance(role, Leader) else silent_voters(raft)
         return {
-            server_id: standing
-            for server_id, standing in sorted(self._notices.fresh().items())
+            server_id: status
+            for server_id, status in sorted(self._notices.fresh().items())
             if server_id in members and server_id not in silent
             if self._transport.link_status(server_id) == "connected"
         }
 
-    def tell(self, raft: Raft, standing: DeploymentStatus) -> None:
-        """Send this server's standing, if it is news to a member or is due again."""
+    def tell(self, raft: Raft, status: DeploymentStatus) -> None:
+        """Send this server's status to its peers when it changes, when a peer connects, and once a second."""
         link_status = self._transport.link_status
         peers = [each for each in peers_with(self._server, _KIND.level) if link_status(each) == "connected"]
-        self._notices.tell(standing, (standing, peers, raft.term), peers)
+        self._notices.tell(status, (status, peers, raft.term), peers)

@@ -28,7 +28,7 @@ _log = Logger("txraft.node.deployments.stopping")
 
 
 class Stopping:
-    """The steps of one server's stop. None of them fails."""
+    """Prepares a clean stop, so that the server can restart with changed code. No step fails; errors are logged."""
 
     def __init__(
         self,
@@ -40,35 +40,41 @@ class Stopping:
     ) -> None:
         self._server, self._state, self._store = server, state, store
         self._snapshots, self._deployments = snapshots, deployments
-        self._has_noted = False
+        self._has_recorded = False
 
     def hand_over(self) -> Deferred[None]:
-        """Fire when the leadership may go to another server."""
+        """Fire when another server can take over the clients, or after `HAND_OVER_S`."""
         return Deferred.fromCoroutine(self._until(self._deployments.hand_over, HAND_OVER_S))
 
     def save_state(self) -> Deferred[None]:
-        """Take the last snapshot. Call this when no client can get a result any more."""
+        """
+        Take a final snapshot, so that the next start replays nothing. Call this after the last answer to a client.
+        """
         return Deferred.fromCoroutine(self._save_state())
 
-    def note_served(self) -> Deferred[None]:
-        """Store how far this server has served. Only the first call does so. A failing server calls this, too."""
-        return Deferred.fromCoroutine(self._note_served())
+    def record_served(self) -> Deferred[None]:
+        """
+        Store the last entry whose effect clients may have seen. After a restart, new code may apply the later ones.
 
-    async def _note_served(self) -> None:
-        if self._has_noted or not self._deployments.is_enabled:
+        Only the first call does so. A failing server calls this, too.
+        """
+        return Deferred.fromCoroutine(self._record_served())
+
+    async def _record_served(self) -> None:
+        if self._has_recorded or not self._deployments.is_enabled:
             return
-        self._has_noted = True
+        self._has_recorded = True
         try:
             await self._store.note_served(self._deployments.served_index)
         except StorageError as error:
-            _log.warn("cannot note that this server has stopped in order: {why}", why=error)
+            _log.warn("cannot record that this server has stopped in order: {why}", why=error)
 
     async def _save_state(self) -> None:
         raft, state, settings = self._server.live, self._state, self._server.settings
         if raft is None or state.code is None or not raft.is_restored:
             return
         self._deployments.is_leaving = True
-        await self.note_served()
+        await self.record_served()
         if len(raft.membership.members) > 1:
             # If all servers stop at once, a heartbeat must still tell each of them what is committed.
             await self._until(lambda: False, 2 * settings.heartbeat_rate / 1000)

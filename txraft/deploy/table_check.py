@@ -1,7 +1,8 @@
 """
-Stops a server whose class doesn't fit the SQL tables.
+Stops a server whose class declares other SQL tables than the database has.
 
-Its start can't tell, since a script after its snapshot may make them fit. So it stops when no such script can come.
+The start can't check that, since the log may have an operator's script that changes the tables. So the server first
+catches up.
 """
 
 from __future__ import annotations
@@ -18,14 +19,17 @@ LEADERLESS_S = 5.0
 
 
 class TableCheck:
-    """The check on one server. Its methods raise `WrongVersion`."""
+    """Stops this server with `WrongVersion` once it is certain that its class doesn't fit the SQL tables."""
 
     def __init__(self, state: TrackedState) -> None:
         self._state, self._extras = state, state.extras
         self._leaderless_s = 0.0
 
     def require_fit(self, raft: Raft, facts: Facts) -> None:
-        """Call this before the server takes a step of a deployment, or begins to serve."""
+        """
+        Raise if this server has caught up, and the tables still don't fit. Call this before it serves or activates
+        code.
+        """
         if not (self._extras.table_refusal and facts.is_current and _has_caught_up(raft)):
             return
         # New code makes other rows of old calls, at which a script may fail. The confirmed state will tell.
@@ -34,7 +38,10 @@ class TableCheck:
             raise WrongVersion(self._extras.table_refusal)
 
     def tick(self, raft: Raft, tick_s: float) -> None:
-        """Give up without a leader, unless this server's own log has a script to come."""
+        """
+        Raise if the tables don't fit and no leader has come for a while, unless the log has a script that may change
+        them.
+        """
         is_waiting = self._extras.table_refusal and raft.leader_id is None and raft.is_restored
         self._leaderless_s = self._leaderless_s + tick_s if is_waiting else 0.0
         if self._leaderless_s > max(LEADERLESS_S, 4 * raft.liveness.longest_timeout_s()):
@@ -48,5 +55,5 @@ class TableCheck:
 
 
 def _has_caught_up(raft: Raft) -> bool:
-    """Return whether a server that is current has applied all that its leader has committed."""
+    """Return whether this server has applied all that its leader has committed."""
     return not isinstance(raft.role, Follower) or 0 < raft.role.leader_commit <= raft.applied_index

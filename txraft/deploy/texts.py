@@ -50,7 +50,7 @@ CAUSES = {Unconfirmed.LIBRARIES: OTHER_LIBRARIES, Unconfirmed.FILES: OTHER_FILES
 
 class Found(NamedTuple):
     """
-    What a server that doesn't serve knows beyond its `Facts`.
+    Details for the message that says why this server doesn't answer clients.
 
     :ivar changes: see `changes`.
     :ivar parts: the parts of its state that differed at the last check.
@@ -89,7 +89,7 @@ def _outage(facts: Facts, found: Found) -> Reason | None:
         return Reason(reason_codes.NO_COMMON_CODE, _no_majority(facts), is_out=True)
     if not facts.unconfirmed or any(each.is_confirmed for each in facts.voters.values()):
         return None
-    if rules.is_replay_expected(facts) or rules.excuse_of(facts):
+    if rules.is_replay_expected(facts) or rules.override_reason(facts):
         return None
     if rules.lacks_libraries(facts):
         return Reason(reason_codes.PAST_UNCONFIRMED, _awaiting_libraries(facts, found), is_out=True)
@@ -245,7 +245,7 @@ def never_alike(server_ids: Sequence[str]) -> str:
 
 
 def uncounted(active: Activate | None) -> str:
-    """Return a warning if files or builds don't count as code; else empty."""
+    """Return the warning that some files differ between the hosts, so that their changes go unnoticed; else empty."""
     if active is None or not (names := rules.uncounted(active.further) + rules.uncounted(active.builds)):
         return ""
     return (
@@ -255,7 +255,7 @@ def uncounted(active: Activate | None) -> str:
 
 
 def libraries_never_alike(facts: Facts) -> str:
-    """Return a line for the log if a member has this server's source, but other libraries that don't count yet."""
+    """Return the warning that a member has other libraries, so that their updates aren't protected yet; else empty."""
     if facts.active is None or facts.active.libraries is not UNSET:
         return ""
     for name, each in facts.others.items():

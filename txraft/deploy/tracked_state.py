@@ -29,7 +29,7 @@ class TrackedState(State):
     :ivar is_trusted: whether `code` is active and the state is confirmed.
     :ivar activations: the code that was active at `origin`, if there was any, and each later one.
     :ivar ignored: the ways in which `code` may differ, and still count as the active code. Only a child sets this.
-    :ivar outcomes: the checksums of the results of applied calls.
+    :ivar checksums: the checksums of the results of applied calls.
     :ivar unchecked_index: the entry of a check. When the replay reaches it, the state must be compared with the digest
         that this server had there before its restart. 0: no such comparison is pending.
     """
@@ -51,8 +51,8 @@ class TrackedState(State):
         """The entries that would be unconfirmed if an equal digest sufficed, although it ignores the order of dicts."""
         self.has_inactive_code, self.is_trusted = False, True
         self.extras.defer_table_check()
-        self.outcomes = ResultChecksums(self.extras.outcomes)
-        self.stops = self.outcomes.stops
+        self.checksums = ResultChecksums(self.extras.outcomes)
+        self.stops = self.checksums.stops
         self._update_code()
 
     # -- this server's code
@@ -133,7 +133,7 @@ class TrackedState(State):
     def mark_equal(self, index: int) -> None:
         """Record that the state is `==` to a confirmed one at the entry that was just applied. Its order may differ."""
         self._since_equal = UnconfirmedRange()
-        self.outcomes.forget(index)
+        self.checksums.forget(index)
         if not self.keeps_writes:
             self._drop_writes()
 
@@ -168,7 +168,7 @@ class TrackedState(State):
         self.activations = [] if active is None else [active]
         self._drop_writes()
         self.confirm(self.origin)
-        self.outcomes.restored(self.origin)
+        self.checksums.restored(self.origin)
         if self.origin >= self.unchecked_index:
             self.unchecked_index = 0
         if additions and rules.may_lack_writes(active, self.has_inactive_code, additions.lacked_fields):
@@ -193,7 +193,7 @@ class TrackedState(State):
         if (active := self._comparisons.code) is not before and active is not None:
             self._on_activation(at.index, active)
         if active is not before or ((last := self._comparisons.last) and last.current.at.index == at.index):
-            self.outcomes.mark(at.index)
+            self.checksums.add_checkpoint(at.index)
 
     def _on_activation(self, index: int, code: Activate) -> None:
         """Judge the state anew, since the entry at `index` has made `code` active, perhaps also for earlier entries."""

@@ -116,7 +116,7 @@ class Connection(Protocol, TimeoutMixin):
         factory.accepted += self._is_accepted
         if not self._is_accepted:
             if not factory.is_finishing:
-                factory.txraft_refusals.note()
+                factory.txraft_refusals.record()
             self.refuse()
 
     def connectionLost(self, reason: Failure = connectionDone) -> None:

@@ -56,7 +56,7 @@ class Host(MultiService):
         self.metrics = node.meters.of_plugin
         self.ports: list[Port] = []
         self.logins = Logins(node, reactor, self.run_in_thread)
-        self.logins.on_change = self._note_users
+        self.logins.on_change = self._on_users_changed
         self.propose = node.propose
         self.propose_many = node.propose_many
         self.read = node.read
@@ -132,7 +132,7 @@ class Host(MultiService):
         stopped: Deferred[Any] = super().stopService()
         return stopped
 
-    def _note_users(self) -> None:
+    def _on_users_changed(self) -> None:
         for port in self.ports:
             port.factory.note_users()
 
@@ -154,7 +154,7 @@ class Host(MultiService):
                 await self.read_many(())
             else:
                 answer = await with_presence(self.read(request), lambda: presence_of(watching))
-                index = watches.note_answer(request, answer)
+                index = watches.record_answer(request, answer)
                 if is_news(answer):
                     return answer
             on_waiting()

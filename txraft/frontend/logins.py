@@ -230,7 +230,7 @@ class Logins:
         known = self._users.get(name)
         mark = self._mark(address, name, password, known)
         if mark in self._wrong:
-            self._note_wrong(mark)
+            self._remember_wrong(mark)
             # In the next turn, so that many waiting repetitions don't call each other recursively.
             await deferLater(self._clock, 0)
             raise _Repeated
@@ -241,7 +241,7 @@ class Logins:
             user = await self._find(name, password) if self._users.get(name) != known else None
         if user is None:
             if self._users.get(name) is known:
-                self._note_wrong(mark)
+                self._remember_wrong(mark)
             await self._refuse(address, name, deadline)
         return user
 
@@ -255,7 +255,7 @@ class Logins:
         """Return a keyed hash of a login. It changes when the user gets another password."""
         return self._digest(repr((address, name, user and user.password)).encode() + self._digest(password))
 
-    def _note_wrong(self, mark: bytes) -> None:
+    def _remember_wrong(self, mark: bytes) -> None:
         self._wrong.pop(mark, None)
         self._wrong[mark] = None
         if len(self._wrong) > MAX_WRONG:

@@ -141,7 +141,7 @@ class Health:
         for sender in self.notices.heard.keys() - linked:
             self.notices.keep(sender, None)
         known = self.notices.fresh()
-        self._note_leader(status, known.get(status.leader_id or ""), now)
+        self._track_leader(status, known.get(status.leader_id or ""), now)
         self.own = known[own_id] = self._report(status, reasons, now)
         self._looked = now
         self._known, verdict = known, self._judge(known)
@@ -191,7 +191,7 @@ class Health:
         is_ready = self._has_caught_up and (server.can_serve or (is_proven and not server.is_quarantined))
         return "" if is_ready else "This server has yet to catch up with the leader."
 
-    def _note_leader(self, status: NodeStatus, leaders: ServerReport | None, now: float) -> None:
+    def _track_leader(self, status: NodeStatus, leaders: ServerReport | None, now: float) -> None:
         if status.leader_id is None:
             self._goal = None
             return

@@ -109,7 +109,7 @@ class Monitor(Periodic):
         node.on_failing = self._send_failure
         self._began = self._clock.seconds()
         self._sampled = self._began, 0, 0.0
-        self._note("start", f"{node.settings.server_id} started.")
+        self._record_event("start", f"{node.settings.server_id} started.")
 
     def stopService(self) -> None:
         """Tell the peers that this server stops on purpose."""
@@ -144,7 +144,7 @@ class Monitor(Periodic):
         if is_due:
             self._sample()
         for kind, sentence in self._changes(health):
-            self._note(kind, sentence)
+            self._record_event(kind, sentence)
         self._log_verdict(health, now)
         self._last = health
 
@@ -174,7 +174,7 @@ class Monitor(Periodic):
             lag = max((lag for server_id, lag in report.lags.items() if server_id not in report.down), default=0)
             self._history.samples.append(Sample(now, report.writes_per_s, report.latency_s, lag))
 
-    def _note(self, kind: str, sentence: str, public: str = "") -> None:
+    def _record_event(self, kind: str, sentence: str, public: str = "") -> None:
         now = self._wall_s()
         self._history.events.append(Event(now, kind, sentence))
         self._history.public_events.append(Event(now, kind, public or sentence))
@@ -231,7 +231,7 @@ class Monitor(Periodic):
         codes = [problem.code for problem in verdict.problems]
         self._log.emit(level, "{text}", text=text, verdict=verdict.state, problems=codes)
         if is_new:
-            self._note(verdict.state, text, _in_full(self._health.public_verdict()))
+            self._record_event(verdict.state, text, _in_full(self._health.public_verdict()))
 
     def _level_of(self, verdict: Verdict, is_first: bool, now: float) -> Any:
         """Return the level of a line, and remember it. A start or a restart gives no warning unless it takes long."""

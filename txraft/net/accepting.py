@@ -114,7 +114,7 @@ class Acceptor(Factory):
             link.is_premature = refusal == not_added(hello.server_id)
             us = self._registry.us
             link.close(f"{refusal}. This server is {quoted(us.server_id)} of cluster {quoted(us.cluster_id)}")
-            self._registry.note_claim(hello)
+            self._registry.report_claim(hello)
             return
         link.transport.write(self._registry.hello_to(hello.server_id, hello.role))
         if hello.role == ConnectionRole.SNAPSHOT:
@@ -172,7 +172,7 @@ class Acceptor(Factory):
 
     def holds(self, link: AcceptedLink, held_bytes: int) -> None:
         """
-        Note how much of an incomplete frame a connection keeps in memory.
+        Record how much of an incomplete frame a connection keeps in memory.
 
         If all of them keep too much, close the one that keeps most. That is hardly ever a server's: it sends each frame
         to its end at once.
@@ -260,9 +260,9 @@ class AcceptedLink(Link):
         if held_bytes or self._held_bytes:
             self._held_bytes = held_bytes
             self._acceptor.holds(self, held_bytes)
-        self.note_bytes(is_unfinished=held_bytes > 0)
+        self.on_bytes(is_unfinished=held_bytes > 0)
 
-    def note_bytes(self, is_unfinished: bool = True) -> None:
+    def on_bytes(self, is_unfinished: bool = True) -> None:
         """Handle a read. TLS calls this for a part of a record, which it can't decrypt yet."""
         if not self.is_up or self.hello is None or self._reception is not None:
             return

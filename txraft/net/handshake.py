@@ -344,7 +344,7 @@ class Registry:
         )
         return frame(encode_hello(hello))
 
-    def note_claim(self, hello: Hello) -> None:
+    def report_claim(self, hello: Hello) -> None:
         """Report a refused peer whose cluster has this server as a member, with another data directory."""
         us = self.us
         is_for_another = hello.receiver_id == us.server_id and hello.receiver_incarnation not in (0, us.incarnation)

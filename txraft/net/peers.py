@@ -112,7 +112,7 @@ class PeerTransport:
             accept,
             when_connected=self._dial_back,
             when_disconnected=self._disconnected,
-            arriving=self._note_arriving,
+            arriving=self._on_arriving,
         )
         self._port = listen_now(self._listen_endpoint, acceptor)
         self._acceptor = acceptor
@@ -278,7 +278,7 @@ class PeerTransport:
         peer.when_refused = lambda: self._check_port(server_id)
         peer.dial()
 
-    def _note_arriving(self, server_id: str) -> None:
+    def _on_arriving(self, server_id: str) -> None:
         if server_id in self._peers:
             self._peers[server_id].is_sending_much = True
         self._arriving(server_id)

@@ -265,8 +265,8 @@ class _EncryptedConnection(TLSMemoryBIOProtocol):
     def dataReceived(self, bytes: bytes) -> None:
         super().dataReceived(bytes)
         # On a thin line, one record can take longer than an election timeout.
-        if len(bytes) >= _PACKET_BYTES and (note_bytes := getattr(self.wrappedProtocol, "note_bytes", None)):
-            note_bytes()
+        if len(bytes) >= _PACKET_BYTES and (on_bytes := getattr(self.wrappedProtocol, "on_bytes", None)):
+            on_bytes()
 
     def _check_handshake(self) -> None:
         if self.getHandle().get_peer_finished() is None:

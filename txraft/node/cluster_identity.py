@@ -142,7 +142,7 @@ class ClusterIdentity:
         self._requests: list[Deferred[Membership]] = []
         self._is_writing_entry_1 = False
         self.noted: Membership | None = None
-        """The membership at which the whole id was stored. `note` has nothing to do until the membership changes."""
+        """The membership at which the whole id was stored. `update` has nothing to do until the membership changes."""
         is_empty = not stored.cluster_id and raft.log.last_index == 0
         cluster_id = "" if is_empty else known_cluster_id(stored, raft, server.transport)
         server.identity = attrs.evolve(stored, cluster_id=cluster_id, wish=self._wish if is_empty else "")
@@ -159,20 +159,20 @@ class ClusterIdentity:
         """Whether entry 1 named only this data directory. A restored or recovered cluster has another id."""
         return self._server.identity.cluster_id == first_membership([self._server.identity]).cluster_id
 
-    def note(self) -> None:
+    def update(self) -> None:
         """
         Tell the transport and the disk when the cluster's id has become known.
 
         Call this before each write, unless the membership is `noted`.
         """
         raft = self._raft
-        cluster_id = self._note_id()
+        cluster_id = self._update_id()
         if cluster_id == self._stored_id and ids.has_epoch(cluster_id):
             self.noted = raft.membership
         if cluster_id != self._stored_id and not self._awaits_entry_1(cluster_id):
             self.store_id()
 
-    def _note_id(self) -> str:
+    def _update_id(self) -> str:
         cluster_id = known_cluster_id(self._server.identity, self._raft, self._transport)
         if cluster_id != self._server.identity.cluster_id:
             self._server.identity = attrs.evolve(self._server.identity, cluster_id=cluster_id, wish="")
@@ -196,7 +196,7 @@ class ClusterIdentity:
 
     def store_id(self) -> None:
         """Store the cluster's id now, if it is known. Call this before a snapshot is received."""
-        self._note_id()
+        self._update_id()
         if (cluster_id := self._server.identity.cluster_id) == self._stored_id:
             return
         self._stored_id = cluster_id
@@ -347,21 +347,21 @@ class PeerDisks:
     def position(self, server_id: str, incarnation: int) -> Position:
         """Return the last known position of a peer's data directory, or (0, 0)."""
         if isinstance(self._raft.role, Leader):
-            self.note_followers(self._raft.role)
+            self.record_followers(self._raft.role)
         return self._positions.get((server_id, incarnation), (0, 0))
 
-    def note_followers(self, leader: Leader) -> None:
-        """Note what the followers of this leadership have acknowledged."""
+    def record_followers(self, leader: Leader) -> None:
+        """Record what the followers of this leadership have acknowledged."""
         for server_id, progress in leader.progress.items():
             if progress.has_answered:
-                self._note(server_id, (leader.term, progress.match_index))
+                self._record(server_id, (leader.term, progress.match_index))
 
-    def note_leader(self) -> None:
-        """Note that the present leader has its term on disk."""
+    def record_leader(self) -> None:
+        """Record that the present leader has its term on disk."""
         if self._raft.leader_id is not None:
-            self._note(self._raft.leader_id, (self._raft.term, 0))
+            self._record(self._raft.leader_id, (self._raft.term, 0))
 
-    def _note(self, server_id: str, position: Position) -> None:
+    def _record(self, server_id: str, position: Position) -> None:
         peer = server_id, self._raft.incarnations.get(server_id, 0)
         self._positions[peer] = max(position, self._positions.get(peer, (0, 0)))
 

@@ -111,7 +111,7 @@ class Succession:
         unless none of its servers can lead.
     :ivar planned: a transfer that waits for earlier entries. Proposals must wait, too: an entry that isn't committed
         and on this disk at the transfer would end with `OutcomeUnknown`.
-    :ivar has_work: whether to call `note` at the end of each flush.
+    :ivar has_work: whether to call `update` at the end of each flush.
     """
 
     _log = Logger()
@@ -153,7 +153,7 @@ class Succession:
         now = self._clock.seconds()
         self._backlog.tick(raft, now)
         self.speed.tick(raft, is_current=not (self._server.is_replaying or self._backlog.is_behind))
-        self.note(raft)
+        self.update(raft)
         self._tell(raft, now)
         if self._leader is not None and now >= self._look_at:
             self._look_at = now + LOOK_S
@@ -164,13 +164,13 @@ class Succession:
         self.speed.begin_probe(leader)
         self.has_work = True
 
-    def note(self, raft: Raft) -> None:
+    def update(self, raft: Raft) -> None:
         """Measure this server's speed, and begin the planned transfer once the earlier entries are committed."""
         now, leader = self._clock.seconds(), raft.role if isinstance(raft.role, Leader) else None
         if leader is not self._leader:
             self._leader, self.planned, self._ready_since = leader, None, {}
             self._look_at, self._had_room_at, self._ordered_until = now, now, now
-        for_speed = self.speed.note(raft, leader, now)
+        for_speed = self.speed.update(raft, leader, now)
         self.planned = self.planned or for_speed
         if leader is not None and self.planned is not None:
             self._transfer_when_drained(leader, self.planned, now)
@@ -504,10 +504,10 @@ class SlowLeader:
         self._slow_disk_periods = self._slow_machine_periods = 0
 
     def rest(self, raft: Raft, transfer: _Transfer) -> None:
-        """Note that a transfer for speed has begun."""
+        """Record that a transfer for speed has begun."""
         self.last_transfer, self.rests_until, raft.apply_ns = transfer, transfer.decided_at + REST_S, 0
 
-    def note(self, raft: Raft, leader: Leader | None, now: float) -> _Transfer | None:
+    def update(self, raft: Raft, leader: Leader | None, now: float) -> _Transfer | None:
         """Measure. Return a transfer if a period is over, and this server is too slow to lead."""
         if leader is not self._leader:
             self._leader, self._probe, self._writes = leader, None, _Writes()

@@ -34,7 +34,7 @@ class Links:
             return found
         return (*found, *(Contact(other) for other in self._listed if other not in {one.server_id for one in found}))
 
-    def note(self) -> None:
+    def update(self) -> None:
         """Keep links to the right servers. Call this whenever `contacts_key` has changed."""
         if (peers := self.contacts()) != self._peers:
             self._peers = peers

@@ -100,7 +100,7 @@ class LocalServer:
             self.is_flush_armed = True
             self.clock.callLater(0, self._armed_flush)
 
-    def note_commands(self, raft: Raft, began: float) -> None:
+    def after_commands(self, raft: Raft, began: float) -> None:
         """Tell the core how long this server was busy applying entries since `began`. See `txraft.core.liveness`."""
         now, tick_s = self.clock.seconds(), self.settings.tick_s
         ticks = int((now - began) / tick_s)
@@ -124,7 +124,7 @@ class LocalServer:
             self.patient_until = min(self.patient_until, now + raft.liveness.longest_timeout_s())
         return self._slow_began
 
-    def note_queries(self, began: float) -> None:
+    def after_queries(self, began: float) -> None:
         """
         Call this after evaluating queries since `began`. If that took long, a leader sends a heartbeat next.
 

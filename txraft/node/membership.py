@@ -67,7 +67,7 @@ class PendingChanges:
             return raft.membership
 
         # Answer the previous change first: once the next one has begun, the outcome can't be seen any more.
-        self.note(leader.raft)
+        self.update(leader.raft)
         if can_begin(leader.raft) is None:
             begun = self._wait(can_begin, if_stopped=lambda _, stopped: stopped)
             return begun.addCallback(lambda _: self._change(leader, change))
@@ -141,7 +141,7 @@ class PendingChanges:
         self.waiters.append(waiter)
         return waiter.deferred
 
-    def note(self, raft: Raft) -> None:
+    def update(self, raft: Raft) -> None:
         """Answer the requests that have an outcome now."""
         waiters, self.waiters = self.waiters, []
         for waiter in waiters:

@@ -49,7 +49,7 @@ class Meters:
         else:
             self.refused += count
 
-    def note_term(self, term: int, is_candidate: bool, has_leader: bool) -> None:
+    def count_term(self, term: int, is_candidate: bool, has_leader: bool) -> None:
         """Count a campaign, and a leader, once for each term."""
         if is_candidate and term > self._campaign_term:
             self._campaign_term = term

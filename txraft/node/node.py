@@ -597,12 +597,12 @@ class Node(Service):
             _log.failure("this server stops: {why}", Failure(error.__cause__ or error), why=str(failure))
         self._end_pending(str(failure))
         self._close().addCallback(lambda _: self._failed.callback(failure))
-        self._note_drained()
+        self._mark_drained()
 
     def _not_barred(self, failure: Failure) -> None:
         _log.error("don't restart this server, or it loses its history: {why}", why=failure.getErrorMessage())
 
-    def _note_drained(self) -> None:
+    def _mark_drained(self) -> None:
         if not self._drained.called:
             self._drained.callback(None)
 
@@ -749,7 +749,7 @@ class Node(Service):
             self.fail_with(error)
             return
         if self._server.phase is Phase.DRAINING and not (self._has_requests or self.tunnels.is_needed()):
-            self._note_drained()
+            self._mark_drained()
 
     def _carry_out(self, raft: Raft) -> None:
         ready = self._advance(raft)
@@ -764,9 +764,9 @@ class Node(Service):
         if raft.is_restored and (raft.applied_index < self._apply_index or self._reads.confirmed):
             self._apply_slice(raft)
         if self.watches.waiting and raft.is_restored:
-            self.watches.note(raft.applied_index)
+            self.watches.update(raft.applied_index)
         if self.succession.has_work:
-            self.succession.note(raft)
+            self.succession.update(raft)
         has_snapshot_work = ready.snapshots or raft.log.added_bytes >= self.snapshots.look_at_bytes
         if self._has_chores or has_snapshot_work or self._store.full:
             self._has_chores = False
@@ -776,7 +776,7 @@ class Node(Service):
 
     def _advance(self, raft: Raft) -> Ready:
         """Give the core the pending proposals and reads, send the core's messages, and return its other output."""
-        self._note_changes(raft)
+        self._handle_changes(raft)
         proposals, reads, forwarder = self._proposals, self._reads, self._forwarder
         if self._has_chores or not self.upgrades.is_settled or raft.memberships.current.next_voters:
             self.upgrades.propose(raft)
@@ -804,7 +804,7 @@ class Node(Service):
 
     def _keep_space(self, raft: Raft, lacking: tuple[str, ...]) -> None:
         """Check free space and snapshots, and tell the core what its log can take. `lacking` is `Ready.snapshots`."""
-        self._disk_room.note(raft)
+        self._disk_room.update(raft)
         self.snapshots.carry_out(raft, lacking)
         limit = self.snapshots.limit
         is_refusing = limit.is_reached or self._disk_room.problem or self._server.is_quarantined
@@ -851,17 +851,17 @@ class Node(Service):
         if raft.applied_index < self._apply_index and not (reads.confirmed and reads.holds_state):
             self.applier.apply_until(raft, self._apply_index, deadline)
             if self.applier.is_paused:
-                self._server.note_commands(raft, began)
+                self._server.after_commands(raft, began)
         if reads.confirmed:
             began = seconds()
             reads.answer(raft.applied_index, self.query, lambda: seconds() >= deadline)
-            self._server.note_queries(began)
+            self._server.after_queries(began)
         if raft.applied_index < self._apply_index or (reads.confirmed and reads.can_answer(raft.applied_index)):
             self._server.arm_flush()
 
     # -- what has changed since the last flush
 
-    def _note_changes(self, raft: Raft) -> None:
+    def _handle_changes(self, raft: Raft) -> None:
         """
         React to changes in the core: of role, term, leader and membership.
 
@@ -869,31 +869,31 @@ class Node(Service):
         membership in the log.
         """
         if raft.role is not self._role:
-            self._note_leadership(raft)
+            self._on_role_change(raft)
         if self._changes.waiters:
-            self._changes.note(raft)
+            self._changes.update(raft)
         # Store the cluster's id before updating the links. While this server catches up, an old membership is active,
         # which may list the peers with earlier data directories. The transport tolerates that only between servers of
         # the same cluster.
         assert self._cluster_identity is not None
         if raft.memberships.current is not self._cluster_identity.noted:
-            self._cluster_identity.note()
+            self._cluster_identity.update()
         if (key := contacts_key(raft)) != self._contacts_key:
             self._contacts_key = key
-            self._links.note()
-            self._log_lines.note(raft)
+            self._links.update()
+            self._log_lines.update(raft)
         if (raft.term, raft.role.leader_id) != self._term_and_leader:
             self._term_and_leader, self._has_chores = (raft.term, raft.leader_id), True
-            self._peer_disks.note_leader()
-            self.meters.note_term(raft.term, raft.role.name == "candidate", raft.leader_id is not None)
-            self._log_lines.note(raft)
+            self._peer_disks.record_leader()
+            self.meters.count_term(raft.term, raft.role.name == "candidate", raft.leader_id is not None)
+            self._log_lines.update(raft)
 
-    def _note_leadership(self, raft: Raft) -> None:
+    def _on_role_change(self, raft: Raft) -> None:
         """End the requests of a leadership that was lost."""
         before, self._role, self._has_chores = self._role, raft.role, True
         self._extension.on_role_change(raft)
         if isinstance(before, Leader):
-            self._peer_disks.note_followers(before)
+            self._peer_disks.record_followers(before)
             # Proposals up to this index stay pending, since their entries are applied soon. Later ones fail now: they
             # might wait for a disk that never answers.
             kept_index = min(raft.commit_index, raft.log.durable_index)

@@ -30,7 +30,7 @@ class FullPorts:
         # Don't ask the ports. If a program that embeds the server has used all descriptors, they never see a
         # connection.
         if is_full := not would_accept(Peers.CLIENTS):
-            self._no_descriptor.note()
+            self._no_descriptor.record()
         if self._no_descriptor.go_on(is_full):
             sentence = (
                 f"New clients are refused, because the process has nearly reached its limit of {open_files_limit()} "

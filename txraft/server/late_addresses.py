@@ -75,7 +75,7 @@ class Waiting:
             try:
                 return step()
             except LateAddress as error:
-                self._note(error)
+                self._report_waiting(error)
             time.sleep(RETRY_S)
 
     async def until_async(self, step: Callable[[], R], repeat: Callable[[float, Callable[[], R]], Awaitable[R]]) -> R:
@@ -86,9 +86,9 @@ class Waiting:
                 return step() if late is None else await repeat(RETRY_S, step)
             except LateAddress as error:
                 late = error
-                self._note(error)
+                self._report_waiting(error)
 
-    def _note(self, error: LateAddress) -> None:
+    def _report_waiting(self, error: LateAddress) -> None:
         """:raises LateAddress: the time is over."""
         now = time.monotonic()
         self._since = now if self._since is None else self._since

@@ -103,7 +103,7 @@ class IndexCheck(Periodic):
         elif self._checked != (store, store.installs) or now >= self._again_at:
             self._checked, self._again_at = (store, store.installs), math.inf
             self._child = maybeDeferred(self._find, store)
-            self._child.addBoth(self._note, now)
+            self._child.addBoth(self._on_result, now)
 
     def _find(self, store: Store) -> Any:
         find, deadline = store.stale_indexes(), time.monotonic() + INLINE_S
@@ -115,7 +115,7 @@ class IndexCheck(Periodic):
 
         return self._forker.run(job).addCallback(lambda data: msgspec.msgpack.decode(data or b""))
 
-    def _note(self, found: list[str] | Failure, began: float) -> None:
+    def _on_result(self, found: list[str] | Failure, began: float) -> None:
         self._child, now = None, self._clock.seconds()
         if not isinstance(found, Failure):
             self._stale = found

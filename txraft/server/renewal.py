@@ -59,11 +59,13 @@ class Renewal(Periodic):
             try:
                 self._take(key, config)
             except ConfigError as error:
-                self._note_failure(key, f"This server still uses the old files, as the new ones fail: {error.problem}.")
+                self._report_failure(
+                    key, f"This server still uses the old files, as the new ones fail: {error.problem}."
+                )
             else:
                 log.info("{key}: using the new files at {path}", key=key, path=getattr(config, key))
 
-    def _note_failure(self, key: str, sentence: str) -> None:
+    def _report_failure(self, key: str, sentence: str) -> None:
         # Don't report the first failure: a certificate may have been copied, and its key not yet.
         if key in self._failed and self._problems.get(key) != sentence:
             self._problems[key] = sentence

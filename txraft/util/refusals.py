@@ -15,7 +15,7 @@ class Refusals:
     def __init__(self) -> None:
         self._until = -math.inf
 
-    def note(self) -> None:
+    def record(self) -> None:
         """A connection was refused."""
         self._until = monotonic() + REMEMBERED_S
 
@@ -23,5 +23,5 @@ class Refusals:
         """Return whether there was a refusal lately, or the port has been full since one. Call this often."""
         is_recent = monotonic() < self._until
         if is_recent and is_full:
-            self.note()
+            self.record()
         return is_recent

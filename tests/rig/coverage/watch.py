@@ -92,7 +92,7 @@ class Coverage:
         """Mark these rows as reached."""
         self._rows.update(rows)
 
-    def note_step(self, step: Step) -> None:
+    def check_step(self, step: Step) -> None:
         """Count a message after a server has handled it."""
         server_id = step.raft.server_id
         try:
@@ -108,7 +108,7 @@ class Coverage:
         if self._candidates.setdefault(term, server_id) != server_id:
             self._rows.add("E10")
 
-    def note_leader(self, term: int) -> None:
+    def record_leader(self, term: int) -> None:
         """Note that a leader was elected in this term."""
         self.last_led_term = max(self.last_led_term, term)
         for watch in self._watches.values():
@@ -206,7 +206,7 @@ class Watch:
 
     def _note_step(self, step: Step) -> None:
         raft, role = self.raft, self.raft.role
-        self.coverage.note_step(step)
+        self.coverage.check_step(step)
         if raft.voted_for is not None and raft.voted_for != step.voted_for:
             self.votes[raft.term] = raft.voted_for
         if isinstance(role, Follower):
@@ -299,7 +299,7 @@ class Watch:
             self._replace(self.raft.role.reconfiguration, "tick", partial(self._on_leader_tick, self.raft.role))
         self.led_terms.add(self.raft.term)
         self._carried_out.clear()
-        self.coverage.note_leader(self.raft.term)
+        self.coverage.record_leader(self.raft.term)
 
     def _on_leader_tick(self, role: Leader, inner: Callable[..., None], progress: object) -> None:
         inner(progress)

@@ -374,7 +374,7 @@ class _Watch:
             witness.end()
             return Outcome(None, errno=error.errno or 0)
         self._pid, self._relay = process.pid, _Relay(process.pid, witness)
-        while _has_children(self._note_change) and self._status is None and now() < self._term_at:
+        while _has_children(self._on_status) and self._status is None and now() < self._term_at:
             self._listen()
             self._relay.step()
         witness.end()
@@ -387,7 +387,7 @@ class _Watch:
         self._relay.end()
         return Outcome(status, 0 if status is None else count)
 
-    def _note_change(self, pid: int, status: int) -> None:
+    def _on_status(self, pid: int, status: int) -> None:
         if pid != self._pid or self._status is not None:
             return
         if os.WIFSTOPPED(status):

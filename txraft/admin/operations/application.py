@@ -334,13 +334,13 @@ def _packed(value: object, written: memoryview, spend: Spend) -> bytes:
     """Return the content of a `JsonFile`. `written` gets the items that are done, and their total."""
     from txraft.typed.json.json_values import count_items, pieces
 
-    def note(count: int) -> None:
+    def count_written(count: int) -> None:
         written[0] += count
         spend(count)
 
     written[1] = count_items(value)
     pack, packed, size = zlib.compressobj(1), bytearray(), 0
-    for piece in pieces(value, note):
+    for piece in pieces(value, count_written):
         packed += pack.compress(piece)
         size += len(piece)
     return b"".join([packed, pack.flush(), size.to_bytes(8)])

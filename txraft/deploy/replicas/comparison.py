@@ -53,7 +53,7 @@ from txraft.node.upgrades import Upgrades
 from txraft.seams import ISnapshotStore, Snapshot
 from txraft.sessions.comparisons import Alarm, Check, Entry, Findings, Rebuild, Report, differing_parts, encode
 
-LOOK_S = 0.1
+POLL_S = 0.1
 """The interval at which a server checks whether a report, a check or a rebuild is due."""
 
 DELAY_S = 2.0
@@ -80,7 +80,7 @@ class Replicas:
     Compares this server's state with the other members'.
 
     :ivar confirmation: what the last check has said about this server's state, if that was unconfirmed.
-    :ivar witnesses: returns the other members that are up, and have a confirmed state.
+    :ivar verified_replicas: returns the other members that are up, and have a confirmed state.
     :ivar is_rolling: returns whether a server may need an exact digest to be confirmed.
     :ivar on_other_replay: called when the replay has given another digest than before the start.
     :ivar on_compared: called when a check has confirmed this server's state, or has found it different.
@@ -106,7 +106,7 @@ class Replicas:
         self._sender = RebuildSender(server, store, snapshots)
         self._snapshots = snapshots
         self.confirmation = Confirmation()
-        self.witnesses: Callable[[Raft], Collection[str]] = lambda raft: ()
+        self.verified_replicas: Callable[[Raft], Collection[str]] = lambda raft: ()
         self.is_rolling: Callable[[Raft], bool] = lambda raft: False
         self.on_other_replay: Callable[[Mismatch], None] = lambda found: None
         self._earlier: list[Report] = []
@@ -124,12 +124,12 @@ class Replicas:
         self._logged: list[str] = []
         self._waiters: list[Deferred[ComparisonStatus]] = []
         # In seconds of the clock.
-        self._look_at = self._propose_at = self._checked_at = self._hurried_until = 0.0
+        self._due_at = self._propose_at = self._checked_at = self._hurried_until = 0.0
         self._stale_since: float | None = None
 
     @property
     def is_quarantined(self) -> bool:
-        """See `LocalServer`."""
+        """Whether this server's state differs from the majority's, so that it gives clients no results."""
         return self._server.is_quarantined
 
     @property
@@ -189,7 +189,7 @@ class Replicas:
         """
         Handle entries of the kind CHECK that were just applied. Call this before the next entry changes the state.
         """
-        self._note_quarantine(raft)
+        self._update_quarantine(raft)
         # After a recovery, the cluster has a new id. The digests from under the old id can still confirm a replay.
         findings = self._table.last if self._state.unconfirmed or self._state.unchecked_index else self._findings
         if findings is not None and (index := findings.current.at.index) >= run.first_index:
@@ -203,7 +203,7 @@ class Replicas:
                 self._confirm(raft)
         if self._confirming is None and run.last_index >= self._state.unchecked_index:
             self._state.unchecked_index = 0
-        self._look_at = 0.0
+        self._due_at = 0.0
 
     def _needs_digest(self, raft: Raft, findings: Findings) -> bool:
         if self._state.unconfirmed_index:
@@ -214,7 +214,10 @@ class Replicas:
         return not is_over and raft.server_id in findings.current.check.members
 
     def _confirm(self, raft: Raft) -> None:
-        """End the pause at a check, if this server's digest and the witnesses' reports are there."""
+        """
+        Compare this server's digest with those of the verified replicas, once they are in the log. Then resume
+        applying.
+        """
         findings, own, begun = self._table.last, self._report, self._confirming
         if begun is None or own is None or findings is None:
             return
@@ -222,7 +225,7 @@ class Replicas:
         # wait for.
         is_waiting = self._clock.seconds() < self._checked_at + PATIENCE_S and not isinstance(raft.role, Leader)
         state = self._state
-        found = confirm(raft, findings, own, self.witnesses(raft), is_waiting and bool(state.unconfirmed))
+        found = confirm(raft, findings, own, self.verified_replicas(raft), is_waiting and bool(state.unconfirmed))
         if found is None:
             return
         self._confirming = None
@@ -235,7 +238,7 @@ class Replicas:
         if found.result is Result.DIFFERS:
             if not state.unconfirmed:
                 # Ask for a new check before a snapshot. It shows whether the others have the same wrong state.
-                found = attrs.evolve(found, result=Result.NO_WITNESS)
+                found = attrs.evolve(found, result=Result.NO_REFERENCE)
             state.mark_unconfirmed(own.index, Unconfirmed.DIGEST)
             self.on_compared(raft)
         if not state.unconfirmed:
@@ -256,13 +259,13 @@ class Replicas:
             self._report = self._new_report(own.index, problem=_UNCONFIRMED, cost_ms=own.cost_ms, changed_parts=parts)
 
     def restored(self) -> None:
-        """Start anew after a snapshot has replaced the state and the table."""
+        """Drop the running comparison and update the quarantine, since a snapshot has replaced the state."""
         self._forget_digest()
         self._digested_index, self._checked_at, self.confirmation = 0, self._clock.seconds(), Confirmation()
         assert self._server.raft is not None
-        self._note_quarantine(self._server.raft)
+        self._update_quarantine(self._server.raft)
 
-    def _note_quarantine(self, raft: Raft) -> None:
+    def _update_quarantine(self, raft: Raft) -> None:
         alarm, was_quarantined = self._own_alarm, self.is_quarantined
         self._server.is_quarantined = alarm is not None and alarm.is_quarantined
         if self.is_quarantined and not was_quarantined:
@@ -281,7 +284,7 @@ class Replicas:
         self._digesting.addBoth(self._digested, report)
 
     def _digested(self, outcome: Digest | Failure, report: Report) -> None:
-        self._digesting, self._look_at = None, 0.0
+        self._digesting, self._due_at = None, 0.0
         if isinstance(outcome, Digest):
             self._report = msgspec.structs.replace(
                 report,
@@ -319,18 +322,18 @@ class Replicas:
     # -- what is due
 
     def tick(self, raft: Raft) -> None:
-        """Do what is due. Call this after each tick."""
+        """Report this server's digest and advance rebuilds. As the leader, append a check if one is due."""
         now = self._clock.seconds()
         if self._confirming is not None:
             self._confirm(raft)
-        if now < self._look_at or not raft.is_restored:
+        if now < self._due_at or not raft.is_restored:
             return
-        self._look_at = now + LOOK_S
+        self._due_at = now + POLL_S
         findings, leader = self._findings, raft.role if isinstance(raft.role, Leader) else None
         if findings is None and self.digester.machine is None and self._table.code is None:
             return
-        self._note_quarantine(raft)
-        self._note_staleness(raft, now)
+        self._update_quarantine(raft)
+        self._update_staleness(raft, now)
         if findings is None:
             self._sender.advance(leader, self._shared)
         else:
@@ -343,7 +346,7 @@ class Replicas:
             self._propose_quietly(self._check_entry(raft))
 
     def quarantined(self) -> list[str]:
-        """Return the members that the table quarantines."""
+        """Return the members that must not serve, because a check has found that their state differs."""
         raft, findings = self._server.raft, self._findings
         if raft is None or findings is None or not findings.alarms:
             return []
@@ -360,7 +363,7 @@ class Replicas:
         # The reports that are on their way may yet confirm this server's state.
         return findings.sources if raft.server_id in findings.sources or not self._awaited(raft, findings) else None
 
-    def _note_staleness(self, raft: Raft, now: float) -> None:
+    def _update_staleness(self, raft: Raft, now: float) -> None:
         if not self._table.needs_check(self._server.identity.cluster_id, _members(raft)):
             self._stale_since = None
         elif self._stale_since is None:
@@ -472,7 +475,7 @@ class Replicas:
     # -- deployments
 
     def check_replay(self, raft: Raft) -> None:
-        """At the start, plan to compare the replay with this server's last digest in the log."""
+        """At the start, find this server's last digest in the log, so that the replayed state is compared with it."""
         own = last_own_digest(raft, raft.applied_index + 1, raft.log.last_index)
         self._state.unchecked_index = own.index if own is not None else 0
         self._earlier = [own] if own is not None else []
@@ -485,7 +488,7 @@ class Replicas:
     def share(self, wanted: Mapping[str, int]) -> None:
         """As the leader, send each of these unconfirmed servers a snapshot that includes the entry at its index."""
         if wanted.keys() - self._shared.keys():
-            self._look_at = 0.0
+            self._due_at = 0.0
         self._shared = wanted
 
     def restore_confirmed(self, raft: Raft) -> None:
@@ -494,12 +497,14 @@ class Replicas:
             self._rebuilder.advance(raft, self._state.unconfirmed_index, lambda: bool(self._state.unconfirmed))
 
     def hurry(self) -> None:
-        """As the leader, check soon, whatever that costs, because an unconfirmed server waits for a check."""
-        self._hurried_until = self._clock.seconds() + LOOK_S
+        """
+        As the leader, compare the replicas soon, whatever that costs, because an unconfirmed server waits for that.
+        """
+        self._hurried_until = self._clock.seconds() + POLL_S
 
     def check_at_once(self, raft: Raft) -> bool:
         """As the leader, put a digest of the present state into the log. Call this until it returns True."""
-        findings, self._look_at = self._findings, 0.0
+        findings, self._due_at = self._findings, 0.0
         if self._is_proposing:
             return False
         if self._has_checked_at_once and findings is not None and findings.current.at.index > self._state.changed_index:
@@ -620,11 +625,11 @@ def _rebuilds(findings: Findings) -> dict[str, int]:
 
 
 def _cost_s(findings: Findings | None) -> float:
-    """Return the highest cost of a digest in the last two rounds."""
+    """Return the most seconds that a server has needed for its digest in the last two checks."""
     rounds = (findings.current, findings.previous) if findings is not None else ()
     return max((report.cost_ms for each in rounds if each for report in each.reports.values()), default=0) / 1000
 
 
 def _is_up_to_date(raft: Raft) -> bool:
-    """Return whether the table is current, as far as this server can know. During a replay, it shows the past."""
+    """Return whether this server has applied all entries about comparisons. During a replay, its verdicts are old."""
     return raft.log.term(raft.applied_index) == raft.term and raft.leader_id is not None and not any(unapplied(raft))

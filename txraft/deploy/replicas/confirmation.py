@@ -1,5 +1,6 @@
 """
-Confirms a state that changed code has made, by comparing its digest with that of a confirmed server (a *witness*).
+Confirms a state that changed code has made, by comparing its digest with that of a server whose state is confirmed (a
+*verified replica*).
 
 The unconfirmed server pauses at a check, digests its state, and looks ahead in its log for the reports on that check.
 It serves no clients anyway, so the pause delays none. A server reports only a confirmed state's digest. So each
@@ -27,7 +28,7 @@ _SCANNED_ENTRIES = 4096
 
 
 class Result(Enum):
-    """What a check says about an unconfirmed state."""
+    """The outcome of comparing an unconfirmed state's digest with those of the verified replicas."""
 
     EQUAL = "equal"
     DIFFERS = "differs"
@@ -35,14 +36,14 @@ class Result(Enum):
     """The digests have different methods, or this server's machine has none. Or they are equal only in part."""
     FAILED = "failed"
     """This server's digest has failed, or those of the others. The next one may work."""
-    NO_WITNESS = "no witness"
+    NO_REFERENCE = "no reference"
     """No server with a confirmed state has reported, or none with an exact digest."""
 
 
 @attrs.frozen
 class Confirmation:
     """
-    The result of the check at `index`.
+    What the comparison of digests at the entry `index` has said about this server's unconfirmed state.
 
     :ivar parts: the parts of the state that differ.
     :ivar is_live: whether the server had caught up with the cluster then, and didn't replay an old check.
@@ -50,7 +51,7 @@ class Confirmation:
     """
 
     index: int = 0
-    result: Result = Result.NO_WITNESS
+    result: Result = Result.NO_REFERENCE
     parts: tuple[str, ...] = ()
     is_live: bool = False
     is_equal: bool = False
@@ -58,7 +59,7 @@ class Confirmation:
 
 def is_worth_a_digest(raft: Raft, findings: Findings) -> bool:
     """
-    Return whether to pause at the check that was just applied.
+    Return whether an unconfirmed server should pause and hash its state at the check that it has just applied.
 
     A server that replays needs only the last check that has a digest. It also pauses at the last such check before
     other code became active. Later commands may call `uuid4()`, and then no later digest would be equal.
@@ -76,12 +77,12 @@ def is_worth_a_digest(raft: Raft, findings: Findings) -> bool:
 
 
 def confirm(
-    raft: Raft, findings: Findings, own: Report, witnesses: Collection[str], may_wait: bool
+    raft: Raft, findings: Findings, own: Report, verified_replicas: Collection[str], may_wait: bool
 ) -> Confirmation | None:
     """
     Compare this server's digest with the reports in its log. Return None to wait for more of them.
 
-    :param witnesses: the servers that are up, and have a confirmed state.
+    :param verified_replicas: the servers that are up, and have a confirmed state.
     """
     later = [entry for _, entry in unapplied(raft)]
     reports = [*findings.current.reports.values(), *(each for each in later if isinstance(each, Report))]
@@ -93,17 +94,17 @@ def confirm(
             return Confirmation(own.index, Result.INCOMPARABLE)
         if not own.exact or own.exact in exact:
             return Confirmation(own.index, Result.EQUAL, is_equal=True)
-    awaited = {*witnesses} & {*findings.current.check.members} - {each.server_id for each in reports}
+    awaited = {*verified_replicas} & {*findings.current.check.members} - {each.server_id for each in reports}
     if awaited and may_wait and not any(isinstance(each, Check) for each in later):
         return None
     if is_equal:
-        return Confirmation(own.index, Result.INCOMPARABLE if exact else Result.NO_WITNESS, is_equal=True)
+        return Confirmation(own.index, Result.INCOMPARABLE if exact else Result.NO_REFERENCE, is_equal=True)
     if comparable:
         return Confirmation(own.index, Result.DIFFERS, differing_parts(own, comparable))
     if any(not each.problem for each in reports):
         return Confirmation(own.index, Result.FAILED if own.problem not in ("", NO_DIGEST) else Result.INCOMPARABLE)
-    has_failed = any(each.server_id in witnesses and not each.asks_again for each in reports)
-    return Confirmation(own.index, Result.FAILED if has_failed else Result.NO_WITNESS)
+    has_failed = any(each.server_id in verified_replicas and not each.asks_again for each in reports)
+    return Confirmation(own.index, Result.FAILED if has_failed else Result.NO_REFERENCE)
 
 
 def awaits_other_code(raft: Raft, code: Code, changed_index: int) -> bool:
@@ -120,7 +121,11 @@ def last_own_digest(raft: Raft, first_index: int, last_index: int) -> Report | N
 
 
 def last_digest(raft: Raft, first_index: int, last_index: int, findings: Findings | None) -> Report | None:
-    """Like `last_own_digest`, for any server that isn't quarantined. If they differ, the most common digest counts."""
+    """
+    Return the newest digest in the log for a check between these entries, to verify a replay; None if there is none.
+
+    Quarantined servers don't count. If the others differ, the most common digest is returned.
+    """
     reports = _digests(raft, first_index, last_index)
     reports = [each for each in reports if not (findings and findings.is_quarantined(each.server_id))]
     index = max((each.index for each in reports), default=0)

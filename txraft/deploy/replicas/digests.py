@@ -37,7 +37,9 @@ _MAX_NAME_CHARACTERS = 80
 
 
 class Digest(msgspec.Struct, frozen=True):
-    """A hash of each part of the state by name, and the processor time for that. `Report` explains the rest."""
+    """
+    A hash of each part of the state by name, and the processor time for computing them. `Report` explains the fields.
+    """
 
     parts: dict[str, bytes]
     cost_ms: int
@@ -75,7 +77,7 @@ class Digester:
         """
         if self._forker is None or (self._cost_ms <= INLINE_MS and new_bytes <= INLINE_BYTES):
             try:
-                return succeed(self._note(self._compute(self._limit(), is_exact)))
+                return succeed(self._record_cost(self._compute(self._limit(), is_exact)))
             except _TooLarge:
                 pass
             except Exception as error:
@@ -92,10 +94,10 @@ class Digester:
         return self._compute(_every(INLINE_VALUES, alive), is_exact)
 
     def _from_child(self, data: bytes | None, fork_ms: int) -> Digest:
-        digest = self._note(msgspec.msgpack.decode(data or b"", type=Digest))
+        digest = self._record_cost(msgspec.msgpack.decode(data or b"", type=Digest))
         return Digest(digest.parts, digest.cost_ms + fork_ms, digest.is_partial, digest.exact)
 
-    def _note(self, digest: Digest) -> Digest:
+    def _record_cost(self, digest: Digest) -> Digest:
         self._cost_ms = digest.cost_ms
         return digest
 

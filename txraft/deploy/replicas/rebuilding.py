@@ -157,8 +157,8 @@ class _Sending:
     transfer: ISnapshotTransfer | None = None
     offset: int = 0
 
-    def note_progress(self) -> None:
-        """Tell the core if the receiver has got more, so that it goes on keeping the log."""
+    def report_progress(self) -> None:
+        """Tell the core that the transfer has advanced, so that it keeps the entries which the receiver needs next."""
         held = self.leader.snapshots
         if self.transfer is not None and self.transfer.offset != self.offset and self.server_id in held.transfers:
             self.offset = self.transfer.offset
@@ -186,7 +186,7 @@ class RebuildSender:
         for server_id in sorted(self._sending.keys() - wanted.keys()):
             self._end(None, self._sending[server_id])
         for sending in self._sending.values():
-            sending.note_progress()
+            sending.report_progress()
         for server_id, index in sorted(wanted.items()):
             if leader and server_id not in self._sending and self._clock.seconds() >= self._next_at.get(server_id, 0):
                 self._begin(leader, server_id, index)

@@ -179,7 +179,7 @@ class _Strings:
         self._checksums: dict[tuple[int, bytes], set[int]] = {}
         self.work = 0
 
-    def note(self, text: bytes) -> int:
+    def charge(self, text: bytes) -> int:
         """Return the cost of giving Lua a string of at least 32 bytes."""
         length = len(text)
         step = (length >> 5) + 1
@@ -238,7 +238,7 @@ class _Host:
         return (rewritten.source,)
 
     def note(self, text: bytes) -> tuple[()]:
-        self.budget.spend(self.strings.note(text))
+        self.budget.spend(self.strings.charge(text))
         return ()
 
     def sha1hex(self, text: bytes) -> tuple[bytes]:
@@ -280,7 +280,7 @@ class _Host:
             self.budget.reached = MEMORY_LIMIT
         self.budget.spend(_TOKEN_WORK * len(tokens))
         for text in long:
-            self.budget.spend(self.strings.note(text))
+            self.budget.spend(self.strings.charge(text))
         return length
 
     def take_piece(self, *tokens: object) -> tuple[()]:

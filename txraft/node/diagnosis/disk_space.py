@@ -34,7 +34,7 @@ class DiskRoom:
         """Whether to flush now, only to check for free space and to retry a refused write."""
         return raft.is_disk_full and self._clock.seconds() >= self._retry_at
 
-    def note(self, raft: Raft) -> None:
+    def update(self, raft: Raft) -> None:
         """While the disk is full, check for free space now and then. Tell the core when there is some."""
         problem: str = self._store.full
         if raft.is_disk_full and not problem:

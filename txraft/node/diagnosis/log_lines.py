@@ -21,7 +21,7 @@ class LogLines:
         self._roles: set[str] = set()
         self._late: dict[str, str] = {}
 
-    def note(self, raft: Raft) -> None:
+    def update(self, raft: Raft) -> None:
         """Log a new membership, and a new role, term or leader."""
         index = raft.memberships.current_index
         if index != self._membership_index:

@@ -272,7 +272,7 @@ class Proposals:
         return gathered
 
     def appended(self, first_index: int, term: int) -> None:
-        """Note that the batch is in the log, from `first_index` on."""
+        """Record that the batch is in the log, from `first_index` on."""
         self._appended.append(_Appended(first_index, term, self._gathered, self._began, self.meters))
         self._gathered = deque()
 
@@ -310,7 +310,9 @@ class Proposals:
         return batches
 
     def forwarded(self, batch: Batch, first_index: int, term: int) -> None:
-        """Note that a leader has appended this batch, from `first_index` on. Earlier batches have no higher `term`."""
+        """
+        Record that a leader has appended this batch, from `first_index` on. Earlier batches have no higher `term`.
+        """
         self._appended.append(_Appended(first_index, term, batch.waiters, batch.began, self.meters, batch.deadline))
 
     def is_awaited(self, index: int) -> bool:
@@ -508,7 +510,7 @@ class Reads:
 
     def confirm(self, read_id: int, index: int) -> None:
         """
-        Note that a leader has confirmed the reads up to `read_id`. They are answered once `index` is applied.
+        Record that a leader has confirmed the reads up to `read_id`. They are answered once `index` is applied.
         """
         while self._asked and (first_id := next(iter(self._asked))) <= read_id:
             self.confirmed.append((index, self._asked.pop(first_id)))

@@ -163,7 +163,7 @@ class StaleReads:
             if self._waiting and self._clock.seconds() >= deadline:
                 self._clock.callLater(0, self._answer_slice)
                 break
-        self._server.note_queries(began)
+        self._server.after_queries(began)
 
     def _deliver(self, request: bytes, max_age_ms: int, waiter: Waiter) -> None:
         raft = self._server.raft

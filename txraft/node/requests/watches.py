@@ -67,7 +67,7 @@ class _Slow:
     answer: object = None
     index: int = 0
 
-    def note(self, answer: object, index: int) -> None:
+    def update(self, answer: object, index: int) -> None:
         if index >= self.index:
             self.answer, self.index = answer, index
 
@@ -106,7 +106,7 @@ class Watches:
             return None
         return slow.index
 
-    def note_answer(self, request: bytes, answer: object) -> int | None:
+    def record_answer(self, request: bytes, answer: object) -> int | None:
         """Call this in the callback of the read with which a watch begins. Return the index for `wait`."""
         run = self._slow_queries.delivering
         if run is None:
@@ -114,7 +114,7 @@ class Watches:
         if request not in self._slow:
             self._slow[request] = _Slow()
             self._rest(request, run.seconds)
-        self._slow[request].note(answer, run.index)
+        self._slow[request].update(answer, run.index)
         return run.index
 
     def wait(self, request: bytes, is_news: Callable[[object], bool], index: int | None = None) -> Deferred[Any]:
@@ -144,13 +144,13 @@ class Watches:
         self.waiting[waiter] = watch
         if (raft := self._server.live) is not None and watch.index < raft.applied_index:
             self.waiting.move_to_end(waiter, last=False)
-            self.note(raft.applied_index)
+            self.update(raft.applied_index)
 
     def _forget(self, request: bytes, waiter: Deferred[Any]) -> None:
         if self.waiting.pop(waiter, None) is None and request in self._slow:
             self._slow[request].watches.pop(waiter, None)
 
-    def note(self, applied_index: int) -> None:
+    def update(self, applied_index: int) -> None:
         """The state machine has applied everything up to this index."""
         if self.waiting and self._evaluation is None and self._is_outdated(applied_index):
             delay_s = max(0.0, self._rest_until - self._clock.seconds())
@@ -170,7 +170,7 @@ class Watches:
             self._evaluate_first(raft.applied_index)
             now = self._clock.seconds()
         self._rest_until = now + REST * (now - began)
-        self.note(raft.applied_index)
+        self.update(raft.applied_index)
 
     def _evaluate_first(self, applied_index: int) -> None:
         waiter, watch = next(iter(self.waiting.items()))
@@ -205,7 +205,7 @@ class Watches:
             return
         run, answer = self._slow_queries.delivering, outcome.value if isinstance(outcome, Failure) else outcome
         index, seconds = (run.index, run.seconds) if run is not None else (first_index, 0.0)
-        slow.note(answer, index)
+        slow.update(answer, index)
         self._rest(request, seconds)
         for waiter, watch in [*slow.watches.items()]:
             # An earlier callback may have ended it.

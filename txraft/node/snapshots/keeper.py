@@ -259,7 +259,7 @@ class SnapshotKeeper:
         is_missing = newest_index < raft.log.base_index
         if raft.is_restored and self.taker.is_due(log_bytes, is_missing):
             self._take_in_time()
-        self.limit.note(raft, newest_index, self.taker.limit_bytes())
+        self.limit.update(raft, newest_index, self.taker.limit_bytes())
 
     def _take_in_time(self) -> None:
         # The log and the status say why an attempt failed.
@@ -459,7 +459,7 @@ class LogLimit:
         self.limit_bytes = 0
         self._lasting = LogGrowth()
 
-    def note(self, raft: Raft, newest_index: int, limit_bytes: int) -> None:
+    def update(self, raft: Raft, newest_index: int, limit_bytes: int) -> None:
         """
         Measure the log.
 

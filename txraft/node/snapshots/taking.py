@@ -262,7 +262,7 @@ class SnapshotTaker:
         assert self._forker is not None, "no way to fork"
         started = self._clock.seconds()
         done = self._forker.run(write)
-        self._note_stall(started)
+        self._record_stall(started)
         await done
         return await writer.adopt()
 
@@ -272,7 +272,7 @@ class SnapshotTaker:
         """
         log_bytes = self._log_bytes
         while made := list(self._slice(writes, SLICE_BYTES + max(0, self._log_bytes - log_bytes))):
-            self._note_stall(started)
+            self._record_stall(started)
             *earlier, last = [write(chunk) for write, chunk in made]
             for written in earlier:
                 written.addErrback(lambda _: None)  # If one fails, the last one fails, too.
@@ -288,7 +288,7 @@ class SnapshotTaker:
             if size >= max_bytes or self._clock.seconds() >= stop:
                 return
 
-    def _note_stall(self, started: float) -> None:
+    def _record_stall(self, started: float) -> None:
         self._stall_s = max(self._stall_s, self._clock.seconds() - started)
 
     # -- the end of an attempt

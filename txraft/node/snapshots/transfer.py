@@ -360,7 +360,9 @@ class SnapshotReceiver:
             self._install(snapshot, restore)
 
     def failed(self, failure: Failure) -> Failure:
-        """Note that our disk can't take a snapshot. The sender is told and soon tries again, so this is logged once."""
+        """
+        Record that our disk can't take a snapshot. The sender is told and soon tries again, so this is logged once.
+        """
         if failure.check(StorageError):
             why = failure.getErrorMessage()
             if not self.failure and not self._has_said:
@@ -375,7 +377,7 @@ class SnapshotReceiver:
         return self._clock.seconds() - self._said_at < SAID_AGAIN_S
 
     def closed(self, incoming: Incoming) -> None:
-        """Note that this transfer has ended."""
+        """Record that this transfer has ended."""
         if self._incoming is incoming:
             self._incoming = None
 

@@ -277,9 +277,9 @@ class Connection:
         try:
             cursor.execute(sql, parameters, can_cache=False)
         except apsw.ExecTraceAbort:
-            self._note_hooks("")
+            self._update_hooks("")
         except (apsw.SQLError, apsw.AuthError) as error:
-            self._note_hooks(str(error))
+            self._update_hooks(str(error))
             self.error_offset = max(0, getattr(error, "error_offset", 0))
             raise self._invalid(self._refusal or str(error)) from None
         except Exception as error:
@@ -289,7 +289,7 @@ class Connection:
             cursor.close(True)
         return found[0]
 
-    def _note_hooks(self, error: str) -> None:
+    def _update_hooks(self, error: str) -> None:
         if self.revision < 3 and self._machine is not None:
             self.hooked = hooks.needed(self._called - _REPLACED, error)
 

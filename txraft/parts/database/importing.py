@@ -129,7 +129,7 @@ class Import:
             with contextlib.closing(self._source.execute(copy.select)) as rows:
                 for count, row in enumerate(rows, 1):
                     for column, value in zip(copy.columns, row[-len(copy.columns) :], strict=False):
-                        column.note(value)
+                        column.check(value)
                     try:
                         if count == 1:
                             self._target.check(copy.insert, row[copy.skipped :])

@@ -51,7 +51,7 @@ class Column:
         if self._is_text:
             self._judges[float] = lambda value: "" if float(f"{value:.15g}") == value else _SHORTENED
 
-    def note(self, value: object) -> None:
+    def check(self, value: object) -> None:
         """Look at a value as the file has it."""
         judge = self._judges.get(type(value))
         if judge is not None and (problem := judge(value)):

@@ -158,7 +158,7 @@ class Store:
             connection = self._connection = Connection(pages, self._part)
             schema.guard_rowids(connection)
             self._has_deferred_keys = schema.has_deferred_keys(connection)
-            self._note_size(connection)
+            self._update_size(connection)
         self._shared_rows = 0 if isinstance(pages.file, MemoryFile) else SHARED_ROWS
         connection.is_late = self._is_late
 
@@ -345,7 +345,7 @@ class Store:
                 )
         return used
 
-    def _note_size(self, connection: Connection) -> None:
+    def _update_size(self, connection: Connection) -> None:
         self._used_pages = self._count_used(connection)
         is_on_disk = not isinstance(connection.pages.file, MemoryFile)
         self._safe_pages = self.max_bytes // PAGE_BYTES - _UNWRITTEN_PAGES if is_on_disk else 0
@@ -366,7 +366,7 @@ class Store:
             self.install(self.detach())
         if self._connection is not None:
             with self._guarded():
-                self._note_size(self.connection)
+                self._update_size(self.connection)
 
     def sizes(self) -> dict[str, float]:
         """Return the bytes that count for the limit, that limit, and outside of a command the size of the file."""

@@ -65,7 +65,7 @@ class Forgetting:
         leader = raft.role if isinstance(raft.role, Leader) else None
         self._check_bound(raft, leader, newest_index)
         if leader is not None:
-            self._note_transfers(raft, leader, newest_index)
+            self._track_transfers(raft, leader, newest_index)
             if raft.log.base_index > self._base_index:
                 self._check_kept(raft, leader, newest_index)
         self._base_index = raft.log.base_index
@@ -90,7 +90,7 @@ class Forgetting:
             facts = raft.server_id, log.first_index, stop_index
             broken("log entries were kept although a snapshot contains them", *facts)
 
-    def _note_transfers(self, raft: Raft, leader: Leader, newest_index: int) -> None:
+    def _track_transfers(self, raft: Raft, leader: Leader, newest_index: int) -> None:
         transport = self._server.transport
         for transfer in transport.transfers if transport is not None else ():
             progress = leader.progress.get(transfer.receiver_id)

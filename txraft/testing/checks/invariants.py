@@ -400,7 +400,7 @@ class ClusterInvariants:
         seen.raft, seen.state, self._has_lost = None, (), True
         seen.lost_in_term = max(other.term for other in self._seen.values())
 
-    def note_wipe(self, server_id: str) -> None:
+    def record_wipe(self, server_id: str) -> None:
         """Note that a server has lost its whole disk. It comes back as a new server that has promised nothing."""
         old, new = self._seen[server_id], _Seen()
         new.wiped = [*old.wiped, (old.raft, old.votes)] if old.raft is not None else old.wiped

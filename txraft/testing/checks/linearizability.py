@@ -265,7 +265,7 @@ class _Search:
             yield entry
             entry = entry.following
         assert entry is not None, "a call without its return"
-        self._note_blocked(entry)
+        self._record_blocked(entry)
         opened = self._open.following
         while opened is not None and opened.position < entry.position:
             yield opened
@@ -318,7 +318,7 @@ class _Search:
             self._open_done ^= frame.entry.bit
         return frame.candidates
 
-    def _note_blocked(self, first_return: _Entry) -> None:
+    def _record_blocked(self, first_return: _Entry) -> None:
         """Remember the latest return that the search couldn't pass, and the longest order before it."""
         if self._blocked is not None:
             if first_return.position < self._blocked.position:

@@ -63,7 +63,7 @@ class Histories:
         self._before: dict[bytes, bytes] = {}
         """The digest before each command, by its index, time and content."""
 
-    def note_step(self, server_id: str, step: bytes, is_command: bool, before: bytes, after: bytes) -> None:
+    def check_step(self, server_id: str, step: bytes, is_command: bool, before: bytes, after: bytes) -> None:
         """:raises InvariantBroken: another server has applied this command after other steps."""
         self._parents[after] = before
         # Two leaders may tell the same time at the same index. They never append the same command then.
@@ -71,7 +71,7 @@ class Histories:
         if is_other and self.is_forked and self.has_checksums:
             broken("two histories passed for one", server_id, step)
 
-    def note_restore(self, server_id: str, before: bytes, after: bytes) -> None:
+    def check_restore(self, server_id: str, before: bytes, after: bytes) -> None:
         """:raises InvariantBroken: a snapshot replaces steps that it doesn't have."""
         is_kept = not self.is_forked or self.are_one(before, after)
         require(is_kept, "a snapshot of another history replaced committed entries", server_id)
@@ -124,12 +124,12 @@ class Record:
         """The highest index that any state machine has applied, or 0."""
         return max(self._steps, default=START)[0]
 
-    def note(self, position: Position, time_ms: int, what: bytes | int, digest: bytes) -> bool:
+    def check_step(self, position: Position, time_ms: int, what: bytes | int, digest: bytes) -> bool:
         """Record a step. Return False if another server took different steps up to this position."""
         self._steps.setdefault(position, (time_ms, what))
         return self.digests.setdefault(position, digest) == digest
 
-    def note_state(self, position: Position, chunks: Sequence[bytes]) -> bool:
+    def check_state(self, position: Position, chunks: Sequence[bytes]) -> bool:
         """Record a state. Return False if another server had a different state at this position."""
         digest = digest_of(chunks)
         return self._states.setdefault(position, digest) == digest
@@ -154,7 +154,7 @@ class Record:
         is_same = self.tables.setdefault(index, digest) == digest
         self.require(is_same, "two session tables differ at the same index", server_id, index)
 
-    def note_snapshot(self, meta: SnapshotMeta) -> bool:
+    def check_snapshot(self, meta: SnapshotMeta) -> bool:
         """
         Record a snapshot. Return False if another server has a different one at this index.
 
@@ -250,19 +250,19 @@ class Witness:
 
     def apply(self, first_index: int, commands: Sequence[bytes], time_ms: int) -> Sequence[object]:
         for index, command in enumerate(commands, first_index):
-            self._note((index, 1), time_ms, command)
+            self._record_step((index, 1), time_ms, command)
         self._server.be_busy(self._server.apply_seconds)
         with self._record.judging():
             results: Sequence[object] = self._machine.apply(first_index, commands, time_ms)
         return results
 
-    def _note(self, position: Position, time_ms: int, what: bytes | int) -> None:
+    def _record_step(self, position: Position, time_ms: int, what: bytes | int) -> None:
         text = what if isinstance(what, bytes) else b"%d" % what
         step = b"%d %d %d %d " % (*position, time_ms, len(text)) + text
         before, self.history = self.history, hashlib.blake2b(self.history + step, digest_size=16).digest()
         with self._record.judging():
-            self._record.histories.note_step(self._server_id, step, isinstance(what, bytes), before, self.history)
-        is_same = self._record.note(position, time_ms, what, self.history)
+            self._record.histories.check_step(self._server_id, step, isinstance(what, bytes), before, self.history)
+        is_same = self._record.check_step(position, time_ms, what, self.history)
         self._record.require(position > self.position, "applied twice", self._server_id, position, self.position)
         self._record.require(is_same, "State Machine Safety", self._server_id, position, what)
         self.position = position
@@ -272,7 +272,7 @@ class Witness:
         return self._machine.next_timer_ms if self._is_timed else None
 
     def advance(self, index: int, time_ms: int, elapsed_ms: int) -> None:
-        self._note((index, 0), time_ms, elapsed_ms)
+        self._record_step((index, 0), time_ms, elapsed_ms)
         if self._is_timed:
             with self._record.judging():
                 self._machine.advance(index, time_ms, elapsed_ms)
@@ -331,7 +331,7 @@ class Witness:
                     self._record.skews.pop(self._server_id, None)
             is_newer = position >= self.position or is_rebuilt
             require(is_newer, "restored from an older snapshot", self._server_id, position, self.position)
-            self._record.histories.note_restore(self._server_id, self.history, digest)
+            self._record.histories.check_restore(self._server_id, self.history, digest)
             self.position, self.history = position, digest
             is_same = self._record.digests.get(position, b"") == digest
             self._record.require(is_same, "State Machine Safety: a snapshot", self._server_id, position)
@@ -339,7 +339,7 @@ class Witness:
             self._check_state(self._machine.snapshot())
 
     def _check_state(self, chunks: Sequence[bytes]) -> None:
-        is_same = self._record.note_state(self.position, chunks)
+        is_same = self._record.check_state(self.position, chunks)
         what = "a snapshot and the log after it differ from the whole log"
         self._record.require(is_same, what, self._server_id, self.position)
 

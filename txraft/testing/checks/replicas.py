@@ -203,7 +203,7 @@ class Chronicle:
         self._stride = 1
         self._is_due: dict[int, bool] = {}
 
-    def note_result(self, replica: str, position: Position, what: bytes | int, time_ms: int, result: str) -> None:
+    def check_result(self, replica: str, position: Position, what: bytes | int, time_ms: int, result: str) -> None:
         """:raises StateDiverged: another replica returned a different result."""
         entry = self.entries.setdefault(position, Entry(what, time_ms, result, replica))
         if entry.result != result:
@@ -213,7 +213,7 @@ class Chronicle:
         """Return whether snapshots are compared at this index. This is the same for all replicas."""
         return self._is_due.setdefault(index, index % self._stride == 0)
 
-    def note_snapshot(self, replica: str, position: Position, chunks: Chunks) -> None:
+    def check_snapshot(self, replica: str, position: Position, chunks: Chunks) -> None:
         """:raises StateDiverged: another replica has a different snapshot."""
         entry = self.entries[position]
         if entry.chunks is None:
@@ -336,7 +336,7 @@ class Replica:
                 found = f"{cut(show(results))} for {len(commands)} commands"
                 raise MachineBroken(f"apply() must return one result for each command; it returned {found}, {done()}")
             for at, (command, result) in enumerate(zip(commands, results, strict=True), first_index):
-                self._chronicle.note_result(self._name, (at, 1), command, time_ms, show(result))
+                self._chronicle.check_result(self._name, (at, 1), command, time_ms, show(result))
         return [Answered(at, result) for at, result in enumerate(results, first_index)]
 
     @property
@@ -354,7 +354,7 @@ class Replica:
         with self._step(done):
             with self._blame("advance() raised", done):
                 self.machine.advance(index, time_ms, elapsed_ms)
-            self._chronicle.note_result(self._name, self.position, elapsed_ms, time_ms, "")
+            self._chronicle.check_result(self._name, self.position, elapsed_ms, time_ms, "")
 
     @contextlib.contextmanager
     def _step(self, done: Callable[[], str]) -> Iterator[None]:
@@ -364,7 +364,7 @@ class Replica:
             if self._chronicle.wants_snapshot(self.position[0]):
                 with self._blame("snapshot() raised", done):
                     chunks = take_snapshot(self.machine)
-                self._chronicle.note_snapshot(self._name, self.position, chunks)
+                self._chronicle.check_snapshot(self._name, self.position, chunks)
             with self._blame("check() raised", done):
                 self._check(self.machine)
 

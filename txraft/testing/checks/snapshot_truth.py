@@ -134,7 +134,7 @@ class TrueSnapshots(proxyForInterface(ISnapshotStore, "_store")):  # type: ignor
         meta = snapshot.meta
         if meta not in self._received and self._record.applied_index > meta.last_index:
             self._record.rows.add("S08")
-        self._require(self._record.note_snapshot(meta), "two snapshots differ at the same index", meta)
+        self._require(self._record.check_snapshot(meta), "two snapshots differ at the same index", meta)
         self._require(
             self._record.is_image(meta.last_index, chunks), "a snapshot differs from a replay of the log", meta
         )
@@ -207,7 +207,7 @@ class TrueSnapshots(proxyForInterface(ISnapshotStore, "_store")):  # type: ignor
         self._removals += 1
         return done.addBoth(ended)
 
-    def note_added(self, partial: TruePartial, offer: Snapshot, stop: int) -> None:
+    def record_added(self, partial: TruePartial, offer: Snapshot, stop: int) -> None:
         """Note that data up to `stop` is added to a snapshot. No other one may have replaced that."""
         is_newest = partial is self._receiving and partial.is_open
         self._require(is_newest, "data was added to a snapshot that another one had replaced", offer.meta)
@@ -225,7 +225,7 @@ class TruePartial(proxyForInterface(IPartialSnapshot, "_partial")):  # type: ign
         self.is_open = True
 
     def append(self, offset: int, data: bytes) -> Deferred[int]:
-        self._snapshots.note_added(self, self._offer, offset + len(data))
+        self._snapshots.record_added(self, self._offer, offset + len(data))
         appended: Deferred[int] = self._partial.append(offset, data)
         return appended
 

@@ -53,14 +53,14 @@ class TrueStore(proxyForInterface(ILogStore, "_store")):  # type: ignore[misc]
         self.snapshots.opening()
         recovered: Recovered = self._store.open()
         if recovered.snapshot is not None:
-            self._note_membership(recovered.snapshot.meta)
+            self._record_membership(recovered.snapshot.meta)
         self._replay(recovered.runs)
         self.snapshots.opened(recovered.snapshot)
         self._segments.opened(self.snapshots.kept())
         self._released_index = recovered.base_index
         return recovered
 
-    def _note_membership(self, meta: SnapshotMeta) -> None:
+    def _record_membership(self, meta: SnapshotMeta) -> None:
         self._configurations[meta.membership_index] = meta.membership
 
     def write(self, hard_state: HardState | None, runs: Sequence[EntryRun], commit_index: int = 0) -> Deferred[None]:
@@ -87,7 +87,7 @@ class TrueStore(proxyForInterface(ILogStore, "_store")):  # type: ignore[misc]
     def reset(self, meta: SnapshotMeta) -> Deferred[None]:
         self.terms.clear()
         self._configurations.clear()
-        self._note_membership(meta)
+        self._record_membership(meta)
         self._released_index = meta.last_index
         return self._store.reset(meta)
 

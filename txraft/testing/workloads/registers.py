@@ -216,7 +216,7 @@ class RegisterClients:
         expected = self._seen.get(key, b"")
         return b"cas %b %b %b" % (key, expected, value), value, self._recorder.call(key, "cas", (expected, value))
 
-    def note_answer(self, answer: tuple[Any, int], value: bytes | None, seen_before: int) -> None:
+    def record_answer(self, answer: tuple[Any, int], value: bytes | None, seen_before: int) -> None:
         """
         Record an answer, and check which state it came from.
 
@@ -237,7 +237,7 @@ class RegisterClients:
 
         def answered(answer: tuple[Any, int]) -> bool:
             result, _ = answer
-            self.note_answer(answer, value, seen_before)
+            self.record_answer(answer, value, seen_before)
             if isinstance(result, bytes):
                 self._seen[key] = result
             call.returned(result)

@@ -155,7 +155,7 @@ class _Client:
         command.answer = answer
         if command.session_id == self._session_id:
             self._settled.append(command)
-        self._clients.note_answer(answer, command.value, command.seen_before)
+        self._clients.record_answer(answer, command.value, command.seen_before)
         command.call.returned(answer[0])
         return True
 

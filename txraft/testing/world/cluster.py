@@ -402,7 +402,7 @@ class Cluster:
         server = self.servers[server_id]
         assert server.node is None, f"{server_id} runs"
         server.disk = FakeDisk(self._split_rng())
-        self._invariants.note_wipe(server_id)
+        self._invariants.record_wipe(server_id)
 
     def stop(self, seconds: float = 30.0) -> None:
         """

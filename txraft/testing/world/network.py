@@ -377,7 +377,7 @@ class SimulatedTransport:
             answer = _payload(self._registry.refuse(hello, refusal))
             other._registry.learn_refusal(decode_hello(answer))
             other._refusals[self] = refusal
-            self._registry.note_claim(hello)
+            self._registry.report_claim(hello)
         return refusal is None
 
     @property
