@@ -204,7 +204,7 @@ def test_a_late_note_about_an_abandoned_attempt_counts_for_no_other_one():
         switching.offer, True, True, switching.pending_index - 1, problem="KeyError: 'bob'"
     )
     leader.migrations.receive(sender, migrations.PREFIX + msgspec.msgpack.encode(late))
-    leader.migrations.tick(leader.raft)
+    leader.migrations.tick(leader.raft, leader.migrations.switching)
     world.wait(lambda: world.versions() == {2} or switching.problem, 10)
     assert not switching.problem
 

@@ -23,6 +23,7 @@ from txraft.admin.cli.certs import write_certificates
 from txraft.admin.cli.connection import http_maker
 from txraft.config.reading import load_config
 from txraft.errors import ConfigError
+from txraft.net.accepting import AcceptedLink
 from txraft.net.certificates import Pair, make_server_certificate
 from txraft.net.connections import Link, impostor_refusal
 from txraft.net.tcp import tune
@@ -172,6 +173,15 @@ class ConnectionTests(TestCase):
         await DeferredList([client.lost, server.lost])
         client.transport.write(b"much too late")
         self.assertEqual(b"".join(received), b"".join(pieces))
+
+    async def test_a_link_hears_of_a_record_that_is_still_incomplete(self) -> None:
+        server, client = await self.connect()
+        heard = []
+        setattr(server, AcceptedLink.on_bytes.__name__, lambda: heard.append(True))
+        server.transport.dataReceived(b"\x17\x03\x03\x40\x00" + bytes(4000))
+        client.transport.abortConnection()
+        await DeferredList([client.lost, server.lost])
+        self.assertEqual(heard, [True])
 
     @pytest.mark.skipif(shutil.which("openssl") is None, reason="openssl is not installed")
     async def test_a_client_that_asks_for_small_records_gets_all_data(self) -> None:
