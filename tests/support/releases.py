@@ -13,7 +13,14 @@ import pytest
 from tests.support.processes import DEADLINE_S, ROOT, TWISTD, connected
 from txraft.typed.calls import wire
 
-RELEASES = {"0.1": "acbcfc3", "0.2": "b55ec4d", "0.3": "b97c73f9", "0.4": "8abd7ae4", "0.5": "2aad8254"}
+RELEASES = {
+    "0.1": "acbcfc3",
+    "0.2": "b55ec4d",
+    "0.3": "b97c73f9",
+    "0.4": "8abd7ae4",
+    "0.5": "2aad8254",
+    "0.6": "cad3048b",
+}
 
 
 def check_out(release: str, directory: pathlib.Path) -> pathlib.Path:
