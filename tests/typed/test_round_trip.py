@@ -194,6 +194,52 @@ def test_the_caller_is_warned_of_an_attribute_that_may_not_match_the_fields_of_a
         assert client(Labelled, Labelled(100)).get().cents == 105
 
 
+@dataclass
+class Basket:
+    items: list[float]
+    total: float = 0
+    views: int = 0
+
+    def __post_init__(self):
+        self.total = sum(self.items)
+        self.views = 0
+        assert self.views <= len(self.items)
+
+
+class LoopBasket(Basket):
+    def __post_init__(self):
+        self.total = 0
+        for each in self.items:
+            self.total += each
+
+
+class HelperBasket(Basket):
+    def __post_init__(self):
+        found = self._sum()
+        object.__setattr__(self, "total", found)
+
+    def _sum(self):
+        return sum(self.items)
+
+
+class StructBasket(msgspec.Struct):
+    items: list[float]
+    total: float = 0
+    views: int = 0
+    __post_init__ = Basket.__post_init__
+
+
+@pytest.mark.parametrize("kind", [Basket, LoopBasket, HelperBasket, StructBasket])
+def test_the_caller_is_warned_only_of_a_computed_field_that_is_out_of_date(kind):
+    basket = kind([])
+    shop = client(kind, basket)
+    basket.items += [0.1, 0.2]
+    with pytest.warns(RuntimeWarning, match=f"{kind.__name__}.total keeps the server's value"):
+        assert shop.get().total == 0
+    basket.total, basket.views = 0.3, 1
+    assert shop.get() == basket
+
+
 def test_private_fields_that_no_annotation_covers_get_a_warning():
     shop, why = client(Any, value := {"a": [Booked(1, "ann")]}), "Booked arrives as a dict, without _guest"
     shop.put(Seat(1))
