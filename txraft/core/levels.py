@@ -20,6 +20,7 @@ class Level(IntEnum):
     V0_4 = 4
     V0_5 = 5
     V0_6 = 6
+    V0_7 = 7
 
     @property
     def release(self) -> str:

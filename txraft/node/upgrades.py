@@ -12,7 +12,7 @@ from __future__ import annotations
 from typing import Any
 
 from txraft.core.leader import Leader
-from txraft.core.levels import CURRENT, Level
+from txraft.core.levels import Level
 from txraft.core.log import EntryKind
 from txraft.core.machine_id import machine_name, machine_version
 from txraft.core.raft import Raft
@@ -137,7 +137,7 @@ class Upgrades:
 
     def append_versions(self, leader: Leader) -> None:
         """Activate the versions of this server's class, although some members may lack them. Those then stop."""
-        self._append(leader, self._extras.versions_entry(self.all_know(CURRENT)), with_version=True)
+        self._append(leader, self._extras.versions_entry(self.all_know(Level.V0_6)), with_version=True)
 
     def _append(self, leader: Leader, upgrade: bytes, with_version: bool) -> None:
         # Skip the reservation, which could fail. The upgrade must come before the commands that have reserved space.

@@ -107,6 +107,7 @@ class Activate(Struct, frozen=True, tag="activate"):
     :ivar further: it is set once all members run release 0.6, like `builds`. A value may be `UNCOUNTED`.
     :ivar keeps_writes: what the entries since `first_index` have written to new attributes stays there when `versions`
         become active. See `txraft.typed.versions.additions`.
+    :ivar level: the feature level that all members have. It is set from release 0.7 on, and only with `further`.
     """
 
     fingerprint: str
@@ -117,6 +118,7 @@ class Activate(Struct, frozen=True, tag="activate"):
     further: dict[str, str] | UnsetType = UNSET
     builds: dict[str, str] | UnsetType = UNSET
     keeps_writes: bool | UnsetType = UNSET
+    level: int | UnsetType = UNSET
 
     def has_source(self, fingerprint: str, further: Mapping[str, str]) -> bool:
         """Return whether a server or a copy with this fingerprint and these further files has this code's source."""

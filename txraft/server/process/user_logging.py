@@ -1,8 +1,8 @@
 """
 Passes Python's `logging` to the log of `twistd`, wherever the program has set up no handler of its own.
 
-A handler on the root logger would turn a later `basicConfig` into a no-op. The level INFO on the root logger would
-change what the program's handlers get. So our handler is `logging.lastResort`, and only its loggers get INFO.
+Our handler is `logging.lastResort`, since one on the root logger would turn a later `basicConfig` into a no-op.
+`log_levels` adds the records of the level INFO.
 """
 
 from __future__ import annotations
@@ -10,11 +10,13 @@ from __future__ import annotations
 import atexit
 import functools
 import logging
+import os
 import sys
 from typing import Any
 
 from twisted.logger import Logger, LoggingFile, LogLevel, globalLogBeginner
 
+from txraft.server.process.log_levels import enable_extra_records
 from txraft.util.replay import replay
 from txraft.util.tracebacks import traceback_of
 
@@ -27,35 +29,24 @@ _LEVELS = {
     logging.INFO: LogLevel.info,
 }
 
-
-class _Default(int):
-    """The level of the root logger, until the program sets one."""
+_ADOPTED = "_TXRAFT_ADOPTED_LOGGING"
+"""This variable of the environment tells a server's child processes that it runs under `twistd`."""
 
 
 @functools.cache
 def adopt_logging() -> None:
     """Call this before the user's code is imported. It changes the whole process."""
-    effective_level, add_handler = logging.Logger.getEffectiveLevel, logging.Logger.addHandler
-
-    def getEffectiveLevel(self: logging.Logger) -> int:
-        level = effective_level(self)
-        return logging.INFO if type(level) is _Default and not self.hasHandlers() else int(level)
-
-    def addHandler(self: logging.Logger, hdlr: logging.Handler) -> None:
-        # `logging.info()` and its kin call `basicConfig` by themselves. That is no setup by the program.
-        caller = sys._getframe(1)
-        if caller.f_code.co_name == "basicConfig" and caller.f_back and caller.f_back.f_globals is vars(logging):
-            return
-        add_handler(self, hdlr)
-        # This clears the cached levels of all loggers.
-        self.setLevel(self.level)
-
-    logging.Logger.getEffectiveLevel = getEffectiveLevel  # type: ignore[method-assign]
-    logging.Logger.addHandler = addHandler  # type: ignore[method-assign]
+    os.environ[_ADOPTED] = "1"
     logging.lastResort = _ToTwisted()
-    if logging.root.level == logging.WARNING:
-        logging.root.setLevel(_Default(logging.WARNING))
+    enable_extra_records()
     _keep_levels_of_streams()
+
+
+def inherit_logging() -> None:
+    """In a child that replays entries, make the same records as its server, since a record can fail a command."""
+    if _ADOPTED in os.environ:
+        logging.lastResort = logging.NullHandler()
+        enable_extra_records()
 
 
 def _keep_levels_of_streams() -> None:
