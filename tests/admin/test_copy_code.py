@@ -10,7 +10,10 @@ import pytest
 from tests.support.projects import Project, bank, in_asyncio, replay_all
 from tests.support.typed_log import Log
 from txraft.admin.cli.raftctl import main
+from txraft.errors import WrongVersion
 from txraft.typed.model.stores import fingerprinted
+from txraft.typed.state_machine import TypedStateMachine
+from txraft.typed.versions.migration import require_no_stripped_migration
 from txraft.user_code.dependencies import gather, source_of
 from txraft.user_code.fingerprint import code_of, fingerprint_of
 
@@ -159,9 +162,65 @@ def test_a_second_copy_does_not_need_the_first(project, capsys):
     before = code_of(project.load("bank:Bank", {"bank.py": source, "bank_v1.py": bank(), "bank_v2.py": ""}))
     project.write({"bank_v2.py": None})
     assert main(["copy-code", "bank:Bank"]) == 0
-    assert "the copy lacks Bank.from_old" in capsys.readouterr().out
+    assert "the copy runs Bank.from_old as long as bank_v1.Bank exists" in capsys.readouterr().out
     copy = project.load("bank_v2:Bank", {"bank_v1.py": None})
     assert (code_of(copy), copy().add(0)) == (before, 7)
+
+
+def converting(version, top, old, expression):
+    method = f"    @migration\n    def from_old(self, old: {old}) -> None:\n        self.total = {expression}\n"
+    return bank(top=top, version=version) + method
+
+
+def total_after_restore(machine, first):
+    log, replica = Log(first), TypedStateMachine(machine)
+    log.call(first.add, 1)
+    replica.restore([*log.replica.snapshot()])
+    replica.switching.run_all()
+    return replica.machine.total
+
+
+@pytest.mark.parametrize(
+    ("top", "old"),
+    [
+        ("import math; import shop.first", "shop.first.Bank"),
+        ("from .first import Bank as Old", "Old"),
+        ("from shop import first", "'first.Bank'"),
+    ],
+)
+def test_a_second_copy_migrates_while_the_first_exists_and_then_refuses_its_data(project, top, old):
+    first = project.load("shop.first:Bank", {"shop/__init__.py": "", "shop/first.py": bank()})
+    second = project.load("shop.bank:Bank", {"shop/bank.py": converting(2, top, old, "100 * old.total")})
+    assert main(["copy-code", "shop.bank:Bank", "shop.second"]) == 0
+    project.write({"shop/bank.py": converting(3, "from shop import second", "second.Bank", "old.total + 5")})
+    assert total_after_restore(project.load("shop.bank:Bank"), first) == 105
+    # git leaves a directory behind if it has a `__pycache__`, and Python imports that as an empty package.
+    for files in ({"shop/first.py": None}, {"shop/first/__pycache__/x": ""}):
+        third = project.load("shop.bank:Bank", files)
+        assert total_after_restore(third, sys.modules["shop.second"].Bank) == 6
+        assert code_of(sys.modules["shop.second"].Bank) == code_of(second)
+        with pytest.raises(WrongVersion, match="Put the copy of version 1 back"):
+            total_after_restore(third, first)
+
+
+def test_a_copy_from_which_release_0_6_has_removed_the_migration_refuses_older_data(project):
+    source = bank(version=2) + '    "A migration was here."\nclass Later(Bank):\n    version = 3'
+    later = project.load("bank:Later", {"bank.py": source})
+    for machine in (later, later.__base__):
+        require_no_stripped_migration(machine, 2)
+        with pytest.raises(WrongVersion, match="copied without its migration"):
+            require_no_stripped_migration(machine, 1)
+
+
+def test_a_copy_inside_of_a_package_can_also_be_imported_from_beside_it(project):
+    files = {"pyproject.toml": "[tool.ruff]", "shop/__init__.py": "from shop.bank import Bank", "shop/bank.py": bank()}
+    project.load("shop.bank:Bank", files)
+    assert main(["copy-code", "shop.bank:Bank"]) == 0
+    top = "import shop_v1\nfrom shop_v1.shop.bank import Bank as Old\nfrom shop import bank_v1"
+    project.write({"shop/bank.py": converting(2, top, "shop_v1.Bank", "old.total")})
+    for first_import in ("shop_v1:Bank", "shop.bank_v1:Bank", "shop.bank:Old"):
+        old, new = project.load(first_import), sys.modules["shop.bank"]
+        assert old is new.Old is new.shop_v1.Bank is new.shop_v1.shop.bank.Bank is new.bank_v1.Bank
 
 
 def test_the_copy_of_an_installed_wheel_lands_in_the_package_of_its_project(project, tmp_path, monkeypatch, capsys):

@@ -18,7 +18,7 @@ from txraft.storage.stopped import Paths, ReadOnlyFiles
 from txraft.typed.lint.new_fields import require_equal_defaults
 from txraft.typed.plugin import TypedPlugin
 from txraft.typed.replica.offline_checks import active_schemas
-from txraft.typed.versions.migration import lineage_of, skipped_migrations
+from txraft.typed.versions.migration import lineage_of, require_no_stripped_migration, skipped_migrations
 from txraft.typed.versions.schemas import Schema
 
 
@@ -26,13 +26,14 @@ def check_new_version(plan: Plan) -> list[str]:
     """
     Return a warning for each migration that won't run.
 
-    :raises ConfigError: the servers would give a new field different values.
+    :raises ConfigError: the servers would give a new field different values, or the data needs a missing migration.
     """
     config, plugin = plan.config, plan.plugin
     if not isinstance(plugin, TypedPlugin) or not (active := _outdated_schemas(plugin.machine, config)):
         return []
     running = lineage_of(plugin.machine).running(active, with_tables=False)
     try:
+        require_no_stripped_migration(running, active[""].version)
         require_equal_defaults(running, active)
     except WrongVersion as error:
         where = config.places.get("state_machine", config.file)

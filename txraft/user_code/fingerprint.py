@@ -39,6 +39,13 @@ Lets a copy in the package v1 say what `import a.b` has said: `import v1.a.b as 
 
 No plain statement does that. Both have the same fingerprint.
 """
+OPTIONAL = "_txraft_optional_migrations"
+"""
+Marks the block in which a vendored version imports what only its migrations need. The fingerprint ignores that block.
+
+It begins with `if _txraft_optional_migrations := {"Bank.from_version_1": 1}:`. The numbers are the versions that the
+methods read, so that such data can be refused after the old class has been deleted.
+"""
 
 _DIGITS = 12
 _NOT_BEHAVIOUR = {"ctx", "kind", "type_comment", "type_ignores", "str"}
@@ -360,7 +367,7 @@ class _Project:
             spec = module or self.find(package)
             if spec is not None and self.has(spec):
                 numbers.append(self._link(name if module else package, spec))
-                alias.asname, alias.name = _bound_by(alias), "" if module else alias.name
+                alias.asname, alias.name = bound_by(alias), "" if module else alias.name
                 if isinstance(node, ast.ImportFrom):
                     node.module, node.level = None, 0
         return numbers
@@ -479,7 +486,7 @@ def _distributions() -> typing.Mapping[str, list[str]]:
 
 def prune(tree: ast.Module) -> list[ast.stmt]:
     """Remove what the fingerprint ignores, and return the migrations among that."""
-    tree.body = [node for node in tree.body if not _is_main(node)]
+    tree.body = [node for node in tree.body if not (_is_main(node) or is_optional_block(node))]
     migrations = []
     for node in ast.walk(tree):
         if isinstance(node, ast.Import):
@@ -487,10 +494,10 @@ def prune(tree: ast.Module) -> list[ast.stmt]:
         if isinstance(node, _WITH_DOCSTRING):
             migrations += [each for each in node.body if _is_migration(each)]
             node.body = [each for each in node.body if not _is_migration(each) and not _is_text(each)]
-    unused = {"migration", *_names_in(migrations)} - _names_in([tree])
+    unused = {"migration", *names_in(migrations)} - names_in([tree])
     for node in tree.body:
         if isinstance(node, ast.Import | ast.ImportFrom):
-            node.names = [alias for alias in node.names if _bound_by(alias) not in unused]
+            node.names = [alias for alias in node.names if bound_by(alias) not in unused]
     tree.body = [node for node in tree.body if getattr(node, "names", True)]
     return migrations
 
@@ -509,6 +516,11 @@ def _is_main(node: ast.stmt) -> bool:
     return ast.unparse(node.test) == "__name__ == '__main__'"
 
 
+def is_optional_block(node: ast.stmt) -> bool:
+    """Return whether a statement is the block of optional imports that `raftctl copy-code` adds. See `OPTIONAL`."""
+    return isinstance(node, ast.If) and isinstance(node.test, ast.NamedExpr) and node.test.target.id == OPTIONAL
+
+
 def _is_migration(node: ast.stmt) -> bool:
     decorators = [getattr(each, "func", each) for each in getattr(node, "decorator_list", ())]
     return any(ast.unparse(each) in ("migration", "txraft.migration") for each in decorators)
@@ -518,7 +530,8 @@ def _is_text(node: ast.stmt) -> bool:
     return isinstance(node, ast.Expr) and isinstance(node.value, ast.Constant)
 
 
-def _names_in(trees: typing.Sequence[ast.AST]) -> set[str]:
+def names_in(trees: typing.Sequence[ast.AST]) -> set[str]:
+    """Return the names of the variables that these syntax trees use, also in quoted annotations."""
     nodes = [node for tree in trees for node in ast.walk(tree)]
     # An annotation may be in quotes.
     quoted = [getattr(getattr(node, "annotation", None), "value", None) for node in nodes]
@@ -526,7 +539,8 @@ def _names_in(trees: typing.Sequence[ast.AST]) -> set[str]:
     return names | {node.id for node in nodes if isinstance(node, ast.Name)}
 
 
-def _bound_by(alias: ast.alias) -> str:
+def bound_by(alias: ast.alias) -> str:
+    """Return the variable that an import defines: `a` for `import a.b`, and `c` for `import a.b as c`."""
     return alias.asname or alias.name.partition(".")[0]
 
 

@@ -25,9 +25,21 @@ from txraft.config.plugins import find_state_machine
 from txraft.errors import TxraftError
 from txraft.typed.model.stores import fingerprinted
 from txraft.typed.plugin import TypedPlugin
-from txraft.typed.versions.migration import lineage_of, version_of
+from txraft.typed.versions.migration import Migration, lineage_of, title_of, version_of
 from txraft.user_code.dependencies import Dependencies, Source, gather, hash_of
-from txraft.user_code.fingerprint import SUBMODULE, Code, Module, parse, prune, read_module, with_packages
+from txraft.user_code.fingerprint import (
+    OPTIONAL,
+    SUBMODULE,
+    Code,
+    Module,
+    bound_by,
+    is_optional_block,
+    names_in,
+    parse,
+    prune,
+    read_module,
+    with_packages,
+)
 from txraft.user_code.import_trace import MISSING, FileManifest
 from txraft.user_code.libraries import directory_of, locate
 from txraft.user_code.originals import ATTRIBUTE, HEAD, Content, File, original_of
@@ -42,6 +54,20 @@ package = name.rpartition(".")[0]
 print("\\n" + fingerprinted(operator.attrgetter(attribute)(importlib.import_module(name))).fingerprint)
 for other in others.split():
     importlib.import_module(other)
+"""
+_ALIAS = """\
+import sys
+
+# The package's `__init__.py` may import this module again, and must not find it half done.
+_alias = sys.modules.pop(__name__)
+import {name} as _copy
+from {name} import *
+from {name} import {attribute} as {attribute}
+
+sys.modules[__name__], __path__ = _alias, _copy.__path__
+for _name in [*sys.modules]:
+    if _name.startswith(_copy.__name__ + "."):
+        sys.modules[__name__ + _name.removeprefix(_copy.__name__)] = sys.modules[_name]
 """
 _OTHER_FINGERPRINT = "it would have another fingerprint"
 _PROJECT_FILES = ("pyproject.toml", "setup.py", "setup.cfg")
@@ -68,7 +94,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--keep-migrations",
         action="store_true",
-        help="also copy the class's own migrations. The copy then needs the earlier copies, and can read their backups",
+        help="let the copy's import fail if an earlier copy is missing. By default, it then only refuses that old data",
     )
 
 
@@ -91,7 +117,7 @@ def run(options: argparse.Namespace) -> int:
             attribute,
             code,
             gather([(machine, code)]),
-            options.keep_migrations,
+            None if options.keep_migrations else lineage_of(machine).migrations,
         )
         modules, obstacle = copy.make(modules)
     names = [*sorted(modules), *sorted(each.name for each in copy.further.files)]
@@ -104,9 +130,11 @@ def run(options: argparse.Namespace) -> int:
         )
     if not options.keep_migrations and (earlier := lineage_of(machine).migrations):
         print(
-            f"note: the copy lacks {earlier[0].name}. Deploy it when `raftctl why` says that no member needs the "
-            "earlier copy. To restore backups of that time with the new code, use --keep-migrations."
+            f"note: the copy runs {earlier[0].name} as long as {title_of(earlier[0].old)} exists. Without that class, "
+            f"it refuses data of version {version_of(earlier[0].old)}, such as an old backup."
         )
+    if not options.name and "." in name:
+        print(_write_alias(f"{home.partition('.')[0]}_v{version_of(machine)}", name, attribute, modules[home]))
     print(
         "\n".join(
             [
@@ -140,6 +168,21 @@ def _stem_for(home: Module) -> str:
     if package and _project_files(package, _in_project(package, pathlib.Path(home.path).parent)):
         return f"{package}.{home.name.rpartition('.')[2]}"
     return home.name.partition(".")[0]
+
+
+def _write_alias(alias: str, name: str, attribute: str, home: Module) -> str:
+    """
+    Write a module such as `shop_v1.py` that re-exports `shop.bank_v1`, so that both imports work. Return a message.
+
+    It is a single file, since setuptools refuses to build a project in which it finds a second top-level package.
+    """
+    try:
+        path = _directory_for(alias, home) / f"{alias}.py"
+        path.write_text(HEAD + _ALIAS.format(name=name, attribute=attribute.partition(".")[0]), "utf-8")
+    except (ValueError, OSError) as error:
+        why = error if isinstance(error, OSError) else "that name is taken"
+        return f"note: import the copy as {name}. {alias}.py wasn't written: {why}."
+    return f"note: {_shown(path)} lets `import {alias}` work, too. Delete it if you don't use that name."
 
 
 def _in_project(package: str, directory: pathlib.Path) -> pathlib.Path:
@@ -184,6 +227,7 @@ class _Copy:
     A copy that is about to be written into `directory`.
 
     :ivar home: the module that has the class, under the name `attribute`.
+    :ivar optional_migrations: the migrations whose old classes may be deleted later. None: all must stay.
     """
 
     name: str
@@ -192,7 +236,7 @@ class _Copy:
     attribute: str
     code: Code
     source: Source
-    keeps_migrations: bool
+    optional_migrations: Collection[Migration] | None
 
     @property
     def further(self) -> Dependencies:
@@ -260,8 +304,8 @@ class _Copy:
 
     def _files_of(self, modules: dict[str, Module]) -> dict[str, bytes]:
         """Return the copy's files, by their paths in `directory`. One module that reads nothing stays one file."""
-        if not self.keeps_migrations:
-            modules = {name: _without_migrations(each) for name, each in modules.items()}
+        if (optional := self.optional_migrations) is not None:
+            modules = {name: _with_optional_migrations(each, optional) for name, each in modules.items()}
         last, only, read = self.name.rpartition(".")[2], modules[self.home], [*self._read_files(modules)]
         texts = {each.relative_path: _Imports(each, self.name, modules).rewritten() for each in modules.values()}
         if texts == {f"{self.home}.py": only.data} and not read:
@@ -318,34 +362,54 @@ def _uncovered_packages(modules: Collection[str]) -> Iterator[Module]:
             yield read_module(spec)
 
 
-def _without_migrations(module: Module) -> Module:
-    """Remove the migrations, and the imports that only they use. The fingerprint ignores both."""
+def _with_optional_migrations(module: Module, migrations: Collection[Migration]) -> Module:
+    """
+    Rewrite a module so that it can still be imported after the old classes of its migrations have been deleted.
+
+    The imports that only migrations use move into `try` statements at the end. The fingerprint stays the same.
+    """
     try:
         tree = parse(module.data)
     except (SyntaxError, ValueError):
         return module
     imports = {node: [*node.names] for node in tree.body if isinstance(node, ast.Import | ast.ImportFrom)}
-    if not (methods := prune(tree)):
+    if any(map(is_optional_block, tree.body)):
         return module
-    edits: dict[Any, _Edit] = dict.fromkeys(methods, lambda node, text: '"A migration was here."')
+    methods = [each for each in prune(tree) if isinstance(each, ast.FunctionDef)]
+    hints = [each.annotation for method in methods for each in ast.walk(method.args) if isinstance(each, ast.arg)]
+    edits: dict[Any, _Edit] = {
+        hint: lambda node, text: repr(ast.unparse(node)) for hint in hints if hint and type(hint) is not ast.Constant
+    }
+    # Python evaluates these while it defines the class.
+    heads = [each for method in methods for each in (*method.decorator_list, *method.args.defaults, method.returns)]
+    needed = {"migration", *names_in([*filter(None, heads)])}
+    block = ""
     for node, names in imports.items():
-        if node.names != names and not any(hasattr(alias, "prefix_steps") for alias in node.names):
+        optional = [alias for alias in names if alias not in node.names and bound_by(alias) not in needed]
+        if optional and not any(alias.asname == SUBMODULE for alias in names):
+            for alias in optional:
+                node.names = [alias]
+                block += f"    try:\n        {ast.unparse(node)}\n    except ImportError:\n        pass\n"
+            node.names = [alias for alias in names if alias not in optional]
             # Unlike `pass`, this doesn't count for the fingerprint.
             edits[node] = lambda node, text: ast.unparse(node) if node.names else "..."
-    return attrs.evolve(module, data=_edited(module.data, edits))
+    if not block:
+        return module
+    own = [each for each in migrations if each.method.__module__ == module.name]
+    versions = {each.method.__qualname__: version_of(each.old) for each in own}
+    return attrs.evolve(module, data=_edited(module.data, edits, f"\n\nif {OPTIONAL} := {versions}:\n{block}"))
 
 
-def _edited(data: bytes, edits: Mapping[Any, _Edit]) -> bytes:
-    """Return source in which these statements are replaced, with their decorators. All other bytes stay."""
+def _edited(data: bytes, edits: Mapping[Any, _Edit], ending: str = "") -> bytes:
+    """Return source code with these syntax nodes replaced, and `ending` appended. All other bytes stay."""
     encoding, _ = tokenize.detect_encoding(io.BytesIO(data).readline)
     # Python counts columns in UTF-8.
     text = data.decode(encoding).encode()
     starts = [0, 0, *(found.end() for found in re.finditer(rb"\r\n|\r|\n", text))]
     for node in sorted(edits, key=lambda node: (node.lineno, node.col_offset), reverse=True):
-        line = min(each.lineno for each in (node, *getattr(node, "decorator_list", ())))
-        first, stop = starts[line] + node.col_offset, starts[node.end_lineno] + node.end_col_offset
+        first, stop = starts[node.lineno] + node.col_offset, starts[node.end_lineno] + node.end_col_offset
         text = text[:first] + edits[node](node, text[first:stop].decode()).encode() + text[stop:]
-    return text.decode().encode(encoding)
+    return (text.decode() + ending).encode(encoding)
 
 
 class _Imports:
@@ -354,6 +418,7 @@ class _Imports:
     def __init__(self, module: Module, prefix: str, copied: Collection[str]) -> None:
         self._module, self._prefix, self._copied = module, prefix, copied
         self._packages = {package for each in copied for package in with_packages(each)}
+        self._optional: set[ast.AST] = set()
 
     def rewritten(self) -> bytes:
         """Return the bytes of the copy. :raises ValueError: an import can't lead to the copy."""
@@ -362,6 +427,7 @@ class _Imports:
             tree = parse(data)
         except (SyntaxError, ValueError):
             return data
+        self._optional = {node for block in filter(is_optional_block, tree.body) for node in ast.walk(block)}
         edits = {node: self._import for node in ast.walk(tree) if isinstance(node, ast.Import)}
         return _edited(
             data, edits | {node: self._import_from for node in ast.walk(tree) if isinstance(node, ast.ImportFrom)}
@@ -406,7 +472,7 @@ class _Imports:
 
     def _require_apart(self, node: ast.stmt, bound: str) -> None:
         """Refuse an import that stays as it is, but through which the copy would reach today's modules."""
-        if bound in self._packages:
+        if bound in self._packages and node not in self._optional:
             raise ValueError(
                 f"{_shown(pathlib.Path(self._module.path))}:{node.lineno}: `{ast.unparse(node)}` would give the copy "
                 f"today's {bound}. Import a module of it with `from` or with `as`, and deploy that first"

@@ -8,6 +8,7 @@ one to the next.
 
 from __future__ import annotations
 
+import ast
 import contextlib
 import functools
 import inspect
@@ -26,9 +27,12 @@ from txraft.typed.model.stores import new_store
 from txraft.typed.values.generics import class_of
 from txraft.typed.values.types import describe, reads, show
 from txraft.typed.versions.schemas import Obstacles, Schema, require_all_compatible, schema_of
-from txraft.user_code.fingerprint import code_of
+from txraft.user_code.fingerprint import OPTIONAL, code_of, parse
 
 F = TypeVar("F", bound=Callable[..., None])
+
+_STRIPPED = "A migration was here."
+"""`raftctl copy-code` of release 0.6 has replaced each migration with this string."""
 
 
 @overload
@@ -122,6 +126,7 @@ class Lineage:
                     classes.append(each.old)
                     self._schemas[each.old] = _schemas_of(each.old)
         self._classes = sorted(classes, key=version_of)
+        self._orphans = {method: old for each in classes for method, old in _orphans_in(each).items()}
 
     def _require_single(self, each: Migration, classes: list[Any]) -> None:
         for other in classes:
@@ -151,6 +156,13 @@ class Lineage:
         """
         version = active[""].version
         machine = next((each for each in self._classes if version_of(each) >= version), self.newest)
+        for method, old in self._orphans.items():
+            if version <= old < version_of(machine):
+                raise WrongVersion(
+                    f"the data has version {version}, so it needs {method.__module__}.{method.__qualname__}, whose old "
+                    f"class can't be imported. Put the copy of version {old} back; see "
+                    "docs/migrations.md#remove-the-old-file"
+                )
         obstacles = _obstacles_of(machine) if with_tables else None
         try:
             require_all_compatible(self.newest.__name__, self._schemas[machine], active, obstacles)
@@ -226,6 +238,29 @@ def skipped_migrations(machine: Any, version: int) -> Iterator[str]:
         )
 
 
+def require_no_stripped_migration(machine: Any, version: int) -> None:
+    """
+    Refuse older data for a vendored version of release 0.6, if `raftctl copy-code` has left out its migration.
+
+    Such a class doesn't say which version the migration read. So check only the data at the end of a log or in a
+    backup: a replay must still pass through the versions that the cluster has left without a migration.
+
+    :raises WrongVersion: the class would take over data of `version` without converting it.
+    """
+    code = code_of(machine) if version < version_of(machine) and not _marked(class_of(machine)) else None
+    # A base class with a version of its own has no migration from that version, or from a later one.
+    bases = [each for each in class_of(machine).__mro__ if not 1 < getattr(each, "version", 1) <= version]
+    for module in code.files if code else ():
+        names = {each.__name__ for each in bases if each.__module__ == module.name}
+        for node in ast.walk(parse(module.data)) if _STRIPPED.encode() in module.data else ():
+            if isinstance(node, ast.ClassDef) and node.name in names and repr(_STRIPPED) in map(ast.unparse, node.body):
+                raise WrongVersion(
+                    f"the data has version {version}, and {title_of(machine)} was copied without its migration. Run "
+                    f"`raftctl copy-code` again, with the files of version {version_of(machine)}. If that data needs "
+                    f'no migration, delete the line "{_STRIPPED}" from {module.path} instead'
+                )
+
+
 def _obstacles_of(machine: Any) -> Obstacles:
     return lambda *schemas: new_store(machine).obstacles(*schemas)
 
@@ -241,11 +276,24 @@ def _migrations_in(machine: Any) -> list[Migration]:
                 f"{part.title}.{method.__name__} is a @migration of a part; move it to {machine.__name__}, which can "
                 f"read old.{path} and change self.{path}"
             )
-    found = [_migration(machine, method) for method in _marked(class_of(machine))]
+    orphans = _orphans_in(machine)
+    found = [_migration(machine, method) for method in _marked(class_of(machine)) if method not in orphans]
     for each in found:
         first = next(other for other in found if other.old == each.old)
         if first is not each:
             raise TypeError(f"{first.name} and {each.name} both read {title_of(each.old)}; keep one of them")
+    return found
+
+
+def _orphans_in(machine: Any) -> dict[Any, int]:
+    """Return the migrations of a vendored version whose old class has been deleted, each with that class's version."""
+    found = {}
+    for method in _marked(class_of(machine)):
+        if version := inspect.unwrap(method).__globals__.get(OPTIONAL, {}).get(method.__qualname__):
+            try:
+                typing.get_type_hints(method)
+            except (NameError, AttributeError):
+                found[method] = version
     return found
 
 
