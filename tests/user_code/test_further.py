@@ -12,6 +12,7 @@ import tempfile
 import pytest
 
 from tests.support.projects import Project, bank
+from txraft.deploy.source_archive.collecting import collect
 from txraft.typed.plugin import TypedPlugin
 from txraft.user_code import dependencies, import_trace
 from txraft.user_code.dependencies import MAX_NAMES, OTHERS, gather, source_of
@@ -134,7 +135,7 @@ def test_too_many_and_too_large_files_get_warnings(project):
     [
         ({"early.py": "RATE = 60"}, "early.py"),
         ({"late.py": "def fee(): return 22"}, "late.py"),
-        ({"prices.json": "5"}, "prices.json"),
+        ({"prices.json": "5", "late.py": "def fee(): return 22"}, "late.py"),
         ({"early.py": "RATE = 30  # same", "late.py": "\ndef fee(): return 1", "prices.json": "3"}, ""),
     ],
 )
@@ -153,14 +154,25 @@ def test_a_program_may_change_its_settings_and_touch_a_file_that_the_import_has_
     module = __import__("bank")
     module.DEBUG, module.LIMITS["b"] = True, 2
     (project.directory / "prices.json").chmod(0o600)
-    assert source_of(machine).stale == ""
+    assert [*hashes_of(machine)] == ["prices.json"]
 
 
 def test_a_refusal_names_the_value_that_differs(project):
     top = HERE + "PRICES = (HERE / 'prices.json').read_text()"
     machine = project.load("bank:Bank", {"bank.py": bank(top=top), "prices.json": "3"})
-    project.write({"prices.json": "5"})
-    assert "another bank.PRICES." in source_of(machine).stale
+    project.write({"prices.json": "5", "deployed": bank(top=top)})
+    (project.directory / "deployed").replace(project.directory / "bank.py")
+    assert source_of(machine).stale.endswith("another bank.PRICES")
+
+
+def test_a_program_that_saves_its_settings_may_start_but_does_not_pass_for_one_with_the_new_file(project):
+    top = HERE + "RATE = int((HERE / 'settings.json').read_text())"
+    machine = project.load("bank:Bank", {"bank.py": bank(top=top), "settings.json": "3"})
+    project.write({"settings.json": "5"})
+    manifest, source = collect(TypedPlugin(machine), [code_of(machine)], {})
+    assert source.stale == ""
+    assert manifest.machine is None and "settings.json has changed" in manifest.obstacle
+    assert code_of(machine).further["settings.json"] != dependencies.hash_of("settings.json", b"5")
 
 
 @pytest.mark.parametrize("column", ["a", "b"])
@@ -170,7 +182,7 @@ def test_a_schema_that_changed_after_the_import_is_noticed(project, column):
     machine = project.load("bank:Bank", {"bank.py": source, "schema.sql": "CREATE TABLE t (a TEXT)"})
     TypedPlugin(machine).build({})
     project.write({"schema.sql": f"CREATE TABLE t ({column} TEXT)"})
-    assert bool(source_of(machine).stale) == (column == "b")
+    assert source_of(machine).has_lost_files == (column == "b")
 
 
 @pytest.mark.parametrize(

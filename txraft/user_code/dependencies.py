@@ -67,6 +67,7 @@ class Source:
     :ivar further: by fingerprint.
     :ivar failure: why another process can't make the machine; empty if it can.
     :ivar stale: why this process runs other code than this; empty if it doesn't.
+    :ivar has_lost_files: a data file was overwritten after the import. A replay with its new content would be wrong.
     """
 
     modules: dict[str, Module]
@@ -78,6 +79,7 @@ class Source:
     failure: str
     stale: str
     warnings: list[str]
+    has_lost_files: bool
 
 
 def source_of(kind: Any) -> Source:
@@ -107,13 +109,14 @@ def gather(machines: Sequence[tuple[Any, Code]], options: dict[str, str] | None 
     else:
         findings = survey(request)
     graph.add_loaded(findings)
+    stale, overwritten = _compare_with_files(graph.modules.values(), findings, request)
     further, warnings = {}, [*findings.warnings]
     for _, code in machines:
         # A package's `__init__.py` may import the newest class. That doesn't make it a part of an old one.
         names = graph.reach(code, plugin, avoided={root.name} - code.modules.keys())
         modules = {name: graph.modules[name] for name in sorted(names - code.modules.keys())}
         files = [each for each in findings.files if each.readers & {*names, code.fingerprint}]
-        hashes = _hashes(modules.values(), files, code.files[0].name, root.name)
+        hashes = _hashes(modules.values(), files, overwritten, code.files[0].name, root.name)
         if (original := original_of(code.files[0].name)) is not None:
             hashes = original.further_now(hash_of)
         further[code.fingerprint] = Dependencies(modules, files, hashes)
@@ -124,10 +127,19 @@ def gather(machines: Sequence[tuple[Any, Code]], options: dict[str, str] | None 
             f'call the rest "{OTHERS}"; let its module and its package import less'
         )
     spare = {name: each for name, each in findings.modules.items() if name not in graph.modules}
-    stale = next(filter(None, _staleness(graph.modules.values(), findings, request)), "")
     absent = frozenset(graph.absent - graph.modules.keys())
+    failure = next(map(staleness.overwritten, overwritten), findings.failure)
     return Source(
-        graph.modules, spare, absent, findings.files, findings.surroundings, further, findings.failure, stale, warnings
+        graph.modules,
+        spare,
+        absent,
+        findings.files,
+        findings.surroundings,
+        further,
+        failure,
+        stale,
+        warnings,
+        bool(overwritten),
     )
 
 
@@ -136,13 +148,16 @@ def hash_of(name: str, data: bytes) -> str:
     return hash_of_source(data) if name.endswith(".py") else hashlib.sha256(data).hexdigest()[:12]
 
 
-def _hashes(modules: Iterable[Module], files: Iterable[DataFile], own: str, newest: str) -> dict[str, str]:
+def _hashes(
+    modules: Iterable[Module], files: Iterable[DataFile], overwritten: Mapping[str, str], own: str, newest: str
+) -> dict[str, str]:
     """Return `Code.further` for the class in the module `own`. An old class gets the names that it had when it ran."""
     modules = [each for each in modules if not each.data.startswith(HEAD.encode())]
     # Compiled modules differ between processors.
     found = [(each.relative_path, hash_of_source(each.data)) for each in modules if each.path.endswith(".py")]
     found = [each for each in found if each[1] != hash_of_source(b"")]
-    found += [(each.name, hash_of(each.name, each.data)) for each in files]
+    # A process with the values of an overwritten file must not pass for one that has read the new content.
+    found += [(each.name, hash_of(each.name, overwritten.get(each.path, "").encode() or each.data)) for each in files]
     prefix, original = own.split(".")[:-1], newest.split(".")[:-1]
     while prefix and prefix[-1:] == original[-1:]:
         del prefix[-1], original[-1]
@@ -158,26 +173,43 @@ def _hashes(modules: Iterable[Module], files: Iterable[DataFile], own: str, newe
     return {name: hash_of("", text.encode()) if " " in text else text for name, text in joined.items()}
 
 
-def _staleness(modules: Collection[Module], findings: Findings, request: Request) -> Iterator[str]:
-    """Yield reasons, and empty texts. Without a note on a touched file, only a fresh import shows a change."""
-    yield from map(staleness.why_stale, modules)
-    unnoted = [(each.name, each.path) for each in modules if not note_of(each.name)]
-    unnoted += [(reader, each.path) for each in findings.files for reader in each.readers]
+def _compare_with_files(
+    modules: Collection[Module], findings: Findings, request: Request
+) -> tuple[str, dict[str, str]]:
+    """
+    Check whether files have changed since this process imported them.
+
+    Return why the server must not start, or an empty text. Also return the data files that were overwritten, by path,
+    each with a description of the values that this process has got from the old content.
+    """
+    if why := next(filter(None, map(staleness.why_stale, modules)), ""):
+        return why, {}
     root = request.modules[0]
-    touched = {name: path for name, path in unnoted if globals_of(name) and staleness.may_be_newer(path, root)}
+    # The earlier bytes of these files are unknown, so only a fresh import shows a change.
+    unknown = [(each.name, each.path) for each in modules if not note_of(each.name)]
+    unknown += [(reader, each.path) for each in findings.files for reader in sorted(each.readers)]
+    touched = [(name, path) for name, path in unknown if globals_of(name) and staleness.may_be_newer(path, root)]
     if not touched or findings.failure:
-        return
-    request = msgspec.structs.replace(request, compared=[*touched])
+        return "", {}
+    overwritten: dict[str, str] = {}
+    data_files = {each.path for each in findings.files if not each.path.endswith(".py")}
+    for name, key, value in _differing_values(msgspec.structs.replace(request, compared=[*dict(touched)])):
+        for path in (path for reader, path in touched if reader == name):
+            if path not in data_files or staleness.is_swapped(root):
+                return f"{staleness.replaced(path)}. A fresh import gives another {name}.{key.split()[0]}", {}
+            overwritten[path] = f"{overwritten.get(path, '')} {key}={value}"
+    return "", overwritten
+
+
+def _differing_values(request: Request) -> Iterator[tuple[str, str, str]]:
+    """Yield module, name and hash of each value of this process that a fresh import doesn't reproduce."""
     again = functools.cache(lambda: survey(request).values)
-    for name, fresh in survey(request).values.items():
+    for name, fresh in sorted(survey(request).values.items()):
         own, first = staleness.values_of(name), staleness.values_of(name, as_imported=True)
         # A value such as `time.time()` differs between any two imports.
         for key, each in fresh.items():
             if each not in (own.get(key, each), first.get(key)) and each == again().get(name, {}).get(key):
-                yield (
-                    f"{staleness.replaced(touched[name])}. A fresh import gives another {name}.{key.split()[0]}. If "
-                    "your program itself writes that file, let it do so before it imports txraft"
-                )
+                yield name, key, own[key]
 
 
 class _Graph:

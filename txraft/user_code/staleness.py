@@ -55,6 +55,20 @@ def replaced(path: str) -> str:
     )
 
 
+def overwritten(path: str) -> str:
+    """Return why code can't be archived if this data file was saved between its import and the server's start."""
+    return f"{path} has changed since the import read it, and its old content is gone; write it before the import"
+
+
+def is_swapped(module: Module) -> bool:
+    """Return whether a module's path leads to another file than at its import, as after a deployment."""
+    note = note_of(module.name)
+    try:
+        return note is not None and os.stat(module.path).st_ino != note.inode
+    except OSError:
+        return True
+
+
 def may_be_newer(path: str, root: Module) -> bool:
     """Return whether a file was touched after the import of the machine's module, or that module was swapped."""
     note = note_of(root.name)
@@ -62,9 +76,8 @@ def may_be_newer(path: str, root: Module) -> bool:
         # It is in a zip file, or was deleted.
         path = os.path.dirname(path)
     try:
-        is_swapped = note is not None and os.stat(root.path).st_ino != note.inode
         # The clock of file systems lags by some milliseconds.
-        return is_swapped or os.stat(path).st_ctime_ns > (note.time_ns if note else STARTED_NS) - 10_000_000
+        return is_swapped(root) or os.stat(path).st_ctime_ns > (note.time_ns if note else STARTED_NS) - 10_000_000
     except OSError:
         return True
 

@@ -64,7 +64,8 @@ def _source_of(plugin: object, codes: list[Code], options: dict[str, str], data_
 def collect(plugin: object, codes: list[Code], options: dict[str, str]) -> tuple[Manifest, Source]:
     """Return the manifest and the files of a copy."""
     wanted = plugin.machine if isinstance(plugin, TypedPlugin) else plugin
-    reference, source = reference_to(wanted), _source_of(plugin, codes, options)
+    source = _source_of(plugin, codes, options)
+    reference = None if source.has_lost_files else reference_to(wanted)
     modules = sorted((source.modules | source.spare).items()) if reference else []
     home, context = codes[0].files[0], decimal.getcontext()
     manifest = Manifest(
