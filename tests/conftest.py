@@ -8,6 +8,7 @@ import os
 import pathlib
 import shutil
 import signal
+import subprocess
 import sys
 from collections.abc import Generator, Iterator
 from typing import Any
@@ -18,6 +19,7 @@ from twisted.logger import LogEvent, globalLogPublisher
 
 from tests.rig import slow
 from tests.rig.coverage.watch import observe_simulations
+from tests.support import warm_starts
 from tests.support.processes import ROOT
 from tests.support.readme import Shell, make_shell
 
@@ -27,6 +29,8 @@ HINTS = {
     "long": "`pytest --long` runs everything; `make all` and `make soak` share them.",
 }
 SLOW = slow.listed()
+COLD = ("test_readme", "test_tutorial", "test_tap", "test_user_logging", "test_moved", "test_surface")
+"""Files whose names begin so test the README, the start or imports, and get the mark `cold`."""
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -69,6 +73,8 @@ def pytest_itemcollected(item: pytest.Item) -> None:
         item.add_marker("long")
     if item.get_closest_marker("long") and item.nodeid.startswith(("tests/process/", "tests/releases/")):
         item.add_marker("process")
+    if item.path.name.startswith(COLD):
+        item.add_marker("cold")
 
 
 def wants_slow(config: pytest.Config) -> bool:
@@ -89,6 +95,19 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
             counts[mark] = len(left_out)
     if hasattr(config, "workeroutput"):
         config.workeroutput["left out"] = counts
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object]:
+    """Let a test and its fixtures fork their Python processes from preloaded parents."""
+    with pytest.MonkeyPatch.context() as patch:
+        if not item.get_closest_marker("cold"):
+            patch.setattr(subprocess, "Popen", warm_starts.Popen)
+        return (yield)
+
+
+def pytest_sessionfinish() -> None:
+    warm_starts.POOL.close()
 
 
 @pytest.hookimpl(optionalhook=True)

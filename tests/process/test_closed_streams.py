@@ -10,7 +10,7 @@ import pytest
 from tests.support.processes import ask, free_ports, run, started, terminate, wait_until
 from txraft.config.reading import load_config
 
-pytestmark = pytest.mark.process
+pytestmark = [pytest.mark.process, pytest.mark.cold]
 
 ALL = "<&- >&- 2>&-"
 

@@ -7,7 +7,7 @@ import pytest
 from tests.support.processes import TWISTD, free_ports, started, wait_until
 from txraft.client import connect
 
-pytestmark = pytest.mark.process
+pytestmark = [pytest.mark.process, pytest.mark.cold]
 
 HEAP = """
 import gc

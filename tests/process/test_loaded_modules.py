@@ -7,7 +7,7 @@ import pytest
 
 from tests.support.processes import ask, free_ports, run, started, wait_until
 
-pytestmark = pytest.mark.process
+pytestmark = [pytest.mark.process, pytest.mark.cold]
 
 RUN = "from twisted.scripts.twistd import run; run()"
 TELLS_MODULES = f"""

@@ -24,7 +24,7 @@ from tests.support.processes import DEADLINE_S, RAFTCTL, environment, wait_until
 from txraft.client import connect
 from txraft.parts import Coordinator
 
-pytestmark = [pytest.mark.process, pytest.mark.long]
+pytestmark = [pytest.mark.process, pytest.mark.long, pytest.mark.cold]
 soak = pytest.mark.soak
 
 COUNTER = """

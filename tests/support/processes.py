@@ -100,7 +100,7 @@ def started(
             stdout=output,
             stderr=output,
             stdin=subprocess.DEVNULL,
-            preexec_fn=_listen_to_ctrl_c,
+            preexec_fn=_listen_to_ctrl_c if signal.getsignal(signal.SIGINT) is signal.SIG_IGN else None,
         )
         try:
             yield process
