@@ -18,7 +18,7 @@ from tests.support.projects import BROKEN, Project, bank, entry_of, in_asyncio, 
 from txraft.errors import ChildFailed
 from txraft.node.snapshots.keeper import SnapshotKeeper
 from txraft.user_code.fingerprint import code_of
-from txraft.user_code.import_trace import interpreter
+from txraft.user_code.launching import interpreter
 
 pytestmark = pytest.mark.process
 

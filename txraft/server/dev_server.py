@@ -36,13 +36,14 @@ from txraft.typed.lint.determinism import ALLOWED, require_deterministic
 from txraft.typed.plugin import TypedPlugin
 from txraft.typed.versions.migration import version_of
 from txraft.user_code.dependencies import Source
+from txraft.user_code.ownership import (
+    TXRAFT_DIRECTORY,
+)
 from txraft.user_code.watching import ImportWatch
 from txraft.util import breakpoints, development
 from txraft.util.development import Channel, Message
 
 SLOW_IMPORT_S = 5.0
-
-_TXRAFT = os.path.dirname(os.path.dirname(__file__)) + os.sep
 
 
 def main() -> None:
@@ -133,7 +134,8 @@ def _tell_stack(channel: Channel, thread_id: int) -> None:
 
 
 def _users_lines(stack: Iterable[traceback.FrameSummary]) -> str:
-    others = (_TXRAFT, "<", contextlib.__file__, os.path.dirname(importlib.__file__), os.path.dirname(twisted.__file__))
+    loaders = contextlib.__file__, os.path.dirname(importlib.__file__), os.path.dirname(twisted.__file__)
+    others = (TXRAFT_DIRECTORY + os.sep, "<", *loaders)
     return "".join(traceback.format_list([each for each in stack if not each.filename.startswith(others)]))
 
 

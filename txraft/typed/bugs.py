@@ -9,7 +9,6 @@ from __future__ import annotations
 import dis
 import math
 import os.path
-import sys
 from collections.abc import Callable, Hashable
 from time import monotonic
 from types import CodeType, TracebackType
@@ -18,6 +17,12 @@ from twisted.logger import Logger
 
 from txraft.errors import InvalidStatement
 from txraft.typed.calls.methods import error_in, error_parts
+from txraft.user_code.ownership import (
+    is_library_path,
+    is_platform_frame,
+    is_stdlib_frame,
+    package_of,
+)
 from txraft.util import development
 from txraft.util.replay import replay
 from txraft.util.tracebacks import one_line, traceback_of
@@ -147,7 +152,7 @@ def _plain_text(error: BaseException) -> str:
 def users_line(error: BaseException, package: str = "") -> tuple[CodeType, int]:
     """Return the last line of the user's code in the traceback of a caught exception, or else its last line."""
     steps = _steps(error)
-    step = (_own_steps(error, package) or [each for each in steps if not _is_of_platform(each)] or steps)[-1]
+    step = (_own_steps(error, package) or [each for each in steps if not is_platform_frame(each.tb_frame)] or steps)[-1]
     return step.tb_frame.f_code, step.tb_lineno
 
 
@@ -160,22 +165,14 @@ def _steps(error: BaseException) -> list[TracebackType]:
     return steps
 
 
-def _package(step: TracebackType) -> str:
-    return str(step.tb_frame.f_globals.get("__name__", "")).partition(".")[0]
-
-
 def _own_steps(error: BaseException, package: str) -> list[TracebackType]:
-    return [each for each in _steps(error) if not (_is_of_platform(each) or _is_of_library(each, package))]
-
-
-def _is_of_platform(step: TracebackType) -> bool:
-    return _package(step) == "txraft" or _package(step) in sys.stdlib_module_names
+    return [each for each in _steps(error) if not (is_platform_frame(each.tb_frame) or _is_of_library(each, package))]
 
 
 def _is_of_library(step: TracebackType, package: str) -> bool:
-    return "-packages/" in step.tb_frame.f_code.co_filename and _package(step) not in (package, "txraft")
+    return is_library_path(step.tb_frame.f_code.co_filename) and package_of(step.tb_frame) not in (package, "txraft")
 
 
 def _is_on_purpose(step: TracebackType) -> bool:
     """Return whether this step is a `raise` statement. One in Python's standard library doesn't count as intended."""
-    return step.tb_frame.f_code.co_code[step.tb_lasti] == _RAISE and _package(step) not in sys.stdlib_module_names
+    return step.tb_frame.f_code.co_code[step.tb_lasti] == _RAISE and not is_stdlib_frame(step.tb_frame)

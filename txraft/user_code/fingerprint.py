@@ -32,6 +32,9 @@ from typing import Any
 import attrs
 
 from txraft.user_code.libraries import builds_of, directory_of, locate, owner_of, release_of, versions_of
+from txraft.user_code.ownership import (
+    PYTHON_DIRECTORY,
+)
 
 SUBMODULE = "_txraft_submodule"
 """
@@ -239,7 +242,7 @@ def is_own(spec: ModuleSpec, root: ModuleSpec) -> bool:
         return False
     directory = directory_of(spec)
     # Python has modules that `sys.stdlib_module_names` lacks, and Debian has libraries without metadata.
-    if directory == os.path.dirname(os.__file__) or directory.endswith("/lib-dynload"):
+    if directory == PYTHON_DIRECTORY or directory.endswith("/lib-dynload"):
         return False
     return is_users(spec, root) or not (directory.endswith("/dist-packages") or owner_of(spec))
 
@@ -284,7 +287,7 @@ def _is_platform(spec: ModuleSpec) -> bool:
     """Return whether a module belongs to txraft, Twisted or Python. A user's `calendar.py` doesn't."""
     top = spec.name.partition(".")[0]
     if top in sys.stdlib_module_names:
-        return not spec.has_location or str(spec.origin).startswith(os.path.dirname(os.__file__) + os.sep)
+        return not spec.has_location or str(spec.origin).startswith(PYTHON_DIRECTORY + os.sep)
     return top == "txraft" or (top == "twisted" and not spec.name.startswith("twisted.plugins."))
 
 

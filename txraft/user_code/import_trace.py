@@ -16,13 +16,13 @@ import subprocess
 import sys
 import tempfile
 from itertools import product
-from typing import Any, cast
 
 import msgspec
 from msgspec import Struct
 
 from txraft.errors import ChildFailed
 from txraft.user_code.fingerprint import Module
+from txraft.user_code.launching import child_command, search_path
 from txraft.user_code.references import Reference
 
 SILENCE_S = 30.0
@@ -33,7 +33,7 @@ NESTED = "txraft.survey"
 """An audit event, by which the child notices that the import starts a server."""
 MISSING, PRESENT, DIRECTORY = "", "file", "directory"
 
-_PROGRAM = "import sys; sys.path[:] = sys.argv[2:]; from txraft.user_code.tracer import main; main()"
+_PROGRAM = "from txraft.user_code.tracer import main; main()"
 
 
 class Request(Struct, frozen=True):
@@ -107,7 +107,7 @@ def survey(request: Request) -> Findings:
     try:
         with _scratch(request.data_dir) as scratch:
             pathlib.Path(scratch, "request").write_bytes(msgspec.msgpack.encode(request))
-            status = _run([*python(), "-c", _PROGRAM, scratch, *search_path()])
+            status = _run(child_command(_PROGRAM, [scratch], search_path()))
             with contextlib.suppress(FileNotFoundError, msgspec.DecodeError):
                 return msgspec.msgpack.decode(pathlib.Path(scratch, "findings").read_bytes(), type=Findings)
     except (OSError, UnicodeError, ChildFailed) as error:
@@ -134,27 +134,3 @@ def _run(command: list[str]) -> int:
     return subprocess.call(
         command, stdin=null, stdout=null, stderr=null, start_new_session=True, timeout=20 * SILENCE_S
     )
-
-
-def search_path() -> list[str]:
-    """Return `sys.path` for a child."""
-    return [os.path.abspath(each) for each in sys.path if isinstance(each, str)]
-
-
-def python() -> list[str]:
-    """Return the command for a Python like this one. Its flags matter: -O changes what an `assert` does."""
-    return [interpreter(), *cast(Any, subprocess)._args_from_interpreter_flags()]
-
-
-def interpreter() -> str:
-    """
-    Return the path of this Python's executable. Under uWSGI or mod_wsgi, `sys.executable` is another program.
-
-    :raises ChildFailed: there is none.
-    """
-    name = f"python{sys.version_info.major}.{sys.version_info.minor}"
-    own = [sys.executable] if os.path.basename(sys.executable or "").startswith("python") else []
-    for path in (os.path.join(sys.exec_prefix, "bin", name), *own, os.path.join(sys.base_exec_prefix, "bin", name)):
-        if os.access(path, os.X_OK):
-            return path
-    raise ChildFailed(f"this program has no Python to start: {os.path.join(sys.exec_prefix, 'bin', name)} is missing")

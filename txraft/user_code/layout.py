@@ -19,6 +19,9 @@ from txraft.user_code.fingerprint import Module, has_libraries
 from txraft.user_code.import_trace import MAX_BYTES
 from txraft.user_code.libraries import directory_of, owner_of
 from txraft.user_code.overlay import is_below
+from txraft.user_code.ownership import (
+    TXRAFT_DIRECTORY,
+)
 
 _MAX_ENTRIES = 2000
 """A search ends after so many files, and skips larger directories."""
@@ -81,7 +84,7 @@ class ProjectLayout:
         text = b"\n".join(each.data for each in modules).decode(errors="replace")
         self._words = {*re.findall(r"""(?<=["'/*}])[\w.-]+(?=["'/])""", text)}
         self._literals = {*re.findall(r"""["'](/[^"'\n]+)""", text)}
-        others = [data_dir, sys.prefix, sys.base_prefix, os.path.dirname(os.path.dirname(__file__))]
+        others = [data_dir, sys.prefix, sys.base_prefix, TXRAFT_DIRECTORY]
         others += filter(has_libraries, map(os.path.abspath, sys.path))
         self._others = [*map(os.path.realpath, filter(None, others))]
 

@@ -15,6 +15,10 @@ import time
 import types
 from typing import Any, NamedTuple
 
+from txraft.user_code.ownership import (
+    is_users_path,
+)
+
 STARTED_NS = time.time_ns()
 """When txraft was imported. No machine is older."""
 
@@ -46,12 +50,11 @@ def record_imports(kind: type) -> None:
     is_importing = getattr(globals_of(kind.__module__).get("__spec__"), "_initializing", False)
     if top == "txraft" or (note_of(kind.__module__) and not is_importing):
         return
-    platform = tuple(os.path.dirname(each) + os.sep for each in (os.__file__, os.path.dirname(__file__)))
     for name in [*sys.modules]:
         space = globals_of(name)
         if not isinstance(path := space.get("__file__"), str) or not path.endswith(".py") or note_of(name):
             continue
-        if name.partition(".")[0] == top or not (path.startswith(platform) or "-packages/" in path):
+        if name.partition(".")[0] == top or is_users_path(path):
             with contextlib.suppress(OSError), io.FileIO(path) as file:
                 inode = os.fstat(file.fileno()).st_ino
                 _notes[name] = Note(_import_of(name), file.readall(), inode, time.time_ns(), _constants_in(space))

@@ -21,11 +21,14 @@ from txraft.user_code.import_trace import MISSING
 from txraft.user_code.layout import mark_of
 from txraft.user_code.libraries import directory_of
 from txraft.user_code.overlay import is_below
+from txraft.user_code.ownership import (
+    is_platform_path,
+    is_users_path,
+)
 
 COARSE_S = 3.0
 """Some file systems have coarse times. A file that is younger than this may change, and keep its time."""
 
-_PLATFORM = [os.path.dirname(os.__file__), os.path.dirname(os.path.dirname(__file__))]
 _NO_CODE = re.compile(r"^[.#]|~$|^__pycache__$")
 
 
@@ -102,7 +105,7 @@ class ImportWatch:
     def _add_missing(self, name: str, places: Iterable[str]) -> None:
         for place in places:
             stem = os.path.abspath(os.path.join(place, *name.split(".")))
-            if not is_below(stem, _PLATFORM):
+            if not is_platform_path(stem):
                 self._add(f"{stem}.py")
                 self._add(f"{stem}/__init__.py")
 
@@ -110,7 +113,7 @@ class ImportWatch:
         if not self._is_on or event not in ("open", "os.rename") or isinstance(arguments[0], int):
             return
         path = os.path.abspath(os.fsdecode(arguments[0 if event == "open" else 1]))
-        if "-packages/" in path or is_below(path, _PLATFORM) or os.path.isdir(path):
+        if not is_users_path(path) or os.path.isdir(path):
             return
         if event != "open" or arguments[2] & (os.O_WRONLY | os.O_RDWR):
             self._seen.add(path)

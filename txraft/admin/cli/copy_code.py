@@ -41,13 +41,13 @@ from txraft.user_code.fingerprint import (
     with_packages,
 )
 from txraft.user_code.import_trace import MISSING, FileManifest
+from txraft.user_code.launching import child_command
 from txraft.user_code.libraries import directory_of, locate
 from txraft.user_code.originals import ATTRIBUTE, HEAD, Content, File, original_of
 
 _VERIFY = """\
-import sys
-name, attribute, directory, others, *sys.path[:] = sys.argv[1:]
-import importlib, operator
+import importlib, operator, sys
+name, attribute, directory, others = sys.argv[1:]
 from txraft.typed.model.stores import fingerprinted
 package = name.rpartition(".")[0]
 (importlib.import_module(package).__path__ if package else sys.path).append(directory)
@@ -295,8 +295,8 @@ class _Copy:
 
     def _fault(self, *others: str) -> str:
         """Import the copy in a new process, and then these other modules. Return what is wrong, or nothing."""
-        arguments = [self.name, self.attribute, str(self.directory), " ".join(others), *sys.path]
-        command = [sys.executable, "-B", "-c", _VERIFY, *arguments]
+        arguments = [self.name, self.attribute, str(self.directory), " ".join(others)]
+        command = child_command(_VERIFY, arguments, sys.path, [sys.executable, "-B"])
         done = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, text=True, errors="replace")
         if done.returncode:
             return f"it can't be imported: {['it has ended the process', *done.stderr.strip().splitlines()][-1]}"

@@ -25,13 +25,13 @@ from txraft.deploy.source_archive import channel
 from txraft.deploy.source_archive.channel import Kind
 from txraft.errors import ChildFailed, MachineError
 from txraft.storage.writer import WriterThread
-from txraft.user_code.import_trace import python
+from txraft.user_code.launching import child_command
 
 STARTING_S = 30.0
 """How long Python may take to start and to import txraft. It can't report meanwhile."""
 
 _EXIT_S = 1.0
-_PROGRAM = "import sys; sys.path[:] = sys.argv[5:]; from {} import main; main()"
+_PROGRAM = "from {} import main; main()"
 
 
 class Process:
@@ -107,9 +107,9 @@ class Child:
                 self._socket, other = socket.socketpair()
             with other:
                 other.setblocking(True)
-                arguments = [str(other.fileno()), str(os.getpid()), self._copy, self._scratch, *self._search_path]
+                arguments = [str(other.fileno()), str(os.getpid()), self._copy, self._scratch]
                 self._child = subprocess.Popen(
-                    [*python(), "-c", self._program, *arguments],
+                    child_command(self._program, arguments, self._search_path),
                     stdin=subprocess.DEVNULL,
                     stdout=subprocess.DEVNULL,
                     stderr=subprocess.PIPE,

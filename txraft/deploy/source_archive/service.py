@@ -36,7 +36,7 @@ from txraft.sessions.comparisons import Activate
 from txraft.storage.files import FileSystem, Syncs
 from txraft.storage.history import History
 from txraft.storage.writer import WriterThread
-from txraft.user_code.import_trace import search_path
+from txraft.user_code.launching import search_path
 from txraft.util.clock import Periodic
 
 R = TypeVar("R")

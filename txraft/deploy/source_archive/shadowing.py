@@ -21,6 +21,9 @@ from txraft.deploy.source_archive.old_files import OldFiles
 from txraft.user_code.fingerprint import Module, is_users
 from txraft.user_code.layout import find_with_others, is_asked_by
 from txraft.user_code.libraries import directory_of, namespace
+from txraft.user_code.ownership import (
+    PYTHON_DIRECTORY,
+)
 
 _NOT_FOUND = ModuleNotFoundError.__name__
 _OPERATORS = "add sub mul matmul truediv floordiv mod divmod pow lshift rshift and or xor"
@@ -115,7 +118,7 @@ class Shadow:
         self._is_judging = True
         try:
             # Python has modules that `sys.stdlib_module_names` lacks, such as its build's settings.
-            return is_users(spec, self._home) and directory_of(spec) != os.path.dirname(os.__file__)
+            return is_users(spec, self._home) and directory_of(spec) != PYTHON_DIRECTORY
         finally:
             self._is_judging = False
 

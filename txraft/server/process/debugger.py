@@ -22,10 +22,14 @@ from twisted.logger import Logger
 
 from txraft.node import RaftNode
 from txraft.server.process.hangs import HangWatch
+from txraft.user_code.ownership import (
+    is_platform_frame,
+    module_of,
+    package_of,
+)
 from txraft.util import breakpoints
 from txraft.util.development import Channel, Message
 
-_NOT_USERS = {"txraft", "twisted", "__main__", *sys.stdlib_module_names}
 _PIECE = 256
 """So many characters fit into one atomic write to a pipe, however JSON escapes them."""
 
@@ -168,11 +172,11 @@ class _Debugger(pdb.Pdb):
 
 
 def _is_ours(frame: FrameType) -> bool:
-    return str(frame.f_globals.get("__name__")).startswith(("txraft.", "twisted."))
+    return module_of(frame).startswith(("txraft.", "twisted."))
 
 
 def _call_of(frame: FrameType) -> FrameType:
     """Return the outermost frame of the user's code, which lives as long as the call."""
     frames = (each for each, _ in traceback.walk_stack(frame))
-    users = [each for each in frames if str(each.f_globals.get("__name__")).partition(".")[0] not in _NOT_USERS]
+    users = [each for each in frames if not is_platform_frame(each) and package_of(each) not in ("twisted", "__main__")]
     return users[-1] if users else frame

@@ -27,6 +27,11 @@ from txraft.machine_extras import extras_of
 from txraft.node import RaftNode
 from txraft.node.state import State
 from txraft.server.process.signals import StopSignals
+from txraft.user_code.ownership import (
+    is_stdlib_frame,
+    module_of,
+    package_of,
+)
 from txraft.util.clock import Periodic
 from txraft.util.decorators import undecorated
 
@@ -85,9 +90,9 @@ def call_in(stack: Sequence[FrameType], position: tuple[int, int | None] | None)
     """
     for depth, (caller, frame) in enumerate(pairwise(stack), 1):
         is_entry = frame.f_code is State.apply.__code__
-        if is_entry or (frame.f_code.co_name in _WITHOUT_ENTRY and _module(caller).startswith("txraft.node.")):
+        if is_entry or (frame.f_code.co_name in _WITHOUT_ENTRY and module_of(caller).startswith("txraft.node.")):
             inside = stack[depth:]
-            if any(_module(each).partition(".")[0] in _DEBUGGERS for each in inside):
+            if any(package_of(each) in _DEBUGGERS for each in inside):
                 return None
             return _call_for_entry(inside, position) if is_entry else Call(frame, *_method_and_lines(inside))
     return None
@@ -96,7 +101,7 @@ def call_in(stack: Sequence[FrameType], position: tuple[int, int | None] | None)
 def _call_for_entry(stack: Sequence[FrameType], position: tuple[int, int | None] | None) -> Call:
     run, (method, lines) = stack[0].f_locals["run"], _method_and_lines(stack)
     first, last, number = run.first_index, run.last_index, None
-    of_machine = next((frame for frame in stack if not _module(frame).startswith(_OF_NODE)), stack[0])
+    of_machine = next((frame for frame in stack if not module_of(frame).startswith(_OF_NODE)), stack[0])
     is_timer = of_machine.f_code.co_name in ("advance", *_WITHOUT_ENTRY)
     if is_timer:
         last = first
@@ -106,39 +111,33 @@ def _call_for_entry(stack: Sequence[FrameType], position: tuple[int, int | None]
     where = f"entry {first}" if first == last else f"one of the entries {first} to {last}"
     if number is not None:
         where += f" (call {number + 1} of its pack)"
-    can_skip = not is_timer and not any(_module(frame) in _OF_VERSIONS for frame in stack)
+    can_skip = not is_timer and not any(module_of(frame) in _OF_VERSIONS for frame in stack)
     return Call(stack[0], f"{method} at {where}", lines, str(first) if first == last else f"{first}-{last}", can_skip)
 
 
 def _method_and_lines(stack: Sequence[FrameType]) -> tuple[str, str]:
     """Return the method that txraft has called, and the innermost lines. Those of the user's code come first."""
-    called = [frame for frame in stack if not _module(frame).startswith(_CALLERS) and not _is_pythons(frame)] or stack
+    called = [
+        frame for frame in stack if not module_of(frame).startswith(_CALLERS) and not is_stdlib_frame(frame)
+    ] or stack
     # Ask the caller for the method. It isn't on the stack while a decorator waits between two attempts.
     written = next((undecorated(frame.f_locals.get("method")) for frame in stack if _calls_methods(frame)), None)
     if written is not None:
         called = [*dropwhile(lambda frame: frame.f_code is not written.__code__, called)] or called
-    own = [frame for frame in called if not _module(frame).startswith("txraft.")] or called
+    own = [frame for frame in called if not module_of(frame).startswith("txraft.")] or called
     # Skip local functions, which are usually the wrappers of decorators.
     method = next((frame for frame in called if "<locals>" not in frame.f_code.co_qualname), called[0])
     lines = [
         f"{os.path.basename(frame.f_code.co_filename)}:{frame.f_lineno} in {frame.f_code.co_name}"
         for frame in reversed(own[-_SHOWN_FRAMES:])
     ]
-    is_script = any(_module(frame) == _OF_SCRIPTS for frame in called)
+    is_script = any(module_of(frame) == _OF_SCRIPTS for frame in called)
     name = written.__qualname__ if written else method.f_code.co_qualname
     return "a Lua script" if is_script else name, ", called from ".join(lines)
 
 
 def _calls_methods(frame: FrameType) -> bool:
     return frame.f_code.co_qualname in ("TypedStateMachine._carry_out", "Scheduler._attempt")
-
-
-def _module(frame: FrameType) -> str:
-    return str(frame.f_globals.get("__name__", ""))
-
-
-def _is_pythons(frame: FrameType) -> bool:
-    return _module(frame).partition(".")[0] in sys.stdlib_module_names
 
 
 def _stack_of(thread_id: int) -> list[FrameType]:

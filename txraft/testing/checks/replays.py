@@ -35,6 +35,7 @@ from txraft.testing.checks.replicas import (
     show,
     take_snapshot,
 )
+from txraft.user_code.launching import child_command
 
 ZONES = {"1": "UTC-13", "2": "UTC+11"}
 """The time zones of the other processes, by hash seed. Their dates always differ."""
@@ -200,7 +201,8 @@ class _Process:
         self.hash_seed = hash_seed
         path = os.pathsep.join(filter(None, sys.path))
         self._process = subprocess.Popen(
-            [sys.executable, "-c", "from txraft.testing.checks.replays import obey; obey()"],
+            # Without this process's flags, since -E or -I would ignore the hash seed.
+            child_command("from txraft.testing.checks.replays import obey; obey()", [], sys.path, [sys.executable]),
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             text=True,

@@ -1,0 +1,43 @@
+"""Builds the command line of a child process that imports the user's code as this process does."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+from collections.abc import Sequence
+from typing import Any, cast
+
+from txraft.errors import ChildFailed
+
+
+def child_command(program: str, arguments: Sequence[str], path: Sequence[str], python: Sequence[str] = ()) -> list[str]:
+    """
+    Return the command that runs the source code `program` in a fresh Python, with `path` as its `sys.path`.
+
+    :param arguments: the child's `sys.argv[1:]`.
+    :param python: the executable and its flags. By default, those of this process: -O changes what an `assert` does.
+    :raises ChildFailed: there is no Python to start.
+    """
+    python = python or [interpreter(), *cast(Any, subprocess)._args_from_interpreter_flags()]
+    rest = f"sys.argv[{len(arguments) + 1}:]"
+    return [*python, "-c", f"import sys; sys.path[:] = {rest}; del {rest}; {program}", *arguments, *path]
+
+
+def search_path() -> list[str]:
+    """Return `sys.path` for a child."""
+    return [os.path.abspath(each) for each in sys.path if isinstance(each, str)]
+
+
+def interpreter() -> str:
+    """
+    Return the path of this Python's executable. Under uWSGI or mod_wsgi, `sys.executable` is another program.
+
+    :raises ChildFailed: there is none.
+    """
+    name = f"python{sys.version_info.major}.{sys.version_info.minor}"
+    own = [sys.executable] if os.path.basename(sys.executable or "").startswith("python") else []
+    for path in (os.path.join(sys.exec_prefix, "bin", name), *own, os.path.join(sys.base_exec_prefix, "bin", name)):
+        if os.access(path, os.X_OK):
+            return path
+    raise ChildFailed(f"this program has no Python to start: {os.path.join(sys.exec_prefix, 'bin', name)} is missing")
