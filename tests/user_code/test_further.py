@@ -84,11 +84,11 @@ def test_of_installed_data_files_only_those_of_the_users_distribution_count(proj
 
 
 def test_a_class_that_cannot_reach_a_file_starts_no_process(project, monkeypatch):
-    monkeypatch.delattr(dependencies, "survey")
+    monkeypatch.delattr(dependencies, "trace_import")
     assert hashes_of(project.load("bank:Bank", {"bank.py": bank(top="from decimal import Decimal")})) == {}
 
 
-def test_a_survey_avoids_a_full_disk(tmp_path, monkeypatch):
+def test_an_import_trace_avoids_a_full_disk(tmp_path, monkeypatch):
     usage, full = shutil.disk_usage(tmp_path), tempfile.gettempdir()
     monkeypatch.setattr(shutil, "disk_usage", lambda path: usage._replace(free=4096 if path == full else 1 << 30))
     with import_trace._scratch(str(tmp_path)) as scratch:

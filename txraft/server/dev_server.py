@@ -47,7 +47,12 @@ SLOW_IMPORT_S = 5.0
 
 
 def main() -> None:
-    """Run a server. Its arguments are the channel's mark, those of `_load` as JSON or null, and those of `twistd`."""
+    """
+    Run one server of `raftctl dev`.
+
+    The first argument is the marker of messages to that command. The second has the reload options as JSON, or null
+    without `--reload`. The others go to `twistd`.
+    """
     mark, order = sys.argv.pop(1), json.loads(sys.argv.pop(1))
     development.is_on = True
     channel = debugger.channel = Channel(mark)
@@ -74,7 +79,9 @@ def _load(
     channel: Channel, options: Any, machine: str, checks_fit: bool, copy_to: str, import_from: str
 ) -> tuple[str, int]:
     """
-    Import and check the code. Return its identity, which is empty if it has no source, and a typed machine's version.
+    Import and check the user's code, without serving yet.
+
+    Return a text with the code's hashes (empty without source), and the class's version (0 for a plugin).
 
     :param copy_to: a directory for a copy of its files, or empty.
     :param import_from: such a directory, to run that code; or empty.
@@ -88,7 +95,7 @@ def _load(
     with watch:
         find_state_machine(machine)
     alarm.cancel()
-    # A survey removes its temporary files at an exception.
+    # An import trace removes its temporary files at an exception.
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     options.parseOptions()
     plan: Plan = options.subOptions.plan
@@ -113,14 +120,18 @@ def _load(
 
 
 def _require_syntax(source: Source) -> None:
-    """:raises SyntaxError: in a module that only a command imports. That command would fail halfway."""
+    """
+    Raise `SyntaxError` now for a broken module that isn't imported yet. A command would otherwise fail halfway.
+
+    :raises SyntaxError: in a module that only a command imports. That command would fail halfway.
+    """
     for name, module in source.modules.items():
         if name not in sys.modules and module.path.endswith(".py"):
             SourceFileLoader(name, module.path).source_to_code(module.data, module.path)
 
 
 def _copy(source: Source, directory: str) -> None:
-    files = {each.relative_path: each.data for each in (source.modules | source.spare).values()}
+    files = {each.relative_path: each.data for each in (source.modules | source.other_modules).values()}
     for name, data in (files | {each.name: each.data for each in source.files}).items():
         # An incomplete copy has another identity, and never starts.
         with contextlib.suppress(OSError):

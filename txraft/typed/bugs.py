@@ -37,7 +37,9 @@ _PLAIN = (str, bytes, int, float, bool, type(None))
 
 class BugLog:
     """
-    The server that answers a call logs the traceback. The others log one sentence, once for each line of a command.
+    Logs the exceptions of commands and queries that look like bugs, with a rate limit for each bug.
+
+    The server that answers a call logs the traceback. The others log one sentence, once for each failing source line.
 
     :param module: that of the machine. Its package is no library, wherever it is installed.
     :ivar is_awaited: see `MachineExtras.answer_for`. None: this replica is no server's, and logs no tracebacks.
@@ -77,16 +79,24 @@ class BugLog:
         self._logged.add(line)
 
     def note_query(self, error: BaseException, outcome: bytes, name: str) -> None:
-        """Like `note_command`."""
+        """
+        Log a query's exception with its traceback, unless the code has raised it on purpose or it was logged recently.
+        """
         if self.is_awaited is not None and (verdict := self._verdict(error)) and self.admit(_bug_in(outcome)):
             self._warn(error, outcome, name, f". {verdict}", traceback_of(error, _plain_text))
 
     def note_child(self, outcome: bytes, seconds: float) -> None:
-        """Count the exception of a query that has run this long in a child. The child had only a copy of the limits."""
+        """
+        Update the rate limit after a query has failed in a forked child, which has logged the traceback itself.
+
+        `outcome` is the encoded exception, and `seconds` is how long ago the child was forked.
+        """
         self.admit(_bug_in(outcome), seconds)
 
     def admit(self, bug: Hashable, ago_s: float = 0.0) -> bool:
-        """Return whether a traceback of this bug was due `ago_s` seconds ago. If so, its next pause begins now."""
+        """
+        Return whether the rate limit allowed a traceback of this bug `ago_s` seconds ago. If so, restart the limit.
+        """
         if is_due := self._is_due(bug, ago_s):
             self._due_s[bug] = monotonic() + (DEVELOPMENT_PAUSE_S if development.is_on else PAUSE_S)
         return is_due
@@ -119,7 +129,11 @@ class BugLog:
         return "It comes from a library, and may be a bug" if is_of_library else ""
 
     def _unwrapped(self, error: BaseException) -> BaseException:
-        """Return the method's exception, if a library's decorator has made it the cause of its own; else `error`."""
+        """
+        Return the user's original exception if a library's decorator, such as one that retries, has wrapped it.
+
+        Otherwise, return `error` itself.
+        """
         cause = error.__cause__
         if cause is not None and _own_steps(cause, self._package) and not _own_steps(error, self._package):
             return cause
@@ -135,7 +149,7 @@ def _is_bug(error: BaseException) -> bool:
 
 
 def _bug_in(outcome: bytes) -> Hashable:
-    """Return what tells one bug from another: the exception's class, and its last note, which has the user's lines."""
+    """Return the key for rate-limiting an encoded exception: its class, and the user's source lines that raised it."""
     try:
         name, _, attributes = error_parts(outcome)
         return name, str(attributes.get("__notes__", [])[-1:])
@@ -174,5 +188,5 @@ def _is_of_library(step: TracebackType, package: str) -> bool:
 
 
 def _is_on_purpose(step: TracebackType) -> bool:
-    """Return whether this step is a `raise` statement. One in Python's standard library doesn't count as intended."""
+    """Return whether a traceback entry is an explicit `raise` outside of the standard library, and so likely no bug."""
     return step.tb_frame.f_code.co_code[step.tb_lasti] == _RAISE and not is_stdlib_frame(step.tb_frame)

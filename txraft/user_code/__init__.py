@@ -1,10 +1,11 @@
 """
-Says what the user's code consists of, so that a server notices when it changes.
+Finds out what the user's code consists of, so that a server notices when that code changes.
 
-`fingerprint` names the source, and `libraries` the distributions that it imports.
-
-`further` adds what else the import loads and reads. To learn that, `survey` runs `surveyor` in a fresh interpreter,
-whose files are an `overlay`. `places` says which files are the user's, and `references` how to import the machine.
-`loaded` and `staleness` notice files that have changed since this process imported them.
-`originals` gives a migration's old class the files that it had.
+- `fingerprint` hashes the state machine's source, and `libraries` finds the distributions that the source imports.
+- `dependencies` adds the other modules and data files that the import loads. To find them, `import_trace` runs
+  `tracer` in a child process, whose writes go to an `overlay`.
+- `layout` and `ownership` say which files are the user's.
+- `launching` and `references` let a child process import the state machine.
+- `loaded` and `staleness` notice files that have changed since their import. `watching` does so for `raftctl dev`.
+- `originals` gives a vendored version, the old class of a migration, the data files that it had.
 """

@@ -1,5 +1,5 @@
 """
-Finds the files that belong to a machine's code beside those of its fingerprint, and fills `Code.further`.
+Finds a state machine's dependencies: the files that count as its code, although its fingerprint doesn't cover them.
 
 These are the user's modules that its import loads or that an import statement can reach, and the files that the import
 only reads. Like the fingerprint, they leave out what only a `@migration` needs.
@@ -28,9 +28,9 @@ from txraft.user_code.fingerprint import (
     with_imports,
     with_packages,
 )
-from txraft.user_code.import_trace import DataFile, FileManifest, Findings, Request, survey
+from txraft.user_code.import_trace import DataFile, FileManifest, ImportTrace, TraceRequest, trace_import
 from txraft.user_code.libraries import locate
-from txraft.user_code.loaded import globals_of, note_of
+from txraft.user_code.loaded import globals_of, import_record_of
 from txraft.user_code.originals import HEAD, original_of
 from txraft.user_code.references import SCRIPTS, modules_in, obstacle_of, reference_to
 
@@ -48,7 +48,7 @@ _IMPURE = re.compile(rb"(?<!def )(?<![.\w])(open|exec|eval|input|__import__)\s*[
 
 @attrs.frozen
 class Dependencies:
-    """The further files of one class. `hashes` is its `Code.further`."""
+    """The modules and data files that a class needs beyond those in its fingerprint, with a hash of each by name."""
 
     modules: dict[str, Module]
     files: list[DataFile]
@@ -58,24 +58,24 @@ class Dependencies:
 @attrs.frozen
 class Source:
     """
-    All that another process needs to make a machine, as it was at the start.
+    The modules and data files of a state machine, as read at the server's start. They go into the source archive.
 
     :ivar modules: by name. The first one has the machine's class.
-    :ivar spare: the other modules of the user's packages.
+    :ivar other_modules: the other modules of the user's packages.
     :ivar absent: names that were imported, but were no modules.
-    :ivar surroundings: None if they are unknown.
-    :ivar further: by fingerprint.
+    :ivar file_manifest: None if they are unknown.
+    :ivar dependencies: those of each class, by its fingerprint.
     :ivar failure: why another process can't make the machine; empty if it can.
     :ivar stale: why this process runs other code than this; empty if it doesn't.
     :ivar has_lost_files: a data file was overwritten after the import. A replay with its new content would be wrong.
     """
 
     modules: dict[str, Module]
-    spare: dict[str, Module]
+    other_modules: dict[str, Module]
     absent: frozenset[str]
     files: list[DataFile]
-    surroundings: FileManifest | None
-    further: dict[str, Dependencies]
+    file_manifest: FileManifest | None
+    dependencies: dict[str, Dependencies]
     failure: str
     stale: str
     warnings: list[str]
@@ -83,7 +83,9 @@ class Source:
 
 
 def source_of(kind: Any) -> Source:
-    """Return the source of one class, which must have a `Code`."""
+    """
+    Return the modules and data files of one state machine class. The class must be defined in a file of the user's.
+    """
     code = code_of(kind)
     assert code is not None
     return gather([(kind, code)])
@@ -91,9 +93,10 @@ def source_of(kind: Any) -> Source:
 
 def gather(machines: Sequence[tuple[Any, Code]], options: dict[str, str] | None = None, data_dir: str = "") -> Source:
     """
-    Return the source of a class and its old classes, or of a plugin with its `options`. Fill each empty `Code.further`.
+    Read all modules and data files of a state machine, so that they can be archived and compared between servers.
 
-    This may block for a `survey`.
+    `machines` has a class and the old classes of its migrations, or one plugin, which is built with `options`. Each
+    `Code` that has no hashes of its dependencies yet gets them. This may block while a child process traces the import.
     """
     (wanted, newest), root = machines[0], machines[0][1].files[0]
     references = {code.fingerprint: found for kind, code in machines if (found := reference_to(kind))}
@@ -101,41 +104,41 @@ def gather(machines: Sequence[tuple[Any, Code]], options: dict[str, str] | None 
     graph.add(name for each in references.values() for name in modules_in(each))
     plugin = [] if options is None else [type(wanted).__module__]
     graph.add(plugin)
-    request = Request([*graph.modules.values()], references, options, data_dir)
+    request = TraceRequest([*graph.modules.values()], references, options, data_dir)
     if newest.fingerprint not in references:
-        findings = Findings(failure=obstacle_of(wanted))
+        trace = ImportTrace(failure=obstacle_of(wanted))
     elif graph.is_plain({code.files[0].name for _, code in machines}):
-        findings = Findings(surroundings=FileManifest())
+        trace = ImportTrace(file_manifest=FileManifest())
     else:
-        findings = survey(request)
-    graph.add_loaded(findings)
-    stale, overwritten = _compare_with_files(graph.modules.values(), findings, request)
-    further, warnings = {}, [*findings.warnings]
+        trace = trace_import(request)
+    graph.add_loaded(trace)
+    stale, overwritten = _compare_with_files(graph.modules.values(), trace, request)
+    dependencies, warnings = {}, [*trace.warnings]
     for _, code in machines:
         # A package's `__init__.py` may import the newest class. That doesn't make it a part of an old one.
         names = graph.reach(code, plugin, avoided={root.name} - code.modules.keys())
         modules = {name: graph.modules[name] for name in sorted(names - code.modules.keys())}
-        files = [each for each in findings.files if each.readers & {*names, code.fingerprint}]
+        files = [each for each in trace.files if each.readers & {*names, code.fingerprint}]
         hashes = _hashes(modules.values(), files, overwritten, code.files[0].name, root.name)
         if (original := original_of(code.files[0].name)) is not None:
-            hashes = original.further_now(hash_of)
-        further[code.fingerprint] = Dependencies(modules, files, hashes)
+            hashes = original.dependency_hashes(hash_of)
+        dependencies[code.fingerprint] = Dependencies(modules, files, hashes)
         code.further.update({} if code.further else hashes)
     if OTHERS in newest.further:
         warnings.append(
             f"the state machine imports or reads more than {MAX_NAMES} further files. All count as code, but messages "
             f'call the rest "{OTHERS}"; let its module and its package import less'
         )
-    spare = {name: each for name, each in findings.modules.items() if name not in graph.modules}
+    other_modules = {name: each for name, each in trace.modules.items() if name not in graph.modules}
     absent = frozenset(graph.absent - graph.modules.keys())
-    failure = next(map(staleness.overwritten, overwritten), findings.failure)
+    failure = next(map(staleness.overwritten, overwritten), trace.failure)
     return Source(
         graph.modules,
-        spare,
+        other_modules,
         absent,
-        findings.files,
-        findings.surroundings,
-        further,
+        trace.files,
+        trace.file_manifest,
+        dependencies,
         failure,
         stale,
         warnings,
@@ -144,14 +147,19 @@ def gather(machines: Sequence[tuple[Any, Code]], options: dict[str, str] | None 
 
 
 def hash_of(name: str, data: bytes) -> str:
-    """Return the hash of a further file. That of Python source ignores what a fingerprint ignores."""
+    """Return the hash by which servers compare a dependency. For Python source, it ignores comments and formatting."""
     return hash_of_source(data) if name.endswith(".py") else hashlib.sha256(data).hexdigest()[:12]
 
 
 def _hashes(
     modules: Iterable[Module], files: Iterable[DataFile], overwritten: Mapping[str, str], own: str, newest: str
 ) -> dict[str, str]:
-    """Return `Code.further` for the class in the module `own`. An old class gets the names that it had when it ran."""
+    """
+    Return the hash of each dependency of the class in the module `own`, by a path that is the same on all hosts.
+
+    A vendored version must match the code that it was copied from, so its paths lose their prefix: `v1/shop/rules.py`
+    becomes `shop/rules.py`. `newest` is the module of the current class.
+    """
     modules = [each for each in modules if not each.data.startswith(HEAD.encode())]
     # Compiled modules differ between processors.
     found = [(each.relative_path, hash_of_source(each.data)) for each in modules if each.path.endswith(".py")]
@@ -174,7 +182,7 @@ def _hashes(
 
 
 def _compare_with_files(
-    modules: Collection[Module], findings: Findings, request: Request
+    modules: Collection[Module], trace: ImportTrace, request: TraceRequest
 ) -> tuple[str, dict[str, str]]:
     """
     Check whether files have changed since this process imported them.
@@ -186,13 +194,13 @@ def _compare_with_files(
         return why, {}
     root = request.modules[0]
     # The earlier bytes of these files are unknown, so only a fresh import shows a change.
-    unknown = [(each.name, each.path) for each in modules if not note_of(each.name)]
-    unknown += [(reader, each.path) for each in findings.files for reader in sorted(each.readers)]
+    unknown = [(each.name, each.path) for each in modules if not import_record_of(each.name)]
+    unknown += [(reader, each.path) for each in trace.files for reader in sorted(each.readers)]
     touched = [(name, path) for name, path in unknown if globals_of(name) and staleness.may_be_newer(path, root)]
-    if not touched or findings.failure:
+    if not touched or trace.failure:
         return "", {}
     overwritten: dict[str, str] = {}
-    data_files = {each.path for each in findings.files if not each.path.endswith(".py")}
+    data_files = {each.path for each in trace.files if not each.path.endswith(".py")}
     for name, key, value in _differing_values(msgspec.structs.replace(request, compared=[*dict(touched)])):
         for path in (path for reader, path in touched if reader == name):
             if path not in data_files or staleness.is_swapped(root):
@@ -201,10 +209,10 @@ def _compare_with_files(
     return "", overwritten
 
 
-def _differing_values(request: Request) -> Iterator[tuple[str, str, str]]:
+def _differing_values(request: TraceRequest) -> Iterator[tuple[str, str, str]]:
     """Yield module, name and hash of each value of this process that a fresh import doesn't reproduce."""
-    again = functools.cache(lambda: survey(request).values)
-    for name, fresh in sorted(survey(request).values.items()):
+    again = functools.cache(lambda: trace_import(request).values)
+    for name, fresh in sorted(trace_import(request).values.items()):
         own, first = staleness.values_of(name), staleness.values_of(name, as_imported=True)
         # A value such as `time.time()` differs between any two imports.
         for key, each in fresh.items():
@@ -213,7 +221,7 @@ def _differing_values(request: Request) -> Iterator[tuple[str, str, str]]:
 
 
 class _Graph:
-    """The user's modules, and which imports which. The first one has the machine."""
+    """The import graph of the user's modules. The first module defines the state machine."""
 
     def __init__(self, files: Sequence[Module]) -> None:
         self.modules = {each.name: each for each in files}
@@ -223,7 +231,7 @@ class _Graph:
         self.add(name for each in files for name in (each.name, *each.imports))
 
     def add(self, names: Iterable[str]) -> None:
-        """Read these modules, their packages, and all that they may import, also for a migration."""
+        """Add these modules to the graph, with their parent packages and all user modules that they may import."""
         given = {*names}
         waiting = {each for name in given for each in with_packages(name)}
         while waiting := waiting - self._seen:
@@ -237,18 +245,23 @@ class _Graph:
             if name in self.modules:
                 waiting |= self.modules[name].imports
 
-    def add_loaded(self, findings: Findings) -> None:
-        """Add the modules that a fresh import has loaded."""
-        self._loads = findings.loads
-        names = {name for each in findings.loads.values() for name in each if name in findings.modules}
+    def add_loaded(self, trace: ImportTrace) -> None:
+        """Add the modules that an import trace has found, such as those that are imported by a computed name."""
+        self._loads = trace.loads
+        names = {name for each in trace.loads.values() for name in each if name in trace.modules}
         self.add(names)
-        unfound = {name: with_imports(findings.modules[name]) for name in sorted(names - self.modules.keys())}
+        unfound = {name: with_imports(trace.modules[name]) for name in sorted(names - self.modules.keys())}
         self.modules |= unfound
         self.add(name for each in unfound.values() for name in each.imports)
-        self.absent |= findings.absent
+        self.absent |= trace.absent
 
     def is_plain(self, homes: Collection[str]) -> bool:
-        """Return whether each class has a single module that can't reach a file. That needs no survey."""
+        """
+        Return whether the code is too simple to read any file, so that the slow import trace can be skipped.
+
+        Only the modules in `homes`, which define the classes, may have code. They may only import modules such as
+        `math`.
+        """
         for each in self.modules.values():
             others = [name for name in each.imports if self.modules.keys().isdisjoint(with_packages(name))]
             if not each.path.endswith(".py") or _IMPURE.search(each.data) or not all(map(_PURE.match, others)):
@@ -258,7 +271,11 @@ class _Graph:
         return True
 
     def reach(self, code: Code, starts: Iterable[str], avoided: Collection[str]) -> set[str]:
-        """Return the modules that a code needs while no migration runs."""
+        """
+        Return the names of the user's modules that `code` and the modules in `starts` import, also indirectly.
+
+        This leaves out the modules in `avoided`, and those that only a migration needs.
+        """
         seen: set[tuple[str, bool]] = set()
         waiting = {(name, True) for name in (*code.recipe.roots, *starts, *self._loads.get(code.fingerprint, ()))}
         while waiting := waiting - seen:

@@ -1,5 +1,5 @@
 """
-Names the code of a state machine, so that a server notices when other code meets the cluster's log.
+Computes the fingerprint of a state machine's source, so that a server notices when its log was written by other code.
 
 The fingerprint covers the machine's module and the user's modules that it imports, also indirectly or inside of a
 function. It doesn't cover txraft, Python or installed libraries, except for the SQLite of a machine with a `Database`.
@@ -38,7 +38,8 @@ from txraft.user_code.ownership import (
 
 SUBMODULE = "_txraft_submodule"
 """
-Lets a copy in the package v1 say what `import a.b` has said: `import v1.a.b as _txraft_submodule, v1.a as a`.
+Lets a vendored version in the package v1 say what `import a.b` has said: `import v1.a.b as _txraft_submodule, v1.a as
+a`.
 
 No plain statement does that. Both have the same fingerprint.
 """
@@ -58,14 +59,14 @@ _BLOCKS = ("body", "orelse", "finalbody", "handlers", "cases")
 """The fields of a statement that have further statements."""
 
 _parsing = threading.Lock()
-_copied: dict[tuple[str, str], tuple[Recipe, dict[str, Module]]] = {}
-"""See `use_copy`. By the module and the name of a class."""
+_archived: dict[tuple[str, str], tuple[Recipe, dict[str, Module]]] = {}
+"""See `use_archive`. By the module and the name of a class."""
 
 
 @attrs.frozen
 class Module:
     """
-    A file of the user's, as it was read.
+    One of the user's Python modules, with the bytes that its file had when txraft read it.
 
     :ivar imports: each name that it may import, also for a migration. `from a.b import c` gives a, a.b and a.b.c.
     """
@@ -78,13 +79,13 @@ class Module:
 
     @property
     def relative_path(self) -> str:
-        """Where it belongs below an item of `sys.path`."""
+        """The file's path relative to its directory on `sys.path`, such as "shop/bank.py"."""
         _, dot, suffix = os.path.basename(self.path).partition(".")
         return f"{self.name.replace('.', '/')}{'/__init__' if self.is_package else ''}{dot}{suffix}"
 
     @property
     def spec(self) -> ModuleSpec:
-        """Where it is. The loader is None."""
+        """A `ModuleSpec` with this module's name and location. It has no loader, so it can't be used to import."""
         spec = ModuleSpec(self.name, None, origin=self.path)
         spec.has_location = True
         spec.submodule_search_locations = [os.path.dirname(self.path)] if self.is_package else None
@@ -94,7 +95,7 @@ class Module:
 @attrs.frozen
 class Recipe:
     """
-    What a fingerprint is made from, beside the modules' bytes. See `fingerprint_of`.
+    The inputs of a fingerprint other than the source. An archive stores them, so that its fingerprint can be checked.
 
     :ivar title: the name of the class.
     :ivar roots: the modules of the class, of its base classes and of its type arguments.
@@ -111,14 +112,14 @@ class Recipe:
 @attrs.frozen
 class Code:
     """
-    The source of a state machine.
+    Identifies a version of a state machine's code, by hashes of its source, its dependencies and its libraries.
 
     :ivar fingerprint: 12 hexadecimal digits.
     :ivar modules: a hash of each module, by name. Messages use them to say which module has changed.
     :ivar libraries: the version of each installed distribution that these modules import, by name. They count as code,
         too, but the fingerprint doesn't cover them.
     :ivar files: the modules that the fingerprint was made from. The first one has the class.
-    :ivar further: a hash of each further file that the import loads or reads, by a name that all hosts give it.
+    :ivar further: a hash of each dependency that the import loads or reads, by a name that all hosts give it.
     :ivar builds: Python's minor version, and a hash of the files of each of `libraries`, by name.
     :ivar release: the distribution that has the class, such as "shop 1.4.0", or empty. It is only shown to people.
     """
@@ -135,7 +136,7 @@ class Code:
 
 def parse(source: str | bytes) -> ast.Module:
     """
-    Do `ast.parse`, also while other threads do.
+    A thread-safe `ast.parse`.
 
     Python 3.11 counts a tree's depth in one variable for all threads. A finalizer that a garbage collection runs in the
     middle lets another thread change it, which gives a `SystemError`. See python/cpython#106905.
@@ -153,7 +154,9 @@ def parse(source: str | bytes) -> ast.Module:
 @functools.cache
 def code_of(machine: Any) -> Code | None:
     """
-    Return the code of a class, or of one with type arguments. Call this soon after the import: it reads the files.
+    Return the fingerprint and the source of a state machine class, such as `Bank` or `Queue[Job]`.
+
+    This reads the class's files, so call it soon after the import, before a deployment can replace them.
 
     None: the class is txraft's own, or it has no file, as in an interactive session.
     """
@@ -161,9 +164,9 @@ def code_of(machine: Any) -> Code | None:
     specs = [spec for each in classes if (spec := _spec_of(each)) is not None and not _is_platform(spec)]
     if not specs:
         return None
-    copy = _copied.get((specs[0].name, classes[0].__qualname__))
-    project = _CopiedProject(specs[0], *copy) if copy else _Project(specs[0])
-    roots = [spec for spec in specs if (spec.name in copy[0].roots if copy else project.has(spec))]
+    archived = _archived.get((specs[0].name, classes[0].__qualname__))
+    project = _ArchivedProject(specs[0], *archived) if archived else _Project(specs[0])
+    roots = [spec for spec in specs if (spec.name in archived[0].roots if archived else project.has(spec))]
     code = project.code(classes[0].__qualname__, roots)
     imported = [*_libraries_among(project.running_imports, specs[0])]
     return attrs.evolve(code, libraries=versions_of(imported), builds=builds_of(imported), release=release_of(specs[0]))
@@ -178,21 +181,21 @@ def with_libraries(code: Code, libraries: Iterable[tuple[str, str]]) -> Code:
 
 
 def fingerprint_of(recipe: Recipe, modules: Iterable[Module]) -> str:
-    """Return the fingerprint of a copy of modules, without running them. :raises KeyError: a module is missing."""
+    """Compute the fingerprint of archived modules, without running them. :raises KeyError: a module is missing."""
     by_name = {each.name: each for each in modules}
     roots = [by_name[name].spec for name in recipe.roots]
-    code = _CopiedProject(roots[0], recipe, by_name).code(recipe.title, roots)
+    code = _ArchivedProject(roots[0], recipe, by_name).code(recipe.title, roots)
     return (with_libraries(code, recipe.engines) if recipe.engines else code).fingerprint
 
 
-def use_copy(recipes: Iterable[Recipe], modules: Iterable[Module]) -> None:
-    """For a child that runs a copy: let `code_of` follow these recipes, however today's files are installed."""
+def use_archive(recipes: Iterable[Recipe], modules: Iterable[Module]) -> None:
+    """Make `code_of` read these archived modules instead of the installed files. A child calls this before a replay."""
     by_name = {each.name: each for each in modules}
-    _copied.update({(each.roots[0], each.title): (each, by_name) for each in recipes})
+    _archived.update({(each.roots[0], each.title): (each, by_name) for each in recipes})
 
 
 def hash_of_source(source: bytes) -> str:
-    """Return a hash of one module. It ignores what a fingerprint ignores, except for the names of modules."""
+    """Return a hash of one module's source that ignores comments, docstrings, formatting and migrations."""
     if (tree := _tree_of(source)) is None:
         return _hash(source)
     prune(tree)
@@ -211,18 +214,22 @@ def running_imports(module: Module, in_functions: bool) -> set[str]:
 
 
 def with_imports(module: Module) -> Module:
-    """Return a module whose `imports` are filled in."""
+    """Parse a module's source, and return a copy of the module whose `imports` has the names that it may import."""
     return _module(module.spec, module.data, _tree_of(module.data))
 
 
 def read_module(spec: ModuleSpec) -> Module:
-    """Return a module as it is on the disk now."""
+    """Read a module's current source from the disk, without importing it."""
     source = _read(spec)
     return _module(spec, source, _tree_of(source))
 
 
 def is_users(spec: ModuleSpec, root: ModuleSpec) -> bool:
-    """Return whether a module is the user's, and not Python's or an installed library's. `root` has the machine."""
+    """
+    Return whether a module is the user's code, and not a part of Python or a library. Fingerprints depend on this.
+
+    `root` is the module that defines the state machine.
+    """
     top, own = spec.name.partition(".")[0], root.name.partition(".")[0]
     if not spec.has_location or _is_platform(spec):
         return False
@@ -237,7 +244,11 @@ def is_users(spec: ModuleSpec, root: ModuleSpec) -> bool:
 
 
 def is_own(spec: ModuleSpec, root: ModuleSpec) -> bool:
-    """Like `is_users`, which fingerprints depend on. But a module among libraries is the user's if none has it."""
+    """
+    Return whether a module is the user's, and so may be a dependency of the state machine in the module `root`.
+
+    Unlike `is_users`, this also accepts a module in `site-packages` that no installed distribution lists.
+    """
     if not spec.has_location or _is_platform(spec):
         return False
     directory = directory_of(spec)
@@ -248,7 +259,7 @@ def is_own(spec: ModuleSpec, root: ModuleSpec) -> bool:
 
 
 def with_packages(name: str) -> list[str]:
-    """Return a, a.b and a.b.c for a.b.c."""
+    """Return a module's name with those of its parent packages: "a", "a.b" and "a.b.c" for "a.b.c"."""
     return [name[:at] for at, letter in enumerate(f"{name}.") if letter == "."]
 
 
@@ -273,7 +284,11 @@ def _classes_in(machine: Any) -> Iterator[type]:
 
 
 def _spec_of(kind: type) -> ModuleSpec | None:
-    """Return where a class comes from. `__main__` has no spec of its own, and not each module is in `sys.modules`."""
+    """
+    Return the name and file of the module that defines a class, or None if that module has no file.
+
+    This also works for `__main__`, and for a module that isn't in `sys.modules`.
+    """
     spaces = [each.__globals__ for each in vars(kind).values() if hasattr(each, "__globals__")]
     spaces.append(getattr(sys.modules.get(kind.__module__), "__dict__", {}))
     space: dict[str, Any] = next((each for each in spaces if each.get("__name__") == kind.__module__), {})
@@ -293,7 +308,7 @@ def _is_platform(spec: ModuleSpec) -> bool:
 
 class _Project:
     """
-    The user's modules that a machine is made of.
+    Computes a fingerprint, by following the imports from a state machine's module through the user's other modules.
 
     :ivar found: in the order of their first import.
     :ivar running_imports: the names that they import, except for migrations and for type checkers.
@@ -309,7 +324,7 @@ class _Project:
         self._links: dict[str, str] = {}
 
     def code(self, title: str, roots: Sequence[ModuleSpec]) -> Code:
-        """Return the code of the class of this name, which is made of these modules and of what they import."""
+        """Compute the fingerprint of the class named `title`, from the modules in `roots` and all that they import."""
         names = tuple(self.found[number].name for number in dict.fromkeys(map(self.add, roots)))
         # `add` appends the modules that it finds.
         texts = [title, *(self.describe(spec) for spec in self.found)]
@@ -317,7 +332,9 @@ class _Project:
         return Code(_hash(" ".join(texts)), self.hashes, files=tuple(self._files), recipe=recipe)
 
     def find(self, name: str) -> ModuleSpec | None:
-        """See `_find`."""
+        """
+        Return where a module would be imported from, or None. Record the lookup, so that an archive can repeat it.
+        """
         if (spec := _find(name)) is not None:
             self._links.setdefault(name, "")
         return spec
@@ -327,7 +344,11 @@ class _Project:
         return _read(spec)
 
     def add(self, spec: ModuleSpec) -> int:
-        """Return the number of a module. It stands for the module's name."""
+        """
+        Add a module to the fingerprint, and return its serial number.
+
+        The fingerprint has that number instead of the module's name, so that renaming a module doesn't change it.
+        """
         if spec.origin not in self._numbers:
             self._numbers[spec.origin] = len(self.found)
             self.found.append(spec)
@@ -338,7 +359,9 @@ class _Project:
         return is_users(spec, self._root)
 
     def describe(self, spec: ModuleSpec) -> str:
-        """Return the hash of a module, and the numbers of those that it imports."""
+        """
+        Return a module's share of the fingerprint: its hash, and the serial numbers of the modules that it imports.
+        """
         source = self.read(spec)
         tree = _tree_of(source)
         self._files.append(_module(spec, source, tree))
@@ -352,7 +375,11 @@ class _Project:
         return f"{self.hashes[spec.name]}{[number for numbers in imports for number in numbers]}"
 
     def _rename(self, node: ast.Import | ast.ImportFrom, importer: ModuleSpec) -> list[int]:
-        """Remove the names of the user's modules from an import, and return their numbers."""
+        """
+        Erase the names of the user's modules from an import statement, so that they don't affect the fingerprint.
+
+        Return the serial numbers of those modules, which are hashed instead.
+        """
         package, numbers = "", []
         if isinstance(node, ast.ImportFrom):
             try:
@@ -381,8 +408,8 @@ class _Project:
         return number
 
 
-class _CopiedProject(_Project):
-    """The same for a copy. Its imports lead where they led when the copy was made."""
+class _ArchivedProject(_Project):
+    """Computes the fingerprint of archived modules. It resolves imports as they were when the archive was made."""
 
     def __init__(self, root: ModuleSpec, recipe: Recipe, modules: dict[str, Module]) -> None:
         super().__init__(root)
@@ -401,7 +428,7 @@ class _CopiedProject(_Project):
 
 
 def _tree_of(source: bytes) -> ast.Module | None:
-    """None: a compiled module, or one for another Python that is never imported."""
+    """Parse a module. Return None if it isn't valid source, such as a C extension or a file for a newer Python."""
     try:
         with warnings.catch_warnings(action="ignore"):
             return parse(source)
@@ -449,7 +476,7 @@ def _is_for_checkers(node: ast.AST) -> bool:
 
 
 def _find(name: str) -> ModuleSpec | None:
-    """Return where a module would be imported from, or None. Import nothing: the result mustn't depend on that."""
+    """Return where a module would be imported from, or None. This imports neither the module nor its packages."""
     package, _, _ = name.rpartition(".")
     try:
         if not package:
@@ -488,7 +515,9 @@ def _distributions() -> typing.Mapping[str, list[str]]:
 
 
 def prune(tree: ast.Module) -> list[ast.stmt]:
-    """Remove what the fingerprint ignores, and return the migrations among that."""
+    """
+    Remove from a syntax tree what a fingerprint ignores, such as docstrings. Return the removed migration methods.
+    """
     tree.body = [node for node in tree.body if not (_is_main(node) or is_optional_block(node))]
     migrations = []
     for node in ast.walk(tree):
@@ -506,7 +535,7 @@ def prune(tree: ast.Module) -> list[ast.stmt]:
 
 
 def _join_submodules(node: ast.Import) -> None:
-    """Make one name of each pair with `SUBMODULE`."""
+    """Merge the two names into which `raftctl copy-code` has split `import a.b`, so that both forms hash alike."""
     for alias, top in itertools.pairwise([*node.names]):
         if alias.asname == SUBMODULE and alias.name.startswith(f"{top.name}."):
             vars(alias).update(asname=top.asname, prefix_steps=top.name.count("."))
@@ -548,7 +577,7 @@ def bound_by(alias: ast.alias) -> str:
 
 
 def _text_of(tree: ast.AST) -> str:
-    """Return a tree as text. Unlike that of `ast.dump`, it lacks the empty fields that a later Python may add."""
+    """Serialize a syntax tree for hashing. Empty fields are left out, since a later Python may add such fields."""
     words = []
     # No recursion: a long sum or a long chain of `elif` is a deep tree.
     stack: list[Any] = [tree]
@@ -571,7 +600,7 @@ def _text_of(tree: ast.AST) -> str:
 
 
 def _joined(node: ast.JoinedStr) -> list[ast.expr]:
-    """Return the pieces of an f-string. Some Pythons split its texts, or add empty ones."""
+    """Return the parts of an f-string with adjacent literals merged, so that all Python versions give the same list."""
     pieces: list[ast.expr] = []
     for piece in node.values:
         if not isinstance(piece, ast.Constant):

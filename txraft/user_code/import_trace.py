@@ -1,5 +1,5 @@
 """
-Asks a fresh interpreter what the import of a machine loads and reads. `surveyor` is that interpreter's program.
+Asks a fresh interpreter what the import of a machine loads and reads. `tracer` is that interpreter's program.
 
 The server can't watch its own import. A program may have loaded half of the modules before it has imported txraft, and
 the answer must be the same however the server was launched.
@@ -28,17 +28,17 @@ from txraft.user_code.references import Reference
 SILENCE_S = 30.0
 """The child ends if it imports no further module for this long."""
 MAX_BYTES = 16 << 20
-"""The most bytes of data files in a copy."""
-NESTED = "txraft.survey"
+"""The most bytes of data files in a source archive."""
+NESTED = "txraft.import_trace"
 """An audit event, by which the child notices that the import starts a server."""
 MISSING, PRESENT, DIRECTORY = "", "file", "directory"
 
 _PROGRAM = "from txraft.user_code.tracer import main; main()"
 
 
-class Request(Struct, frozen=True):
+class TraceRequest(Struct, frozen=True):
     """
-    What the child has to do.
+    Tells the child process of an import trace which state machines to import and build.
 
     :ivar modules: those of the user's that are known so far. The first one has the machine.
     :ivar machines: the classes or the plugin to build, by fingerprint.
@@ -55,7 +55,7 @@ class Request(Struct, frozen=True):
 
 class DataFile(Struct, frozen=True):
     """
-    A file of the user's that is no imported module.
+    A file that the user's code reads while it is imported, such as an SQL schema, with its content.
 
     :ivar name: the same on each host, such as "shop/schema.sql".
     :ivar readers: the modules whose import reads it, and the fingerprints of the machines whose building does.
@@ -69,7 +69,9 @@ class DataFile(Struct, frozen=True):
 
 class FileManifest(Struct, frozen=True):
     """
-    What the code saw around itself, by absolute path. With this, a replay can tell what a later release has changed.
+    Records which files existed in the user's project when its code was archived, by absolute path.
+
+    A replay uses this to hide files that a later release has added, and to detect those that it has changed.
 
     :ivar marks: `MISSING`, `PRESENT` or `DIRECTORY`; or the hash of a file that a command may read.
     :ivar listings: what the import has found in directories, in that order.
@@ -82,9 +84,9 @@ class FileManifest(Struct, frozen=True):
     neighbours: dict[str, list[str]] = {}
 
 
-class Findings(Struct):
+class ImportTrace(Struct):
     """
-    The child's answer. If the import has failed, it has what was found until then.
+    The modules and files that the import of a state machine has used. After a failure, those used until then.
 
     :ivar loads: the modules that each reader (see `DataFile`) has asked for.
     :ivar modules: the user's modules that were loaded, and the others in their packages.
@@ -95,33 +97,38 @@ class Findings(Struct):
     modules: dict[str, Module] = {}
     absent: set[str] = set()
     files: list[DataFile] = []
-    surroundings: FileManifest | None = None
+    file_manifest: FileManifest | None = None
     values: dict[str, dict[str, str]] = {}
     failure: str = ""
     warnings: list[str] = []
 
 
-def survey(request: Request) -> Findings:
-    """Run a child, and block until it has ended. That takes as long as the import, plus about 0.2 s."""
+def trace_import(request: TraceRequest) -> ImportTrace:
+    """
+    Import a state machine in a child process, and return which modules and files that import has used.
+
+    This blocks for as long as the import takes, plus about 0.2 s.
+    """
     sys.audit(NESTED)
     try:
         with _scratch(request.data_dir) as scratch:
             pathlib.Path(scratch, "request").write_bytes(msgspec.msgpack.encode(request))
             status = _run(child_command(_PROGRAM, [scratch], search_path()))
             with contextlib.suppress(FileNotFoundError, msgspec.DecodeError):
-                return msgspec.msgpack.decode(pathlib.Path(scratch, "findings").read_bytes(), type=Findings)
+                return msgspec.msgpack.decode(pathlib.Path(scratch, "trace").read_bytes(), type=ImportTrace)
     except (OSError, UnicodeError, ChildFailed) as error:
-        return Findings(failure=f"Python can't be started: {error}")
+        return ImportTrace(failure=f"Python can't be started: {error}")
     except subprocess.TimeoutExpired:
         # The import has replaced the child's alarm.
         status = -signal.SIGALRM
     if status == -signal.SIGALRM:
-        return Findings(failure=f"it showed no progress for {SILENCE_S:g} s while it was imported")
-    return Findings(failure=f"its process ended with exit status {status} while it was imported")
+        return ImportTrace(failure=f"it showed no progress for {SILENCE_S:g} s while it was imported")
+    return ImportTrace(failure=f"its process ended with exit status {status} while it was imported")
 
 
 def _scratch(data_dir: str) -> tempfile.TemporaryDirectory[str]:
-    # A container's root may be read-only, and a disk may be full. A failed survey would look like a change of the code.
+    # A container's root may be read-only, and a disk may be full. A failed import trace would look like a change of the
+    # code.
     for wanted_bytes, place in product((2 * MAX_BYTES, 0), (None, data_dir, "/dev/shm")):
         with contextlib.suppress(OSError):
             if shutil.disk_usage(tempfile.gettempdir() if place is None else place or os.curdir).free >= wanted_bytes:

@@ -25,7 +25,7 @@ def child_command(program: str, arguments: Sequence[str], path: Sequence[str], p
 
 
 def search_path() -> list[str]:
-    """Return `sys.path` for a child."""
+    """Return `sys.path` with absolute paths, so that a child process finds the same modules in any directory."""
     return [os.path.abspath(each) for each in sys.path if isinstance(each, str)]
 
 

@@ -26,17 +26,21 @@ from txraft.user_code.ownership import (
 _MAX_ENTRIES = 2000
 """A search ends after so many files, and skips larger directories."""
 _NEVER = re.compile(r"(^|/)(\.(?!\.?(/|$))|__pycache__|dropin\.cache)|\.(dist|egg)-info(/|$)|[\ud800-\udfff]")
-"""Dot-files, caches, the notes of installers, and names that aren't text."""
+"""Dot-files, caches, the metadata of installers, and names that aren't text."""
 
 
 def real_path(module: Module) -> str:
-    """Return a module's path in a child. A link such as `current` may lead to another release by then."""
+    """
+    Return a module's path, with symbolic links in its `sys.path` directory resolved.
+
+    A link such as `current` may point to another release by the time that a child process opens the path.
+    """
     root = directory_of(module.spec)
     return os.path.join(os.path.realpath(root), os.path.relpath(module.path, root))
 
 
-def mark_of(path: str) -> str:
-    """Return the hash of a real file; empty if it can't be read."""
+def hash_of_file(path: str) -> str:
+    """Return the hash of a file on the disk, bypassing any overlay. Return an empty text if it can't be read."""
     try:
         with io.FileIO(path) as file:
             return hashlib.file_digest(file, "sha256").hexdigest()[:16]
@@ -45,7 +49,7 @@ def mark_of(path: str) -> str:
 
 
 def find_with_others(own: object, name: str, path: Sequence[str] | None, target: ModuleType | None) -> Any:
-    """Return the spec that the finders after this one in `sys.meta_path` have for a module, or None."""
+    """Look a module up with the finders that follow `own` in `sys.meta_path`. Return its spec, or None."""
     finders: list[Any] = sys.meta_path
     for finder in finders[finders.index(own) + 1 :]:
         if hasattr(finder, "find_spec"):
@@ -57,7 +61,7 @@ def find_with_others(own: object, name: str, path: Sequence[str] | None, target:
 
 
 def is_asked_by(modules: Collection[str]) -> bool:
-    """Return whether one of these modules has begun the import for which the calling finder works."""
+    """Return whether the import in progress was started by one of these modules. Call this from an import hook."""
     frame: FrameType | None = sys._getframe(1)
     passed = ("importlib", sys._getframe(1).f_globals["__name__"])
     while frame is not None and str(frame.f_globals.get("__name__")).startswith(passed):
@@ -67,7 +71,7 @@ def is_asked_by(modules: Collection[str]) -> bool:
 
 class ProjectLayout:
     """
-    The directories of a project.
+    Knows the directories of the user's project, to tell its files from those of libraries and of the host.
 
     :param modules: the user's.
     :param directory: the working directory.
@@ -89,7 +93,11 @@ class ProjectLayout:
         self._others = [*map(os.path.realpath, filter(None, others))]
 
     def name_of(self, path: str, given: str) -> str:
-        """Return the name of a path that the code has `given`, such as "shop/schema.sql". Empty: not the user's."""
+        """
+        Return a file's name within the project, such as "shop/schema.sql"; empty if it isn't a project file.
+
+        `path` is absolute. `given` is the same path as the user's code has spelled it, which may be relative.
+        """
         real = os.path.join(os.path.realpath(os.path.dirname(path)), os.path.basename(path))
         for each in (path, real):
             if base := self._base_of(each, given):
@@ -116,11 +124,17 @@ class ProjectLayout:
         return max((each for each in bases if each != "/" and is_below(path, [each])), key=len, default="")
 
     def is_derived(self, given: str) -> bool:
-        """Return whether the code has probably made a path from `__file__`, so that the file comes with a release."""
+        """
+        Return whether a path was probably built from `__file__`: it is absolute, but no literal in the source.
+
+        Such a file is deployed with the code, while a path such as "/etc/shop.conf" belongs to the host.
+        """
         return os.path.isabs(given) and not is_below(given, self._literals)
 
     def _is_installed(self, path: str, base: str) -> bool:
-        """Return whether a library has a path, in a directory that it shares with the user's modules."""
+        """
+        Return whether a file belongs to a library, in case libraries and the user's code are both installed in `base`.
+        """
         if not has_libraries(base) or is_below(path, self._packages):
             return False
         steps = os.path.relpath(path, base).replace(".", "_").split("/")
@@ -129,26 +143,36 @@ class ProjectLayout:
         return path == base or os.path.exists(os.path.join(base, steps[0], "__init__.py"))
 
     def visible(self, directory: str, names: Iterable[str]) -> list[str]:
-        """Return those names in a directory that may be the user's."""
+        """
+        Filter a directory listing: drop dot-files, caches, and the directories of Python, libraries and Raft data.
+        """
         return [name for name in names if not _NEVER.search(name) and f"{directory}/{name}" not in self._others]
 
     def neighbours(self) -> dict[str, list[str]]:
-        """Return what the directories of the modules have."""
+        """Return the file names in each directory that contains one of the user's modules, by directory."""
         found = {each: self._listing(each) for each in self._folders if not has_libraries(each)}
         return {directory: names for directory, names in found.items() if names}
 
     def hashes(self, known: Collection[str]) -> dict[str, str]:
-        """Return the hash of each file that a command may read, because the source has its name or its suffix."""
+        """
+        Hash the project's files that a command may open, so that a replay can detect a change. Skip those in `known`.
+
+        A file counts if its name or its suffix occurs in a string in the user's source.
+        """
 
         def is_named(path: str) -> bool:
             return not self._words.isdisjoint((os.path.basename(path), os.path.splitext(path)[1]))
 
         starts = [*self._folders, *self._packages, *self.roots, *map(os.path.dirname, self.roots)]
         paths = self._walk(starts, lambda path: is_named(path) and path not in known and bool(self.name_of(path, path)))
-        return {path: mark_of(path) or "unreadable" for path in paths}
+        return {path: hash_of_file(path) or "unreadable" for path in paths}
 
     def other_modules(self) -> Iterator[Module]:
-        """Yield the other modules of the user's packages. A command may import one by a name that it computes."""
+        """
+        Yield the modules in the user's packages that the state machine doesn't import.
+
+        They are archived, too, since a command may import one by a computed name.
+        """
 
         def is_module(path: str) -> bool:
             return "." not in os.path.basename(path).removesuffix(".py") and (path[-3:] == ".py" or os.path.isdir(path))
@@ -162,7 +186,9 @@ class ProjectLayout:
                         yield Module(name, path, path.endswith("/__init__.py"), file.read())
 
     def _walk(self, starts: Iterable[str], is_wanted: Callable[[str], bool]) -> Iterator[str]:
-        """Yield the wanted files in wanted directories, the nearest first, up to the limits."""
+        """
+        Search directories breadth-first, and yield the files that `is_wanted` accepts, up to a total count and size.
+        """
         directories, space = [*dict.fromkeys(starts)], MAX_BYTES
         paths = (os.path.join(each, name) for each in directories for name in sorted(self._listing(each)))
         for path in itertools.islice(filter(is_wanted, paths), _MAX_ENTRIES):

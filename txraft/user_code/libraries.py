@@ -46,7 +46,7 @@ def namespace(name: str, directories: list[str]) -> ModuleSpec:
 
 
 def directory_of(spec: ModuleSpec) -> str:
-    """Return the item of `sys.path` that has a module."""
+    """Return the directory on `sys.path` that contains a module: "/app" for "/app/shop/bank.py"."""
     steps = spec.name.count(".") + 1 + (spec.submodule_search_locations is not None)
     return os.path.abspath(os.path.join(spec.origin or "", *[os.pardir] * steps))
 
@@ -58,7 +58,7 @@ def versions_of(modules: Iterable[ModuleSpec]) -> dict[str, str]:
 
 def builds_of(modules: Iterable[ModuleSpec]) -> dict[str, str]:
     """
-    Return Python's minor version, and a hash of the `.py` files of each distribution in `versions_of`.
+    Return Python's minor version, and a hash of the `.py` files of each distribution that has one of these modules.
 
     A library's number may stay the same while its code changes. The hash doesn't depend on where or by which tool the
     library was installed. It leaves out compiled files, which differ between processors.
@@ -102,7 +102,11 @@ def _name_and_version(info: pathlib.Path) -> tuple[str, str] | None:
 
 
 def _installations(info: pathlib.Path) -> list[pathlib.Path]:
-    """Return all metadata of a distribution. `pip install --target --upgrade` leaves that of earlier versions."""
+    """
+    Return all metadata directories of the same distribution as `info`.
+
+    There may be several, since `pip install --target --upgrade` leaves those of earlier versions.
+    """
     return [each for each in _infos_in(info.parent) if _name_in(each) == _name_in(info)]
 
 
@@ -115,7 +119,7 @@ def _listed_sources(info: pathlib.Path) -> Iterator[str]:
 
 
 def _sources_around(modules: Iterable[ModuleSpec]) -> Iterator[str]:
-    """Yield the `.py` files of the outermost package of each module. Distributions share only namespace packages."""
+    """Yield the `.py` files in the top-level package of each module, for a library whose metadata lists no files."""
     tops = set()
     for spec in modules:
         directory = pathlib.Path(directory_of(spec))

@@ -1,6 +1,6 @@
 """
-Notes which source this process has imported. Python forgets that, and a deployment may replace the files before the
-server starts, as under `gunicorn --preload`. `staleness` compares these notes with the files.
+Records the source that this process has imported, so that `staleness` can compare it with the files later. A deployment
+may replace the files between the import and the server's start, as under `gunicorn --preload`.
 
 Each program with txraft imports this module, so it imports next to nothing.
 """
@@ -25,8 +25,8 @@ STARTED_NS = time.time_ns()
 _MAX_ITEMS = 1000
 
 
-class Note(NamedTuple):
-    """A module's file, soon after its import. `constants` are its plain values, which the program may change later."""
+class ImportRecord(NamedTuple):
+    """A module's source and simple global values, saved soon after its import in order to detect later changes."""
 
     spec: object
     data: bytes
@@ -35,29 +35,37 @@ class Note(NamedTuple):
     constants: dict[str, Any]
 
 
-_notes: dict[str, Note] = {}
+_records: dict[str, ImportRecord] = {}
 
 
 def globals_of(name: str) -> dict[str, Any]:
-    """Return the names in an imported module; empty if there is none. Unlike `vars`, this loads no lazy module."""
+    """
+    Return the global variables of a module; empty if it isn't imported. Unlike `vars`, this triggers no lazy import.
+    """
     module = sys.modules.get(name)
     return object.__getattribute__(module, "__dict__") if issubclass(type(module), types.ModuleType) else {}
 
 
 def record_imports(kind: type) -> None:
-    """Read the modules that may be the user's, once for each import. Call this while a machine's class is defined."""
+    """
+    Save the source of the user's imported modules, so that a server can tell later whether the files have changed.
+
+    Call this while the state machine class `kind` is being defined.
+    """
     top = str(kind.__module__).partition(".")[0]
     is_importing = getattr(globals_of(kind.__module__).get("__spec__"), "_initializing", False)
-    if top == "txraft" or (note_of(kind.__module__) and not is_importing):
+    if top == "txraft" or (import_record_of(kind.__module__) and not is_importing):
         return
     for name in [*sys.modules]:
         space = globals_of(name)
-        if not isinstance(path := space.get("__file__"), str) or not path.endswith(".py") or note_of(name):
+        if not isinstance(path := space.get("__file__"), str) or not path.endswith(".py") or import_record_of(name):
             continue
         if name.partition(".")[0] == top or is_users_path(path):
             with contextlib.suppress(OSError), io.FileIO(path) as file:
                 inode = os.fstat(file.fileno()).st_ino
-                _notes[name] = Note(_import_of(name), file.readall(), inode, time.time_ns(), _constants_in(space))
+                _records[name] = ImportRecord(
+                    _import_of(name), file.readall(), inode, time.time_ns(), _constants_in(space)
+                )
 
 
 def _constants_in(space: dict[str, Any]) -> dict[str, Any]:
@@ -70,12 +78,12 @@ def _constants_in(space: dict[str, Any]) -> dict[str, Any]:
     return found
 
 
-def note_of(name: str) -> Note | None:
-    """Return the note on a module's last import, or None."""
-    note = _notes.get(name)
-    return note if note is not None and note.spec is _import_of(name) else None
+def import_record_of(name: str) -> ImportRecord | None:
+    """Return the source that was saved at a module's latest import, or None if none was saved."""
+    record = _records.get(name)
+    return record if record is not None and record.spec is _import_of(name) else None
 
 
 def _import_of(name: str) -> object:
-    """Return an object that each import and each reload replaces."""
+    """Return an object whose identity changes whenever the module is imported again or reloaded."""
     return globals_of(name).get("__spec__") or sys.modules.get(name)

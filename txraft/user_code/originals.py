@@ -1,11 +1,11 @@
 """
-Lets a copy by `raftctl copy-code` read the files that its original has read, such as the old `schema.sql`.
+Lets a vendored version (old code, copied by `raftctl copy-code`) read its old data files, such as `schema.sql`.
 
-The copy's source can't name other paths, since its fingerprint must stay the same. So the functions that read files are
-redirected while the copy is imported, and only for the copy. The bytes are in the copy's `__init__.py`, because a
-wheel has only those data files that its project lists.
+The vendored version's source can't name other paths, since its fingerprint must stay the same. So the functions that
+read files are redirected while the vendored version is imported, and only for the vendored version. The bytes are in
+the vendored version's `__init__.py`, because a wheel has only those data files that its project lists.
 
-Users' repositories have such copies. So `Original` and `File` keep their import path and their arguments.
+Users' repositories have such vendored versions. So `Original` and `File` keep their import path and their arguments.
 """
 
 from __future__ import annotations
@@ -27,9 +27,9 @@ import attrs
 from txraft.user_code.libraries import locate
 
 ATTRIBUTE = "_txraft_original"
-"""The name of the `Original` in a copy's package."""
+"""The name of the `Original` in a vendored version's package."""
 HEAD = '"""A copy by `raftctl copy-code`. Never edit it."""\n'
-"""How a copy's `__init__.py` begins."""
+"""How a vendored version's `__init__.py` begins."""
 
 Content = bytes | list[str] | None
 """A file's bytes, or the names in a directory. None: the path didn't exist."""
@@ -41,7 +41,7 @@ _INSTALLED = ("importlib.metadata", "importlib_metadata", "pkg_resources")
 @attrs.frozen
 class File:
     """
-    A file that the original's import has asked for. One of its two paths may be empty.
+    A data file or a directory listing of the old code, embedded in a vendored version. One of its paths may be empty.
 
     :ivar beside: its path from the directory that has the top-level modules and packages.
     :ivar relative: its path from the working directory.
@@ -55,12 +55,12 @@ class File:
 @attrs.frozen
 class Original:
     """
-    What a copy knows about the code that it was made from.
+    The data files and hashes of old code, which `raftctl copy-code` writes into a vendored version's `__init__.py`.
 
-    :ivar package: the copy's name.
-    :ivar modules: the original names of the copy's modules and packages.
+    :ivar package: the vendored version's name.
+    :ivar modules: the original names of the vendored version's modules and packages.
     :ivar further: the original's `Code.further`.
-    :ivar rewritten: the hash of each further module in the copy, where its imports have other names.
+    :ivar rewritten: the hash of each module of `further` in the vendored version, where its imports have other names.
     """
 
     package: str
@@ -71,11 +71,15 @@ class Original:
 
     @property
     def directory(self) -> str:
-        """Where the copy is."""
+        """The absolute path of the vendored version's package."""
         return os.path.abspath(next(iter(sys.modules[self.package].__path__)))
 
-    def further_now(self, hash_of: Callable[[str, bytes], str]) -> dict[str, str]:
-        """Return `further`. A module whose copy was edited or deleted gets another hash."""
+    def dependency_hashes(self, hash_of: Callable[[str, bytes], str]) -> dict[str, str]:
+        """
+        Return the hashes of the old code's dependencies, so that the vendored version counts as the same code.
+
+        A module that was edited or deleted after the copying gets a different hash.
+        """
         found = dict(self.further)
         for name, expected in self.rewritten.items():
             path = pathlib.Path(self.directory, name)
@@ -85,7 +89,11 @@ class Original:
 
     @contextlib.contextmanager
     def reading(self) -> Iterator[None]:
-        """Give the copy the old files, and its own modules for `importlib.import_module`."""
+        """
+        While the vendored version is imported, redirect its file reads and `import_module` calls to the old files.
+
+        This monkeypatches `open`, `os` and `importlib` until the `with` block ends.
+        """
         files = {place: each.data for each in self.files for place in self._places_of(each)}
         with contextlib.ExitStack() as stack:
             if scripts := [path for path in files if path.endswith(".py")]:
@@ -106,14 +114,16 @@ class Original:
             yield
 
     def _places_of(self, file: File) -> set[str]:
-        """Return each path by which the copy may ask for a file."""
+        """Return each path by which the vendored version may ask for a file."""
         places = [file.relative] if file.relative else []
         if file.beside:
             places += [os.path.join(self.directory, file.beside), self._today(file.beside)]
         return {form(each) for each in places for form in (os.path.abspath, os.path.realpath)}
 
     def _today(self, beside: str) -> str:
-        """Return where the current release has a path."""
+        """
+        Turn a project path such as "shop/.env" into its absolute path in the current code, outside of the vendored one.
+        """
         top = beside.partition("/")[0]
         for place in getattr(top in self.modules and locate(top), "submodule_search_locations", None) or ():
             return os.path.join(os.path.dirname(place), beside)
@@ -126,15 +136,15 @@ class Original:
 
 
 def original_of(module: str) -> Original | None:
-    """Return what the copy that has this imported module knows. None: it is in no such copy."""
+    """Return the metadata of the vendored version that contains this imported module, or None if none contains it."""
     while module := module.rpartition(".")[0]:
         if isinstance(found := getattr(sys.modules.get(module), "__dict__", {}).get(ATTRIBUTE), Original):
             return found
     return None
 
 
-def _asking_copy() -> str:
-    """Return the copy whose module this thread is importing, or nothing. A copy may import today's modules, too."""
+def _importing_package() -> str:
+    """Return the name of the vendored version whose module this thread is importing; empty for any other module."""
     frame: FrameType | None = sys._getframe()
     while frame is not None and (name := frame.f_globals.get("__name__")) not in _INSTALLED:
         if frame.f_code.co_name == "<module>" and getattr(sys.modules.get(str(name)), "__spec__", None):
@@ -153,7 +163,7 @@ def _scratch() -> tempfile.TemporaryDirectory[str]:
 
 class _View:
     """
-    Chooses the path that a function gets. Each old file is in `scratch`, under its whole path.
+    Maps the paths that a vendored version opens to its old data files, which this class unpacks into `scratch`.
 
     :param today: returns the current release's path for one in the directory `copy`.
     """
@@ -183,7 +193,9 @@ class _View:
         return self._outside(path)
 
     def _outside(self, path: Any) -> Any:
-        """Lead from the copy to a file that isn't code, such as `.env` or a log."""
+        """
+        Redirect a file that the vendored version lacks, such as `.env` or a log, to the current project's directory.
+        """
         whole = os.path.abspath(path)
         for copy in self._copy:
             if whole.startswith(copy) and not whole.endswith((".py", ".pyc")) and not os.path.lexists(whole):
@@ -193,7 +205,7 @@ class _View:
 
 class _Redirect:
     """
-    Replaces a function by one whose first argument goes through `choose`, if a module of `package` is asking.
+    Monkeypatches a function such as `open`, so that `choose` rewrites its first argument while `package` is imported.
 
     A module may keep a reference to this object. After `end`, it only passes calls on.
     """
@@ -210,7 +222,7 @@ class _Redirect:
         if not arguments and (key := next((key for key in ("file", "path", "name") if key in named), None)):
             arguments = (named.pop(key),)
         is_path = arguments and isinstance(arguments[0], str | pathlib.PurePath) and named.get("dir_fd") is None
-        if not is_path or self._package is None or vars(self._choosing) or _asking_copy() != self._package:
+        if not is_path or self._package is None or vars(self._choosing) or _importing_package() != self._package:
             return self.__wrapped__(*arguments, **named)
         self._choosing.now = True
         try:

@@ -38,7 +38,7 @@ def is_below(path: str, directories: Iterable[str]) -> bool:
 
 
 def mode_of(path: str) -> int:
-    """Return the mode of a real file, or 0 if there is none."""
+    """Return the `st_mode` of a file on the disk, bypassing the overlay. Return 0 if there is no such file."""
     try:
         return posix.stat(path).st_mode
     except (OSError, ValueError):
@@ -46,14 +46,16 @@ def mode_of(path: str) -> int:
 
 
 def read_real(path: str) -> bytes:
-    """Return the bytes of a real file. :raises OSError:"""
+    """Read a file from the disk, bypassing the overlay. :raises OSError:"""
     with io.FileIO(path) as file:
         return file.readall()
 
 
 class Overlay:
     """
-    The files of one process. Subclasses watch or change its reads.
+    A copy-on-write view of the file system, so that user code in a child process can't change the real files.
+
+    Writes go to a private directory, and reads look there first. Subclasses record or redirect the reads.
 
     :param scratch: an empty directory.
     :param shared: directories in which the process really writes.
@@ -69,29 +71,33 @@ class Overlay:
         self._directories: set[str] = set()
 
     def add(self, path: str, data: bytes) -> None:
-        """Let a path have these bytes."""
+        """Create a file in the overlay, so that this process reads `data` at `path`. The real file stays unchanged."""
         self.add_directory(os.path.dirname(path))
         with io.BufferedWriter(io.FileIO(self.private(path), "w")) as file:
             file.write(data)
         self.own.add(path)
 
     def add_directory(self, path: str) -> None:
-        """Let a directory exist."""
+        """Create a directory and its parents in the overlay, so that they seem to exist for this process."""
         os.makedirs(self.private(path), exist_ok=True)
         while path not in self._directories:
             self._directories.add(path)
             path = os.path.dirname(path)
 
     def private(self, path: str) -> str:
-        """Return where the private directory has an absolute path."""
+        """Return where the overlay stores its own version of the file with this absolute path."""
         return f"{self._scratch}/files{path}"
 
     def absolute(self, given: str) -> str:
-        """Return the path under which a file is known."""
+        """Turn a path from the user's code into the absolute path by which the overlay looks the file up."""
         return os.path.abspath(given)
 
     def find(self, path: str, given: str, is_read: bool) -> str:
-        """Return the real file for a path that the code has `given`, to read it or only to look at it."""
+        """
+        Return the path to access instead of the requested one: the overlay's version of the file, or the real file.
+
+        `path` is absolute, and `given` is how the caller has spelled it. `is_read` is False for a call such as `stat`.
+        """
         if path in self.own or (path in self._directories and not mode_of(given)):
             return self.private(path)
         if os.path.basename(os.path.dirname(path)) == "__pycache__":
@@ -102,11 +108,11 @@ class Overlay:
         return path if os.pardir in given and not mode_of(given) else given
 
     def has_source(self, path: str) -> bool:
-        """Return whether the bytecode of this Python file mustn't be used."""
+        """Return whether to hide a Python file's cached bytecode, so that Python reads the source from the overlay."""
         return path in self.own
 
     def names(self, path: str, given: str) -> list[str]:
-        """Return what a directory has. :raises OSError:"""
+        """List a directory, with the files that were added or deleted in the overlay. :raises OSError:"""
         if path not in self._directories:
             return posix.listdir(given)
         real = posix.listdir(given) if stat.S_ISDIR(mode_of(given)) else []
@@ -115,7 +121,7 @@ class Overlay:
         return [*dict.fromkeys([*present, *private])]
 
     def install(self) -> None:
-        """Replace Python's functions, for the rest of the process's life."""
+        """Monkeypatch `open`, `os` and `sqlite3.connect` to use this overlay. This can't be undone."""
         sys.dont_write_bytecode = True
         tempfile.tempdir = tempfile.mkdtemp(dir=self._scratch)
         methods: dict[Any, Callable[..., Any]] = {open: self._open, os.open: self._os_open, os.mkdir: self._mkdir}
@@ -133,7 +139,9 @@ class Overlay:
                     setattr(user, name, types.MethodType(methods[real], real))
 
     def _path_of(self, given: Any, dir_fd: int | None = None) -> str:
-        """Return the absolute path; empty for a descriptor, and for what isn't overlaid."""
+        """
+        Return a path argument as an absolute path. Empty: it bypasses the overlay, as a descriptor or `/dev` does.
+        """
         if dir_fd is not None or not isinstance(given, str | bytes | os.PathLike) or not given:
             return ""
         path = self.absolute(os.fsdecode(given))
@@ -221,7 +229,11 @@ class Overlay:
 
 
 def _call(real: Any, given: Any, place: Any, /, *rest: Any, **named: Any) -> Any:
-    """Call a function with another path. An error names the given one, since its text may become a result."""
+    """
+    Call the file function `real` with the redirected path `place`, but let an `OSError` name the original path.
+
+    A command may return the error's text, which must be the same in a replay.
+    """
     try:
         return real(place, *rest, **named)
     except OSError as error:
@@ -231,7 +243,7 @@ def _call(real: Any, given: Any, place: Any, /, *rest: Any, **named: Any) -> Any
 
 
 class _Entry:
-    """An `os.DirEntry`."""
+    """A replacement for `os.DirEntry` that sees the overlay's files."""
 
     def __init__(self, directory: Any, name: Any) -> None:
         self.name, self.path = name, os.path.join(directory, name)
@@ -257,7 +269,7 @@ class _Entry:
 
 
 class _Entries(Iterator[_Entry]):
-    """The result of `os.scandir`."""
+    """The iterator and context manager that the overlay's `os.scandir` returns."""
 
     def __init__(self, entries: Iterator[_Entry]) -> None:
         self._entries = entries

@@ -18,7 +18,11 @@ SCRIPTS = ("__main__", "__mp_main__")
 
 
 class Reference(msgspec.Struct, frozen=True):
-    """How to import a class or a plugin. `is_called`: the attribute is the plugin's class."""
+    """
+    The module and name by which another process can import a state machine class or a plugin.
+
+    `arguments` are the type arguments of a generic class. With `is_called`, the named class must be instantiated.
+    """
 
     module: str
     attribute: str
@@ -27,7 +31,7 @@ class Reference(msgspec.Struct, frozen=True):
 
 
 def resolve(reference: Reference) -> Any:
-    """Import the class or the plugin."""
+    """Import and return the class or the plugin that a reference names."""
     found = attrgetter(reference.attribute)(importlib.import_module(reference.module))
     if reference.arguments:
         return found[tuple(map(resolve, reference.arguments))]
@@ -35,14 +39,14 @@ def resolve(reference: Reference) -> Any:
 
 
 def modules_in(reference: Reference) -> Iterator[str]:
-    """Yield the modules that `resolve` imports."""
+    """Yield the names of the modules that define the referenced class and its type arguments."""
     yield reference.module
     for each in reference.arguments:
         yield from modules_in(each)
 
 
 def reference_to(wanted: Any) -> Reference | None:
-    """Return how to import a class, one with type arguments, or a plugin. None: that is impossible."""
+    """Return the name by which another process can import this class or plugin, or None if it has no such name."""
     if (origin := typing.get_origin(wanted)) is not None:
         base = Reference("typing", "Union") if origin in (types.UnionType, typing.Union) else reference_to(origin)
         arguments = [*map(reference_to, typing.get_args(wanted))]
@@ -75,7 +79,7 @@ def _is_at(module: str, attribute: str, wanted: object) -> bool:
 
 
 def obstacle_of(wanted: Any) -> str:
-    """Return why there is no `reference_to` a class or a plugin."""
+    """Return a message that says why another process can't import this class or plugin, and what to do."""
     is_class = isinstance(typing.get_origin(wanted) or wanted, type)
     kinds = [wanted, *typing.get_args(wanted)] if is_class else [type(wanted)]
     for kind in kinds:

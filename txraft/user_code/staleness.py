@@ -1,5 +1,5 @@
 """
-Tells whether this process runs other code than its files have.
+Detects that the user's source files have changed since this process imported them.
 
 Such a server must not start. It would apply entries with the old code under the name of the new one, and a replay would
 give other results. A file that was only touched, or got a comment, is no reason to refuse.
@@ -20,7 +20,7 @@ from importlib.machinery import SourceFileLoader
 from typing import Any
 
 from txraft.user_code.fingerprint import Module, hash_of_source
-from txraft.user_code.loaded import STARTED_NS, globals_of, note_of
+from txraft.user_code.loaded import STARTED_NS, globals_of, import_record_of
 
 _SCALARS = (bool, int, float, complex, str, bytes, decimal.Decimal, dt.date, dt.timedelta)
 _MAX_DEPTH = 8
@@ -29,11 +29,13 @@ _OPERATIONS = ("UNARY_", "BINARY_", "BUILD_", "CALL", "FORMAT_", "CONVERT_", "UN
 
 
 def why_stale(module: Module) -> str:
-    """Return why these bytes aren't the ones that this process has imported; empty if nothing shows that."""
-    space, note = globals_of(module.name), note_of(module.name)
+    """
+    Return an error message if this process runs other code than the module's file has now; otherwise an empty text.
+    """
+    space, record = globals_of(module.name), import_record_of(module.name)
     if os.path.abspath(space.get("__file__") or "") != module.path:
         return ""
-    if note and note.data != module.data and hash_of_source(note.data) != hash_of_source(module.data):
+    if record and record.data != module.data and hash_of_source(record.data) != hash_of_source(module.data):
         return replaced(module.path)
     # Other loaders, such as pytest's, change the code on purpose.
     if type(loader := space.get("__loader__")) is SourceFileLoader and os.path.exists(space.get("__cached__") or ""):
@@ -48,7 +50,7 @@ def why_stale(module: Module) -> str:
 
 
 def replaced(path: str) -> str:
-    """Return the refusal for a file."""
+    """Return the error message that refuses a server's start because this file has changed since its import."""
     return (
         f"{path} has changed since this process imported the state machine, so it would run the old code under the "
         "name of the new one; restart the whole program, with gunicorn --preload also its master"
@@ -62,22 +64,26 @@ def overwritten(path: str) -> str:
 
 def is_swapped(module: Module) -> bool:
     """Return whether a module's path leads to another file than at its import, as after a deployment."""
-    note = note_of(module.name)
+    record = import_record_of(module.name)
     try:
-        return note is not None and os.stat(module.path).st_ino != note.inode
+        return record is not None and os.stat(module.path).st_ino != record.inode
     except OSError:
         return True
 
 
 def may_be_newer(path: str, root: Module) -> bool:
-    """Return whether a file was touched after the import of the machine's module, or that module was swapped."""
-    note = note_of(root.name)
+    """
+    Return whether a file may have changed since the import of `root`, the state machine's module.
+
+    That is so if the file's ctime is later, or if a deployment has replaced the file of `root`.
+    """
+    record = import_record_of(root.name)
     while not os.path.exists(path):
         # It is in a zip file, or was deleted.
         path = os.path.dirname(path)
     try:
         # The clock of file systems lags by some milliseconds.
-        return is_swapped(root) or os.stat(path).st_ctime_ns > (note.time_ns if note else STARTED_NS) - 10_000_000
+        return is_swapped(root) or os.stat(path).st_ctime_ns > (record.time_ns if record else STARTED_NS) - 10_000_000
     except OSError:
         return True
 
@@ -88,11 +94,11 @@ def values_of(name: str, as_imported: bool = False) -> dict[str, str]:
 
     This leaves out None and empty containers, which a program often fills after the import.
 
-    :param as_imported: undo what the program has changed since, as far as that was noted.
+    :param as_imported: undo what the program has changed since, as far as that was recorded.
     """
     space, hashes = globals_of(name), {}
-    if as_imported and (note := note_of(name)):
-        space = space | note.constants
+    if as_imported and (record := import_record_of(name)):
+        space = space | record.constants
     is_rewritten = type(space.get("__loader__")).__module__.startswith(("_pytest", "typeguard", "beartype"))
     for key, value in _members([*space.items()] if not is_rewritten else (), name, ""):
         with contextlib.suppress(Exception):
@@ -112,7 +118,11 @@ def _members(items: Iterable[tuple[str, Any]], module: str, prefix: str) -> Iter
 
 
 def _text_of(value: Any, depth: int = 0) -> str:
-    """Return a text that is the same in each process. It lacks line numbers, paths, and the objects of libraries."""
+    """
+    Serialize a value or a code object, to compare it between two processes.
+
+    The text leaves out what may differ harmlessly: line numbers, absolute paths, and the objects of libraries.
+    """
     kind = type(value)
     if kind in _SCALARS:
         return "/" if kind is str and os.path.isabs(value) else ascii(value)
@@ -122,7 +132,7 @@ def _text_of(value: Any, depth: int = 0) -> str:
         value = value.items()
     elif fields := getattr(kind, "__match_args__", None):
         value = [getattr(value, name) for name in fields]
-    elif (kind.__module__.startswith("txraft.") or note_of(kind.__module__)) and hasattr(value, "__dict__"):
+    elif (kind.__module__.startswith("txraft.") or import_record_of(kind.__module__)) and hasattr(value, "__dict__"):
         # Such as the `Database` that has the text of a schema.
         value = vars(value).items()
     elif not issubclass(kind, list | tuple | set | frozenset):
@@ -133,7 +143,7 @@ def _text_of(value: Any, depth: int = 0) -> str:
 
 def _steps_of(code: types.CodeType) -> Iterator[str]:
     """
-    Yield the names, constants, operators and conditions of a code, in their order.
+    Yield the names, constants, operators and branches in a function's bytecode, to compare it with another version.
 
     The other instructions differ between patch releases of Python, which use each other's cached bytecode.
     """

@@ -1,5 +1,5 @@
 """
-The program of a fresh interpreter that imports a machine, and notes what that loads and reads. See `survey`.
+The child process of an import trace. It imports a state machine, and records which modules and files that uses.
 
 It runs at each start, so the import's side effects mustn't happen again. Its writes go to an `Overlay`. It ends early
 if the user's code is about to reach another process.
@@ -36,8 +36,8 @@ from txraft.user_code.import_trace import (
     SILENCE_S,
     DataFile,
     FileManifest,
-    Findings,
-    Request,
+    ImportTrace,
+    TraceRequest,
 )
 from txraft.user_code.layout import ProjectLayout, find_with_others, is_asked_by, real_path
 from txraft.user_code.overlay import Overlay, mode_of, read_real
@@ -56,34 +56,34 @@ _HARMLESS = ("platform", "uuid", "ctypes.util")
 
 
 def main() -> NoReturn:
-    """Answer the request in the directory that the first argument names."""
+    """Run an import trace, and exit. `sys.argv[1]` is the directory that has the request, and gets the result."""
     scratch = sys.argv[1]
     del sys.argv[1:]
     skip_in_child()
     signal.signal(signal.SIGALRM, signal.SIG_DFL)
     signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGALRM])
-    surveyor = _Surveyor(scratch, msgspec.msgpack.decode(read_real(f"{scratch}/request"), type=Request))
+    tracer = _Tracer(scratch, msgspec.msgpack.decode(read_real(f"{scratch}/request"), type=TraceRequest))
     try:
-        surveyor.build()
+        tracer.build()
     except BaseException as error:
-        surveyor.finish(f"it raised {type(error).__name__} while it was imported: {error}".removesuffix(": "))
-    surveyor.finish()
+        tracer.finish(f"it raised {type(error).__name__} while it was imported: {error}".removesuffix(": "))
+    tracer.finish()
 
 
-class _Surveyor(Overlay):
-    """The files of this process, and the first finder in `sys.meta_path`."""
+class _Tracer(Overlay):
+    """Records the modules and files that an import uses. It is both an import hook and a file system overlay."""
 
-    def __init__(self, scratch: str, request: Request) -> None:
+    def __init__(self, scratch: str, request: TraceRequest) -> None:
         super().__init__(scratch)
         self._request, self._directory = request, os.getcwd()
-        self._findings = Findings(modules={each.name: each for each in request.modules})
+        self._trace = ImportTrace(modules={each.name: each for each in request.modules})
         self._readers = [""]
         self._reads: dict[str, set[str]] = collections.defaultdict(set)
         self._given: dict[str, str] = {}
         self._listings: dict[str, list[str]] = {}
         self._libraries = {"txraft"}
         self._zipped: set[str] = set()
-        self._is_judging = False
+        self._is_suspended = False
 
     def build(self) -> None:
         for each in self._request.modules:
@@ -115,22 +115,22 @@ class _Surveyor(Overlay):
 
     def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
         signal.setitimer(signal.ITIMER_REAL, SILENCE_S)
-        if self._is_judging or not self._libraries.isdisjoint(with_packages(name)):
+        if self._is_suspended or not self._libraries.isdisjoint(with_packages(name)):
             return None
-        if name not in self._findings.modules:
+        if name not in self._trace.modules:
             spec: ModuleSpec | None = find_with_others(self, name, path, target)
-            if spec is None and is_asked_by(self._findings.modules):
-                self._findings.absent.add(name)
+            if spec is None and is_asked_by(self._trace.modules):
+                self._trace.absent.add(name)
             if spec is None or not spec.has_location or not self._adopt(spec):
                 return spec
-        self._findings.loads.setdefault(self._readers[-1], set()).add(name)
-        place = real_path(self._findings.modules[name])
+        self._trace.loads.setdefault(self._readers[-1], set()).add(name)
+        place = real_path(self._trace.modules[name])
         loader = _Loader(name, place, self) if place.endswith(".py") else None
         return importlib.util.spec_from_file_location(name, place, loader=loader)
 
     def _adopt(self, spec: ModuleSpec) -> bool:
-        """Add a module if it is the user's, and return whether it is."""
-        self._is_judging = True
+        """Add a module to the import trace if it is the user's code. Return False for a module of a library."""
+        self._is_suspended = True
         try:
             if is_own(spec, self._request.modules[0].spec) and hasattr(loader := spec.loader, "get_data"):
                 path, is_package = os.path.abspath(spec.origin or ""), spec.submodule_search_locations is not None
@@ -140,10 +140,10 @@ class _Surveyor(Overlay):
                 self._libraries.add(spec.name)
             return False
         finally:
-            self._is_judging = False
+            self._is_suspended = False
 
     def _add_module(self, module: Module) -> None:
-        self._findings.modules[module.name] = module
+        self._trace.modules[module.name] = module
         path = real_path(module)
         archive = path
         while not mode_of(archive):
@@ -153,7 +153,7 @@ class _Surveyor(Overlay):
         self.add(path, module.data)
 
     def _unzip(self, archive: str, package: str) -> None:
-        """Let a package in a zip file seem a directory."""
+        """Unpack a zipped package into the overlay, so that reads of its files can be traced like any others."""
         with zipfile.ZipFile(archive) as zipped:
             for name in zipped.namelist():
                 is_inside = name.startswith(f"{package}/") or "/" not in name
@@ -164,7 +164,7 @@ class _Surveyor(Overlay):
 
     def _import_module(self, real: Any, name: str, package: str | None = None) -> Any:
         module = real(name, package)
-        self._findings.loads.setdefault(self._readers[-1], set()).add(importlib.util.resolve_name(name, package))
+        self._trace.loads.setdefault(self._readers[-1], set()).add(importlib.util.resolve_name(name, package))
         return module
 
     def _audit(self, event: str, arguments: tuple[Any, ...]) -> None:
@@ -173,13 +173,13 @@ class _Surveyor(Overlay):
         if event not in _EFFECTS or (event == "os.kill" and not arguments[1]):
             return
         frame: FrameType | None = sys._getframe(1)
-        while frame is not None and (name := frame.f_globals.get("__name__")) not in self._findings.modules:
+        while frame is not None and (name := frame.f_globals.get("__name__")) not in self._trace.modules:
             if name in _HARMLESS or (frame.f_code.co_name == "<module>" and name != "__main__"):
                 # What a library does at its own import is safe to repeat.
                 return
             frame = frame.f_back
         where = f"{frame.f_code.co_filename}:{frame.f_lineno}" if frame else "a thread"
-        self._findings.warnings.append(
+        self._trace.warnings.append(
             f"{where} {_EFFECTS[event]} while the state machine is imported. txraft doesn't repeat that at a start, so "
             "the copy of this code is untested, and lacks the files that the import reads later; move that step out of "
             "the import"
@@ -189,7 +189,7 @@ class _Surveyor(Overlay):
     # -- files
 
     def find(self, path: str, given: str, is_read: bool) -> str:
-        if not self._is_judging:
+        if not self._is_suspended:
             self._given.setdefault(path, given)
             if is_read:
                 self._reads[path].add(self._readers[-1])
@@ -205,65 +205,67 @@ class _Surveyor(Overlay):
     def names(self, path: str, given: str) -> list[str]:
         self.find(path, given, False)
         names = super().names(path, given)
-        if not self._is_judging:
+        if not self._is_suspended:
             self._listings.setdefault(path, [*names])
         return names
 
     def finish(self, failure: str = "") -> NoReturn:
-        """Write the answer, and exit at once, whatever threads the import has started."""
+        """
+        Write the import trace to a file for the parent. Then exit, without waiting for threads of the user's code.
+        """
         try:
-            self._is_judging = True
-            findings = self._findings
-            findings.failure = " ".join(failure.split())[:1000].encode(errors="replace").decode()
-            findings.values = {name: values_of(name) for name in self._request.compared}
-            places = ProjectLayout([*findings.modules.values()], self._directory, self._request.data_dir)
-            self._collect_files(places)
-            findings.surroundings = self._surroundings(places)
-            findings.modules |= {each.name: each for each in places.other_modules()}
-            with io.BufferedWriter(io.FileIO(f"{self._scratch}/findings", "w")) as file:
-                file.write(msgspec.msgpack.encode(findings))
+            self._is_suspended = True
+            trace = self._trace
+            trace.failure = " ".join(failure.split())[:1000].encode(errors="replace").decode()
+            trace.values = {name: values_of(name) for name in self._request.compared}
+            layout = ProjectLayout([*trace.modules.values()], self._directory, self._request.data_dir)
+            self._collect_files(layout)
+            trace.file_manifest = self._file_manifest(layout)
+            trace.modules |= {each.name: each for each in layout.other_modules()}
+            with io.BufferedWriter(io.FileIO(f"{self._scratch}/trace", "w")) as file:
+                file.write(msgspec.msgpack.encode(trace))
             os._exit(0)
         finally:
             os._exit(1)
 
-    def _collect_files(self, places: ProjectLayout) -> None:
+    def _collect_files(self, layout: ProjectLayout) -> None:
         sizes = {}
         # A command may read any file of a zipped package, and a child can't get that from today's archive.
-        for path in {*self._reads, *self._zipped} - self.written - {*map(real_path, places.modules)}:
-            name = places.name_of(path, self._given.get(path, path))
+        for path in {*self._reads, *self._zipped} - self.written - {*map(real_path, layout.modules)}:
+            name = layout.name_of(path, self._given.get(path, path))
             if name and os.path.isfile(path) and posix.access(self.find(path, path, False), os.R_OK):
                 sizes[name, path] = os.path.getsize(path)
         total, left_out = 0, []
         for name, path in sorted(sizes, key=lambda each: (each[1] not in self._reads, sizes[each], each)):
             if (total := total + sizes[name, path]) <= MAX_BYTES:
                 data = read_real(self.find(path, path, False))
-                self._findings.files.append(DataFile(name, path, data, frozenset(self._reads.get(path, ()))))
+                self._trace.files.append(DataFile(name, path, data, frozenset(self._reads.get(path, ()))))
             elif path in self._reads:
                 left_out.append(name)
         if left_out:
-            self._findings.warnings.append(
+            self._trace.warnings.append(
                 f"the import of the state machine reads more than {MAX_BYTES >> 20} MiB, so these files don't count as "
                 f"code, and aren't kept: {', '.join(left_out[:5])}{', ...' * (len(left_out) > 5)}. Don't change them, "
                 "or load such data through commands"
             )
 
-    def _surroundings(self, places: ProjectLayout) -> FileManifest:
-        seen = {path: mode_of(path) for path, given in [*self._given.items()] if places.name_of(path, given)}
+    def _file_manifest(self, layout: ProjectLayout) -> FileManifest:
+        seen = {path: mode_of(path) for path, given in [*self._given.items()] if layout.name_of(path, given)}
         marks = {path: DIRECTORY if stat.S_ISDIR(mode) else PRESENT if mode else MISSING for path, mode in seen.items()}
-        marks |= places.hashes(self.own | {each.path for each in self._findings.files})
+        marks |= layout.hashes(self.own | {each.path for each in self._trace.files})
         return FileManifest(
             self._directory,
             {path: marks[path] for path in sorted(marks.keys() - self.own) if marks[path] or not os.path.exists(path)},
-            {path: places.visible(path, names) for path, names in self._listings.items() if path in seen},
-            places.neighbours(),
+            {path: layout.visible(path, names) for path, names in self._listings.items() if path in seen},
+            layout.neighbours(),
         )
 
 
 class _Loader(SourceFileLoader):
-    def __init__(self, name: str, path: str, surveyor: _Surveyor) -> None:
+    def __init__(self, name: str, path: str, tracer: _Tracer) -> None:
         super().__init__(name, path)
-        self._surveyor = surveyor
+        self._tracer = tracer
 
     def exec_module(self, module: ModuleType) -> None:
-        with self._surveyor.reading(self.name):
+        with self._tracer.reading(self.name):
             super().exec_module(module)

@@ -18,7 +18,7 @@ from typing import Any
 
 from txraft.user_code.dependencies import Source
 from txraft.user_code.import_trace import MISSING
-from txraft.user_code.layout import mark_of
+from txraft.user_code.layout import hash_of_file
 from txraft.user_code.libraries import directory_of
 from txraft.user_code.overlay import is_below
 from txraft.user_code.ownership import (
@@ -35,7 +35,7 @@ _NO_CODE = re.compile(r"^[.#]|~$|^__pycache__$")
 def digest_of(path: str) -> str:
     """Return a hash of a file, or of the names in a directory. Empty: it is missing, or can't be read."""
     if os.path.isfile(path):
-        return mark_of(path)
+        return hash_of_file(path)
     try:
         return _hash(ascii(sorted(name for name in os.listdir(path) if not _NO_CODE.search(name))).encode())
     except (OSError, ValueError):
@@ -56,13 +56,13 @@ def _hash(data: bytes) -> str:
 
 
 class Digests:
-    """Gives `digest_of`, and reads only the files that may have changed since the last call."""
+    """A cache of file hashes for polling. It reads a file again only if its size or times suggest a change."""
 
     def __init__(self) -> None:
         self._known: dict[str, tuple[object, str]] = {}
 
     def of(self, path: str) -> str:
-        """See `digest_of`."""
+        """Return the current hash of a file or of a directory's listing; empty if the path can't be read."""
         try:
             found = os.stat(path)
         except (OSError, ValueError):
@@ -75,7 +75,7 @@ class Digests:
 
 class ImportWatch:
     """
-    Reports each file of the user's that an import in its `with` block reads or misses.
+    A context manager that reports each project file that an import reads or fails to find, for `--reload` to watch.
 
     It reports at once, since the import may hang or end the process. It also deletes the bytecode of these files:
     Python would use that after a second save in one second, if the size is the same.
@@ -99,7 +99,9 @@ class ImportWatch:
         sys.meta_path = [each for each in sys.meta_path if each is not self]
 
     def find_spec(self, name: str, path: Sequence[str] | None, target: object = None) -> None:
-        """See `importlib.abc.MetaPathFinder`. As the last finder, this one hears of the missing modules."""
+        """
+        Report the paths at which a missing module may appear. Python calls this after all other finders have failed.
+        """
         self._add_missing(name.rpartition(".")[2], path or sys.path)
 
     def _add_missing(self, name: str, places: Iterable[str]) -> None:
@@ -134,8 +136,10 @@ class ImportWatch:
                     os.unlink(importlib.util.cache_from_source(path))
 
     def add_source(self, source: Source) -> None:
-        """Also report the modules that only a command imports, and the places where a new file would count."""
-        files: list[Any] = [*source.modules.values(), *source.spare.values(), *source.files]
+        """
+        Report more paths to watch: modules that are only imported later, and missing files that the code looks for.
+        """
+        files: list[Any] = [*source.modules.values(), *source.other_modules.values(), *source.files]
         for each in files:
             # A file in a zip archive can't be watched.
             if os.path.isdir(os.path.dirname(each.path)):
@@ -143,6 +147,9 @@ class ImportWatch:
         roots = {directory_of(each.spec) for each in source.modules.values()}
         for name in source.absent:
             self._add_missing(name, roots)
-        if (around := source.surroundings) is not None:
-            for path in (*around.listings, *(path for path, mark in around.marks.items() if mark == MISSING)):
+        if (file_manifest := source.file_manifest) is not None:
+            for path in (
+                *file_manifest.listings,
+                *(path for path, mark in file_manifest.marks.items() if mark == MISSING),
+            ):
                 self._add(path)

@@ -1,4 +1,4 @@
-"""`raftctl copy-code`: copy a machine's modules under another name, as the old class of a migration."""
+"""`raftctl copy-code`: make a vendored version, a renamed copy of a machine's code that a migration reads from."""
 
 from __future__ import annotations
 
@@ -77,7 +77,7 @@ _Edit = Callable[[Any, str], str]
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    """Declare the arguments."""
+    """Add the arguments and the help of `raftctl copy-code` to its parser."""
     parser.description = (
         "Copy a machine's module, with your modules and files that it loads, as the old class of a migration. The copy "
         "has the same fingerprint. Run this in your project's directory, with the files that the servers run now."
@@ -99,7 +99,9 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def run(options: argparse.Namespace) -> int:
-    """Return the exit status: 0 if the copy is written and verified."""
+    """
+    Copy the state machine's code under a new name, verify the copy, and print the next steps. Return the exit status.
+    """
     with checking_usage():
         machine, code = _load(options.machine)
         modules = {each.name: each for each in code.files}
@@ -110,7 +112,7 @@ def run(options: argparse.Namespace) -> int:
             # It only gives a name to a class with type arguments.
             modules[home] = read_module(sys.modules[home].__spec__)  # type: ignore[arg-type]
         name = options.name or f"{_stem_for(modules[home])}_v{version_of(machine)}"
-        copy = _Copy(
+        vendored = _VendoredVersion(
             name,
             _directory_for(name, modules[home]),
             home,
@@ -119,12 +121,13 @@ def run(options: argparse.Namespace) -> int:
             gather([(machine, code)]),
             None if options.keep_migrations else lineage_of(machine).migrations,
         )
-        modules, obstacle = copy.make(modules)
-    names = [*sorted(modules), *sorted(each.name for each in copy.further.files)]
-    print(f"Copied {', '.join(names)} to {_shown(copy.path)}. It has the same fingerprint, {code.fingerprint}.")
+        modules, obstacle = vendored.make(modules)
+    names = [*sorted(modules), *sorted(each.name for each in vendored.dependencies.files)]
+    print(f"Copied {', '.join(names)} to {_shown(vendored.path)}. It has the same fingerprint, {code.fingerprint}.")
     if obstacle:
+        lacking = ", ".join(sorted(vendored.dependencies.modules.keys() - modules.keys()))
         print(
-            f"note: the copy lacks {', '.join(sorted(copy.further.modules.keys() - modules.keys()))}, because with "
+            f"note: the copy lacks {lacking}, because with "
             f"them {obstacle}. It uses the new release's modules instead, so leave them unchanged until after the "
             "switch. The copy may count as changed code; it then becomes active before the migration."
         )
@@ -138,8 +141,8 @@ def run(options: argparse.Namespace) -> int:
     print(
         "\n".join(
             [
-                *_notes(modules),
-                *_notes_on_wheel(name, copy.directory),
+                *_hints(modules),
+                *_hints_on_wheel(name, vendored.directory),
                 *_next_steps(name, attribute, machine, modules[home]),
             ]
         )
@@ -148,7 +151,11 @@ def run(options: argparse.Namespace) -> int:
 
 
 def _load(reference: str) -> tuple[Any, Code]:
-    """:raises ValueError: it is no typed machine with source."""
+    """
+    Import `MODULE:CLASS`, and return the class with its source. :raises ValueError: it is no `Machine` in a file.
+
+    :raises ValueError: it is no typed machine with source.
+    """
     module, colon, _ = reference.partition(":")
     if not colon:
         raise ValueError(f"{reference} is not MODULE:CLASS; write it as in state_machine, such as bank:Bank")
@@ -163,7 +170,12 @@ def _load(reference: str) -> tuple[Any, Code]:
 
 
 def _stem_for(home: Module) -> str:
-    """Return the default name of a copy, without the version. A wheel has only what is inside of its packages."""
+    """
+    Return the default name of a vendored version, without its suffix such as `_v1`.
+
+    For the module `shop.bank`, that is "shop". If the project may build a wheel, it is "shop.bank", so that the copy
+    lies inside of the package, and gets into the wheel.
+    """
     package = home.spec.parent
     if package and _project_files(package, _in_project(package, pathlib.Path(home.path).parent)):
         return f"{package}.{home.name.rpartition('.')[2]}"
@@ -186,7 +198,11 @@ def _write_alias(alias: str, name: str, attribute: str, home: Module) -> str:
 
 
 def _in_project(package: str, directory: pathlib.Path) -> pathlib.Path:
-    """Return where a package is edited. The class may have been imported from the installed wheel."""
+    """
+    Return a package's directory in the user's checkout, or else `directory`, from which it was imported.
+
+    The two differ if the project is installed as a wheel.
+    """
     here = pathlib.Path.cwd()
     projects = [each for each in (here, *here.parents) if any(os.path.isfile(each / name) for name in _PROJECT_FILES)]
     places = (each.joinpath(top, *package.split(".")) for each in (here, *projects[:1]) for top in ("src", ""))
@@ -194,7 +210,7 @@ def _in_project(package: str, directory: pathlib.Path) -> pathlib.Path:
 
 
 def _project_files(package: str, directory: pathlib.Path) -> list[pathlib.Path]:
-    """Return the files that describe the wheel of a package in this directory. It may be in a folder such as `src`."""
+    """Return the build files, such as `pyproject.toml`, of the project whose package lies in this directory."""
     places = [directory, *directory.parents][len(with_packages(package)) if package else 0 :][:2]
     return [place / name for place in places for name in _PROJECT_FILES if (place / name).is_file()]
 
@@ -222,9 +238,9 @@ def _directory_for(name: str, home: Module) -> pathlib.Path:
 
 
 @attrs.frozen
-class _Copy:
+class _VendoredVersion:
     """
-    A copy that is about to be written into `directory`.
+    Writes a copy of a state machine's code into `directory`, under the module name `name`, and verifies it.
 
     :ivar home: the module that has the class, under the name `attribute`.
     :ivar optional_migrations: the migrations whose old classes may be deleted later. None: all must stay.
@@ -239,8 +255,8 @@ class _Copy:
     optional_migrations: Collection[Migration] | None
 
     @property
-    def further(self) -> Dependencies:
-        return self.source.further[self.code.fingerprint]
+    def dependencies(self) -> Dependencies:
+        return self.source.dependencies[self.code.fingerprint]
 
     @property
     def path(self) -> pathlib.Path:
@@ -250,15 +266,16 @@ class _Copy:
 
     def make(self, needed: dict[str, Module]) -> tuple[dict[str, Module], str]:
         """
-        Write and verify the copy. Return its modules, and why it lacks the further ones; empty if it has them.
+        Write and verify the vendored version. Return the copied modules, and why some were left out, if any were.
 
-        A package's `__init__.py` may import a whole program, which can't always be loaded twice.
+        The first attempt includes all dependencies. If that fails, only the `needed` modules are copied: a package's
+        `__init__.py` may import a whole program, which can't always be loaded twice.
 
         :raises ValueError: an import can't lead to the copy.
         :raises TxraftError: the copy doesn't work.
         """
         obstacle = ""
-        if (whole := self.further.modules | needed).keys() != needed.keys():
+        if (whole := self.dependencies.modules | needed).keys() != needed.keys():
             try:
                 self._write(whole)
             except ValueError as error:
@@ -294,7 +311,11 @@ class _Copy:
             raise
 
     def _fault(self, *others: str) -> str:
-        """Import the copy in a new process, and then these other modules. Return what is wrong, or nothing."""
+        """
+        Test the vendored version in a new process. Return an error message, or an empty text if it works.
+
+        It must have the original's fingerprint, and the modules in `others` must still import after it.
+        """
         arguments = [self.name, self.attribute, str(self.directory), " ".join(others)]
         command = child_command(_VERIFY, arguments, sys.path, [sys.executable, "-B"])
         done = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, text=True, errors="replace")
@@ -303,7 +324,11 @@ class _Copy:
         return "" if self.code.fingerprint in done.stdout.split() else _OTHER_FINGERPRINT
 
     def _files_of(self, modules: dict[str, Module]) -> dict[str, bytes]:
-        """Return the copy's files, by their paths in `directory`. One module that reads nothing stays one file."""
+        """
+        Return the content of each file to write, by its relative path.
+
+        The files form a package, unless the code is a single module without data files.
+        """
         if (optional := self.optional_migrations) is not None:
             modules = {name: _with_optional_migrations(each, optional) for name, each in modules.items()}
         last, only, read = self.name.rpartition(".")[2], modules[self.home], [*self._read_files(modules)]
@@ -317,17 +342,19 @@ class _Copy:
         return {f"{last}/{name}": data for name, data in files.items()}
 
     def _read_files(self, modules: dict[str, Module]) -> Iterator[File]:
-        """Yield what the original's import has read, listed or missed."""
-        around = self.source.surroundings or FileManifest()
-        found: dict[str, Content] = {path: None for path, mark in around.marks.items() if mark == MISSING}
-        found |= around.listings | {each.path: each.data for each in self.further.files}
+        """
+        Yield the data files to embed: each path that the original code's import has read, listed or found missing.
+        """
+        file_manifest = self.source.file_manifest or FileManifest()
+        found: dict[str, Content] = {path: None for path, mark in file_manifest.marks.items() if mark == MISSING}
+        found |= file_manifest.listings | {each.path: each.data for each in self.dependencies.files}
         here, home = pathlib.Path.cwd(), pathlib.Path(directory_of(modules[self.home].spec)).resolve()
         roots = {pathlib.Path(directory_of(each.spec)).resolve() for each in modules.values()}
         earlier = tuple({each.directory + os.sep for each in map(original_of, self.source.modules) if each})
         for text, data in sorted(item for item in found.items() if not item[0].startswith(earlier)):
             path = pathlib.Path(text).parent.resolve() / os.path.basename(text)
             root = max((each for each in roots if path.is_relative_to(each)), default=home)
-            if path in roots | {here} and all(os.path.dirname(each.path) != text for each in self.further.files):
+            if path in roots | {here} and all(os.path.dirname(each.path) != text for each in self.dependencies.files):
                 # Libraries list each item of `sys.path`.
                 continue
             is_here = path.is_relative_to(here)
@@ -335,18 +362,20 @@ class _Copy:
             yield File(os.path.relpath(path, root) if is_beside else "", os.path.relpath(path) if is_here else "", data)
 
     def _head(self, modules: Collection[str], texts: dict[str, bytes], read: list[File]) -> Iterator[str]:
-        """Yield the lines of the copy's `__init__.py`."""
+        """
+        Yield the lines of the vendored version's `__init__.py`, which exports the class and embeds its data files.
+        """
         attribute = self.attribute.partition(".")[0]
         statement = f"from .{self.home} import {attribute} as {attribute}\n"
         yield HEAD
-        if not (self.further.hashes or read or "." in self.name):
+        if not (self.dependencies.hashes or read or "." in self.name):
             yield statement
             return
-        paths = [each.relative_path for each in self.further.modules.values()]
+        paths = [each.relative_path for each in self.dependencies.modules.values()]
         rewritten = {path: hash_of(path, texts[path]) if path in texts else "" for path in paths}
         yield f"from txraft.user_code import originals\n\n{ATTRIBUTE} = originals.Original(\n    __name__,"
         yield f"    modules={sorted({package for each in modules for package in with_packages(each)})},"
-        yield f"    further={self.further.hashes},\n    rewritten={rewritten},\n    files=["
+        yield f"    further={self.dependencies.hashes},\n    rewritten={rewritten},\n    files=["
         for each in read:
             lines = each.data.splitlines(keepends=True) if isinstance(each.data, bytes) and each.data else [each.data]
             yield f"        originals.File(\n            {each.beside!r},\n            {each.relative!r},"
@@ -356,7 +385,7 @@ class _Copy:
 
 
 def _uncovered_packages(modules: Collection[str]) -> Iterator[Module]:
-    """Yield each `__init__.py` of these modules that isn't among them. Its copy is empty."""
+    """Yield the parent packages of these modules that aren't copied themselves. Each gets an empty `__init__.py`."""
     for name in sorted({package for each in modules for package in with_packages(each)} - {*modules}):
         if (spec := locate(name)) is not None and spec.has_location:
             yield read_module(spec)
@@ -413,15 +442,15 @@ def _edited(data: bytes, edits: Mapping[Any, _Edit], ending: str = "") -> bytes:
 
 
 class _Imports:
-    """Makes a module import the copies, in ways that leave its fingerprint as it is."""
+    """Rewrites a module's import statements to use the vendored modules, without changing its fingerprint."""
 
     def __init__(self, module: Module, prefix: str, copied: Collection[str]) -> None:
-        self._module, self._prefix, self._copied = module, prefix, copied
+        self._module, self._prefix, self._archived = module, prefix, copied
         self._packages = {package for each in copied for package in with_packages(each)}
         self._optional: set[ast.AST] = set()
 
     def rewritten(self) -> bytes:
-        """Return the bytes of the copy. :raises ValueError: an import can't lead to the copy."""
+        """Return the module's source with its imports redirected. :raises ValueError: an import can't be redirected."""
         data = self._module.data
         try:
             tree = parse(data)
@@ -437,14 +466,14 @@ class _Imports:
         items = []
         for alias in node.names:
             top = alias.name.partition(".")[0]
-            if alias.name not in self._copied:
+            if alias.name not in self._archived:
                 self._require_apart(node, alias.name if alias.asname else top)
                 items.append(ast.unparse(alias))
             elif alias.asname or top == alias.name:
                 items.append(f"{self._prefix}.{alias.name} as {alias.asname or top}")
             else:
                 items.append(f"{self._prefix}.{alias.name} as {SUBMODULE}, {self._prefix}.{top} as {top}")
-        return f"import {', '.join(items)}" if any(alias.name in self._copied for alias in node.names) else text
+        return f"import {', '.join(items)}" if any(alias.name in self._archived for alias in node.names) else text
 
     def _import_from(self, node: Any, text: str) -> str:
         written = "." * node.level + (node.module or "")
@@ -455,7 +484,7 @@ class _Imports:
         sources: dict[str, list[str]] = {}
         for alias in node.names:
             target = f"{package}.{alias.name}" if locate(f"{package}.{alias.name}") else package
-            if target in self._copied:
+            if target in self._archived:
                 source = written if node.level else f"{self._prefix}.{package}"
             elif node.level:
                 # What only a migration imports stays where it is.
@@ -471,7 +500,9 @@ class _Imports:
         return text if source == written else re.sub(r"(?s)^from.*?\bimport\b", f"from {source} import", text)
 
     def _require_apart(self, node: ast.stmt, bound: str) -> None:
-        """Refuse an import that stays as it is, but through which the copy would reach today's modules."""
+        """
+        Raise `ValueError` if this unchanged import would give vendored code the current package instead of the old one.
+        """
         if bound in self._packages and node not in self._optional:
             raise ValueError(
                 f"{_shown(pathlib.Path(self._module.path))}:{node.lineno}: `{ast.unparse(node)}` would give the copy "
@@ -483,7 +514,7 @@ def _delete(top: pathlib.Path) -> None:
     top.unlink() if top.suffix else shutil.rmtree(top)
 
 
-def _notes(modules: dict[str, Module]) -> Iterator[str]:
+def _hints(modules: dict[str, Module]) -> Iterator[str]:
     for package in _uncovered_packages(modules):
         if any(not isinstance(getattr(node, "value", None), ast.Constant) for node in parse(package.data).body):
             yield f"note: the copy of {package.relative_path} is empty, since the machine imports nothing from it."
@@ -495,7 +526,7 @@ def _notes(modules: dict[str, Module]) -> Iterator[str]:
         )
 
 
-def _notes_on_wheel(name: str, directory: pathlib.Path) -> Iterator[str]:
+def _hints_on_wheel(name: str, directory: pathlib.Path) -> Iterator[str]:
     package = name.rpartition(".")[0]
     for path in _project_files(package, directory):
         text = path.read_text(errors="replace")

@@ -31,7 +31,11 @@ PATIENCE_S = 5.0
 
 
 class ReloadingCluster(DevCluster):
-    """A `DevCluster` that follows the files of `machine`. Once it has served, only Ctrl-C ends it."""
+    """
+    A development cluster that restarts its servers whenever the state machine's files change.
+
+    After its first successful start, it survives errors in the code, and runs until Ctrl-C.
+    """
 
     def __init__(self, machine: str, *arguments: Any, **options: Any) -> None:
         super().__init__(*arguments, **options)
@@ -78,7 +82,9 @@ class ReloadingCluster(DevCluster):
     # -- the files
 
     def _read(self) -> set[tuple[str, str]]:
-        """Return the path and the digest of each file, as each process of the last attempt has read it."""
+        """
+        Return the path and hash of each file that the servers have read at the last reload, to detect later edits.
+        """
         items = (item for each in self._loaders for item in (self._earlier | each.files).items())
         return {(path, digest) for path, digest in items if digest is not None}
 
@@ -86,7 +92,7 @@ class ReloadingCluster(DevCluster):
         return {path for path, _ in self._read()}
 
     def _changes(self) -> dict[str, str]:
-        """Return the digest of each file that has changed since then."""
+        """Return the new hash of each watched file that has changed since the last reload, by path."""
         return {path: now for path, old in self._read() if (now := self._digests.of(path)) != old}
 
     async def _settled(self) -> list[str]:
@@ -97,7 +103,7 @@ class ReloadingCluster(DevCluster):
         return sorted(last)
 
     async def _until(self, is_done: Callable[[], object], news: str = "", after_s: float = 0.0) -> None:
-        """Wait, and say `news` if that takes longer than `after_s`."""
+        """Poll until `is_done` returns true. Print the message `news` once if that takes longer than `after_s`."""
         due = self._reactor.seconds() + after_s
         while not is_done():
             if news and self._reactor.seconds() >= due:
@@ -108,7 +114,11 @@ class ReloadingCluster(DevCluster):
     # -- one attempt
 
     async def _reload(self) -> None:
-        """Deploy what the files have. Return early if they change again. :raises NotServing: the code is at fault."""
+        """
+        Restart the servers with the current files. Return early if the files change again meanwhile.
+
+        :raises NotServing: the new code can't be imported or can't serve.
+        """
         began, new = self._reactor.seconds(), os.path.join(self._copies, "new")
         shutil.rmtree(new, ignore_errors=True)
         self._earlier = {path: self._digests.of(path) for path in self._watched()}
@@ -146,7 +156,11 @@ class ReloadingCluster(DevCluster):
         return loaders
 
     async def _prepare(self, loaders: Sequence[ServerProcess]) -> bool:
-        """Wait until these processes may replace the servers. Return False if the files have changed meanwhile."""
+        """
+        Wait until the new processes have imported the code, and the old servers can be stopped.
+
+        Return False if the files have changed again meanwhile.
+        """
 
         def is_over() -> bool:
             return any(each.refusal or not each.is_running for each in loaders) or bool(self._changes())
@@ -177,7 +191,11 @@ class ReloadingCluster(DevCluster):
         return ", ".join(server.name for server in ended if why_taken(server.rpc_port))
 
     async def _switch(self, loaders: Sequence[ServerProcess]) -> list[Answer]:
-        """Replace the servers. Return their statuses when they serve; none if a save has ended that wait."""
+        """
+        Stop the old servers, and let the processes with the new code serve.
+
+        Return their statuses once they serve, or an empty list if another edit interrupts the wait.
+        """
         await self._stop_servers()
         self._processes = [*loaders]
         for each in loaders:
@@ -199,14 +217,14 @@ class ReloadingCluster(DevCluster):
         )
 
     def _keep(self, new: str) -> None:
-        """Keep the copy of the code that now serves."""
+        """Keep the directory `new`, a copy of the code that now serves, for a rollback if a later reload fails."""
         self._serving_code, old = self._processes[0].code, os.path.join(self._copies, "old")
         shutil.rmtree(old, ignore_errors=True)
         with contextlib.suppress(OSError):
             os.rename(new, old)
 
     async def _go_back(self) -> None:
-        """Start the code that has served last, if its copy can run."""
+        """Roll a failed reload back: restart the servers from the saved copy of the last working code, if possible."""
         loaders = self._spawn_loaders(import_from=os.path.join(self._copies, "old"))
         try:
             if await self._prepare(loaders) and all(each.code == self._serving_code for each in loaders):

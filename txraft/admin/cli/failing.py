@@ -62,7 +62,7 @@ def failing_entries(
     build: Callable[[], IStateMachine],
     named: Sequence[range] = (),
     tell: Callable[[str], object] = lambda sentence: None,
-    notes: Sequence[Checkpoints] = (),
+    checkpoints: Sequence[Checkpoints] = (),
 ) -> dict[int, str]:
     """
     Apply the log, and return why the state machine fails, by the index of the entry. Empty if it doesn't fail.
@@ -73,15 +73,15 @@ def failing_entries(
     :param build: returns a new state machine.
     :param named: the entries that hang, as the operator says. They are applied like all others.
     :param tell: gets a sentence about each other entry that takes long.
-    :param notes: those in the data directory. They may be about another log.
+    :param checkpoints: those in the data directory. They may be about another log.
     :raises CannotRecover: the state machine fails at more than `MAX_FAILING` entries, or also without a command, or
         can't be restored. Or a named entry isn't in the log. Or a server has applied a named or failing entry.
     """
-    applied_index, proof = max(_proofs(recovered, notes), default=(0, ""))
+    applied_index, proof = max(_proofs(recovered, checkpoints), default=(0, ""))
     _require_unapplied(recovered, named, applied_index, proof)
     found: dict[int, str] = {}
-    patience = _Patience(recovered.runs, named, applied_index, tell)
-    while (failure := _first_failure(patience, recovered, snapshots, build, found)) is not None:
+    timeout = _EntryTimeout(recovered.runs, named, applied_index, tell)
+    while (failure := _first_failure(timeout, recovered, snapshots, build, found)) is not None:
         index, why = failure
         if index in found or _entry_at(recovered.runs, index)[0] not in (EntryKind.COMMAND, EntryKind.SESSION):
             raise CannotRecover(
@@ -103,9 +103,11 @@ def failing_entries(
     return found
 
 
-def _proofs(recovered: Recovered, notes: Sequence[Checkpoints]) -> Iterator[tuple[int, str]]:
+def _proofs(recovered: Recovered, checkpoints: Sequence[Checkpoints]) -> Iterator[tuple[int, str]]:
     """
-    Yield indexes up to which a server has applied the log. Each comes with words that "has applied" can follow.
+    Yield indexes up to which some server is known to have applied the log. No entry up to them may be skipped.
+
+    Each comes with the start of a sentence for the operator, such as "this server has a snapshot at entry 9, so it".
 
     A session's lowest sequence proves nothing, since it also rises when a client gives up. Neither does
     `Recovered.served_index`, which is an upper limit.
@@ -115,11 +117,11 @@ def _proofs(recovered: Recovered, notes: Sequence[Checkpoints]) -> Iterator[tupl
         yield index, f"this server has a snapshot at entry {index}, so it"
     unused_sessions = set()
     for run in recovered.runs:
-        for note in notes:
-            is_of_term = (note.cluster_id, note.term) == (recovered.identity.cluster_id, run.term)
-            if is_of_term and note.index >= run.first_index:
-                index = min(note.index, run.last_index)
-                yield index, f"a server has noted its outcomes at entry {note.index}, so it"
+        for checkpoint in checkpoints:
+            is_of_term = (checkpoint.cluster_id, checkpoint.term) == (recovered.identity.cluster_id, run.term)
+            if is_of_term and checkpoint.index >= run.first_index:
+                index = min(checkpoint.index, run.last_index)
+                yield index, f"a server has noted its outcomes at entry {checkpoint.index}, so it"
         for index, data in enumerate(run.commands, run.first_index):
             if run.kind is EntryKind.CHECK and isinstance(report := decode(data), Report) and report.digests:
                 yield report.index, f"{report.server_id} has reported a digest at entry {report.index}, so it"
@@ -147,8 +149,10 @@ def _require_unapplied(recovered: Recovered, named: Sequence[range], applied_ind
             )
 
 
-class _Patience:
-    """Decides when an entry has run for too long. Entries up to `applied_index` may take any time."""
+class _EntryTimeout:
+    """
+    Decides when a replayed entry counts as hanging. Entries up to `applied_index` once succeeded, so they never do.
+    """
 
     def __init__(
         self, runs: Sequence[EntryRun], named: Sequence[range], applied_index: int, tell: Callable[[str], object]
@@ -158,7 +162,7 @@ class _Patience:
         self._told: set[int] = set()
 
     def is_over(self, index: int, seconds: float) -> str:
-        """Return why to give up on an entry that has run for so long, or nothing."""
+        """Return an error message if the entry has timed out after running for `seconds`; empty to keep waiting."""
         if not self._named and seconds >= PATIENCE_S and index > self._applied_index:
             return f"{STILL_RUNS} {PATIENCE_S:g} s"
         if seconds < NAMED_PATIENCE_S or index in self._told:
@@ -186,8 +190,8 @@ class _Patience:
         return ""
 
 
-def _first_failure(patience: _Patience, *replay: Any) -> tuple[int, str] | None:
-    """Run `_replay` in another process. Return the entry at which it failed, and why; None if it didn't fail."""
+def _first_failure(timeout: _EntryTimeout, *replay: Any) -> tuple[int, str] | None:
+    """Replay the log in a forked child. Return the index of the first entry that fails and the reason, or None."""
     context = multiprocessing.get_context("fork")
     current = context.Value("Q", 0, lock=False)
     reasons, reason = context.Pipe(duplex=False)
@@ -204,7 +208,7 @@ def _first_failure(patience: _Patience, *replay: Any) -> tuple[int, str] | None:
             if current.value != index:
                 index, seconds = current.value, 0.0
             # Restoring the snapshot, at index 0, may take long.
-            elif index and child.is_alive() and (why := patience.is_over(index, seconds)):
+            elif index and child.is_alive() and (why := timeout.is_over(index, seconds)):
                 return index, why
     finally:
         child.kill()
@@ -252,7 +256,7 @@ def _replay(
 
 
 def _end_with_parent() -> None:
-    """If raftctl is killed, a command that never ends must not keep the data directory locked."""
+    """Wait until raftctl has ended, and then exit, so that a hanging child doesn't keep the data directory locked."""
     parent = multiprocessing.parent_process()
     assert parent is not None
     parent.join()
@@ -304,7 +308,7 @@ def without(runs: Sequence[EntryRun], skipped: Collection[int]) -> list[EntryRun
 
 
 def wait(done: Deferred[Any]) -> Any:
-    """Return the result of a Deferred that has fired, as those of a store with inline writers have."""
+    """Return the result of a Deferred that has already fired, or raise its exception."""
     results: list[Any] = []
     done.addBoth(results.append)
     if isinstance(results[0], Failure):

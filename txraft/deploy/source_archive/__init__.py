@@ -1,14 +1,14 @@
 """
-The copies of the user's source in a data directory, and the fresh interpreters that run them.
+Source archives: copies of the user's code in a data directory, and the child processes that replay a log with them.
 
 A restarted server may lack the code that its log needs. `txraft.deploy.replay_job` defines the interface that
 the node uses to run such code.
 
 - `collecting` reads the user's modules at the start. `late_imports` serves these bytes to the server's own imports.
-- `copies` has the format and the folder.
+- `archives` has the format and the folder.
 - `service` is the node's `ISourceArchive`. It starts a `process`, and talks to it with the protocol in `channel`.
-- `child` is the program of that process. `shadowing` makes it import the copy, and not the currently installed files.
-  `old_files` does the same for data files.
+- `child` is the program of that process. `shadowing` makes it import the archive, and not the currently installed
+  files. `old_files` does the same for data files.
 
-A copy never runs in the server's own process, nor in `raftctl`.
+A source archive never runs in the server's own process, nor in `raftctl`.
 """

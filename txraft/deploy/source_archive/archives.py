@@ -1,5 +1,5 @@
 """
-The folder `kept-source` of a data directory. Each copy is one zip file, so one rename adds it atomically.
+The folder `kept-source` of a data directory. Each archive is one zip file, so one rename adds it atomically.
 
 A file's name has a number, which grows with each start, and a hash of its content. The file has the user's modules
 under their import paths, the data files under `txraft.data`, and `txraft.json`, which is a `Manifest`.
@@ -30,12 +30,14 @@ from txraft.user_code.references import Reference
 
 FOLDER = "kept-source"
 SCRATCH = "scratch-"
-"""Begins the name of a file that is being written, and of a directory into which a child has unpacked a copy."""
+"""
+Begins the name of a file that is being written, and of a directory into which a child has unpacked a source archive.
+"""
 
 FORMAT = 1
 
 Sources = dict[str, dict[str, str]]
-"""The codes in a copy: `Code.further`, by fingerprint."""
+"""The codes in a source archive: `Code.further`, by fingerprint."""
 
 _MANIFEST = "txraft.json"
 _NAME = re.compile(r"(\d{8,})-([0-9a-f]{16})\.zip")
@@ -43,19 +45,20 @@ _NAME = re.compile(r"(\d{8,})-([0-9a-f]{16})\.zip")
 
 class Manifest(msgspec.Struct, frozen=True):
     """
-    What a copy contains, and how its server has made the machine.
+    The index of a source archive: which files it contains, and how to build the state machine from them.
 
     :ivar codes: the recipe for each fingerprint: that of the class, and those of its old classes.
-    :ivar machine: how to import the machine. None if no other process can. `obstacle` then says why, and the copy has
-        no modules.
+    :ivar machine: how to import the machine. None if no other process can. `obstacle` then says why, and the archive
+        has no modules.
     :ivar options: the plugin's keys.
     :ivar decimals: the precision, the rounding and the traps of `decimal`, which a program may set before it serves.
     :ivar files: the path in the zip file of each module.
     :ivar home: the name and the original path of the machine's module.
     :ivar absent: names in import statements that were no modules.
-    :ivar further: see `Sources`. A copy of release 0.5 lacks this field and the following ones.
+    :ivar further: see `Sources`. A source archive of release 0.5 lacks this field and the following ones.
     :ivar paths: the original path of each module.
     :ivar data: the path in the zip file of each data file, by its original path.
+    :ivar surroundings: the file manifest; None if it is unknown.
     """
 
     format: int
@@ -73,20 +76,26 @@ class Manifest(msgspec.Struct, frozen=True):
     surroundings: FileManifest | None = None
 
     def modules(self, contents: dict[str, bytes]) -> list[Module]:
-        """Return the modules at their original paths, beginning with the machine's. `read` gives the contents."""
+        """
+        Return the archived modules with their original paths, the state machine's module first.
+
+        `contents` has the source of each module, by name.
+        """
         root = os.path.realpath(directory_of(module_at(*self.home).spec))
         paths = {name: os.path.join(root, path) for name, path in self.files.items()} | self.paths
         return [module_at(name, paths[name], contents[name]) for name in dict.fromkeys([self.home[0], *self.files])]
 
     @property
     def sources(self) -> Sources:
-        """Each code in the copy."""
+        """The versions of the code in this archive: for each fingerprint, the hashes of its dependencies."""
         return {fingerprint: self.further.get(fingerprint, {}) for fingerprint in self.codes}
 
 
 @attrs.frozen
 class Copy:
-    """A file in the folder."""
+    """
+    One source archive on the disk: its zip file, its serial number, and the versions of the code that it contains.
+    """
 
     path: str
     number: int
@@ -94,17 +103,17 @@ class Copy:
     sources: Sources
 
     def has(self, code: Activate) -> bool:
-        """Return whether this copy has the source of a code."""
+        """Return whether this archive contains the version of the code that a log entry has activated."""
         return any(code.has_source(*each) for each in self.sources.items())
 
 
 def module_at(name: str, path: str, data: bytes = b"") -> Module:
-    """Return the module in a file."""
+    """Return a `Module` with this name, path and source. An `__init__` file makes it a package."""
     return Module(name, path, os.path.basename(path).startswith("__init__."), data)
 
 
 def pack(manifest: Manifest, modules: Iterable[Module], files: Iterable[DataFile] = ()) -> bytes:
-    """Return the file of a copy. The same source gives the same bytes."""
+    """Build the zip file of a source archive, and return its bytes. The same source always gives the same bytes."""
     contents = {_MANIFEST: json.dumps(msgspec.to_builtins(manifest), indent=1).encode()}
     contents |= {manifest.files[each.name]: each.data for each in modules if each.name in manifest.files}
     contents |= {manifest.data[each.path]: each.data for each in files}
@@ -117,7 +126,7 @@ def pack(manifest: Manifest, modules: Iterable[Module], files: Iterable[DataFile
 
 def read(path: str) -> tuple[Manifest, dict[str, bytes]]:
     """
-    Return the manifest of a copy, and the bytes of each module by name and of each data file by path.
+    Return the manifest of a source archive, and the bytes of each module by name and of each data file by path.
 
     :raises StorageError: it can't be used.
     """
@@ -136,43 +145,47 @@ def read(path: str) -> tuple[Manifest, dict[str, bytes]]:
         raise StorageError(f"{path} can't be read: {error}") from error
 
 
-def superfluous(copies: Sequence[Copy], codes: Collection[Activate]) -> list[Copy]:
-    """Return the copies that aren't needed for these codes. For each code, the first and the last copy stay."""
+def superfluous(archives: Sequence[Copy], codes: Collection[Activate]) -> list[Copy]:
+    """Return the archives that can be deleted: all but the oldest and the newest for each code version in `codes`."""
     needed = []
     for code in codes:
-        having = [copy for copy in copies if copy.has(code)]
+        having = [archive for archive in archives if archive.has(code)]
         needed += having[:1] + having[-1:]
-    return [copy for copy in copies if copy not in needed]
+    return [archive for archive in archives if archive not in needed]
 
 
 class Folder:
-    """The copies on the disk. All methods block. Only the process that has locked the data directory may change it."""
+    """
+    The directory with a server's source archives.
+
+    All methods block. Only the process that has locked the data directory may change the archives.
+    """
 
     def __init__(self, data_dir: str, syncs: Syncs) -> None:
         self.path = os.path.join(os.path.abspath(data_dir), FOLDER)
         self._syncs, self._files = syncs, syncs.files
 
     def load(self) -> tuple[list[Copy], list[str]]:
-        """Return the copies, newest first, and why others can't be read."""
-        copies, problems = [], []
+        """Return the readable source archives, newest first, and an error message for each unreadable one."""
+        archives, problems = [], []
         for name, number, digest in self._names():
             path = os.path.join(self.path, name)
             try:
-                copies.append(Copy(path, number, digest, read(path)[0].sources))
+                archives.append(Copy(path, number, digest, read(path)[0].sources))
             except StorageError as error:
                 problems.append(str(error))
-        return copies, problems
+        return archives, problems
 
-    def store(self, data: bytes, sources: Sources, copies: Sequence[Copy]) -> list[Copy]:
+    def store(self, data: bytes, sources: Sources, archives: Sequence[Copy]) -> list[Copy]:
         """
-        Make a copy durable as the newest one. Return all copies, beginning with the one that has these codes.
+        Write and sync `data` as the newest source archive. Return all archives, with the new one first.
 
-        :param copies: those that are intact.
+        :param archives: those that are intact.
         :raises StorageError: nothing was added.
         """
         digest = hashlib.sha256(data).hexdigest()[:16]
-        alike = [copy for copy in copies if copy.sources == sources]
-        same = next((copy for copy in alike if copy.digest == digest), None)
+        alike = [archive for archive in archives if archive.sources == sources]
+        same = next((archive for archive in alike if archive.digest == digest), None)
         number = max((number for _, number, _ in self._names()), default=0)
         number += same is None or same.number != number
         made = Copy(os.path.join(self.path, f"{number:08}-{digest}.zip"), number, digest, sources)
@@ -181,15 +194,16 @@ class Folder:
             self._files.rename(same.path if same else self._write(data), made.path)
         except FileNotFoundError as error:
             raise StorageError(f"{error.filename} was deleted") from None
-        # Sync even if the copy existed already: the last start may have crashed before these syncs.
+        # Sync even if the archive existed already: the last start may have crashed before these syncs.
         self._syncs.directory_of(made.path)
         self._syncs.directory_of(self.path)
         # Delete older files with this hash. They are damaged, and the new file replaces them.
         self.delete(os.path.join(self.path, name) for name, at, each in self._names() if each == digest and at < number)
-        # A program in a crash loop may add a copy at each start. No code needs those between the first and the last.
-        between = [copy for copy in alike[:-1] if copy is not same]
-        self.delete(copy.path for copy in between)
-        return [made, *(copy for copy in copies if copy.digest != digest and copy not in between)]
+        # A program in a crash loop may add a source archive at each start. No code needs those between the first and
+        # the last.
+        between = [archive for archive in alike[:-1] if archive is not same]
+        self.delete(archive.path for archive in between)
+        return [made, *(archive for archive in archives if archive.digest != digest and archive not in between)]
 
     def _write(self, data: bytes) -> str:
         path = os.path.join(self.path, f"{SCRATCH}new")
@@ -210,7 +224,7 @@ class Folder:
                 self._files.unlink(path)
 
     def tidy(self) -> None:
-        """Delete what a crash has left."""
+        """Delete the temporary files and directories that a crash has left among the source archives."""
         for path in [os.path.join(self.path, name) for name in self._listing() if name.startswith(SCRATCH)]:
             shutil.rmtree(path, ignore_errors=True)
             self.delete([path])

@@ -41,7 +41,11 @@ _Run = tuple[int, int, EntryKind, int, list[bytes], int]
 
 
 class Kind(enum.IntEnum):
-    """The kind of a frame. The data of `ALIVE` says what the child is doing, and that of `FAILED` why it gives up."""
+    """
+    The type of a message between a server and the child process that replays its log.
+
+    `ALIVE` is a heartbeat that says what the child is doing. `FAILED` has the error message.
+    """
 
     JOB = 1
     NEXT = 2
@@ -57,10 +61,10 @@ class Kind(enum.IntEnum):
 
 class Job(msgspec.Struct):
     """
-    What a child has to do.
+    The server's first message to a child process: which archived code to load, and what to replay with it.
 
-    :ivar order: the replay; None: only make the machine, to test the copy.
-    :ivar installed: one of txraft's own machines, which runs instead of a copy.
+    :ivar order: the replay; None: only make the machine, to test the archive.
+    :ivar installed: one of txraft's own machines, which runs instead of a source archive.
     """
 
     code: Activate
@@ -95,7 +99,7 @@ def _exactly(connection: socket.socket, length: int) -> bytes:
 
 
 def encode_runs(runs: Iterable[EntryRun]) -> Iterator[bytes]:
-    """Yield pieces of about `PIECE_BYTES`, in which no run has more than `STEP` entries."""
+    """Encode log entries for the child process, as messages of about `PIECE_BYTES` each, to limit the memory."""
     piece: list[_Run] = []
     size = 0
     for run in runs:
@@ -111,5 +115,5 @@ def encode_runs(runs: Iterable[EntryRun]) -> Iterator[bytes]:
 
 
 def decode_runs(piece: bytes) -> list[EntryRun]:
-    """Return the runs in a piece."""
+    """Decode one message of `encode_runs` into its runs of log entries."""
     return [EntryRun(*fields) for fields in msgspec.msgpack.decode(piece, type=list[_Run])]

@@ -1,4 +1,4 @@
-"""The program of a fresh interpreter that runs a copy. `process` starts it, and `channel` says what they exchange."""
+"""The child process that replays a log with archived code. `process` starts it, and `channel` has the protocol."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from txraft.errors import ChildFailed, TxraftError
 from txraft.interfaces import ISnapshotImage, IStateMachine, IStreamedSnapshot
 from txraft.node.state import State
 from txraft.server.machine_files import files_of
-from txraft.user_code.fingerprint import fingerprint_of, use_copy
+from txraft.user_code.fingerprint import fingerprint_of, use_archive
 from txraft.user_code.layout import ProjectLayout
 from txraft.user_code.references import resolve
 from txraft.util.breakpoints import skip_in_child
@@ -41,7 +41,7 @@ _MAX_REASON_CHARACTERS = 1000
 
 
 def main() -> NoReturn:
-    """Do the server's job, and exit."""
+    """Run the child process: load the archived code, replay the entries that the server sends, and exit."""
     child = _Child(*join_parent())
     # Discard stderr like stdout. The server doesn't read that pipe meanwhile, so the user's code could fill it.
     os.dup2(sys.stdout.fileno(), sys.stderr.fileno())
@@ -54,8 +54,12 @@ def main() -> NoReturn:
 
 
 def join_parent() -> tuple[socket.socket, str, str]:
-    """Tie this process to its parent. Return the connection to it, the path of the copy, and the scratch directory."""
-    descriptor, parent, copy, scratch = sys.argv[1:5]
+    """
+    Set this child process up to ignore the server's signals, and to exit when its parent does.
+
+    Return the socket to the parent, the path of the source archive, and a directory for temporary files.
+    """
+    descriptor, parent, archive, scratch = sys.argv[1:5]
     del sys.argv[1:]
     skip_in_child()
     _die_with(int(parent))
@@ -63,7 +67,7 @@ def join_parent() -> tuple[socket.socket, str, str]:
     for number in (signal.SIGHUP, signal.SIGUSR1, signal.SIGINT, signal.SIGTERM):
         signal.signal(number, signal.SIG_IGN)
     os.set_inheritable(int(descriptor), False)
-    return socket.socket(fileno=int(descriptor)), copy, scratch
+    return socket.socket(fileno=int(descriptor)), archive, scratch
 
 
 def _die_with(parent: int) -> None:
@@ -83,9 +87,9 @@ def _die_with(parent: int) -> None:
 
 
 class _Child:
-    def __init__(self, connection: socket.socket, copy: str, scratch: str) -> None:
-        self._connection, self._copy, self._scratch = connection, copy, scratch
-        self._data_dir = os.path.dirname(os.path.dirname(copy))
+    def __init__(self, connection: socket.socket, archive: str, scratch: str) -> None:
+        self._connection, self._archive, self._scratch = connection, archive, scratch
+        self._data_dir = os.path.dirname(os.path.dirname(archive))
         self._doing = ""
         self._alive_at = 0.0
         self._position = -1
@@ -115,8 +119,8 @@ class _Child:
         return self._make(manifest, job.code.fingerprint)
 
     def _unpack(self, fingerprint: str) -> tuple[Manifest, OldFiles, Shadow]:
-        """Check that the copy's files have this fingerprint, and unpack them. None of their code has run yet."""
-        manifest, contents = archives.read(self._copy)
+        """Check that the archive's files have this fingerprint, and unpack them. None of their code has run yet."""
+        manifest, contents = archives.read(self._archive)
         if manifest.machine is None:
             raise ChildFailed(manifest.obstacle)
         modules = manifest.modules(contents)
@@ -126,12 +130,12 @@ class _Child:
             self._alive()
         if fingerprint not in manifest.codes:
             raise ChildFailed("it has been replaced by a copy of other code")
-        places = ProjectLayout(modules, os.getcwd(), self._data_dir)
-        files = OldFiles(self._scratch, self._data_dir, places, manifest.surroundings, self.give_up)
+        layout = ProjectLayout(modules, os.getcwd(), self._data_dir)
+        files = OldFiles(self._scratch, self._data_dir, layout, manifest.surroundings, self.give_up)
         for path, key in ({path: path for path in manifest.data} | {each.path: each.name for each in modules}).items():
             files.add(path, contents[key])
             self._alive()
-        use_copy(manifest.codes.values(), modules)
+        use_archive(manifest.codes.values(), modules)
         return manifest, files, Shadow(modules, manifest.absent, files, self._alive, self.give_up)
 
     def _make(self, manifest: Manifest, fingerprint: str) -> IStateMachine:
@@ -212,14 +216,14 @@ class _Child:
             channel.send(self._connection, kind, data)
 
     def explain(self, error: BaseException) -> str:
-        """Return a sentence for an operator."""
+        """Turn an exception of the archived code into an error message for the operator."""
         if not isinstance(error, TxraftError):
             return f"it raised {type(error).__name__} while {self._doing}: {error}"
         cause = error.__cause__
         return f"{error}: {cause}" if cause is not None and str(cause) not in str(error) else str(error)
 
     def give_up(self, why: str, raised: str = "") -> NoReturn:
-        """Tell the server why, and exit. No `except` in the user's code can prevent that."""
+        """Send the server an error message, and exit at once, so that no `except` in the user's code can go on."""
         why = " ".join(why.split())[:_MAX_REASON_CHARACTERS]
         try:
             self._send(Kind.FAILED, f"{raised} {why}".encode(errors="replace"))

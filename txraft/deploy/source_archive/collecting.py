@@ -1,4 +1,4 @@
-"""Gathers what another process needs to make this server's machine: the modules, and how to find the class in them."""
+"""Collects the contents of a source archive: the running state machine's files, and how to build it from them."""
 
 from __future__ import annotations
 
@@ -23,7 +23,11 @@ _sources: dict[object, Source] = {}
 
 
 def codes_of(plugin: object, machine: IStateMachine) -> list[Code]:
-    """Return the code of a machine, and that of each old class. Empty: it has no source or no digests."""
+    """
+    Return the fingerprint and source of a state machine, and of each old class that its migrations read.
+
+    The list is empty if the machine has no source file, or if its replicas can't be compared by digests.
+    """
     if isinstance(plugin, TypedPlugin) and isinstance(machine, TypedStateMachine):
         return [code for _, code in _classes_of(plugin)]
     code = code_of(type(machine)) if IComparedMachine.providedBy(machine) else None
@@ -37,7 +41,7 @@ def _classes_of(plugin: TypedPlugin) -> list[tuple[Any, Code]]:
 
 def complete_codes(plugin: object, machine: IStateMachine, config: Config) -> None:
     """
-    Fill `Code.further` for a machine and its old classes. Call this before a node gets the machine.
+    Find and hash the dependencies of a state machine and of its old classes. Call this before the node is made.
 
     :raises CannotStart: this process runs other code than the files have.
     """
@@ -47,7 +51,9 @@ def complete_codes(plugin: object, machine: IStateMachine, config: Config) -> No
 
 
 def _source_of(plugin: object, codes: list[Code], options: dict[str, str], data_dir: str = "") -> Source:
-    """Read the files once for each import of the class, since a deployment may replace them later."""
+    """
+    Return the modules and data files of a state machine. They are cached, since a deployment may replace the files.
+    """
     if isinstance(plugin, TypedPlugin):
         if plugin.machine not in _sources:
             _sources[plugin.machine] = gather(_classes_of(plugin), None, data_dir)
@@ -57,16 +63,16 @@ def _source_of(plugin: object, codes: list[Code], options: dict[str, str], data_
         _sources[key] = gather([(plugin, codes[0])], options, data_dir)
     # What a plugin reads may depend on its options.
     codes[0].further.clear()
-    codes[0].further.update(_sources[key].further[codes[0].fingerprint].hashes)
+    codes[0].further.update(_sources[key].dependencies[codes[0].fingerprint].hashes)
     return _sources[key]
 
 
 def collect(plugin: object, codes: list[Code], options: dict[str, str]) -> tuple[Manifest, Source]:
-    """Return the manifest and the files of a copy."""
+    """Return the manifest and the files for a source archive of this plugin's state machine."""
     wanted = plugin.machine if isinstance(plugin, TypedPlugin) else plugin
     source = _source_of(plugin, codes, options)
     reference = None if source.has_lost_files else reference_to(wanted)
-    modules = sorted((source.modules | source.spare).items()) if reference else []
+    modules = sorted((source.modules | source.other_modules).items()) if reference else []
     home, context = codes[0].files[0], decimal.getcontext()
     manifest = Manifest(
         format=FORMAT,
@@ -81,6 +87,6 @@ def collect(plugin: object, codes: list[Code], options: dict[str, str]) -> tuple
         further={code.fingerprint: dict(code.further) for code in codes},
         paths={name: real_path(each) for name, each in modules},
         data={each.path: f"txraft.data/{at}/{os.path.basename(each.path)}" for at, each in enumerate(source.files)},
-        surroundings=source.surroundings,
+        surroundings=source.file_manifest,
     )
     return manifest, source

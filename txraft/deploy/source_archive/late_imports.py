@@ -30,7 +30,7 @@ from txraft.util import development
 
 class LateImports(Service):
     """
-    A finder in `sys.meta_path`, while the server runs.
+    An import hook that loads the user's modules as they were at the server's start, even if the files have changed.
 
     It serves each module's first import only. It stops serving when the program reloads the machine's module, or
     imports it anew, as reloaders and tests do. Such a program wants the current files.
@@ -47,7 +47,7 @@ class LateImports(Service):
 
     def startService(self) -> None:
         super().startService()
-        modules = (self._source.modules | self._source.spare).items()
+        modules = (self._source.modules | self._source.other_modules).items()
         self._waiting = {name: each for name, each in modules if name not in sys.modules and each.path.endswith(".py")}
         # A developer edits the files while their old code serves.
         for name, each in modules if development.is_on else ():
@@ -65,7 +65,9 @@ class LateImports(Service):
             vars(self._hiding.pop()).pop("find_spec", None)
 
     def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
-        """See `importlib.abc.MetaPathFinder`."""
+        """
+        Return a spec that loads a module's source as of the server's start, or None to leave the import to Python.
+        """
         self._show_file(name)
         module = self._waiting.get(name)
         if (module is None and name not in self._source.absent) or target is not None:
@@ -75,16 +77,17 @@ class LateImports(Service):
         if module is None:
             self._hide_new_files(path or sys.path)
             return None
-        if name in self._source.spare and _is_unchanged(module):
+        if name in self._source.other_modules and _is_unchanged(module):
             # It may be no part of the machine, so it keeps its bytecode and the program's import hooks.
             return None
         return importlib.util.spec_from_file_location(name, module.path, loader=_Loader(module, self))
 
     def _hide_new_files(self, places: Sequence[str]) -> None:
         """
-        Keep an optional module missing, although a deployment has put it beside the user's others.
+        Keep an optional module that was missing at the start from being imported after a deployment has added it.
 
-        Only the finder of a directory can say so. This one could only raise, which `find_spec("extra")` mustn't do.
+        This patches the finders of these directories. An import hook could only raise an exception, while
+        `importlib.util.find_spec` must return None.
         """
         for place in places:
             finder: Any = pkgutil.get_importer(place or os.getcwd()) if isinstance(place, str) else None
@@ -113,7 +116,7 @@ class LateImports(Service):
             linecache.cache.pop(path, None)
 
     def imported(self, module: Module) -> None:
-        """Leave further imports of a module to Python."""
+        """Record that a module has been imported, so that a second import or a reload reads the current file."""
         self._waiting.pop(module.name, None)
 
 

@@ -1,5 +1,5 @@
 """
-The server's side of a child that runs a copy.
+Starts, talks to and stops the child process that replays a log with archived code.
 
 Each child has a thread, which starts it and does all the waiting. So this module needs no handler of SIGCHLD, which the
 reactor of an embedded server lacks.
@@ -35,7 +35,11 @@ _PROGRAM = "from {} import main; main()"
 
 
 class Process:
-    """A `Child` for the reactor. Call `start`, and always `close`. The other Deferreds fail with `ChildFailed`."""
+    """
+    A non-blocking wrapper around `Child`: each method runs in a thread, and returns a Deferred.
+
+    Call `start` first, and always call `close`. If the child process fails, the Deferreds fail with `ChildFailed`.
+    """
 
     def __init__(self, reactor: Any, child: Child) -> None:
         self._thread, self._child = WriterThread(reactor, "txraft-kept-source"), child
@@ -45,15 +49,17 @@ class Process:
         return self._thread.run(self._child.start, job)
 
     def send(self, kind: Kind, data: bytes | None) -> Deferred[None]:
-        """Answer `NEXT`. None: that was all of this kind."""
+        """Send the child the next piece of data that it has asked for. None says that there is no more of this kind."""
         return self._thread.run(self._child.send, kind, data)
 
     def send_next(self, kind: Kind, pieces: Iterator[bytes]) -> Deferred[None]:
-        """Like `send`, but take the next of `pieces` in the thread."""
+        """
+        Send the child the next item of `pieces`. The iterator runs in a thread, so that it doesn't block the reactor.
+        """
         return self._thread.run(lambda: self._child.send(kind, next(pieces, None)))
 
     def receive(self) -> Deferred[tuple[Kind, bytes]]:
-        """Fire with the next frame that is more than a sign of life."""
+        """Return a Deferred with the type and data of the child's next message. Heartbeats are skipped."""
         return self._thread.run(self._child.receive)
 
     def close(self) -> Deferred[None]:
@@ -65,9 +71,9 @@ class Process:
 
 class Child:
     """
-    One child. Its methods block, and do what those of `Process` do.
+    A handle of one child process that runs archived code. Its methods block, so the reactor uses `Process` instead.
 
-    :param copy: the path of the copy; empty if it needs none.
+    :param archive: the path of the archive; empty if it needs none.
     :param scratch: a directory that the child creates, and that `close` deletes.
     :param search_path: the child's `sys.path`.
     :param silence_s: how long the child may show no progress. None: for ever.
@@ -76,13 +82,13 @@ class Child:
 
     def __init__(
         self,
-        copy: str,
+        archive: str,
         scratch: str,
         search_path: list[str],
         silence_s: float | None,
         program: str = f"{__package__}.child",
     ) -> None:
-        self._copy, self._search_path, self._silence_s = copy, search_path, silence_s
+        self._archive, self._search_path, self._silence_s = archive, search_path, silence_s
         self._scratch, self._program = scratch, _PROGRAM.format(program)
         self._socket: socket.socket | None = None
         self._child: subprocess.Popen[bytes] | None = None
@@ -91,7 +97,9 @@ class Child:
         self._closing = threading.Lock()
 
     def interrupt(self) -> None:
-        """Let the other methods fail. Any thread may call this."""
+        """
+        Shut the connection to the child down, so that a blocked `send` or `receive` fails. Any thread may call this.
+        """
         with self._closing:
             self._is_closed = True
             if self._socket is not None:
@@ -107,7 +115,7 @@ class Child:
                 self._socket, other = socket.socketpair()
             with other:
                 other.setblocking(True)
-                arguments = [str(other.fileno()), str(os.getpid()), self._copy, self._scratch]
+                arguments = [str(other.fileno()), str(os.getpid()), self._archive, self._scratch]
                 self._child = subprocess.Popen(
                     child_command(self._program, arguments, self._search_path),
                     stdin=subprocess.DEVNULL,
@@ -149,7 +157,9 @@ class Child:
             raise (ChildFailed("it was cancelled") if self._is_closed else self._failure(self._why_gone())) from None
 
     def _failure(self, why: str, raised: str = "") -> ChildFailed:
-        """Return the error for a failure that the entry in `channel.POSITION` may have caused."""
+        """
+        Return the exception for a failed child. If the child was applying a log entry, the exception has its index.
+        """
         with contextlib.suppress(OSError), open(os.path.join(self._scratch, channel.POSITION), "rb") as file:
             if index := int.from_bytes(file.read(8)):
                 return FailedAtEntry(why, raised, index)

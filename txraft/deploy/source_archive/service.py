@@ -1,6 +1,4 @@
-"""
-The node's `ISourceArchive`: stores a copy of the running code, lists the earlier copies, and runs them in children.
-"""
+"""The service that archives the running code, and replays a log with earlier code in a child process."""
 
 from __future__ import annotations
 
@@ -42,7 +40,7 @@ from txraft.util.clock import Periodic
 R = TypeVar("R")
 
 CHECK_S = 5.0
-"""How often to check for deleted copies, and to retry storing the copy of the running code."""
+"""How often to check for deleted archives, and to retry storing the archive of the running code."""
 
 _log = Logger("txraft.server.kept_source.service")
 
@@ -54,7 +52,7 @@ def around_node(
     if not (codes := codes_of(plan.plugin, machine)):
         return [], []
     manifest, source = collect(plan.plugin, codes, plan.config.machine_options)
-    data = archives.pack(manifest, (source.modules | source.spare).values(), source.files)
+    data = archives.pack(manifest, (source.modules | source.other_modules).values(), source.files)
     kept = SourceArchive(reactor, plan.config, data, manifest.sources, lambda: node.failure is None)
     kept.retire = lambda path: history.keep_copy(path, node.snapshots.newest_index)
     node.kept_code = kept
@@ -74,12 +72,15 @@ def around_node(
 @implementer(ISourceArchive)
 class SourceArchive(MultiService):
     """
-    See `ISourceArchive`. It starts after the node, which locks the data directory, and in the same turn of the reactor.
+    Keeps the source of each code version that the log needs, so that a replay after a crash can use the old code.
 
-    :param data: this start's copy, which has these `sources`.
+    Start this service after the node, which locks the data directory, and in the same reactor turn.
+
+    :param data: this start's archive, which has these `sources`.
     :param may_write: returns False if the node has failed, and may have given up its lock.
-    :ivar warnings: about this start's copy, for the log.
-    :ivar retire: gets the path of a copy that no start needs, in a thread. Returns whether it has moved the file away.
+    :ivar warnings: about this start's archive, for the log.
+    :ivar retire: gets the path of a source archive that no start needs, in a thread. Returns whether it has moved the
+        file away.
     """
 
     def __init__(
@@ -94,7 +95,7 @@ class SourceArchive(MultiService):
         # twistd may change the directory later.
         self._search_path = search_path()
         self._disk = WriterThread(reactor, "txraft-kept-source")
-        self._copies: list[Copy] | None = None
+        self._archives: list[Copy] | None = None
         self._own: Copy | None = None
         self._is_busy = False
         self._jobs: set[Deferred[Any]] = set()
@@ -104,7 +105,7 @@ class SourceArchive(MultiService):
     # -- the files
 
     def startService(self) -> None:
-        """Store this start's copy, and block until it is durable."""
+        """Write the source archive of the running code, and block until it is durable."""
         known = self._known()
         if self._may_write():
             for each in self.warnings:
@@ -128,15 +129,15 @@ class SourceArchive(MultiService):
         return DeferredList([*self._closing, self._disk.stop()])
 
     def _known(self) -> list[Copy]:
-        """Return the copies, newest first. The first call reads them; the node may ask during its own start."""
-        if self._copies is None:
-            self._copies, problems = self._folder.load()
+        """Return the archives, newest first. The first call reads them; the node may ask during its own start."""
+        if self._archives is None:
+            self._archives, problems = self._folder.load()
             for problem in problems:
                 _log.warn("a copy of earlier code is ignored: {problem}. You can delete it", problem=problem)
-        return self._copies
+        return self._archives
 
     def _stored(self, found: list[Copy]) -> None:
-        self._copies, self._own = found, found[0]
+        self._archives, self._own = found, found[0]
 
     def _check(self) -> None:
         if not self._is_busy and self._may_write():
@@ -145,9 +146,10 @@ class SourceArchive(MultiService):
 
     def _restore(self, known: list[Copy], own: Copy | None) -> tuple[list[Copy], Copy | None]:
         """
-        Return the copies that still exist, and the copy of the running code. Write that one again if it is missing.
+        Return the archives that still exist, and the archive of the running code. Write that one again if it is
+        missing.
         """
-        present = [copy for copy in known if os.path.exists(copy.path)]
+        present = [archive for archive in known if os.path.exists(archive.path)]
         if own in present:
             return present, own
         try:
@@ -159,31 +161,35 @@ class SourceArchive(MultiService):
     def _checked(self, found: tuple[list[Copy], Copy | None]) -> None:
         if found[1] is not None and found[1] is not self._own:
             _log.info("the copy of this code was missing, and is now in {path}", path=self._folder.path)
-        self._is_busy, (self._copies, self._own) = False, found
+        self._is_busy, (self._archives, self._own) = False, found
 
     def has(self, code: Activate) -> bool:
-        """See `ISourceArchive`."""
-        return any(copy.has(code) for copy in self._known())
+        """Return whether this server has a source archive with this version of the code."""
+        return any(archive.has(code) for archive in self._known())
 
     def keep_only(self, codes: Collection[Activate]) -> None:
-        """See `ISourceArchive`. Of several copies with a code, the oldest and the newest stay."""
+        """
+        Remove the archives that none of these code versions needs. Each version keeps its oldest and its newest one.
+        """
         if not self.running or not self._may_write():
             return
-        if doomed := [copy for copy in archives.superfluous(self._known(), codes) if copy != self._own]:
+        if doomed := [archive for archive in archives.superfluous(self._known(), codes) if archive != self._own]:
             self._forget(doomed)
             # Forget them again after the deletion, since a check that is under way may still report them.
             self._disk.run(self._remove, doomed).addCallback(lambda _: self._forget(doomed))
 
     def _remove(self, doomed: list[Copy]) -> None:
-        self._folder.delete(copy.path for copy in doomed if not self.retire(copy.path))
+        self._folder.delete(archive.path for archive in doomed if not self.retire(archive.path))
 
     def _forget(self, doomed: list[Copy]) -> None:
-        self._copies = [copy for copy in self._known() if copy not in doomed]
+        self._archives = [archive for archive in self._known() if archive not in doomed]
 
     # -- the children
 
     def probe(self, code: Activate) -> Deferred[None]:
-        """See `ISourceArchive`."""
+        """
+        Test in a child process that this archived code can be imported. If not, the Deferred fails with `ChildFailed`.
+        """
 
         async def wait(process: Process) -> None:
             await process.receive()
@@ -191,7 +197,9 @@ class SourceArchive(MultiService):
         return self._begin(Job(code, None), wait)
 
     def replay(self, order: Replay, runs: Sequence[EntryRun], store: ISnapshotStore) -> Deferred[Snapshot]:
-        """See `ISourceArchive`."""
+        """
+        Apply log entries with archived code in a child process, and save the resulting state as a snapshot in `store`.
+        """
         return self._begin(Job(order.code, order), lambda process: _replay(process, order, runs, store), runs)
 
     def _begin(self, job: Job, talk: Callable[[Process], Awaitable[R]], runs: Sequence[EntryRun] = ()) -> Deferred[R]:
@@ -199,17 +207,23 @@ class SourceArchive(MultiService):
             self._jobs.discard(done)
             return result
 
-        done = Deferred.fromCoroutine(self._with_each_copy(job, talk, runs))
+        done = Deferred.fromCoroutine(self._with_each_archive(job, talk, runs))
         self._jobs.add(done)
         return done.addBoth(ended)
 
-    async def _with_each_copy(self, job: Job, talk: Callable[[Process], Awaitable[R]], runs: Sequence[EntryRun]) -> R:
-        """Return the result with the first copy that works. :raises ChildFailed: why the newest one has failed."""
+    async def _with_each_archive(
+        self, job: Job, talk: Callable[[Process], Awaitable[R]], runs: Sequence[EntryRun]
+    ) -> R:
+        """
+        Run a job in a child process, trying each archive of its code until one works. Return the result of `talk`.
+
+        :raises ChildFailed: all have failed. It has the error of the newest archive.
+        """
         failures: list[ChildFailed] = []
         fingerprint = job.code.fingerprint
-        for copy in [copy for copy in self._known() if copy.has(job.code)]:
+        for archive in [archive for archive in self._known() if archive.has(job.code)]:
             scratch = os.path.join(self._folder.path, f"{archives.SCRATCH}{secrets.token_hex(8)}")
-            process = Process(self._reactor, Child(copy.path, scratch, self._search_path, self._silence_s))
+            process = Process(self._reactor, Child(archive.path, scratch, self._search_path, self._silence_s))
             try:
                 await process.start(job)
                 return await talk(process)
@@ -229,7 +243,7 @@ class SourceArchive(MultiService):
 
 
 def _entry_in(runs: Sequence[EntryRun], index: int) -> str:
-    """Return a text such as `entry 17, deposit("ann", 20)`."""
+    """Describe a log entry for an error message, such as `entry 17, deposit("ann", 20)`."""
     run = next(run for run in runs if index <= run.last_index)
     call = call_in(run.kind, run.commands[index - run.first_index])
     return f"entry {index}, {call}" if call else f"entry {index}"
@@ -257,7 +271,7 @@ async def _replay(process: Process, order: Replay, runs: Sequence[EntryRun], sto
 
 
 def _opened(store: ISnapshotStore, snapshot: Snapshot) -> Deferred[ISnapshotReader]:
-    """Do `store.open`. If that is cancelled, close the reader when it comes."""
+    """Open a snapshot for reading. If the caller cancels the Deferred, close the reader as soon as it is open."""
     opened: Deferred[ISnapshotReader] = Deferred()
     store.open(snapshot).addCallbacks(
         lambda reader: reader.close() if opened.called else opened.callback(reader), opened.errback

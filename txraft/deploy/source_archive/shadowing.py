@@ -1,8 +1,9 @@
 """
-Makes a child import the user's modules from a copy. Python, txraft and libraries come from the installed files.
+Makes a child import the user's modules from a source archive. Python, txraft and libraries come from the installed
+files.
 
 A command that can't find a module would only raise an exception. An exception is a result like any other, so the state
-would differ. So the child gives up at once if the code asks for a module that the copy lacks.
+would differ. So the child gives up at once if the code asks for a module that the archive lacks.
 """
 
 from __future__ import annotations
@@ -35,9 +36,9 @@ _USES = (
 
 class Shadow:
     """
-    The first finder in `sys.meta_path`.
+    An import hook that loads the user's modules from a source archive instead of the installed files.
 
-    :param modules: the copy's, with their paths in `files`. The first one has the machine.
+    :param modules: the archive's, with their paths in `files`. The first one has the machine.
     :param alive: called at each import.
     :param give_up: ends the process, with a reason and the name of an exception.
     :ivar has_stand_ins: whether the code may import a missing library, as long as it doesn't use it.
@@ -54,7 +55,7 @@ class Shadow:
         self.has_stand_ins = False
         self._modules, self._home = {each.name: each for each in modules}, modules[0].spec
         self._absent, self._files, self._alive, self._give_up = frozenset(absent), files, alive, give_up
-        self._is_judging = False
+        self._is_suspended = False
         self._packages: dict[str, dict[str, None]] = {}
         for each in modules:
             name, place = f"{each.name}." if each.is_package else each.name, each.path
@@ -63,13 +64,13 @@ class Shadow:
                 self._packages.setdefault(name, {})[place] = None
 
     def install(self) -> None:
-        """Install the finder, for the rest of the process's life."""
+        """Activate this import hook, so that later imports get the archived modules. This can't be undone."""
         # A .pth file or sitecustomize may have imported the installed versions of these modules.
         for name in self._modules:
             sys.modules.pop(name, None)
         for name in self._absent:
             if name.rpartition(".")[0] in self._packages or "." not in name:
-                # An optional import must fail, as it did when the copy was made.
+                # An optional import must fail, as it did when the archive was made.
                 sys.modules.setdefault(name, None)  # type: ignore[arg-type]
         sys.meta_path.insert(0, self)
         # Let Python's own finders see the old files, too. `pkgutil` asks them.
@@ -80,13 +81,15 @@ class Shadow:
             sys.path_importer_cache[place] = FileFinder(place, (SourceFileLoader, [".py"]))
 
     def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
-        """See `importlib.abc.MetaPathFinder`."""
+        """
+        Return the spec of an archived module or of an installed library. End the process if a needed module is missing.
+        """
         self._alive()
         if name in self._modules:
             place = self._modules[name].path
             is_python = place.endswith((".py", ".pyc"))
             return importlib.util.spec_from_file_location(name, place if is_python else self._files.private(place))
-        if self._is_judging:
+        if self._is_suspended:
             return None
         spec: ModuleSpec | None = find_with_others(self, name, path, target)
         is_module = spec is not None and (spec.origin is not None or spec.submodule_search_locations is None)
@@ -101,7 +104,12 @@ class Shadow:
         return spec or self._missing(name)
 
     def _missing(self, name: str) -> ModuleSpec | None:
-        """Return a stand-in, or None if the old code hasn't found the module either."""
+        """
+        Handle the import of a module that is neither archived nor installed.
+
+        Return None if the import may fail, as an optional one did in the old code. Otherwise, return a stub if stubs
+        are allowed, or end the process.
+        """
         package, _, last = name.rpartition(".")
         if name in self._absent or not (package in self._modules or is_asked_by(self._modules)):
             return None
@@ -115,12 +123,12 @@ class Shadow:
 
     def _is_users(self, spec: ModuleSpec) -> bool:
         # `is_users` may import modules itself. The flag keeps `find_spec` from recursing.
-        self._is_judging = True
+        self._is_suspended = True
         try:
             # Python has modules that `sys.stdlib_module_names` lacks, such as its build's settings.
             return is_users(spec, self._home) and directory_of(spec) != PYTHON_DIRECTORY
         finally:
-            self._is_judging = False
+            self._is_suspended = False
 
     def _lacks(self, name: str, raised: str = "") -> NoReturn:
         self._give_up(
@@ -131,7 +139,7 @@ class Shadow:
 
 
 class _Posix:
-    """The module `posix`, with the functions of the overlay."""
+    """Replaces the module `posix` inside of `importlib`, so that Python's finders see the overlay's files."""
 
     def __getattr__(self, name: str) -> Any:
         return getattr(os if name in ("stat", "listdir") else sys.modules["posix"], name)
@@ -144,7 +152,11 @@ class _NamespacePath(list[str]):
 
 
 class _StandIn:
-    """The loader of a missing library. An import statement gets any name from it, but each use ends the process."""
+    """
+    Loads a stub for a library that is no longer installed, so that old code which only imports it can still replay.
+
+    Any real use of the stub ends the process.
+    """
 
     def __init__(self, give_up: Callable[[], NoReturn]) -> None:
         self._give_up = give_up

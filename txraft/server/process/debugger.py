@@ -40,7 +40,7 @@ _log = Logger()
 
 
 class Breakpoints:
-    """Handles the breakpoints of this process."""
+    """Handles `breakpoint()` in a server: opens pdb under `raftctl dev`, and otherwise skips it with a warning."""
 
     def __init__(self, node: RaftNode, hangs: HangWatch) -> None:
         self._node, self._hangs = node, hangs
@@ -48,7 +48,7 @@ class Breakpoints:
         self._has_advised = False
 
     def install(self) -> None:
-        """Take them over, for the rest of the process."""
+        """Route all `breakpoint()` calls of this process to this object. This can't be undone."""
         breakpoints.divert(self._reached)
 
     def _is_replaying(self) -> bool:
@@ -75,7 +75,7 @@ class Breakpoints:
 
 
 class _Console(io.TextIOBase):
-    """The terminal of `raftctl dev`, as a file."""
+    """A file object through which pdb in a server reads from and writes to the terminal of `raftctl dev`."""
 
     def __init__(self, channel: Channel, wants_stop: Callable[[], bool]) -> None:
         self.tell_dev, self._channel, self._wants_stop, self._pid = channel.tell, channel, wants_stop, os.getpid()
@@ -95,7 +95,7 @@ class _Console(io.TextIOBase):
         return self.ask(Message.READ) or ""
 
     def close(self) -> None:
-        """Stay open. `exit()` closes stdin."""
+        """Do nothing. Typing `exit()` in pdb closes stdin, but the next breakpoint still needs this console."""
 
 
 class _Debugger(pdb.Pdb):
@@ -109,11 +109,13 @@ class _Debugger(pdb.Pdb):
         self._left_call: FrameType | None = None
 
     def ignores(self, frame: FrameType) -> bool:
-        """Return whether the user has quit in this call, or has made the call at the prompt."""
+        """
+        Return whether to skip a breakpoint: pdb's prompt is already open, or the user has quit pdb during this command.
+        """
         return self._is_open or _call_of(frame) is self._left_call
 
     def begin(self, frame: FrameType) -> None:
-        """Stop in this frame, if a prompt is possible."""
+        """Start debugging in this frame, if `raftctl dev` can give this server its terminal."""
         if self._may_pause(frame):
             self._console.tell_dev(Message.RESUME)
             bdb.Bdb.set_trace(self, frame)
@@ -127,7 +129,7 @@ class _Debugger(pdb.Pdb):
         return not _is_ours(frame) and super().stop_here(frame)
 
     def get_stack(self, f: FrameType | None, t: Any) -> tuple[list[tuple[FrameType, int]], int]:
-        """Leave out the server's frames around the call."""
+        """Return the stack that pdb shows, beginning at the user's method, without the server's frames above it."""
         stack, index = super().get_stack(f, t)
         first = next((at for at, (frame, _) in enumerate(stack) if frame is self._call), 0)
         return stack[first:], index - first
@@ -165,7 +167,7 @@ class _Debugger(pdb.Pdb):
         return False
 
     def set_quit(self) -> None:
-        """Let the call run to its end, without further prompts."""
+        """Handle pdb's `quit` by continuing without breakpoints. Aborting a command would make the replicas differ."""
         self._left_call = self._call
         self.clear_all_breaks()
         self.set_continue()
@@ -176,7 +178,7 @@ def _is_ours(frame: FrameType) -> bool:
 
 
 def _call_of(frame: FrameType) -> FrameType:
-    """Return the outermost frame of the user's code, which lives as long as the call."""
+    """Return the outermost stack frame of the user's code. It identifies the running command or query."""
     frames = (each for each, _ in traceback.walk_stack(frame))
     users = [each for each in frames if not is_platform_frame(each) and package_of(each) not in ("twisted", "__main__")]
     return users[-1] if users else frame

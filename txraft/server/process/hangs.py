@@ -66,7 +66,7 @@ _log = Logger()
 @attrs.frozen
 class Call:
     """
-    What the state machine is doing.
+    Describes a call of the state machine that is still running, for a warning that it is slow.
 
     :ivar frame: lives as long as the call. The calls of a batch share it.
     :ivar title: such as `Bank.walk at entry 17`.
@@ -84,7 +84,9 @@ class Call:
 
 def call_in(stack: Sequence[FrameType], position: tuple[int, int | None] | None) -> Call | None:
     """
-    Return the call of a state machine in a stack, outermost frame first. None: there is none, or a debugger has it.
+    Describe the state machine call that is running in a stack, whose outermost frame comes first.
+
+    Return None if there is no such call, or if a debugger has paused it.
 
     :param position: see `MachineExtras.txraft_position`.
     """
@@ -116,7 +118,11 @@ def _call_for_entry(stack: Sequence[FrameType], position: tuple[int, int | None]
 
 
 def _method_and_lines(stack: Sequence[FrameType]) -> tuple[str, str]:
-    """Return the method that txraft has called, and the innermost lines. Those of the user's code come first."""
+    """
+    Return the name of the running state machine method, and the source lines where it is now, for a warning.
+
+    The lines are those of the user's code, if the stack has any.
+    """
     called = [
         frame for frame in stack if not module_of(frame).startswith(_CALLERS) and not is_stdlib_frame(frame)
     ] or stack
@@ -154,17 +160,17 @@ def _stack_of(thread_id: int) -> list[FrameType]:
 
 def running_time(passed_s: float, cpu_s: float) -> float:
     """
-    Return how much of the time between two looks counts for a call.
+    Return how many of the `passed_s` seconds since the watchdog's last check count as a call's running time.
 
-    A look is late if the process was suspended, or if a call has held the GIL. Only the latter counts, and shows as
-    more CPU time than fits between two punctual looks. On a busy host, that is a small share of the time that passes.
+    A check is late if the process was suspended, or if a call has held the GIL. Only the latter counts. It shows in
+    `cpu_s`, as more CPU time than fits between two punctual checks, even on a busy host.
     """
     return passed_s if cpu_s > 1.5 * LOOK_S else min(passed_s, 2 * LOOK_S)
 
 
 class HangWatch:
     """
-    Watches the state machine of one node.
+    A watchdog thread that logs a warning when a call of the state machine blocks the reactor for too long.
 
     :ivar signals: lets a stop end the process. None in an embedded server, which never ends its program.
     """
@@ -183,7 +189,7 @@ class HangWatch:
         self._running_s = self._stopping_s = self._warned_s = 0.0
 
     def start(self) -> None:
-        """Begin to watch."""
+        """Start the watchdog thread, and the reactor's heartbeat that the thread checks."""
         self._beats.startService()
         self._thread = threading.Thread(target=self._watch, name="txraft-hang-watch", daemon=True)
         self._thread.start()
@@ -213,7 +219,7 @@ class HangWatch:
             self.look(running_time(time.monotonic() - began_s, time.process_time() - cpu_s))
 
     def look(self, passed_s: float) -> None:
-        """Check the reactor's progress, and log a slow call. `passed_s` is the time since the last look."""
+        """Check the reactor's progress, and log a slow call. `passed_s` is the time since the last check."""
         (alive_s, thread_id), raft = self._alive, self._node.raft
         position = extras_of(self._node.machine).txraft_position
         progress = alive_s, raft and raft.applied_index, position
