@@ -48,7 +48,7 @@ STOP_S = 10.0
 
 _WITHOUT_ENTRY = ("query", "next_timer_ms", "next_time_ms", "next_command")
 """The methods of a state machine that a node calls outside of any entry."""
-_OF_NODE = ("txraft.node.", "txraft.sessions.")
+_OF_NODE = ("txraft.node.", "txraft.deploy.", "txraft.sessions.")
 _CALLERS = (*_OF_NODE, "txraft.typed.")
 _OF_VERSIONS = (
     "txraft.typed.versions.migration_entries",
@@ -92,7 +92,7 @@ def call_in(stack: Sequence[FrameType], position: tuple[int, int | None] | None)
     """
     for depth, (caller, frame) in enumerate(pairwise(stack), 1):
         is_entry = frame.f_code is State.apply.__code__
-        if is_entry or (frame.f_code.co_name in _WITHOUT_ENTRY and module_of(caller).startswith("txraft.node.")):
+        if is_entry or (frame.f_code.co_name in _WITHOUT_ENTRY and module_of(caller).startswith(_OF_NODE)):
             inside = stack[depth:]
             if any(package_of(each) in _DEBUGGERS for each in inside):
                 return None
