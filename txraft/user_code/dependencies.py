@@ -37,6 +37,10 @@ from txraft.user_code.references import SCRIPTS, modules_in, obstacle_of, refere
 MAX_NAMES = 100
 """Servers send each other the names. So any further ones share a single hash."""
 OTHERS = "other files"
+_TOO_MANY = (
+    f"the state machine imports or reads more than {MAX_NAMES} further files. All count as code, but messages call the "
+    f'rest "{OTHERS}"; let its module and its package import less'
+)
 
 _PURE = re.compile(
     r"(__future__|abc|attrs|base64|bisect|collections|contextlib|copy|dataclasses|datetime|decimal|enum|fractions"
@@ -125,10 +129,7 @@ def gather(machines: Sequence[tuple[Any, Code]], options: dict[str, str] | None 
         dependencies[code.fingerprint] = Dependencies(modules, files, hashes)
         code.further.update({} if code.further else hashes)
     if OTHERS in newest.further:
-        warnings.append(
-            f"the state machine imports or reads more than {MAX_NAMES} further files. All count as code, but messages "
-            f'call the rest "{OTHERS}"; let its module and its package import less'
-        )
+        warnings.append(_TOO_MANY)
     other_modules = {name: each for name, each in trace.modules.items() if name not in graph.modules}
     absent = frozenset(graph.absent - graph.modules.keys())
     failure = next(map(staleness.overwritten, overwritten), trace.failure)
