@@ -10,7 +10,7 @@ import pytest
 from tests.support.projects import Project, bank, in_asyncio, replay_all
 from tests.support.typed_log import Log
 from txraft.admin.cli.raftctl import main
-from txraft.errors import WrongVersion
+from txraft.errors import CannotStart, WrongVersion
 from txraft.typed.model.stores import fingerprinted
 from txraft.typed.state_machine import TypedStateMachine
 from txraft.typed.versions.migration import require_no_stripped_migration
@@ -210,6 +210,18 @@ def test_a_copy_from_which_release_0_6_has_removed_the_migration_refuses_older_d
         require_no_stripped_migration(machine, 2)
         with pytest.raises(WrongVersion, match="copied without its migration"):
             require_no_stripped_migration(machine, 1)
+
+
+@in_asyncio
+async def test_data_that_needs_a_removed_migration_is_not_opened(project):
+    first = project.load("bank:Bank", {"bank.py": bank()})
+    async with project.serving(first) as server:
+        await server.call(first.add, 1)
+    project.write({"second.py": bank(version=2) + '    "A migration was here."'})
+    third = project.load("bank:Bank", {"bank.py": converting(3, "import second", "second.Bank", "old.total + 5")})
+    with pytest.raises(CannotStart, match="copied without its migration"):
+        async with project.serving(third):
+            pass
 
 
 def test_a_copy_inside_of_a_package_can_also_be_imported_from_beside_it(project):
