@@ -64,7 +64,7 @@ def test_the_keys_come_back_after_a_flushall_until_a_purge(tmp_path, stack):
     assert "back to entry 2," in said(server.raftctl("status"))
 
     said(server.raftctl("snapshot", "--purge"))
-    assert [*tmp_path.rglob("history/*")] == []
+    assert [*tmp_path.rglob("*history/*")] == []
     nearest = re.search(r"nearest moment is --before (\d+)", backup(server, index, status=1))[1]
     assert ", verified." in backup(server, nearest)
 
@@ -104,8 +104,8 @@ def test_children_cross_a_migration_whose_code_is_only_in_the_history(tmp_path, 
     for _ in range(3):
         said(server.raftctl("call", "deposit", "dan", "3"))
         said(server.raftctl("snapshot"))
-    wait_until(lambda: len([*tmp_path.rglob("history/*.zip")]) == 2, "the old copies have moved")
-    for path in tmp_path.rglob("history/*.snapshot"):
+    wait_until(lambda: len([*tmp_path.rglob("*history/*.zip")]) == 2, "the old copies have moved")
+    for path in tmp_path.rglob("*history/*.snapshot"):
         path.unlink()
     assert ", verified." in backup(server, index_of(server, "dan"))
     assert txraft.load_backup(bank.Bank, server.directory / "good").cents == {"ann": 100, "bob": 200, "cid": 200}
@@ -132,12 +132,12 @@ def test_the_last_member_takes_over_after_a_kill_and_a_purge(tmp_path, stack, mo
     raftctl = stack.enter_context(started([*RAFTCTL, *words], tmp_path))
 
     def replaying():
-        return [each for each in servers if [*each.directory.glob("*/snapshots/history/txraft-scratch/child")]]
+        return [each for each in servers if [*each.directory.glob("*/snapshots/.history/txraft-scratch/child")]]
 
     def purge(server):
         wait_until(lambda: server.get("/readyz")[0] == 200 and has_leader(server, servers), "a new leader")
         said(server.raftctl("snapshot", "--purge", server.server_id))
-        assert [*server.directory.rglob("history/*")] == []
+        assert [*server.directory.rglob("*history/*")] == []
 
     for disturb in (lambda server: server.kill(), purge):
         wait_until(replaying, "a child runs")

@@ -240,3 +240,56 @@ def test_a_rebuild_deletes_the_history():
     server = Server().grow()
     server.store.snapshots.set_aside("before-rebuild-13", 13)
     assert server.past.retired() == []
+
+
+@pytest.mark.parametrize(
+    ("directory", "snapshot_dir", "name"),
+    [
+        ("/data", "/data/snapshots", "history"),
+        (".", "a/snapshots/", "history"),
+        ("/data/snapshots", "/data/snapshots/", ".history"),
+        ("/data/log", "/data/snapshots", ".history"),
+        ("/data", "/data2/snapshots", ".history"),
+    ],
+)
+def test_the_folder_is_hidden_in_a_directory_that_otherwise_has_only_files(directory, snapshot_dir, name):
+    assert LogArchive(None, Paths(DATA_DIR, LOG, STATE, snapshot_dir)).folders_in(directory)[0] == f"{directory}/{name}"
+
+
+def with_the_folders_of_0_6():
+    server = Server().grow()
+    server.disk.mkdir(f"{SNAPSHOTS}/history")
+    for path in filter(lambda path: "/.history/" in path, server.past.retired()):
+        server.disk.rename(path, path.replace("/.history/", "/history/"))
+    for path in (*server.past.directories(), *server.past.folders()):
+        server.disk.fsync_directory(path)
+    assert len([*server.past.misplaced()]) == 3
+    return server
+
+
+@pytest.mark.parametrize("moved", range(4))
+def test_a_start_finishes_an_interrupted_move_and_nothing_is_lost_meanwhile(moved):
+    server = with_the_folders_of_0_6()
+    for paths in [*server.past.misplaced()][:moved]:
+        server.disk.rename(*paths)
+    assert server.starts() == [0, 3, 6, 9, 12]
+    server = server.restarted()
+    assert (server.starts(), [*server.past.misplaced()]) == ([0, 3, 6, 9, 12], [])
+
+
+def test_files_that_cannot_be_moved_are_pruned_and_purged_where_they_are():
+    server = with_the_folders_of_0_6()
+    server.disk.fail("rename", error=errno.EXDEV)
+    server.history.move_misplaced()
+    server.now_ms = 1007
+    assert (server.starts(), len([*server.past.misplaced()])) == ([6, 9, 12], 2)
+    server.history.clear(Syncs(server.disk, True))
+    server.disk.crash("none")
+    assert [path for path in server.disk.file_names() if "history/" in path] == []
+
+
+def test_a_file_that_is_in_both_folders_counts_once():
+    server = with_the_folders_of_0_6()
+    for path, new_path in server.past.misplaced():
+        server.disk.pwrite(server.disk.create(new_path), 0, server.disk.read_file(path))
+    assert (server.starts(), [*server.past.misplaced()]) == ([0, 3, 6, 9, 12], [])

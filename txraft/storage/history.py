@@ -1,7 +1,8 @@
 """
 The history: files that Raft no longer needs, kept so that an operator can get an earlier state.
 
-Compaction renames a file into the folder `history` beside it, instead of deleting it. So nothing is copied.
+Compaction renames a file into a folder beside it, `history` or `.history`, instead of deleting it. So nothing is
+copied, also if the log and the snapshots are on different disks.
 
     <log id>-<name of the segment>        beside the log
     <log id>-<name of the snapshot>       beside the snapshots
@@ -24,7 +25,7 @@ import attrs
 
 from txraft.errors import StorageError
 from txraft.storage.files import Syncs, directory_of
-from txraft.storage.history_reader import ArchivedFile, Inventory, LogArchive, history_path
+from txraft.storage.history_reader import ArchivedFile, Inventory, LogArchive
 
 GIB = 1 << 30
 
@@ -76,15 +77,27 @@ class History:
         try:
             if not self._age_ms or self.past.log_id is None or not self.make_space(directory):
                 return False
-            new_path = history_path(directory, name, self.past.log_id)
-            with suppress(FileExistsError):
-                self._files.mkdir(directory_of(new_path))
-            self._files.rename(path, new_path)
+            self._rename(path, self.past.path_for(directory, name))
         except (FileNotFoundError, StorageError):
             return False
         finally:
             self.is_due = True
         return True
+
+    def _rename(self, path: str, new_path: str) -> None:
+        with suppress(FileExistsError):
+            self._files.mkdir(directory_of(new_path))
+        self._files.rename(path, new_path)
+
+    def move_misplaced(self) -> None:
+        """
+        Move the files that release 0.6 has archived into today's folders. Call this before other threads use them.
+
+        After a crash or an error, the remaining files are read, pruned and purged where they are.
+        """
+        with suppress(FileNotFoundError, StorageError):
+            for path, new_path in self.past.misplaced():
+                self._rename(path, new_path)
 
     def needed_bytes(self, directory: str) -> int:
         """
@@ -174,8 +187,8 @@ class History:
         """
         for path in self.past.retired():
             self._files.unlink(path)
-        # Also the empty ones, since `prune` doesn't sync what it deletes.
-        for folder in self.past.folders():
+        # Also the empty ones, since `prune` doesn't sync what it deletes. And their parents, for removed folders.
+        for folder in (*self.past.folders(), *self.past.directories()):
             try:
                 syncs.directory_of(os.path.join(folder, ""))
             except StorageError as error:

@@ -20,6 +20,7 @@ from contextlib import closing
 from functools import cached_property, partial
 from itertools import accumulate, pairwise
 from math import inf
+from pathlib import PurePath
 from typing import Any, TypeVar
 
 import attrs
@@ -35,7 +36,7 @@ from txraft.storage.snapshot_file import SnapshotFileReader
 from txraft.storage.state_file import StateFile
 from txraft.storage.stopped import Paths
 
-FOLDER = "history"
+_VISIBLE, _HIDDEN = "history", ".history"
 
 _PASSING = (errno.EMFILE, errno.ENFILE, errno.ENOMEM)
 """These errors say nothing about the file."""
@@ -43,17 +44,12 @@ _PASSING = (errno.EMFILE, errno.ENFILE, errno.ENOMEM)
 T = TypeVar("T")
 
 
-def history_path(directory: str, name: str, log_id: int) -> str:
-    """Return the place of a file in the history. The id tells it from the files of an earlier data directory."""
-    return os.path.join(directory, FOLDER, f"{log_id:016x}-{name}")
-
-
 @attrs.frozen
 class ArchivedFile:
     """
     A file that is live, or in the history.
 
-    :ivar paths: where it may be now. The last one is in the history.
+    :ivar paths: where to look for the file. A live file has two: its own, and the one to which compaction may move it.
     :ivar index: of a segment, its first entry. Of a snapshot, its last entry. Of a copy of code, an entry after which
         no replay needs it.
     :ivar time_ms: of that entry. None for a copy, and for a segment without records.
@@ -150,6 +146,21 @@ class LogArchive:
 
     # -- files
 
+    def folders_in(self, directory: str) -> tuple[str, str]:
+        """
+        Return the folder for the old files of a directory, and a second folder that may still have some.
+
+        The first is hidden, so that `cp snapshots/* DEST` meets only files. It is visible only in a directory that has
+        the snapshots' folder anyway, so that `rm -r data/*` leaves no data behind. Release 0.6 never hid it.
+        """
+        is_parent = PurePath(os.path.abspath(directory)) in PurePath(os.path.abspath(self.paths.snapshot_dir)).parents
+        visible, hidden = os.path.join(directory, _VISIBLE), os.path.join(directory, _HIDDEN)
+        return (visible, hidden) if is_parent else (hidden, visible)
+
+    def path_for(self, directory: str, name: str) -> str:
+        """Return the path that a file gets in the history. The log's id tells it from the files of an earlier log."""
+        return os.path.join(self.folders_in(directory)[0], f"{self.log_id:016x}-{name}")
+
     def look(self) -> Inventory:
         """Return what there is. Cost: it lists the directories, and reads the beginning of each new file."""
         if self.log_id is None:
@@ -160,13 +171,12 @@ class LogArchive:
         junk: list[str] = []
         for directory, pattern, read in self._kinds:
             # The live files first. So a file that moves meanwhile is in one of the two lists.
-            live = {
-                history_path(directory, os.path.basename(path), self.log_id): path
-                for path in self._listed(directory, pattern)
-            }
-            retired, prefix = self._retired(directory, pattern), history_path(directory, "", self.log_id)
-            own = sorted(path for path in {*live, *retired} if path.startswith(prefix))
-            places = [(live[path], path) if path in live else (path,) for path in own]
+            prefix = self.path_for(directory, "")
+            live = [(path, prefix + os.path.basename(path)) for path in self._listed(directory, pattern)]
+            retired = self._retired(self.folders_in(directory), pattern)
+            # After a power failure, a moved file may have two paths. Only one of them counts.
+            by_name = {os.path.basename(at[-1]): at for at in [*((path,) for path in reversed(retired)), *live]}
+            places = [by_name[name] for name in sorted(by_name) if name.startswith(os.path.basename(prefix))]
             found.append([*filter(None, (self._known.get(at) or _at_any(at, partial(read, at)) for at in places))])
             junk += sorted({*retired} - {each.paths[-1] for each in found[-1]})
         self._known = {each.paths: each for files in found for each in files if each.time_ms}
@@ -174,14 +184,25 @@ class LogArchive:
 
     def retired(self) -> list[str]:
         """Return the paths of all files in the history, whatever they contain."""
-        return [path for directory, pattern, _ in self._kinds for path in self._retired(directory, pattern)]
+        return [path for at, pattern, _ in self._kinds for path in self._retired(self.folders_in(at), pattern)]
+
+    def misplaced(self) -> Iterator[tuple[str, str]]:
+        """Yield the path of each file in the second folder of `folders_in`, and its path in the first one."""
+        for directory, pattern, _ in self._kinds:
+            folder, other = self.folders_in(directory)
+            for path in self._retired([other], pattern):
+                yield path, os.path.join(folder, os.path.basename(path))
+
+    def directories(self) -> list[str]:
+        """Return the directories that can have a history folder: those of the log, the snapshots and the other data."""
+        return sorted({directory for directory, _, _ in self._kinds})
 
     def folders(self) -> list[str]:
-        """Return the folders of the history that exist."""
-        return sorted({path for directory, _, _ in self._kinds for path in self._listed(directory, FOLDER)})
+        """Return the history folders that exist."""
+        return [path for each in self.directories() for path in self._listed(each, f"{_VISIBLE}|{re.escape(_HIDDEN)}")]
 
-    def _retired(self, directory: str, pattern: str) -> list[str]:
-        return self._listed(os.path.join(directory, FOLDER), "[0-9a-f]{16}-" + pattern)
+    def _retired(self, folders: Sequence[str], pattern: str) -> list[str]:
+        return [path for folder in folders for path in self._listed(folder, "[0-9a-f]{16}-" + pattern)]
 
     def _listed(self, directory: str, pattern: str) -> list[str]:
         try:

@@ -5,7 +5,7 @@ A server's snapshots on disk: their directory, and the `ISnapshotStore` that use
     <index>-<term>.tmp                   a snapshot that this server is writing
     <index>-<term>-<size>-<digest>.part  a snapshot that another server is sending
     before-...-<index>/                  the snapshots of a state that differed and was replaced; never deleted
-    history/                             older snapshots; see `txraft.storage.history`
+    .history/                            older snapshots; see `txraft.storage.history`
 
 A file gets the ending `.snapshot` only after it was synced, read back and verified. Then the directory is synced. Older
 snapshots and the log are deleted after that. A crash can leave these states:

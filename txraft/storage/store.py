@@ -141,6 +141,7 @@ class LogStore:
         sequences = find_segments(self._files, self._log_file)
         if state is not None and self._history is not None:
             self._history.past.log_id = state[0].incarnation
+            self._history.move_misplaced()
         snapshot = self.snapshots.recover()
         if state is None:
             return self._start_new(sequences, snapshot)

@@ -36,7 +36,7 @@ from txraft.server.plan import Plan
 from txraft.sessions.comparisons import Activate
 from txraft.storage.files import FileSystem, Syncs
 from txraft.storage.history import History, Reach
-from txraft.storage.history_reader import FOLDER, LogArchive
+from txraft.storage.history_reader import LogArchive
 from txraft.storage.snapshots import SnapshotReader
 from txraft.storage.stopped import Paths
 from txraft.storage.writer import WriterThread
@@ -107,7 +107,8 @@ class HistoryService(MultiService):
         self._reactor, self._plan, self._node, self._history = reactor, plan, node, history
         # twistd may change the directory later.
         self._search_path = [os.path.abspath(each) for each in sys.path if isinstance(each, str)]
-        self._scratch = os.path.abspath(os.path.join(plan.config.snapshot_dir, FOLDER, "txraft-scratch"))
+        folders = history.past.folders_in(os.path.abspath(plan.config.snapshot_dir))
+        self._scratch, self._scratch_of_0_6 = (os.path.join(each, "txraft-scratch") for each in folders)
         self._data_dir = os.path.abspath(plan.config.data_dir)
         self._disk = WriterThread(reactor, "txraft-history")
         self._prune_at: float | None = 0.0
@@ -121,7 +122,12 @@ class HistoryService(MultiService):
         """Make space for what a start writes: the copy of the code, and the working copy of a database."""
         if self._node.failure is None:
             # A crash may have left it.
-            shutil.rmtree(self._scratch, ignore_errors=True)
+            with contextlib.suppress(StorageError):
+                self._remove_scratch()
+            for directory in self._history.past.directories():
+                # `History.move_misplaced` has emptied this folder, unless it has the files of another program.
+                with contextlib.suppress(OSError):
+                    os.rmdir(self._history.past.folders_in(directory)[1])
             self._history.make_space(self._data_dir)
             space.givers[self._data_dir] = self._history.give_way
         super().startService()
@@ -167,9 +173,10 @@ class HistoryService(MultiService):
         self._history.clear(Syncs(self._history.past.files, self._plan.config.fsync))
 
     def _remove_scratch(self) -> None:
-        shutil.rmtree(self._scratch, ignore_errors=True)
-        if os.path.lexists(self._scratch):
-            raise StorageError(f"{self._scratch} can't be deleted; delete it yourself")
+        for path in (self._scratch, self._scratch_of_0_6):
+            shutil.rmtree(path, ignore_errors=True)
+            if os.path.lexists(path):
+                raise StorageError(f"{path} can't be deleted; delete it yourself")
 
     # -- backups
 
