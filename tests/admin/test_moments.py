@@ -9,7 +9,7 @@ from datetime import datetime
 
 import pytest
 
-from txraft.admin.cli.recovery_target import parse_moment, show_local
+from txraft.admin.cli.recovery_target import parse_target, show_local
 
 NOW_S = datetime.fromisoformat("2030-01-10T13:00+01:00").timestamp()
 TIMES = {
@@ -37,12 +37,12 @@ def _berlin():
 def test_a_time_is_read_as_it_is_meant(meant):
     time_ms = round(datetime.fromisoformat(meant).timestamp() * 1000)
     for text in (*TIMES[meant], meant, show_local(time_ms)):
-        assert parse_moment(text, NOW_S).time_ms == time_ms, text
+        assert parse_target(text, NOW_S).time_ms == time_ms, text
 
 
 def test_the_user_is_told_how_it_was_read():
-    assert parse_moment("51,234", NOW_S).reading("--before") == "--before 51,234 means entry 51234."
-    assert parse_moment("12:00", NOW_S).reading("--since") == (
+    assert parse_target("51,234", NOW_S).reading("--before") == "--before 51,234 means entry 51234."
+    assert parse_target("12:00", NOW_S).reading("--since") == (
         "--since 12:00 means 2030-01-10T12:00:00.000+01:00, which is 2030-01-10T11:00:00.000Z."
     )
 
@@ -62,11 +62,11 @@ def test_the_user_is_told_how_it_was_read():
 def test_nothing_is_guessed(texts, why):
     for text in texts:
         with pytest.raises(ValueError, match=why):
-            parse_moment(text, NOW_S)
+            parse_target(text, NOW_S)
 
 
 def test_any_text_is_read_or_refused():
     rng, texts = random.Random(1), [text for each in TIMES.values() for text in each] + ["0001-01-01", "9999-12-31"]
     for _ in range(3000):
         with contextlib.suppress(ValueError):
-            parse_moment(rng.choice(texts)[: rng.randrange(20)] + rng.choice(texts)[rng.randrange(20) :], NOW_S)
+            parse_target(rng.choice(texts)[: rng.randrange(20)] + rng.choice(texts)[rng.randrange(20) :], NOW_S)

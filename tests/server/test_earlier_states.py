@@ -13,7 +13,7 @@ from txraft.core.log import EntryKind
 from txraft.deploy.replay_job import Replay, first_state, report_on
 from txraft.deploy.tracked_state import TrackedState
 from txraft.errors import ChildFailed, WrongVersion
-from txraft.server.history.replay_plan import Order, Refused, Route, code_in
+from txraft.server.history.replay_plan import Refused, ReplayPlan, RestoreRequest, code_in
 from txraft.server.history.replaying import BACKUP, Replayer
 from txraft.server.history.service import CATCH_UP_S, HistoryService
 from txraft.sessions.comparisons import Activate, Rebuild, encode
@@ -80,9 +80,9 @@ class Replica:
         self.machine.extra_parts = [("skew", b"")]
 
     def restore(self, reader):
-        order = Replay(None, reader and reader.outline(), None, ignores_libraries=True)
+        request = Replay(None, reader and reader.outline(), None, ignores_libraries=True)
         sessions, chunks = ([*reader.sessions()], [*iter(reader.next_chunk, None)]) if reader else ([], [])
-        self.state = first_state(self.machine, order, sessions, chunks[OF_WITNESS:], lambda: None)
+        self.state = first_state(self.machine, request, sessions, chunks[OF_WITNESS:], lambda: None)
 
     def apply(self, runs):
         try:
@@ -115,16 +115,18 @@ def backup(world, name, index, time_ms=None, unverified=False, replicas=copies):
     """Return the values in the backup, and why it isn't verified."""
     node, disk = world.node(name), world.cluster.servers[name].disk
     meta, past = node.snapshots.describe(), history_on(disk).past
-    order = Order(index, time_ms, unverified, name, (meta.last_index, meta.last_term), meta, Activate("", {}, 0))
+    request = RestoreRequest(
+        index, time_ms, unverified, name, (meta.last_index, meta.last_term), meta, Activate("", {}, 0)
+    )
 
     def create(path, meta):
         return SnapshotFileWriter(disk, Syncs(disk, False), path, meta)
 
-    replayer = Replayer(past, order, Route(past, order, int), replicas, "/data", create, lambda *_: None)
+    replayer = Replayer(past, request, ReplayPlan(past, request, int), replicas, "/data", create, lambda *_: None)
     replayer.run()
     with closing(past.open([f"/data/{BACKUP}"])) as reader:
         (replica := Replica(world.codes[name])).restore(reader)
-        assert reader.outline().meta.members() and replica.state.origin == replayer.route.index - 1
+        assert reader.outline().meta.members() and replica.state.origin == replayer.plan.index - 1
     return values_of(replica.machine.machine), replayer.problem
 
 
@@ -195,10 +197,10 @@ def test_a_moment_in_the_future_waits_for_no_digest(index, time_ms, monkeypatch)
     (world, _), directed = sold(1), []
     node, plan = world.node("s1"), SimpleNamespace(config=PATHS)
 
-    async def direct(service, backup, order):
-        directed.append(order)
+    async def direct(service, backup, request):
+        directed.append(request)
 
-    monkeypatch.setattr(HistoryService, "_direct", direct)
+    monkeypatch.setattr(HistoryService, "_run_worker", direct)
     service = HistoryService(node.inspector.server.clock, plan, node, None)
     service.running = True
     service.prepare("id", index, time_ms, False)

@@ -1,8 +1,8 @@
 """
-The file `stopped`, which says how far a server had served clients when it stopped in order.
+The file `stopped`, which says how far a server had served clients at a clean stop.
 
-Its log may have later entries. No client has seen their effect on this server, so changed code may apply them. See
-`txraft.deploy.rules`. The file has the index in decimal digits, and a line feed. A start removes it.
+The log may have later entries, whose effect no client has seen on this server. The file has the index in decimal
+digits, and a line feed. A start reads it for `Recovered.served_index`, and removes it.
 """
 
 from __future__ import annotations
@@ -16,8 +16,8 @@ NAME = "stopped"
 _MAX_BYTES = 32
 
 
-def note_served(files: IFileSystem, syncs: Syncs, data_dir: str, index: int) -> None:
-    """Write the file durably."""
+def write_served(files: IFileSystem, syncs: Syncs, data_dir: str, index: int) -> None:
+    """Durably store the index of the last entry whose effect a client may have seen."""
     path = os.path.join(data_dir, NAME)
     with closing_handle(files, files.create(path)) as handle:
         files.pwrite(handle, 0, b"%d\n" % index)

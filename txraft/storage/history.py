@@ -1,12 +1,12 @@
 """
-The history: files that Raft no longer needs, kept so that an operator can get an earlier state.
+The log archive, which users call the history: old files from which an operator can rebuild an earlier state.
 
 Compaction renames a file into a folder beside it, `history` or `.history`, instead of deleting it. So nothing is
 copied, also if the log and the snapshots are on different disks.
 
     <log id>-<name of the segment>        beside the log
     <log id>-<name of the snapshot>       beside the snapshots
-    <log id>-<index>-<name of the copy>   in the data directory: code that replays up to this entry may need
+    <log id>-<index>-<name of the zip>    in the data directory: a source archive, for replays up to this entry
 
 Raft and the start never need these files. There is no index of them, and nothing is synced for them. So a crash, damage
 or `rm -r` costs only history. `txraft.storage.history_reader` reads them.
@@ -33,10 +33,10 @@ GIB = 1 << 30
 @attrs.frozen
 class Reach:
     """
-    How far back a server can go.
+    The range of earlier states that a server can rebuild from its history, for `raftctl status`.
 
-    :ivar first_index: the earliest entry before which it has the state.
-    :ivar time_ms: the time of that state, in ms since 1970.
+    :ivar first_index: the earliest entry that `raftctl backup --before` accepts.
+    :ivar time_ms: the time of the oldest state, in ms since 1970.
     :ivar whole_index: from this entry on, the log has no gap.
     :ivar bytes: the size of the files in the history.
     """
@@ -49,11 +49,13 @@ class Reach:
 
 class History:
     """
-    Keeps and prunes the history of one server. All methods block. Several threads may call them at once.
+    Archives the segments and snapshots that compaction would delete, and prunes them by age, size and free space.
 
-    :param age_ms: how far back it should reach. 0: keep nothing.
-    :param max_bytes: its limit. None: the larger of 1 GiB and four snapshots, but at most a tenth of the disk.
-    :ivar is_due: whether files have come since the last `prune`.
+    All methods block. Several threads may call them at once.
+
+    :param age_ms: how long files are kept. 0: keep nothing.
+    :param max_bytes: their total size. None: the larger of 1 GiB and four snapshots, but at most a tenth of the disk.
+    :ivar is_due: whether files were archived since the last `prune`.
     :ivar is_held: set it while a replay reads the files. Then only a nearly full disk deletes any.
     :ivar reach: as of the last `prune`; None if unknown.
     """
@@ -70,7 +72,11 @@ class History:
         return self._move(path, directory_of(path), os.path.basename(path))
 
     def keep_copy(self, path: str, index: int) -> bool:
-        """Do the same as `keep` for a copy of code, which no replay after this entry needs."""
+        """
+        Move a source archive into the history. Return False if the caller must delete it instead.
+
+        Only replays up to the entry at `index` need the archive, so it is pruned together with those entries.
+        """
         return self._move(path, self.past.paths.data_dir, f"{index:020d}-{os.path.basename(path)}")
 
     def _move(self, path: str, directory: str, name: str) -> bool:
@@ -101,7 +107,7 @@ class History:
 
     def needed_bytes(self, directory: str) -> int:
         """
-        Return the free space that the server may soon need on a disk: for a snapshot, a database and the log.
+        Return how many bytes must stay free on a directory's disk, for the next snapshot, a database and the log.
 
         `prune` leaves twice as much. So it is ahead of need, and a replay has space for its own files. A write that
         needs more calls `give_way`.
@@ -109,7 +115,9 @@ class History:
         return 2 * self._snapshot_bytes + min(GIB // 8, self._files.total_bytes(directory) // 16)
 
     def make_space(self, directory: str) -> bool:
-        """Prune at once if a disk lacks `needed_bytes`, as when others have filled it. Return whether it has them."""
+        """
+        Prune the history now if a directory's disk is nearly full. Return whether `needed_bytes` are free afterwards.
+        """
         with suppress(StorageError):
             if self._files.free_bytes(directory) < self.needed_bytes(directory) and self.past.retired():
                 self.prune()
@@ -117,7 +125,9 @@ class History:
         return False
 
     def give_way(self, directory: str) -> bool:
-        """Delete at least the oldest files, since a write in this directory lacked space. Return whether any went."""
+        """
+        Delete the oldest archived files after a write found the disk full. Return True if a retry may now succeed.
+        """
         with suppress(StorageError):
             before = {*self.past.retired()}
             # A disk of another size is another disk, and its space wouldn't help.
@@ -128,10 +138,10 @@ class History:
 
     def prune(self, coming_bytes: int = 0, freed_bytes: int = 0) -> None:
         """
-        Delete what is useless, too old or too much.
+        Delete the archived files that are damaged, redundant, too old, or beyond the limits of size and free space.
 
         :param coming_bytes: the size of a snapshot that is about to arrive.
-        :param freed_bytes: delete at least so much, whatever the disk says. It doesn't show a user's quota.
+        :param freed_bytes: delete at least so much, even if the disk has free space, as when a quota is used up.
         :raises StorageError: a directory can't be read or changed.
         """
         self.is_due = False
@@ -168,7 +178,9 @@ class History:
         return any(self._files.free_bytes(each) < factor * self.needed_bytes(each) for each in sorted(folders))
 
     def _delete(self, found: Inventory, doomed: list[ArchivedFile]) -> Inventory:
-        """Delete those of these files that are in the history, and return what is left."""
+        """
+        Delete the files in `doomed`, except those that Raft still uses. Return the inventory of the remaining files.
+        """
         gone = dict.fromkeys(each.paths for each in doomed if not each.is_live)
         for [path] in gone:
             self._files.unlink(path)
@@ -206,7 +218,7 @@ def _bytes_in(found: Inventory) -> int:
 
 
 def _before(found: Inventory, index: int) -> list[ArchivedFile]:
-    """Return the files that no replay from the state at this entry needs."""
+    """Return the files that can be deleted if the oldest state to keep is the one at `index`."""
     return [
         *(each for each in found.snapshots if each.index < index),
         *found.segments[: -len(found.segments_from(index + 1))],
@@ -216,9 +228,10 @@ def _before(found: Inventory, index: int) -> list[ArchivedFile]:
 
 def _superfluous(found: Inventory) -> Iterator[ArchivedFile]:
     """
-    Yield the snapshots that are larger than the log which leads to them.
+    Yield the snapshots that aren't worth their space, since a smaller piece of the log can rebuild their state.
 
-    Those before and after a switch of the code stay, since the old code may no longer run. So does one after a gap.
+    A snapshot stays if the log before it has a gap. So do the snapshots on both sides of a change of the state
+    machine's code, since the old code may no longer run.
     """
     kept = found.snapshots[:1]
     for each, following in pairwise(found.snapshots[1:]):

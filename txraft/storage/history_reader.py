@@ -1,5 +1,5 @@
 """
-Reads the past of a running server: its live log and snapshots, together with those in `txraft.storage.history`.
+Reads a running server's log and snapshots, both the live ones and those that `txraft.storage.history` has archived.
 
 It takes no lock, and changes nothing. The server may move or delete any file meanwhile, which at worst makes a gap.
 
@@ -39,7 +39,7 @@ from txraft.storage.stopped import Paths
 _VISIBLE, _HIDDEN = "history", ".history"
 
 _PASSING = (errno.EMFILE, errno.ENFILE, errno.ENOMEM)
-"""These errors say nothing about the file."""
+"""Errors of a process that lacks resources. They must not make a file count as damaged."""
 
 T = TypeVar("T")
 
@@ -47,12 +47,12 @@ T = TypeVar("T")
 @attrs.frozen
 class ArchivedFile:
     """
-    A file that is live, or in the history.
+    A log segment, snapshot or source archive that a replay can use. It is *live* while Raft still uses it.
 
     :ivar paths: where to look for the file. A live file has two: its own, and the one to which compaction may move it.
-    :ivar index: of a segment, its first entry. Of a snapshot, its last entry. Of a copy of code, an entry after which
-        no replay needs it.
-    :ivar time_ms: of that entry. None for a copy, and for a segment without records.
+    :ivar index: of a segment, its first entry. Of a snapshot, its last entry. Of a source archive, an entry after
+        which no replay needs it.
+    :ivar time_ms: of that entry. None for a source archive, and for a segment without records.
     """
 
     paths: tuple[str, ...]
@@ -72,7 +72,11 @@ class ArchivedSegment(ArchivedFile):
 
 @attrs.frozen
 class ArchivedSnapshot(ArchivedFile):
-    """:ivar code: the code that was active there. See `LogArchive`."""
+    """
+    A snapshot from which a replay can start.
+
+    :ivar code: identifies the state machine's code at the snapshot. Storage only compares it for equality.
+    """
 
     snapshot: Snapshot
     code: Any
@@ -81,8 +85,9 @@ class ArchivedSnapshot(ArchivedFile):
 @attrs.frozen(slots=False)
 class Inventory:
     """
-    A server's files at one moment, oldest first.
+    A listing of a server's live and archived files, by kind and oldest first.
 
+    :ivar copies: the source archives. Storage never unpacks these zip files.
     :ivar junk: the paths of files in the history that are damaged, or of an earlier data directory.
     """
 
@@ -93,7 +98,7 @@ class Inventory:
 
     @property
     def starts(self) -> list[ArchivedFile]:
-        """The states at which a replay can begin. While the log has entry 1, the first one is the initial state."""
+        """The snapshots from which a replay can start. If the log still has entry 1, the empty state comes first."""
         initial = [ArchivedFile((), 0, 0, each.time_ms) for each in self.segments[:1] if each.index == 1]
         return [*initial, *self.snapshots]
 
@@ -103,7 +108,11 @@ class Inventory:
 
     @cached_property
     def _lowest(self) -> list[float]:
-        """For each segment, the lowest entry with which it or a later one begins."""
+        """
+        For each segment, the lowest first index of it and all later segments.
+
+        A later segment can overwrite entries, so the first indexes themselves aren't sorted. This list is, for bisect.
+        """
         # A crash may have cut the record for which a segment was made. Its header then says nothing.
         firsts = [each.index if each.time_ms is not None or each.header.begins_anew else inf for each in self.segments]
         return [*accumulate(reversed(firsts), min)][::-1]
@@ -127,9 +136,11 @@ class Inventory:
 
 class LogArchive:
     """
-    The files of one server. All methods block, and any thread may call them. They raise only `StorageError`.
+    Reads one server's snapshots and committed entries, whether they are live or archived.
 
-    :param code_in: gets the chunks of a snapshot's table of sessions, and returns the active code.
+    All methods block, and any thread may call them. They raise only `StorageError`.
+
+    :param code_in: returns `ArchivedSnapshot.code`, given the chunks of a snapshot's table of sessions.
     """
 
     def __init__(
@@ -162,7 +173,9 @@ class LogArchive:
         return os.path.join(self.folders_in(directory)[0], f"{self.log_id:016x}-{name}")
 
     def look(self) -> Inventory:
-        """Return what there is. Cost: it lists the directories, and reads the beginning of each new file."""
+        """
+        List the live and the archived files. Cost: it lists the directories, and reads the header of each new file.
+        """
         if self.log_id is None:
             if (state := StateFile(self.files, Syncs(self.files, False), self.paths.core_map_file).look()) is None:
                 raise StorageError(f"{self.paths.core_map_file}: missing")
@@ -183,7 +196,7 @@ class LogArchive:
         return Inventory(found[0], found[1], found[2], junk)
 
     def retired(self) -> list[str]:
-        """Return the paths of all files in the history, whatever they contain."""
+        """Return the paths of all archived files, including damaged ones and those of an earlier log."""
         return [path for at, pattern, _ in self._kinds for path in self._retired(self.folders_in(at), pattern)]
 
     def misplaced(self) -> Iterator[tuple[str, str]]:
@@ -261,6 +274,9 @@ class LogArchive:
                 first_index = run.last_index + 1
 
     def _proven(self, segments: list[ArchivedSegment], head: tuple[int, int]) -> Iterator[EntryRun]:
+        """
+        Yield the entries of these segments that are known to be committed, by a record's commit index or by `head`.
+        """
         # A segment replaces the log from its first entry on. After `raftctl recover`, that holds for committed ones.
         limits = [head[0] if each.time_ms is None else each.index - 1 for each in segments[1:]]
         limits = [*accumulate(reversed(limits), min, initial=head[0])]
@@ -284,7 +300,7 @@ class LogArchive:
 
 
 def _at_any(paths: Sequence[str], read: Callable[[str], T]) -> T | None:
-    """Return what `read` makes of the first usable one of these files, or None."""
+    """Return `read(path)` for the first path whose file exists and is intact, or None. Compaction may move a file."""
     for path in paths:
         try:
             return read(path)

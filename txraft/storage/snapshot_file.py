@@ -43,7 +43,7 @@ finds frames that are intact, but lost, repeated, swapped or from another file.
 
 Version 4 passes no payload through BLAKE2b, which is several times slower than both CRCs together. Their polynomials
 have no common factor, so they act as one CRC of 64 bits: random damage to a payload passes both with a chance of
-2**-64. Nothing compares replicas by this digest. `txraft.deploy.replicas.digests` hashes the state for that.
+2**-64. This digest only protects the file. Replicas are compared by a hash of the state.
 """
 
 from __future__ import annotations

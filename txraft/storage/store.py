@@ -22,7 +22,7 @@ from txraft.errors import DamagedLog, NoSpace, StorageError
 from txraft.formats import codec
 from txraft.seams import Identity, ILogStore, IPurgeableStore, Recovered, Snapshot, StorageStatus
 from txraft.storage.bar import refuse_if_barred, set_bar
-from txraft.storage.clean_stop import note_served, take_served
+from txraft.storage.clean_stop import take_served, write_served
 from txraft.storage.files import IFileSystem, Syncs, directory_of, make_directory
 from txraft.storage.recovery import REMEDY, find_segments, is_untouched, segment_path
 from txraft.storage.snapshots import SnapshotStore
@@ -99,7 +99,7 @@ class LogStore:
         """
         See `ILogStore`.
 
-        :param must_exist: for tools: don't create a new data directory, and don't note the state machine in an old one.
+        :param must_exist: for tools: don't create a new data directory, and don't store the machine's id in an old one.
             A directory that `bar` has marked opens, too.
         """
         if not self._syncs.enabled:
@@ -113,7 +113,7 @@ class LogStore:
         try:
             if not must_exist:
                 refuse_if_barred(self._files, self._data_dir)
-            recovered = self._recover(notes_machine=not must_exist)
+            recovered = self._recover(records_machine=not must_exist)
             if not must_exist:
                 recovered = attrs.evolve(recovered, served_index=take_served(self._files, self._syncs, self._data_dir))
         except BaseException:
@@ -136,7 +136,7 @@ class LogStore:
         for path in (self._data_dir, directory_of(self._log_file), state_dir, self.snapshots.path):
             make_directory(self._files, self._syncs, path)
 
-    def _recover(self, notes_machine: bool) -> Recovered:
+    def _recover(self, records_machine: bool) -> Recovered:
         state = self._state_file.read()
         sequences = find_segments(self._files, self._log_file)
         if state is not None and self._history is not None:
@@ -161,7 +161,7 @@ class LogStore:
         machine = self._configured.machine or identity.machine
         if machine != identity.machine:
             identity = attrs.evolve(identity, machine=machine)
-            if notes_machine:
+            if records_machine:
                 self._state_file.write(identity, hard_state)
         return Recovered(identity, hard_state, *_with_base(snapshot, runs), commit_index=wal.commit_index)
 
@@ -319,11 +319,11 @@ class LogStore:
         try:
             return job(first_index)
         except NoSpace as error:
-            self._note_full(error)
+            self._on_disk_full(error)
             return None
 
-    def _note_full(self, error: NoSpace) -> bool:
-        """Refuse commands from now on, unless the history gives way. Return whether it has."""
+    def _on_disk_full(self, error: NoSpace) -> bool:
+        """Delete old history to free space, and return True. If there is none, refuse commands from now on."""
         self._lacks_space = getattr(error.__cause__, "errno", None) in FULL
         if self._shorten_history():
             return True
@@ -356,7 +356,7 @@ class LogStore:
     def note_served(self, index: int) -> Deferred[None]:
         if self._wal is None or self._is_closing:
             return fail(self._not_open())
-        return self._writer.run(note_served, self._files, self._syncs, self._data_dir, index)
+        return self._writer.run(write_served, self._files, self._syncs, self._data_dir, index)
 
     def _attempt(self, job: Callable[[WriteAheadLog], _Result], may_lack_space: bool = False) -> _Result:
         """
@@ -374,7 +374,7 @@ class LogStore:
                 if not (may_lack_space and isinstance(error, NoSpace)):
                     self._failure = self._as_storage_error(error)
                     raise self._failure from error
-                if not self._note_full(error):
+                if not self._on_disk_full(error):
                     raise
 
     def _prepare(self) -> None:
@@ -384,7 +384,7 @@ class LogStore:
             if not self.full:
                 self._wal.prepare()
         except NoSpace as error:
-            self._note_full(error)
+            self._on_disk_full(error)
         except Exception as error:
             self._failure = self._as_storage_error(error)
 
@@ -443,7 +443,7 @@ class LogStore:
             else:
                 self._shorten_history()
         except NoSpace as error:
-            self._note_full(error)
+            self._on_disk_full(error)
         except Exception as error:
             self._failure = self._as_storage_error(error)
 

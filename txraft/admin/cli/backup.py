@@ -26,7 +26,7 @@ from txraft.admin.cli.connection import server_id
 from txraft.admin.cli.mistakes import WrongUsage, checking_usage
 from txraft.admin.cli.owners import files_of_server
 from txraft.admin.cli.purge import purge
-from txraft.admin.cli.recovery_target import Moment, moment
+from txraft.admin.cli.recovery_target import RecoveryTarget, target_argument
 from txraft.admin.cli.screen import ProgressBar, Screen
 from txraft.admin.client.admin_client import AdminClient
 from txraft.admin.problems import NotSaved
@@ -82,7 +82,7 @@ def add_backup_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--force", action="store_true", help="replace FILE if it exists, after a complete download")
     parser.add_argument(
         "--before",
-        type=moment,
+        type=target_argument,
         metavar="INDEX|TIME",
         help="save an earlier state: that before this entry of `raftctl log`, or before a time such as 10min, 14:30 or "
         "2030-01-01T12:00:00Z. Without SERVER, each member is asked in turn",
@@ -176,7 +176,7 @@ async def save(
     is_forced: bool,
     files: IFileSystem,
     stream: io.FileIO | None = None,
-    before: Moment | None = None,
+    before: RecoveryTarget | None = None,
     unverified: bool = False,
 ) -> int:
     """
@@ -185,7 +185,7 @@ async def save(
     Afterwards, `path` is either a complete, checked and durable backup, or unchanged.
 
     :param stream: takes the backup instead, if `path` is no ordinary file. See `open_stream`.
-    :param before: save the state before this moment. See `download_before`.
+    :param before: save the state before this recovery target. See `download_before`.
     :raises NotSaved: the file can't be written, or the download is damaged.
     """
     name = "stdout" if path == "-" else path

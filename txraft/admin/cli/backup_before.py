@@ -1,9 +1,9 @@
-"""`raftctl backup --before`: ask one member after the other for an earlier state, and say what came of it."""
+"""`raftctl backup --before`: ask each member in turn for an earlier state, and print the progress and any refusal."""
 
 from __future__ import annotations
 
 from txraft.admin import tables
-from txraft.admin.cli.recovery_target import Moment, show_local
+from txraft.admin.cli.recovery_target import RecoveryTarget, show_local
 from txraft.admin.cli.screen import Screen
 from txraft.admin.client.admin_client import AdminClient
 from txraft.admin.client.asking import Answer, Download
@@ -11,12 +11,17 @@ from txraft.errors import SnapshotRefused
 
 
 async def download_before(
-    client: AdminClient, screen: Screen, download: Download, member: str | None, before: Moment, unverified: bool
+    client: AdminClient,
+    screen: Screen,
+    download: Download,
+    member: str | None,
+    before: RecoveryTarget,
+    unverified: bool,
 ) -> Answer:
     """
-    Download the state before a moment, and return the server's `answers.Prepared`.
+    Download a backup of the state before a recovery target. Return the server's answer, an `answers.Prepared`.
 
-    :raises SnapshotRefused: no member has it.
+    :raises SnapshotRefused: no member can rebuild that state.
     """
     if before.index is None:
         screen.say(before.reading("--before"))
@@ -56,7 +61,7 @@ def _progress(answer: Answer) -> str:
     return f"{answer['step']}, at entry {answer['index']:,}" if "index" in answer else str(answer["step"])
 
 
-def _refusal(answers: list[Answer], before: Moment) -> str:
+def _refusal(answers: list[Answer], before: RecoveryTarget) -> str:
     def distance(offer: Answer) -> tuple[bool, int]:
         ahead = offer["time_ms"] - before.time_ms if before.index is None else offer["index"] - before.index
         # A later state has the mistake.

@@ -13,7 +13,7 @@ from collections.abc import Callable
 
 from txraft.admin.cli import connection, offline
 from txraft.admin.cli.mistakes import WrongUsage
-from txraft.admin.cli.recovery_target import EXAMPLES, moment, show_local
+from txraft.admin.cli.recovery_target import EXAMPLES, show_local, target_argument
 from txraft.admin.cli.screen import ProgressBar, Screen
 from txraft.admin.client.admin_client import AdminClient
 from txraft.admin.client.asking import Answer
@@ -35,11 +35,11 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     add = parser.add_argument
     add(
         "--since",
-        type=moment,
+        type=target_argument,
         metavar="WHEN",
         help=f"begin at an index or a time, such as {EXAMPLES}; local by default",
     )
-    add("--until", type=moment, metavar="WHEN", help="end at this index or time")
+    add("--until", type=target_argument, metavar="WHEN", help="end at this index or time")
     add(
         "--grep",
         type=_pattern,
@@ -62,7 +62,7 @@ def _count(text: str) -> int:
 
 
 def _pattern(text: str) -> str:
-    """Return the text, with bytes that aren't UTF-8 as a line shows them."""
+    """Return a `--grep` pattern with its non-UTF-8 bytes escaped, as they are in the printed entries."""
     return os.fsencode(text).decode(errors="backslashreplace")
 
 
@@ -97,7 +97,9 @@ def _is_for_stopped(options: argparse.Namespace) -> bool:
 
 
 def request_of(options: argparse.Namespace) -> Answer:
-    """Return the request for the first page. :raises WrongUsage:"""
+    """
+    Turn the flags into the request for the first page of results. Raise `WrongUsage` if they contradict each other.
+    """
     request = {
         "first": min(options.first, _END),
         "last": min(options.last or _END, _END),
@@ -120,7 +122,7 @@ def _readings(options: argparse.Namespace) -> list[str]:
 
 
 class Search:
-    """One run of the command. It holds one page at a time, and the lines of `--tail`."""
+    """Fetches the results of `raftctl log` from the cluster page by page, and prints them."""
 
     def __init__(self, client: AdminClient, screen: Screen, options: argparse.Namespace) -> None:
         self._client, self._screen, self._options = client, screen, options
@@ -128,7 +130,7 @@ class Search:
         self._has_leader = True
 
     async def run(self, request: Answer) -> int:
-        """Print the lines. Return the exit status."""
+        """Print the log entries that match the request. Return the exit status: 0 if any matched, else 1."""
         options, say = self._options, self._screen.say
         for sentence in _readings(options):
             say(sentence)
@@ -150,25 +152,31 @@ class Search:
         return 0 if self._has_found else 1
 
     async def _print_tail(self, request: Answer, count: int) -> None:
-        """Read ever longer ends of the log, until one has enough lines."""
+        """
+        Print the last `count` matches. Search the end of the log, and widen that range until it has enough of them.
+        """
         length = count
         while True:
             lines: deque[Answer] = deque(maxlen=count)
-            notes: list[str] = []
+            gaps: list[str] = []
             first = max(request["first"], request["last"] + 1 - length)
-            await self._read(request | {"first": first}, lines.append, notes.append)
+            await self._read(request | {"first": first}, lines.append, gaps.append)
             if len(lines) == count or first == request["first"]:
                 break
             length *= 16
-        for note in notes:
-            self._screen.say(note)
+        for gap in gaps:
+            self._screen.say(gap)
         for line in lines:
             self._print(line)
 
     async def _read(
-        self, request: Answer, take: Callable[[Answer], None], note: Callable[[str], None], pause_s: float = 0
+        self, request: Answer, take: Callable[[Answer], None], on_gap: Callable[[str], None], pause_s: float = 0
     ) -> int:
-        """Give each line to `take`, and a sentence on each gap to `note`. Return the index at which to go on."""
+        """
+        Fetch all pages of a search, and call `take` with each match. Return the index of the first unread entry.
+
+        `on_gap` gets a message for each range of entries that no server still has.
+        """
         bar: ProgressBar | None = None
         while True:
             try:
@@ -181,7 +189,7 @@ class Search:
             self._has_leader, first = page["has_leader"], page["next_index"]
             if page["lacks_before"]:
                 start = f"from {request['first']} " if request["first"] > 1 else "up "
-                note(f"No server that answers still has the entries {start}to {page['lacks_before'] - 1}.")
+                on_gap(f"No server that answers still has the entries {start}to {page['lacks_before'] - 1}.")
             for line in page["lines"]:
                 take(line)
             # After a fail-over, the new server may have yet to commit the last entries.

@@ -1,4 +1,4 @@
-"""A place in the log as people type it: an index, an age, or a time. A time without a zone is local."""
+"""Parses a recovery target, as in `--before`: a log index, an age, or a time. A time without a zone is local."""
 
 from __future__ import annotations
 
@@ -42,8 +42,8 @@ _COMPACT = re.compile(r"^(\d{4})(\d\d)(\d\d)t(\d\d)(\d\d)(\d\d)")
 
 
 @attrs.frozen
-class Moment:
-    """What the user typed, and either the index of an entry or a time in ms since 1970. The other one is None."""
+class RecoveryTarget:
+    """A position in the log, given as an index or as a time in ms since 1970. `text` is what the user typed."""
 
     text: str
     index: int | None = None
@@ -58,7 +58,7 @@ class Moment:
 
 
 def show_local(time_ms: int) -> str:
-    """Return a time in this host's zone, such as `2030-01-01T13:00:00.000+01:00`. `parse_moment` reads it back."""
+    """Return a time in this host's zone, such as `2030-01-01T13:00:00.000+01:00`. `parse_target` reads it back."""
     return _show(time_ms, None)
 
 
@@ -70,29 +70,29 @@ def _show(time_ms: int, zone: tzinfo | None) -> str:
     return when.isoformat(timespec="milliseconds").replace("+00:00", "Z")
 
 
-def moment(text: str) -> Moment:
-    """Like `parse_moment`, at the present time. For argparse."""
+def target_argument(text: str) -> RecoveryTarget:
+    """Parse the value of a flag such as `--before`, as a `type` for argparse. An age counts back from now."""
     with checking_argument(repr(text)):
-        return parse_moment(text, time.time())
+        return parse_target(text, time.time())
 
 
-def parse_moment(text: str, now_s: float) -> Moment:
+def parse_target(text: str, now_s: float) -> RecoveryTarget:
     """
-    Read an index, an age or a time. A time of day without a date is the last one that has passed.
+    Parse a log index, an age such as "1h", or a time. A time without a date means its most recent occurrence.
 
     :param now_s: the present time, in seconds since 1970.
-    :raises ValueError: the text is none of these, or has two meanings. The message goes on from the text.
+    :raises ValueError: the text is none of these, or has two meanings. Print the message after the text.
     """
     text = " ".join(text.split())
     if _INDEX.fullmatch(text):
         index = int(re.sub("[,_]", "", text)[:40])
         if not 0 < index < 1 << 63:
             raise ValueError("is not the index of an entry; use a number from 1, as `raftctl log` prints it")
-        return Moment(text, index=index)
+        return RecoveryTarget(text, index=index)
     seconds = _seconds(text.lower(), now_s)
     if not 0 <= seconds < 32_503_680_000:
         raise ValueError("is not between the years 1970 and 3000")
-    return Moment(text, time_ms=round(seconds * 1000))
+    return RecoveryTarget(text, time_ms=round(seconds * 1000))
 
 
 def _seconds(text: str, now_s: float) -> float:
@@ -118,7 +118,7 @@ def _seconds(text: str, now_s: float) -> float:
 
 
 def _zone(name: str) -> tzinfo | None:
-    """Return the zone of an offset, or None for the local one."""
+    """Return the time zone for "utc" or an offset such as "+01:00". None means this host's zone."""
     if name in ("z", "utc", "gmt"):
         return UTC
     offset = re.search(r"([-+])(\d\d??):?(\d\d)?$", name)
@@ -142,7 +142,11 @@ def _on_the_clock(found: re.Match[str], today: date) -> datetime:
 
 
 def _local(when: datetime, name: str, is_whole_day: bool) -> float:
-    """Return the seconds of a local time. `name` is empty, or what this host calls its zone then, such as "cet"."""
+    """
+    Convert a local time to seconds since 1970. Raise `ValueError` if daylight saving time makes it ambiguous.
+
+    `name` is the zone's abbreviation that the user typed, such as "cet", or empty.
+    """
     first, second = when.timestamp(), when.replace(fold=1).timestamp()
     # In some zones, the clocks change at midnight. The day has only one beginning all the same.
     meant = [first] if is_whole_day else sorted({first, second})

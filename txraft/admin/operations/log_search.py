@@ -34,7 +34,7 @@ PAGE_BYTES = 1 << 20
 
 LIMIT_S = 20
 MAX_BYTES = 1 << 30
-"""The limits of a child."""
+"""The limits of time and memory for the child process that searches one page."""
 
 SHOWN_CHARACTERS = 200
 
@@ -44,7 +44,9 @@ _STEP_ENTRIES = 1000
 
 @attrs.frozen
 class Wanted:
-    """See `schema.LogSearch`."""
+    """
+    The filters of a log search: ranges of indexes and times, and patterns. `schema.LogSearch` describes each field.
+    """
 
     first: int = 1
     last: int = 2**63
@@ -56,18 +58,24 @@ class Wanted:
 
 
 class LogSearch:
-    """The searches of one server. One child runs at a time. Without a `forker`, this process makes short pages."""
+    """
+    Answers the requests of `raftctl log` on one server, one at a time, each in a forked child.
+
+    Without a `forker`, the server searches in its own process, and keeps the pages short to stay responsive.
+    """
 
     def __init__(self, node: RaftNode, forker: IForker | None) -> None:
         self._node, self._forker, self._lock = node, forker, defer.DeferredLock()
 
-    async def page(self, past: LogArchive | None, **request: Any) -> bytes:
-        """Return `answers.FoundLines` as JSON. Fails with `Stopped` or `BadRequest`."""
+    async def page(self, archive: LogArchive | None, **request: Any) -> bytes:
+        """
+        Search the log, and return one page of matches as JSON (`FoundLines`). Fails with `Stopped` or `BadRequest`.
+        """
         async with self._lock:
             node, wanted = self._node, Wanted(**request)
             if (raft := node.live_raft()) is None:
                 raise Stopped("this server is not running")
-            work = partial(_page, raft, past, wanted, spelling_of(node.machine))
+            work = partial(_page, raft, archive, wanted, spelling_of(node.machine))
             if self._forker is None or wanted.first > min(wanted.last, raft.commit_index):
                 return work(node.settings.apply_slice_ms / 1000)
             child = self._forker.run(Bounded(partial(work, PAGE_S), MAX_BYTES))
@@ -81,7 +89,7 @@ class LogSearch:
                 raise Stopped(f"this server can't read its log: {error}") from None
 
 
-def _page(raft: Raft, past: LogArchive | None, wanted: Wanted, spell: Spell, seconds: float) -> bytes:
+def _page(raft: Raft, archive: LogArchive | None, wanted: Wanted, spell: Spell, seconds: float) -> bytes:
     page = FoundLines(
         lines=[],
         next_index=wanted.first,
@@ -92,7 +100,7 @@ def _page(raft: Raft, past: LogArchive | None, wanted: Wanted, spell: Spell, sec
     )
     if wanted.first <= min(wanted.last, raft.commit_index):
         shorten, size, deadline = _shortener(wanted), 0, 0.0
-        for run, index, data in _entries(raft, past, wanted, page):
+        for run, index, data in _entries(raft, archive, wanted, page):
             # The time begins here, so a slow seek can't make each page short.
             deadline = deadline or time.monotonic() + seconds
             for text in filter(None, map(shorten, describe(run.kind, data, spell, wanted.all))):
@@ -106,15 +114,17 @@ def _page(raft: Raft, past: LogArchive | None, wanted: Wanted, spell: Spell, sec
 
 
 def _entries(
-    raft: Raft, past: LogArchive | None, wanted: Wanted, page: FoundLines
+    raft: Raft, archive: LogArchive | None, wanted: Wanted, page: FoundLines
 ) -> Iterator[tuple[EntryRun, int, bytes]]:
-    """Yield the wanted entries up to the next gap, and note in `page` how far they reach."""
+    """Yield the entries in the requested range, up to the next gap in the log. Update `page` with where to continue."""
     first, has_begun = wanted.first, False
-    if past is not None and wanted.since_ms:
-        earlier = (each for each in past.look().segments if each.time_ms is not None and each.time_ms < wanted.since_ms)
+    if archive is not None and wanted.since_ms:
+        earlier = (
+            each for each in archive.look().segments if each.time_ms is not None and each.time_ms < wanted.since_ms
+        )
         first = max([first, *(each.index for each in earlier if each.index <= raft.commit_index)])
     page["next_index"] = first
-    for run in _runs(raft, past, first):
+    for run in _runs(raft, archive, first):
         if page["next_index"] > wanted.last:
             return
         if run.time_ms < wanted.since_ms:
@@ -132,12 +142,12 @@ def _entries(
             yield run, index, data
 
 
-def _runs(raft: Raft, past: LogArchive | None, first: int) -> Iterator[EntryRun]:
+def _runs(raft: Raft, archive: LogArchive | None, first: int) -> Iterator[EntryRun]:
     """Yield the committed entries that this server has from `first` on: those on its disk, then those in memory."""
     log = raft.log
-    if past is not None and first < log.first_index:
+    if archive is not None and first < log.first_index:
         head = max(log.base_index, min(raft.commit_index, log.durable_index))
-        for run in past.runs((head, log.term(head) or 0), first):
+        for run in archive.runs((head, log.term(head) or 0), first):
             yield run
             first = run.last_index + 1
             if first >= log.first_index:
@@ -150,7 +160,7 @@ def _runs(raft: Raft, past: LogArchive | None, first: int) -> Iterator[EntryRun]
 
 
 def _shortener(wanted: Wanted) -> Callable[[str], str]:
-    """Return a function that returns what to show of a text, which is nothing if no pattern matches it."""
+    """Return a function that filters and truncates a call's text for display. It returns "" if no pattern matches."""
     patterns = []
     for each in wanted.grep:
         # As a text, too, since `deposit("ann"` and `price * 2` aren't meant as regular expressions.

@@ -1,7 +1,7 @@
 """
-Follows a `Route`: replays the log into a backup, and goes on to the next digest to verify it.
+Executes a `ReplayPlan`: replays the log into a backup, and goes on to the next digest to verify the result.
 
-Each code gets a replica of its own, which begins with a snapshot of the one before.
+Each log range runs in a new replica with that range's code. A temporary snapshot carries the state to the next one.
 """
 
 from __future__ import annotations
@@ -18,20 +18,22 @@ from txraft.core.log import EntryRun
 from txraft.core.snapshot import SnapshotMeta
 from txraft.deploy.replay_job import CAUSES, FailedAtEntry
 from txraft.errors import ChildFailed, DamagedSnapshot, StorageError
-from txraft.server.history.replay_plan import Checkpoint, LogRange, Order, Refused, Route, after
+from txraft.server.history.replay_plan import Checkpoint, LogRange, Refused, ReplayPlan, RestoreRequest, target_after
 from txraft.sessions.comparisons import Activate, Point, Report, differing_parts
 from txraft.storage.history_reader import LogArchive
 from txraft.storage.snapshot_file import SnapshotFileReader, SnapshotFileWriter
 
 BACKUP = "backup"
-"""The name of the result in the scratch directory."""
+"""The name of the backup file in the scratch directory."""
 
 
 class Replica(Protocol):
-    """A machine of one code. Its methods block, and raise `ChildFailed`."""
+    """
+    A temporary state machine that replays entries with one version of the code. Methods block, and raise `ChildFailed`.
+    """
 
     def restore(self, reader: SnapshotFileReader | None) -> None:
-        """Begin with a snapshot, or with the initial state."""
+        """Load the state from a snapshot. With None, start from the machine's initial state."""
 
     def apply(self, runs: Iterable[EntryRun]) -> None: ...
 
@@ -43,106 +45,112 @@ class Replica(Protocol):
 
 
 Replicas = Callable[[Activate | None, Activate | None], Sequence[Replica]]
-"""Gets a code and the next one, if any. Returns a new replica for each copy of that code, in the order to try."""
+"""Given the code of a log range and of the next one, returns a replica for each fitting source archive, best first."""
 
 
 @attrs.define(slots=False)
 class Replayer:
     """
-    Makes one backup.
+    Rebuilds an earlier state by replaying the log, writes it as a backup, and verifies it against the cluster's
+    digests.
 
     :ivar create: begins a snapshot file at a path.
     :ivar progress: called with the name of a step, and the entry that it has reached.
     :ivar verified_index: the entry at which the state is known to be right; 0 if the backup isn't verified.
-    :ivar problem: why it isn't.
+    :ivar problem: why the backup isn't verified.
     """
 
-    past: LogArchive
-    order: Order
-    route: Route
+    archive: LogArchive
+    request: RestoreRequest
+    plan: ReplayPlan
     replicas: Replicas
     scratch: str
     create: Callable[[str, SnapshotMeta], SnapshotFileWriter]
     progress: Callable[[str, int], None]
 
     def __attrs_post_init__(self) -> None:
-        route = self.route
+        plan = self.plan
         self.verified_index, self.problem = 0, ""
-        self.last_index = route.checkpoints[-1].at.index if route.can_verify else route.meta.last_index
-        self._matched, self._is_saved = after(route.start), False
-        self._meta = route.meta
-        """It has the times of the last entry that was applied."""
+        self.last_index = plan.checkpoints[-1].at.index if plan.can_verify else plan.meta.last_index
+        self._matched, self._is_saved = target_after(plan.start), False
+        self._meta = plan.meta
+        """The metadata for a temporary snapshot, with the index and the times of the last applied entry."""
 
     def run(self) -> None:
         """
-        Write `BACKUP`.
+        Write the backup file into the scratch directory, and set `verified_index` or `problem`.
 
-        :raises Refused: there is no backup that the operator accepts.
+        :raises Refused: the replay fails, or differs from a digest and the operator hasn't allowed that.
         :raises StorageError: the disk is too full, or the history was deleted meanwhile.
         """
         try:
-            self._copy() if self.route.is_snapshot else self._replay()
+            self._copy() if self.plan.is_snapshot else self._replay()
         except ChildFailed as error:
             where = f" at entry {error.index}" if isinstance(error, FailedAtEntry) else ""
             if not self._is_saved:
                 raise Refused(f"the replay fails{where}: {error}", self._matched) from None
-            self._distrust(f"on the way to the next digest, the replay fails{where}: {error}")
+            self._fail_verification(f"on the way to the next digest, the replay fails{where}: {error}")
         except DamagedSnapshot as error:
-            earlier = [each for each in self.past.look().starts if each.index < self.route.start.index]
-            nearest = Point(self.route.start.index, self._matched.time_ms) if earlier else None
+            earlier = [each for each in self.archive.look().starts if each.index < self.plan.start.index]
+            nearest = Point(self.plan.start.index, self._matched.time_ms) if earlier else None
             raise Refused(str(error), nearest) from None
         if not self.verified_index:
             self.problem = self.problem or "the log has no digest after it to compare with"
 
     def _copy(self) -> None:
-        route = self.route
-        with closing(self.past.open(route.start.paths)) as reader, closing(self._create(BACKUP, route.meta)) as writer:
+        plan = self.plan
+        with closing(self.archive.open(plan.start.paths)) as reader, closing(self._create(BACKUP, plan.meta)) as writer:
             for record in reader.records():
                 writer.write_record(record)
             writer.finish()
-        self.verified_index = route.start.index
+        self.verified_index = plan.start.index
 
     def _create(self, name: str, meta: SnapshotMeta) -> SnapshotFileWriter:
         path = os.path.join(self.scratch, name)
-        self.past.files.unlink(path)
+        self.archive.files.unlink(path)
         return self.create(path, meta)
 
     def _replay(self) -> None:
-        stretches, paths = self.route.stretches, self.route.start.paths
-        for stretch, following in zip(stretches, [*stretches[1:], None], strict=True):
+        ranges, paths = self.plan.ranges, self.plan.start.paths
+        for log_range, following in zip(ranges, [*ranges[1:], None], strict=True):
             last_index = min(following.first_index - 1, self.last_index) if following else self.last_index
-            replicas = [*self.replicas(stretch.code, following.code if following else None)]
-            if following is not None and not stretch.call_index:
+            replicas = [*self.replicas(log_range.code, following.code if following else None)]
+            if following is not None and not log_range.call_index:
                 # The old code may no longer run, and it has nothing to do here.
                 replicas += self.replicas(following.code, None)
             if not replicas:
-                why = f"it has no copy of the code {stretch.code.fingerprint if stretch.code else 'of this machine'}"
+                why = (
+                    f"it has no copy of the code {log_range.code.fingerprint if log_range.code else 'of this machine'}"
+                )
                 if not self._is_saved:
                     raise Refused(why, self._matched)
                 self.problem = self.problem or f"{why}, which leads to the next digest"
                 return
-            self._with_any(replicas, paths, stretch, last_index)
+            self._with_any(replicas, paths, log_range, last_index)
             if last_index == self.last_index:
                 return
-            if paths != self.route.start.paths:
-                self.past.files.unlink(paths[0])
+            if paths != self.plan.start.paths:
+                self.archive.files.unlink(paths[0])
             paths = (os.path.join(self.scratch, str(last_index)),)
 
-    def _with_any(self, replicas: Sequence[Replica], paths: Sequence[str], stretch: LogRange, last_index: int) -> None:
+    def _with_any(
+        self, replicas: Sequence[Replica], paths: Sequence[str], log_range: LogRange, last_index: int
+    ) -> None:
+        """Replay one log range from the snapshot at `paths`. If a replica fails, try the next one."""
         failures = []
         for replica in replicas:
             try:
                 with closing(replica):
-                    self.progress("reading the snapshot", stretch.first_index - 1)
-                    with closing(self.past.open(paths)) if paths else nullcontext() as reader:
+                    self.progress("reading the snapshot", log_range.first_index - 1)
+                    with closing(self.archive.open(paths)) if paths else nullcontext() as reader:
                         replica.restore(reader)
-                    return self._advance(replica, stretch.first_index, last_index)
+                    return self._advance(replica, log_range.first_index, last_index)
             except ChildFailed as error:
                 failures.append(error)
         raise failures[0]
 
     def _advance(self, replica: Replica, first_index: int, last_index: int) -> None:
-        checkpoints, meta = {each.at.index: each for each in self.route.checkpoints}, self.route.meta
+        checkpoints, meta = {each.at.index: each for each in self.plan.checkpoints}, self.plan.meta
         stops = [each for each in {*checkpoints, meta.last_index, last_index} if first_index <= each <= last_index]
         for stop in sorted(stops):
             replica.apply(self._runs(first_index, stop))
@@ -160,7 +168,7 @@ class Replayer:
             self._save(replica, str(last_index), self._meta)
 
     def _runs(self, first_index: int, last_index: int) -> Iterator[EntryRun]:
-        for run in self.past.runs(self.order.head, first_index):
+        for run in self.archive.runs(self.request.head, first_index):
             if run.first_index != first_index:
                 break
             self.progress("replaying", first_index)
@@ -180,14 +188,16 @@ class Replayer:
     def _compare(self, found: Report, expected: Checkpoint) -> None:
         index = expected.at.index
         if parts := ", ".join(differing_parts(found, [expected.report])):
-            self._distrust(f"at entry {index}, the replay differs from the cluster's state in {parts}. {CAUSES}")
+            self._fail_verification(
+                f"at entry {index}, the replay differs from the cluster's state in {parts}. {CAUSES}"
+            )
         elif found.method == expected.report.method and not self.problem:
-            if index >= self.route.meta.last_index:
+            if index >= self.plan.meta.last_index:
                 self.verified_index = index
             else:
-                self._matched = after(expected.at)
+                self._matched = target_after(expected.at)
 
-    def _distrust(self, why: str) -> None:
-        if not self.order.keeps_unverified:
+    def _fail_verification(self, why: str) -> None:
+        if not self.request.keeps_unverified:
             raise Refused(why, self._matched, is_unverified=True)
         self.problem = self.problem or why

@@ -1,5 +1,5 @@
 """
-The server's part: it prunes the history, and starts a director when an operator asks for an earlier state.
+Prunes a running server's history, and starts a restore worker when an operator asks for an earlier state.
 
 The operator's client repeats its request until the backup is ready. So the work ends soon after that client has left.
 """
@@ -30,7 +30,7 @@ from txraft.errors import SnapshotRefused, Stopped, StorageError, TxraftError
 from txraft.machine_extras import extras_of
 from txraft.node import RaftNode
 from txraft.node.snapshots.keeper import HeldSnapshot
-from txraft.server.history.replay_plan import Order, code_in
+from txraft.server.history.replay_plan import RestoreRequest, code_in
 from txraft.server.history.replaying import BACKUP
 from txraft.server.plan import Plan
 from txraft.sessions.comparisons import Activate
@@ -47,15 +47,15 @@ from txraft.util.clock import Periodic
 
 TICK_S = 0.5
 PRUNE_S = 5.0
-"""How often to prune if no file has come. Time passes, and other programs use the disk."""
+"""How often to prune while no file is archived. Files still age, and other programs may fill the disk."""
 
 YIELD_S = 5.0
-"""A backup whose client has been silent for so long gives way to another one."""
+"""If a backup's client hasn't polled for so long, another client's request cancels that backup."""
 ABANDONED_S = 30.0
 
 CATCH_UP_S = 5.0
 MIN_SILENCE_S = 600.0
-"""A migration shows no progress in a replay. The operator watches, and can interrupt a child that hangs."""
+"""The shortest timeout for a replay without progress. It is long, since a migration reports no progress."""
 
 _MAX_CALLS = 3
 _MAX_CHARACTERS = 200
@@ -65,14 +65,14 @@ _log = Logger()
 
 class Task(msgspec.Struct):
     """
-    What a director has to do.
+    The message that tells a restore worker which backup to make, where the server's files are, and its limits.
 
-    :ivar installed: see `Job`.
+    :ivar installed: how to import a built-in state machine; None for a user's, which runs from a source archive.
     :ivar needed_bytes: the space to leave free, by directory.
     :ivar silence_s: how long a child may show no progress.
     """
 
-    order: Order
+    request: RestoreRequest
     paths: Paths
     installed: Reference | None
     needed_bytes: dict[str, int]
@@ -81,7 +81,7 @@ class Task(msgspec.Struct):
 
 
 def make_history(config: Config) -> History:
-    """Return the history of the server with this configuration."""
+    """Return the object that archives and prunes old files, with the paths and limits of this configuration."""
     paths = Paths(config.data_dir, config.log_file, config.core_map_file, config.snapshot_dir)
     past = LogArchive(FileSystem(), paths, code_in)
     return History(past, config.history_age, config.history_bytes, lambda: time.time_ns() // 1_000_000)
@@ -100,7 +100,11 @@ class _Backup:
 
 
 class HistoryService(MultiService):
-    """See `txraft.admin.operations.operations.EarlierStates`. It starts after the node, which locks the data."""
+    """
+    Prunes the history regularly, and makes the backups of `raftctl backup --before`, one at a time.
+
+    It implements `EarlierStates` for the admin port. It must start after the node, which locks the data directory.
+    """
 
     def __init__(self, reactor: Any, plan: Plan, node: RaftNode, history: History) -> None:
         super().__init__()
@@ -112,14 +116,16 @@ class HistoryService(MultiService):
         self._data_dir = os.path.abspath(plan.config.data_dir)
         self._disk = WriterThread(reactor, "txraft-history")
         self._prune_at: float | None = 0.0
-        """None while the history is being pruned."""
+        """When to prune next; None while the history is being pruned."""
         self._problem = ""
         self._backup: _Backup | None = None
-        self._directing = DeferredLock()
+        self._worker_lock = DeferredLock()
         Periodic(reactor, TICK_S, self._tick).setServiceParent(self)
 
     def startService(self) -> None:
-        """Make space for what a start writes: the copy of the code, and the working copy of a database."""
+        """
+        Remove leftover temporary files, and free disk space for the source archive and the database of this start.
+        """
         if self._node.failure is None:
             # A crash may have left it.
             with contextlib.suppress(StorageError):
@@ -133,11 +139,11 @@ class HistoryService(MultiService):
         super().startService()
 
     def stopService(self) -> Deferred[Any]:
-        """End the children, and wait for them."""
+        """Cancel a running backup. The Deferred fires when its processes and the pruning thread have ended."""
         super().stopService()
         space.givers.pop(self._data_dir, None)
         self._end("the server is stopping")
-        return self._directing.run(self._disk.stop)
+        return self._worker_lock.run(self._disk.stop)
 
     @property
     def reach(self) -> Reach | None:
@@ -163,9 +169,11 @@ class HistoryService(MultiService):
         self._prune_at, self._problem = self._reactor.seconds() + PRUNE_S, problem
 
     def purge(self) -> Deferred[None]:
-        """End the backup that is being made, and delete its files. Fails with `StorageError`."""
+        """
+        Cancel a running backup, and durably delete the whole history. Fails with `StorageError` if a file remains.
+        """
         self._end("a purge has deleted its history")
-        return self._directing.run(self._disk.run, self._erase)
+        return self._worker_lock.run(self._disk.run, self._erase)
 
     def _erase(self) -> None:
         self._remove_scratch()
@@ -209,20 +217,24 @@ class HistoryService(MultiService):
     async def _make(self, backup: _Backup, index: int | None, time_ms: int | None, unverified: bool) -> None:
         try:
             await self._catch_up(backup, index, time_ms)
-            await self._direct(backup, self._order(index, time_ms, unverified))
+            await self._run_worker(backup, self._request(index, time_ms, unverified))
         except Exception as error:
             if not isinstance(error, TxraftError | CancelledError):
                 _log.failure("the backup of an earlier state has failed")
             backup.answer = {"state": "refused", "problem": str(error)}
 
     async def _catch_up(self, backup: _Backup, index: int | None, time_ms: int | None) -> None:
-        """Get the wanted entry and a later digest onto this disk. Without a cluster, the history still serves."""
+        """
+        Wait briefly until this server's disk has the recovery target, and a later digest to verify the replay.
+
+        A timeout is no error, so a server without a quorum can still make a backup from the entries that it has.
+        """
         node, table = self._node, self._node.sessions.comparisons
 
         def lacks_digest() -> bool:
             last_index = node.raft.log.last_index if node.raft else 0
             if (index or 0) > last_index + 1 or (time_ms or 0) > (time.time() + CATCH_UP_S) * 1000:
-                # No check leads so far, and the route will refuse it.
+                # No check leads so far, and the replay plan will refuse it.
                 return False
             rounds = (table.last.previous, table.last.current) if table.last else ()
             checks = [each.at for each in rounds if each and each.compared]
@@ -245,7 +257,7 @@ class HistoryService(MultiService):
         while not condition() and self._reactor.seconds() < give_up_at:
             await deferLater(self._reactor, self._node.settings.tick_s)
 
-    def _order(self, index: int | None, time_ms: int | None, unverified: bool) -> Order:
+    def _request(self, index: int | None, time_ms: int | None, unverified: bool) -> RestoreRequest:
         node, raft = self._node, self._node.raft
         if raft is None or not (head := min(raft.commit_index, raft.log.durable_index)):
             raise SnapshotRefused("it has no committed entries")
@@ -254,24 +266,28 @@ class HistoryService(MultiService):
         own = extras_of(node.machine).code or code_of(type(node.machine))
         code = Activate(own.fingerprint, {}, 0, further=own.further) if own else None
         meta = node.snapshots.describe(max(head, raft.log.base_index))
-        return Order(index, time_ms, unverified, raft.server_id, (meta.last_index, meta.last_term), meta, code)
+        return RestoreRequest(index, time_ms, unverified, raft.server_id, (meta.last_index, meta.last_term), meta, code)
 
     def _installed(self) -> Reference | None:
-        """Return how to import the machine if it is txraft's own. Each release replays old entries alike."""
+        """
+        Return how a child imports a built-in state machine, such as the key-value store. None for a user's machine.
+
+        A built-in machine needs no source archive, since each release of txraft replays old entries alike.
+        """
         kind = extras_of(self._node.machine).running_class
         if not (kind or type(self._node.machine)).__module__.startswith("txraft."):
             return None
         return reference_to(kind or self._plan.plugin)
 
-    async def _direct(self, backup: _Backup, order: Order) -> None:
+    async def _run_worker(self, backup: _Backup, request: RestoreRequest) -> None:
         # Imported only now, since the key-value store needs these modules for nothing else.
         from txraft.deploy.source_archive.channel import Kind, decode_runs
         from txraft.deploy.source_archive.process import Child, Process
 
-        await self._directing.acquire()
+        await self._worker_lock.acquire()
         process = Process(self._reactor, Child("", self._scratch, self._search_path, None, f"{__package__}.worker"))
         try:
-            task = await self._disk.run(self._task, order, self._installed())
+            task = await self._disk.run(self._task, request, self._installed())
             self._history.is_held = True
             await process.start(task)
             while (frame := await process.receive())[0] is not Kind.END:
@@ -286,14 +302,14 @@ class HistoryService(MultiService):
                 backup.held = HeldSnapshot(reader.outline(), SnapshotReader(reader, self._disk))
             backup.answer = answer
         finally:
-            process.close().addCallback(self._directed)
+            process.close().addCallback(self._on_worker_ended)
 
     def _shown(self, entry: EntryRun) -> dict[str, Any]:
         calls = describe(entry.kind, entry.commands[0], spelling_of(self._node.machine))
         shown = [each[:_MAX_CHARACTERS] + "..." * (len(each) > _MAX_CHARACTERS) for each in calls[:_MAX_CALLS]]
         return {"index": entry.first_index, "time_ms": entry.time_ms, "calls": shown, "count": len(calls)}
 
-    def _task(self, order: Order, installed: Reference | None) -> Task:
+    def _task(self, request: RestoreRequest, installed: Reference | None) -> Task:
         self._remove_scratch()
         config, paths = self._plan.config, Paths(*map(os.path.abspath, attrs.astuple(self._history.past.paths)))
         # A child keeps the working copy of a database in the data directory.
@@ -302,8 +318,8 @@ class HistoryService(MultiService):
             self._history.make_space(each)
         needed = {each: self._history.needed_bytes(each) for each in used}
         silence_s = max(MIN_SILENCE_S, config.snapshot_child_timeout / 1000)
-        return Task(order, paths, installed, needed, silence_s, config.fsync)
+        return Task(request, paths, installed, needed, silence_s, config.fsync)
 
-    def _directed(self, _: None) -> None:
+    def _on_worker_ended(self, _: None) -> None:
         self._history.is_held = False
-        self._directing.release()
+        self._worker_lock.release()

@@ -1,8 +1,8 @@
 """
-The program that makes one backup of an earlier state. It runs none of the user's code.
+The restore worker: a process that makes one backup of an earlier state. Only its children run the user's code.
 
-The server sends a `Task` as `JOB`. The director answers with a `CHUNK` for each progress, with the first entry that the
-backup lacks as `RUNS`, and with the result as `END`.
+The server sends a `Task` in a `JOB` frame. The worker reports its progress in `CHUNK` frames, the first entry that the
+backup lacks in a `RUNS` frame, and the result in an `END` frame.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from txraft.deploy.source_archive.channel import Job, Kind
 from txraft.deploy.source_archive.child import join_parent
 from txraft.deploy.source_archive.process import Child
 from txraft.errors import StorageError
-from txraft.server.history.replay_plan import Refused, Route, code_in
+from txraft.server.history.replay_plan import Refused, ReplayPlan, code_in
 from txraft.server.history.replaying import Replayer
 from txraft.server.history.service import Task
 from txraft.sessions.comparisons import Activate, Report
@@ -38,64 +38,70 @@ PROGRESS_S = 0.2
 
 
 def main() -> None:
-    """Do the server's task. The server then ends this process, and deletes its directory."""
+    """Receive a task from the server, make that backup, and send the result. The server then ends this process."""
     connection, _, scratch = join_parent()
-    director = _Director(connection, msgspec.msgpack.decode(channel.receive(connection)[1], type=Task), scratch)
+    worker = _RestoreWorker(connection, msgspec.msgpack.decode(channel.receive(connection)[1], type=Task), scratch)
     try:
-        result = director.work()
+        result = worker.work()
     except Refused as error:
         result = {"state": "refused", "problem": str(error), "is_unverified": error.is_unverified}
         result |= {"nearest": error.nearest} if error.nearest else {}
     except (StorageError, OSError) as error:
         result = {"state": "refused", "problem": str(error)}
-    channel.send(connection, Kind.END, msgspec.msgpack.encode(director.facts | result))
+    channel.send(connection, Kind.END, msgspec.msgpack.encode(worker.facts | result))
 
 
-class _Director:
-    """:ivar facts: fields of `answers.Prepared` that each answer has."""
+class _RestoreWorker:
+    """
+    Plans and runs the replay for one backup, reports its progress to the server, and stops before the disk is full.
+
+    :ivar facts: fields of `answers.Prepared` that each answer has.
+    """
 
     def __init__(self, connection: socket.socket, task: Task, scratch: str) -> None:
         self._connection, self._task, self._scratch = connection, task, scratch
-        self._past = LogArchive(FileSystem(), task.paths, code_in)
-        self._syncs = Syncs(self._past.files, task.fsync)
+        self._archive = LogArchive(FileSystem(), task.paths, code_in)
+        self._syncs = Syncs(self._archive.files, task.fsync)
         self.facts: dict[str, Any] = {}
-        self._step, self._tell_at = "", 0.0
+        self._step, self._report_at = "", 0.0
 
     def work(self) -> dict[str, Any]:
-        order = self._task.order
+        request = self._task.request
         os.makedirs(os.path.dirname(self._scratch), 0o700, exist_ok=True)
         os.mkdir(self._scratch, 0o700)
-        route = Route(self._past, order, lambda index: self._tell("reading the log", index))
-        if route.entry is not None:
-            channel.send(self._connection, Kind.RUNS, next(channel.encode_runs([route.entry])))
+        plan = ReplayPlan(self._archive, request, lambda index: self._report_progress("reading the log", index))
+        if plan.entry is not None:
+            channel.send(self._connection, Kind.RUNS, next(channel.encode_runs([plan.entry])))
         # The backup, and the working copy of a database.
-        self._require_space(2 * route.start.size)
-        replayer = Replayer(self._past, order, route, self._replicas, self._scratch, self._create, self._tell)
-        self.facts |= {"first_index": route.start.index, "last_index": replayer.last_index}
+        self._require_space(2 * plan.start.size)
+        replayer = Replayer(
+            self._archive, request, plan, self._replicas, self._scratch, self._create, self._report_progress
+        )
+        self.facts |= {"first_index": plan.start.index, "last_index": replayer.last_index}
         replayer.run()
         return {"state": "ready", "verified_index": replayer.verified_index, "problem": replayer.problem}
 
-    def _tell(self, step: str, index: int) -> None:
-        if step != self._step or time.monotonic() >= self._tell_at:
-            self._step, self._tell_at = step, time.monotonic() + PROGRESS_S
+    def _report_progress(self, step: str, index: int) -> None:
+        if step != self._step or time.monotonic() >= self._report_at:
+            self._step, self._report_at = step, time.monotonic() + PROGRESS_S
             self._require_space()
             progress = self.facts | {"state": "running", "step": step, "index": index}
             channel.send(self._connection, Kind.CHUNK, msgspec.msgpack.encode(progress))
 
     def _require_space(self, size: int = 0) -> None:
         for directory, needed in self._task.needed_bytes.items():
-            if (free := self._past.files.free_bytes(directory)) < needed + size:
+            if (free := self._archive.files.free_bytes(directory)) < needed + size:
                 raise StorageError(
                     f"{directory} has {free:,} free bytes, but the server and this replay need {needed + size:,}; free "
                     "some space there"
                 )
 
     def _create(self, path: str, meta: SnapshotMeta) -> SnapshotFileWriter:
-        return SnapshotFileWriter(self._past.files, self._syncs, path, meta, lambda written: self._require_space())
+        return SnapshotFileWriter(self._archive.files, self._syncs, path, meta, lambda written: self._require_space())
 
-    def _copies(self) -> list[Copy]:
+    def _source_archives(self) -> list[Copy]:
         found = Folder(self._task.paths.data_dir, self._syncs).load()[0]
-        for each in reversed(self._past.look().copies):
+        for each in reversed(self._archive.look().copies):
             with contextlib.suppress(StorageError):
                 found.append(Copy(each.paths[-1], 0, "", archives.read(each.paths[-1])[0].sources))
         return found
@@ -103,14 +109,14 @@ class _Director:
     def _replicas(self, code: Activate | None, following: Activate | None) -> list[_Replica]:
         if code is None:
             return [_Replica(self._task, Activate("", {}, 0), "", self._scratch)] if self._task.installed else []
-        # A migration ends while the old code is active, and only the copy of the new code has both classes.
-        fitting = [copy for copy in self._copies() if copy.has(code)]
+        # A migration ends while the old code is active, and only the new code's archive has both classes.
+        fitting = [copy for copy in self._source_archives() if copy.has(code)]
         fitting.sort(key=lambda copy: following is None or not copy.has(following))
         return [_Replica(self._task, code, copy.path, self._scratch) for copy in fitting]
 
 
 class _Replica:
-    """A `Replica` in a child. Between two methods, the child has sent `NEXT`, and waits."""
+    """Drives a child process that replays entries with archived code. The child waits between two method calls."""
 
     def __init__(self, task: Task, code: Activate, copy: str, scratch: str) -> None:
         self._task, self._code, self._installed = task, code, None if copy else task.installed
@@ -118,8 +124,10 @@ class _Replica:
 
     def restore(self, reader: SnapshotFileReader | None) -> None:
         # The digests show whether other libraries matter.
-        order = Replay(self._code, reader.outline() if reader else None, self._task.order.meta, ignores_libraries=True)
-        self._child.start(Job(self._code, order, is_directed=True, installed=self._installed))
+        replay = Replay(
+            self._code, reader.outline() if reader else None, self._task.request.meta, ignores_libraries=True
+        )
+        self._child.start(Job(self._code, replay, is_directed=True, installed=self._installed))
         self._child.receive()
         if reader is not None:
             self._send(Kind.SESSIONS, [*reader.sessions(), None])
