@@ -1,7 +1,7 @@
 PYTHON ?= python
 MINUTES ?= 20
 
-.PHONY: check all soak docs
+.PHONY: check all soak soak-all docs
 
 # Style, types and the quick tests, in the current environment. Needs: pip install -e '.[test,lint]'
 check:
@@ -17,6 +17,10 @@ all:
 # Fresh seeds, the other long tests, planted bugs, fuzzing and the lowest versions. Needs: pip install -e '.[test,fuzz,hosts]'
 soak:
 	@$(PYTHON) -m tests.rig.soak --minutes $(MINUTES)
+
+# All of the soak that hasn't passed yet. To start afresh, delete build/soak, which has the results.
+soak-all:
+	@$(PYTHON) -m tests.rig.soak --minutes inf
 
 # Builds the website in build/docs. Needs: pip install '.[docs]'
 # -E reads every page again: Sphinx forgets the warnings of a page that it read before.

@@ -5,7 +5,7 @@ A mutant is data: the row of docs/pitfalls.md that it stands for, the function t
 function's text, and what replaces it. Each mutant runs in a process of its own. An import hook changes the text while
 the module is loaded, so the files stay as they are.
 
-    python -m tests.rig.mutants tests/mutants.toml [--only NAME ...] [--seeds N] [--jobs N] [--quick] [--minutes M]
+    python -m tests.rig.mutants tests/mutants.toml [--only NAME ...] [--seeds N] [--jobs N] [--quick]
 
 The seeds are 0, 1, 2, ..., and each takes the next profile by name. With `--quick` all seeds run under the profile that
 the mutant's entry names, which finds it within few seeds.
@@ -20,10 +20,8 @@ import importlib.machinery
 import importlib.util
 import json
 import pathlib
-import random
 import subprocess
 import sys
-import time
 import tomllib
 from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -34,6 +32,9 @@ import attrs
 
 ROOT = pathlib.Path(__file__).parents[2]
 PACKAGE = ROOT / "txraft"
+
+SEEDS = 200
+"""A mutant has survived if so many seeds don't find it."""
 
 KILLED, SURVIVED = 3, 0
 """Exit statuses of a mutant's process."""
@@ -241,25 +242,19 @@ def main(arguments: Sequence[str] | None = None) -> int:
     parser = argparse.ArgumentParser(description="Plant known bugs and see whether the simulation finds them.")
     parser.add_argument("file", nargs="?", type=pathlib.Path)
     parser.add_argument("--only", nargs="*", default=[], metavar="NAME")
-    parser.add_argument("--seeds", type=int, default=200)
+    parser.add_argument("--seeds", type=int, default=SEEDS)
     parser.add_argument("--jobs", type=int, default=2)
     parser.add_argument("--quick", action="store_true", help="only the profile that a mutant's entry names")
-    parser.add_argument("--minutes", type=float, help="take them in a random order, and stop after this time")
     parser.add_argument("--child", help=argparse.SUPPRESS)
     options = parser.parse_args(arguments)
     if options.child:
         return _child(Mutant(**json.loads(options.child)), options.seeds, options.quick)
     mutants = [mutant for mutant in read_mutants(options.file) if not options.only or mutant.name in options.only]
-    deadline = time.monotonic() + 60 * options.minutes if options.minutes else None
-    if deadline:
-        random.shuffle(mutants)
     count = survivors = 0
     for mutant, death in kill_all(mutants, options.seeds, options.jobs, options.quick):
         count += 1
         survivors += death is None
         print(line(mutant, death), flush=True)
-        if deadline and time.monotonic() > deadline:
-            break
     print(f"{count} mutants, {survivors} survived {options.seeds} seeds")
     return 1 if survivors else 0
 
