@@ -18,6 +18,7 @@ from txraft.core.chain import Mark, encode_marks
 from txraft.core.log import EntryKind, EntryRun, LogSlice
 from txraft.core.membership import Membership
 from txraft.core.snapshot import SnapshotMeta
+from txraft.deploy.checksums import Checkpoints
 from txraft.deploy.rules import DeploymentStatus
 from txraft.formats import codec
 from txraft.interfaces import Snapshot
@@ -25,6 +26,7 @@ from txraft.monitoring import reports
 from txraft.node.diagnosis.reason import Reason
 from txraft.node.requests import tunnels
 from txraft.sessions import comparisons as c
+from txraft.typed.relay import Relayed
 
 _RUNS = [
     EntryRun(8, 3, EntryKind.COMMAND, 1_700_000_000_000, [b"one", b"\x00\xff"], elapsed_ms=500),
@@ -194,3 +196,24 @@ PASSED = {
     "passed result": passing._Result(2, b"8"),
     "passed declined": passing._Declined(3, "why", True),
 }
+
+# -- new in release 0.6
+
+MESSAGES_0_6 = {
+    "AppendEntries 0.6": m.AppendEntries(5, 7, 3, 6, 9, LogSlice(8, _RUNS), unapplied=91),
+    "AppendEntriesResponse 0.6": m.AppendEntriesResponse(5, 9, 4, unapplied=92, is_receiving=True),
+}
+HELLOS_0_6 = {
+    "Hello 0.6": codec.Hello(1, "", "s1", "s2", 7, machine="shop/2,db=1,txraft-parts=4", level=6, version="0.6.0"),
+}
+SERVER_REPORT_0_6 = attrs.evolve(SERVER_REPORT_0_5, distribution="shop 1.2")
+_FILES = {"further": {"prices.json": "0a1b2c3d4e5f"}, "builds": {"Python": "3.11", "attrs": "5f4e3d2c1b0a"}}
+STANDING_0_6 = msgspec.structs.replace(
+    STANDING_0_5, **_FILES, unproven=(93, 94), agrees={"s2": 95}, has_host_files=True
+)
+DEPLOYMENT_0_6 = DEPLOYMENT_0_5 | {
+    "exact Report": c.Report(2, "s3", 3, 0, "typed 2, version 1", {"balances": b"same"}, exact=b"exact"),
+    "Activate 0.6": msgspec.structs.replace(DEPLOYMENT_0_5["Activate 0.5"], first_index=8, **_FILES, keeps_writes=True),
+}
+CHECKPOINTS = Checkpoints("name.0.0a1b2c3d", 5, 97, {96: (0, 1), 97: (2, 2**64 - 1)})
+PASSED_0_6 = {"passed next 0.6": passing._Next(2, True), "relayed": Relayed("ann", REQUESTS["Command"])}

@@ -13,7 +13,7 @@ from tests.releases.frames import HELLOS, MESSAGES, REPLIES, REQUESTS, SNAPSHOT_
 from txraft._proto import raft_pb2
 from txraft.api import passing
 from txraft.core.log import LogSlice
-from txraft.deploy import rules
+from txraft.deploy import checksums, rules, verifier
 from txraft.formats import codec
 from txraft.formats.framing import Splitter, frame
 from txraft.monitoring import reports
@@ -37,6 +37,8 @@ BETWEEN_SERVERS = [
         ("0.5", MESSAGES, HELLOS, SNAPSHOT_FRAMES),
         ("0.5", frames.MESSAGES_0_3, frames.HELLOS_0_3, frames.SNAPSHOT_FRAMES_0_3),
         ("0.5", frames.MESSAGES_0_4 | frames.MESSAGES_0_5, frames.HELLOS_0_4 | frames.HELLOS_0_5, {}),
+        ("0.6", MESSAGES, HELLOS, SNAPSHOT_FRAMES),
+        ("0.6", frames.MESSAGES_0_6, frames.HELLOS_0_6, frames.SNAPSHOT_FRAMES_0_3),
     ]
     for values, decode, encode in [
         (messages, codec.decode_message, codec.encode_message),
@@ -100,23 +102,42 @@ def test_the_frames_that_later_releases_have_added_to_that_port_are_read(release
 
 @pytest.mark.parametrize(
     ("release", "report"),
-    [("0.3", frames.SERVER_REPORT), ("0.4", frames.SERVER_REPORT), ("0.5", frames.SERVER_REPORT_0_5)],
+    [
+        ("0.3", frames.SERVER_REPORT),
+        ("0.4", frames.SERVER_REPORT),
+        ("0.5", frames.SERVER_REPORT_0_5),
+        ("0.6", frames.SERVER_REPORT_0_6),
+    ],
 )
 def test_the_report_of_a_server_is_read(release, report):
     assert reports.decode(FRAMES[release]["ServerReport"]) == report
 
 
-@pytest.mark.parametrize(("release", "standing"), [("0.4", frames.STANDING), ("0.5", frames.STANDING_0_5)])
+@pytest.mark.parametrize(
+    ("release", "standing"), [("0.4", frames.STANDING), ("0.5", frames.STANDING_0_5), ("0.6", frames.STANDING_0_6)]
+)
 def test_what_a_server_says_about_its_code_is_read(release, standing):
     payload = FRAMES[release]["Standing"]
     assert (payload[:1], msgspec.msgpack.decode(payload[1:], type=rules.DeploymentStatus)) == (rules.STANDING, standing)
 
 
-def test_a_tunnel_and_the_requests_in_it_are_read_and_written_as_before():
-    frozen = FRAMES["0.5"]
+def test_result_checksums_are_read_and_written_as_before():
+    frozen = FRAMES["0.6"]["checksums"]
+    assert (frozen[:1], checksums.decode(frozen[1:])) == (verifier.PREFIX, frames.CHECKPOINTS)
+    assert_begins_alike(frozen[1:], msgspec.msgpack.encode(frames.CHECKPOINTS))
+
+
+def test_a_tunnel_for_typed_clients_is_read():
+    frozen = FRAMES["0.6"]["typed tunnel"]
+    assert (frozen[:1], tunnels._frames.decode(frozen[1:])) == (tunnels.TYPED_FRAME, frames.TUNNEL)
+
+
+@pytest.mark.parametrize(("release", "passed"), [("0.5", frames.PASSED), ("0.6", frames.PASSED | frames.PASSED_0_6)])
+def test_a_tunnel_and_the_requests_in_it_are_read_and_written_as_before(release, passed):
+    frozen = FRAMES[release]
     assert tunnels._frames.decode(frozen["tunnel"].removeprefix(tunnels.FRAME)) == frames.TUNNEL
     assert_begins_alike(frozen["tunnel"][1:], msgspec.msgpack.encode(frames.TUNNEL))
-    for name, message in frames.PASSED.items():
+    for name, message in passed.items():
         assert msgspec.msgpack.decode(frozen[name], type=type(message)) == message
         assert_begins_alike(frozen[name], passing._encode(message))
 
@@ -127,7 +148,9 @@ def assert_begins_alike(frozen, today):
     assert msgspec.msgpack.decode(today)[: len(fields)] == fields
 
 
-@pytest.mark.parametrize(("release", "entries"), [("0.4", frames.DEPLOYMENT), ("0.5", frames.DEPLOYMENT_0_5)])
+@pytest.mark.parametrize(
+    ("release", "entries"), [("0.4", frames.DEPLOYMENT), ("0.5", frames.DEPLOYMENT_0_5), ("0.6", frames.DEPLOYMENT_0_6)]
+)
 def test_the_entries_of_a_deployment_and_their_table_give_the_same_active_code(release, entries):
     replayed, restored = comparisons.ComparisonTable(), comparisons.ComparisonTable()
     for index, (name, entry) in enumerate(entries.items(), 1):

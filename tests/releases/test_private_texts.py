@@ -13,7 +13,7 @@ from tests.support.real_servers import three_servers
 from tests.support.releases import check_out, server_command
 from txraft.client import connect
 
-pytestmark = [pytest.mark.process, pytest.mark.long]
+pytestmark = [pytest.mark.process, pytest.mark.soak]
 
 OLD = pathlib.Path(bank_v1.__file__).read_text()
 NEW = pathlib.Path(bank.__file__).read_text().replace("from tests.support.migrating import", "import")

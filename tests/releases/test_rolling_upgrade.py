@@ -36,8 +36,14 @@ pytestmark = [pytest.mark.process, pytest.mark.long]
 DEPOT = pathlib.Path(__file__).parent / "data" / "0.3" / "depot.py"
 WORKS = pathlib.Path(__file__).parent / "data" / "0.4" / "works.py"
 YARDS = pathlib.Path(__file__).parent / "data" / "0.5"
-IN_THE_SOAK = ("0.2", "0.3", "0.4")
-"""The gate upgrades the key-value store from the first release and from the last one."""
+
+
+def since(first):
+    """
+    Return the releases from this one on, as parameters. The gate upgrades from the last, and the soak from the rest.
+    """
+    *earlier, last = RELEASES
+    return [*(pytest.param(each, marks=pytest.mark.soak) for each in earlier[earlier.index(first) :]), last]
 
 
 @pytest.fixture(scope="module")
@@ -159,11 +165,7 @@ def upgrade(servers, writer):
     assert not any("Replicas#error" in (each.directory / "output").read_text() for each in servers.all)
 
 
-@pytest.mark.parametrize(
-    "release",
-    [pytest.param(each, marks=[pytest.mark.soak] * (each in IN_THE_SOAK)) for each in RELEASES],
-    indirect=True,
-)
+@pytest.mark.parametrize("release", since("0.1"), indirect=True)
 def test_no_write_is_lost_and_snapshots_pass_between_the_releases(tmp_path, stack, release):
     servers = Servers(tmp_path, stack, release)
     for server in servers.all:
@@ -200,6 +202,7 @@ class Caller:
         self._thread.join()
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize("release", ["0.3"], indirect=True)
 def test_each_call_of_a_typed_machine_with_parts_is_applied_once(tmp_path, stack, release, monkeypatch):
     monkeypatch.syspath_prepend(DEPOT.parent)
@@ -244,7 +247,7 @@ def send_mails(machine, errors):
         errors.append(error)
 
 
-@pytest.mark.parametrize("release", [pytest.param("0.4", marks=pytest.mark.soak), "0.5"], indirect=True)
+@pytest.mark.parametrize("release", since("0.4"), indirect=True)
 def test_rows_jobs_and_idempotency_keys_count_once_during_an_upgrade(tmp_path, stack, release, monkeypatch):
     monkeypatch.syspath_prepend(WORKS.parent)
     servers, api_ports = Servers(tmp_path, stack, release, "state_machine=works:Works", port_key="client_port"), []
@@ -282,6 +285,7 @@ def test_rows_jobs_and_idempotency_keys_count_once_during_an_upgrade(tmp_path, s
     servers.wait_until_equal()
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize("release", ["0.5"], indirect=True)
 def test_a_version_and_a_migration_begin_beside_a_member_of_0_5(tmp_path, stack, release, monkeypatch):
     monkeypatch.syspath_prepend(YARDS)
@@ -382,6 +386,7 @@ def counted(stack, server):
     return int(client.get("n"))
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize("release", ["0.3"], indirect=True)
 def test_the_larger_budget_begins_when_the_last_member_has_left_0_3(tmp_path, stack, release):
     """The old server can't campaign in time, so a new one leads the new cluster, and chooses its first version."""

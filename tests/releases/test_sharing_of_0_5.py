@@ -11,7 +11,7 @@ from tests.support.processes import ROOT, wait_until
 from tests.support.releases import check_out
 from tests.support.sleepers import Sleepers, leader_of, repeating
 
-pytestmark = [pytest.mark.process, pytest.mark.long]
+pytestmark = [pytest.mark.process, pytest.mark.soak]
 
 
 def let_lead(cluster, server):
@@ -22,7 +22,7 @@ def let_lead(cluster, server):
     wait_until(leads, "the server leads")
 
 
-@pytest.mark.parametrize("leader_is", ["new", pytest.param("old", marks=pytest.mark.soak)])
+@pytest.mark.parametrize("leader_is", ["new", "old"])
 def test_reads_never_go_back_during_slow_commands_and_an_upgrade(tmp_path, tmp_path_factory, stack, leader_is):
     old = check_out("0.5", tmp_path_factory.mktemp("release"))
     releases = (ROOT, old, old) if leader_is == "new" else (old, old, ROOT)

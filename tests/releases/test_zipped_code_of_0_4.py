@@ -9,7 +9,7 @@ from tests.support.releases import check_out, server_command
 from txraft import Machine, command
 from txraft.client import connect
 
-pytestmark = [pytest.mark.process, pytest.mark.long]
+pytestmark = [pytest.mark.process, pytest.mark.soak]
 
 PROGRAM = """
 from txraft import Machine, command

@@ -1,0 +1,123 @@
+"""
+Today's code opens what release 0.6 stored, and replays each of its entries to the same result and the same state.
+
+A real server of 0.6 wrote each archive in data/0.6, and was killed. The JSON files are like those of 0.5.
+
+- `scripted`: a `Database` with a script that rebuilt a table, a batch of rows, and a script of two statements. Calls
+  with a default that doesn't fit its type, and with the new conversions of `into`.
+- `extended`: then a deployment that added an attribute and a table. It kept the write of a call that counted as
+  unanswered, since the files `stopped` and `outcomes` of a clean stop were put back, and `kept-source` was deleted.
+- `copied`: the package `kiosk` has sold 1, 2 and 3 teas at 3 dollars, the price in its data file. Then `copy-code` made
+  `kiosk_v1`. The package is ready to migrate to cents, with a price of 400.
+- `history`: then the migration, sales of 4 and 5, a deployment of the price 500, and sales of 6 to 9. Only the history
+  has the first two source archives.
+
+These files are never made again. If a test fails, servers in production lose data or differ after an upgrade.
+"""
+
+from __future__ import annotations
+
+import importlib
+import json
+import pathlib
+import sys
+
+import pytest
+
+import txraft
+from tests.releases.replaying import digests, replay, unpack
+from tests.support.processes import DEADLINE_S, RAFTCTL, TWISTD, free_ports, run, started, wait_until
+from txraft.client import connect
+from txraft.deploy import checksums
+from txraft.deploy.checksum_file import ChecksumFile
+from txraft.deploy.verifier import OWN
+
+DATA = pathlib.Path(__file__).parent / "data" / "0.6"
+MODULES = {"scripted": "mill", "extended": "mill_2"}
+FACTS = {name: json.loads((DATA / f"{name}.json").read_text()) for name in MODULES}
+
+
+@pytest.fixture
+def replayed(tmp_path, monkeypatch):
+    def replayed(name, start):
+        unpack(DATA / f"{name}.tar.xz", tmp_path, start)
+        return replay(tmp_path / "data", importlib.import_module(MODULES[name]).Mill)
+
+    monkeypatch.syspath_prepend(DATA)
+    return replayed
+
+
+@pytest.mark.parametrize(("name", "start"), [(name, start) for name in FACTS for start in FACTS[name]["starts"]])
+def test_each_entry_gives_the_same_result_and_the_same_state(replayed, name, start):
+    (steps, state), facts = replayed(name, start), FACTS[name]
+    assert [*steps.items()] == [(index, step) for index, step in facts["steps"].items() if int(index) > start]
+    assert state.machine.machine.contents() == facts["contents"]
+    assert state.is_trusted
+    assert digests(state) == facts["digests"], "servers of 0.6 compare their replicas with ours"
+    assert state.machine.exact_digest(lambda count: None).hex() == facts["exact"]
+
+
+def test_a_replay_reproduces_the_stored_result_checksums(replayed, tmp_path):
+    _, state = replayed("scripted", 0)
+    stored = checksums.decode(ChecksumFile(str(tmp_path / "data")).read(OWN))
+    assert [*state.machine.outcomes()] == [*stored.sums_at[stored.index]] == FACTS["scripted"]["checksums"]
+
+
+# -- real servers
+
+SALES = [count * price for count, price in enumerate([300] * 3 + [400] * 2 + [500] * 4, 1)]
+
+NO_AGEING = "import txraft.server.history.service as s; s.History = lambda *a, new=s.History: new(*a[:-1], lambda: 0)"
+"""Stops the history's clock, since the frozen files will outlive the highest `history_age`."""
+
+
+class Kiosk(txraft.Machine):
+    """What a client needs of the class in the archives."""
+
+    @txraft.query
+    def contents(self) -> list[int]: ...
+
+
+def serve(directory, stack):
+    """Start a server for which the frozen history isn't too old. Return a client."""
+    ports = dict(zip(["rpc_port", "http_server_port", "client_port"], free_ports(3), strict=True))
+    settings = {"server_id": "127.0.0.1:9341", "data_dir": "data", "state_machine": "kiosk.machine:Kiosk", **ports}
+    twistd = [*TWISTD[:-1], f"{NO_AGEING}; {TWISTD[-1]}"]
+    (directory / "raft.conf").write_text("".join(f"{key}={value}\n" for key, value in settings.items()))
+    stack.enter_context(started([*twistd, "-n", "--pidfile=", "raftcore", "-c", "raft.conf"], directory))
+    return stack.enter_context(connect(Kiosk, f"127.0.0.1:{ports['client_port']}", timeout=DEADLINE_S))
+
+
+def output_of(directory, *command):
+    done = run(command, directory)
+    assert done.returncode == 0, done.stdout + done.stderr
+    return done.stdout + done.stderr
+
+
+@pytest.mark.long
+def test_a_vendored_version_replays_with_its_own_data_file_and_is_migrated(tmp_path, stack):
+    unpack(DATA / "copied.tar.xz", tmp_path)
+    kiosk = serve(tmp_path, stack)
+    wait_until(lambda: kiosk.contents() != [3, 6, 9], "the migration")
+    assert kiosk.contents() == SALES[:3]
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("lost", ["snapshots", "segments"])
+def test_the_history_is_replayed_and_purged_and_scripts_meet_only_snapshots(tmp_path, stack, lost):
+    unpack(DATA / "history.tar.xz", tmp_path)
+    # Without the snapshots, the replay needs all three codes. Without the first segments, it needs an old snapshot.
+    patterns = {"snapshots": "snapshots/history/*", "segments": "history/*.log.*0[12]"}
+    assert [path.unlink() for path in (tmp_path / "data").glob(patterns[lost])]
+    (tmp_path / "data/snapshots/history/txraft-scratch/child").mkdir(parents=True)
+    assert serve(tmp_path, stack).contents() == SALES
+    script = "mkdir DEST && cp data/snapshots/* DEST && ls data/snapshots | tail -1"
+    assert output_of(tmp_path, "sh", "-c", script).endswith(".snapshot\n")
+
+    index = output_of(tmp_path, *RAFTCTL, "log", "--grep", "sell(7").split()[0]
+    assert ", verified." in output_of(tmp_path, *RAFTCTL, "backup", "good", "--before", index)
+    program = "import txraft, kiosk.machine as m; print(txraft.load_backup(m.Kiosk, 'good').contents())"
+    assert json.loads(output_of(tmp_path, sys.executable, "-c", program)) == SALES[:6]
+
+    output_of(tmp_path, *RAFTCTL, "snapshot", "--purge")
+    assert [*tmp_path.rglob("*history/*")] == []
