@@ -201,7 +201,7 @@ def test_a_moment_in_the_future_waits_for_no_digest(index, time_ms, monkeypatch)
         directed.append(request)
 
     monkeypatch.setattr(HistoryService, "_run_worker", direct)
-    service = HistoryService(node.inspector.server.clock, plan, node, None)
+    service = HistoryService(node.inspector.server.clock, plan, node, history_on(None))
     service.running = True
     service.prepare("id", index, time_ms, False)
     world.run(CATCH_UP_S / 2)
