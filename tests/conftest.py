@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import collections
 import contextlib
 import gc
 import os
@@ -36,6 +37,7 @@ COLD = ("test_readme", "test_tutorial", "test_tap", "test_user_logging", "test_m
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--slow", action="store_true", help="also run the tests that tests/slow.txt lists")
     parser.addoption("--long", action="store_true", help="also run those, and the tests that are marked `long`")
+    parser.addoption("--gate", action="store_true", help="run only the slow and long tests of the gate's queue")
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -73,6 +75,8 @@ def pytest_itemcollected(item: pytest.Item) -> None:
         item.add_marker("long")
     if item.get_closest_marker("long") and item.nodeid.startswith(("tests/process/", "tests/releases/")):
         item.add_marker("process")
+    if item.get_closest_marker("long"):
+        item.user_properties.append(("long", True))
     if item.path.name.startswith(COLD):
         item.add_marker("cold")
 
@@ -83,8 +87,23 @@ def wants_slow(config: pytest.Config) -> bool:
     return has_paths or any(config.getoption(name, None) for name in ("slow", "long", "markexpr", "keyword", "lf"))
 
 
+def queue_of_the_gate(items: list[pytest.Item]) -> list[pytest.Item]:
+    """Return what the gate runs after a plain `pytest`. Long files come first, so that the workers end together."""
+    queue = []
+    weights: collections.Counter[pathlib.Path] = collections.Counter()
+    for item in items:
+        marks = {mark.name for mark in item.iter_markers()}
+        if marks & {"process", "soak", "alone"} == {"process"} if "long" in marks else "slow" in marks:
+            queue.append(item)
+            weights[item.path] += 100 if "long" in marks else 10 if "process" in marks else 1
+    return sorted(queue, key=lambda item: -weights[item.path])
+
+
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     """Leave out the slow and the long tests, unless they were asked for. Naming a file asks for all of its tests."""
+    if config.getoption("--gate"):
+        items[:] = queue_of_the_gate(items)
+        return
     named = {config.rootpath / argument.partition("::")[0] for argument in config.args}
     counts = config.stash[LEFT_OUT] = {}
     for mark, is_wanted in (("long", config.getoption("--long")), ("slow", wants_slow(config))):

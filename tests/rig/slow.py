@@ -56,7 +56,8 @@ def read_durations(reports: Iterable[pathlib.Path], names: Iterable[str]) -> dic
         for case in ElementTree.parse(report).iter("testcase"):
             function, _, parameters = case.get("name", "").partition("[")
             name = by_dotted.get(f"{case.get('classname')}.{function}")
-            if name is not None and case.find("skipped") is None:
+            # A quick test may have long cases, which a plain `pytest` leaves out anyway.
+            if name is not None and case.find("skipped") is None and case.find("*/property[@name='long']") is None:
                 cases[name][parameters] = float(case.attrib["time"])
     return {name: list(seconds.values()) for name, seconds in cases.items()}
 

@@ -30,6 +30,9 @@ def test_a_report_gives_the_cases_of_each_test_that_has_run(tmp_path: pathlib.Pa
     report.write_text("""<testsuite>
         <testcase classname="tests.test_a.Class" name="test_cases[a.py::b]" time="1"/>
         <testcase classname="tests.test_a.Class" name="test_cases[[]]" time="2"/>
+        <testcase classname="tests.test_a.Class" name="test_cases[long]" time="9">
+            <properties><property name="long" value="True"/></properties>
+        </testcase>
         <testcase classname="tests.test_a" name="test_skipped" time="0"><skipped/></testcase>
         <testcase classname="tests.test_a" name="test_deleted" time="3"/>
     </testsuite>""")
@@ -55,11 +58,14 @@ def test_the_gate_runs_the_slow_tests_that_a_plain_pytest_leaves_out(tmp_path: p
     path, function = name.split("::")
     (tmp_path / path).parent.mkdir(parents=True)
     (tmp_path / path).write_text(f"def {function}(): pass\ndef test_new(): pass\n")
+    marks = ("process", "long", "long_process", "long_process_alone", "process_soak")
+    tests = ("".join(f"@mark.{mark}\n" for mark in each.split("_")) + f"def test_{each}(): pass\n" for each in marks)
+    (tmp_path / "tests" / "test_z.py").write_text("from pytest import mark\n" + "".join(tests))
     shutil.copy(ROOT / "setup.cfg", tmp_path)
     shutil.copy(ROOT / "tests" / "conftest.py", tmp_path)
 
     plain = collected()
     assert (name in plain, "::test_new" in plain, "`pytest --slow`" in plain) == (False, True, True)
-    [of_gate] = re.findall(r'stage "slow tests" pytest \S+ (.*) \|\|', (ROOT / ".ci" / "run").read_text())
-    assert name in collected(*of_gate.split())
+    [of_gate] = re.findall(r'stage "slow tests.*" pytest \S+ \S+ (.*) \|\|', (ROOT / ".ci" / "run").read_text())
+    assert re.findall(".*::.*", collected(*of_gate.split())) == ["tests/test_z.py::test_long_process", name]
     assert name in collected("-m", "not process")
