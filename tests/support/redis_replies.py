@@ -76,6 +76,9 @@ class Pair:
             return ordered(expected), ordered(found)
         if arguments[0].upper() in TIMES:
             return rounded(expected), rounded(found)
+        if [*arguments[:2]] == ["OBJECT", "IDLETIME"] and expected[0] == ":":
+            # The kv server always says 0. Redis says 1 if its clock has ticked since the last command.
+            return (":", b"0"), found
         if arguments[0] == "EXEC":
             return each_ordered(expected), each_ordered(found)
         return expected, found
