@@ -15,29 +15,18 @@ from functools import partial
 
 import pytest
 
+from tests.support.mailing_shop import Shop
 from tests.support.processes import DEADLINE_S, started, wait_until
 from tests.support.real_servers import three_servers
-from txraft import Machine, command
 from txraft.client import connect
-from txraft.parts import Jobs, Locks
 
 pytestmark = [pytest.mark.process, pytest.mark.long]
-
-
-class Shop(Machine):
-    mails: Jobs[str]
-    locks: Locks
-
-    @command
-    def put_all(self, payloads: list[str]) -> None:
-        for payload in payloads:
-            self.mails.put(payload, attempts=1 if payload == "poison" else 5)
 
 
 HEAD = f"""
 import asyncio, signal, sys, time
 from datetime import timedelta
-from {__name__} import Shop
+from {Shop.__module__} import Shop
 from txraft import serve
 from txraft.client import connect
 shop = connect(Shop, sys.argv[1])
@@ -48,7 +37,7 @@ class Site:
     """Three servers, of which the third is left to a test, and a client."""
 
     def __init__(self, directory: pathlib.Path, stack: contextlib.ExitStack) -> None:
-        self.servers = three_servers(directory, f"state_machine={__name__}:Shop", port_key="client_port")
+        self.servers = three_servers(directory, f"state_machine={Shop.__module__}:Shop", port_key="client_port")
         self.addresses = ",".join(f"127.0.0.1:{server.client_port}" for server in self.servers)
         self.stack, self._directory = stack, directory
         for server in self.servers[:2]:

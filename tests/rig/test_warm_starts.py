@@ -24,7 +24,7 @@ print(sorted(globals()), __name__, globals().get("__file__"), tempfile.gettempdi
 print(os.getppid(), [each == os.getpid() or each for each in (os.getpgrp(), os.getsid(0))], os.umask(0))
 print([*map(signal.getsignal, range(1, 32))], signal.pthread_sigmask(signal.SIG_BLOCK, []))
 print(resource.getrlimit(resource.RLIMIT_NOFILE), os.listdir("/proc/self/fd"), "twisted.internet.reactor" in s.modules)
-print(vars(twisted.plugins)["__pa" "th__"], input())
+print(twisted.plugins.__spec__.submodule_search_locations, input())
 for each in s.stdin, s.stdout, s.stderr:
     print(each, type(each.buffer), each.errors, each.line_buffering, each.write_through, each.seekable())
 atexit.register(print, "at the exit", file=s.stderr)
@@ -56,7 +56,7 @@ def same_outcome(*arguments, **options):
     "arguments", [("-c", FACTS), ("-B", "-uc", FACTS), ("more/txraft_facts.py",), ("-m", "txraft_facts")]
 )
 def test_a_forked_process_sees_what_a_new_one_sees(tmp_path, arguments):
-    (tmp_path / "more").mkdir()
+    (tmp_path / "more" / "twisted" / "plugins").mkdir(parents=True)
     (tmp_path / "more" / "txraft_facts.py").write_text(FACTS)
     found = same_outcome([*arguments, "-x"], tmp_path, {"TMPDIR": str(tmp_path)}, start_new_session="-B" in arguments)
     assert found[1:] == (["at the exit"], 0)
@@ -105,6 +105,12 @@ def test_processes_with_a_given_hash_seed_have_their_own_random_numbers_and_time
     first, second = (outcome(start(["-c", program], tmp_path, seed))[0] for _ in range(2))
     assert first[0] != second[0]
     assert began_ns < int(first[1]) < int(second[1])
+
+
+def test_a_quick_restart_sees_an_edit_of_the_same_size(tmp_path):
+    for number in "1234":
+        (tmp_path / "edited.py").write_text(f"print({number})")
+        assert outcome(start(["-c", "import txraft, edited"], tmp_path, {"PYTHONHASHSEED": "11"}))[0] == [number]
 
 
 def test_twistd_is_forked(tmp_path):

@@ -13,7 +13,7 @@ import ssl
 import threading
 
 from tests.support import sleeper
-from tests.support.processes import DEADLINE_S, RAFTCTL, ROOT, free_ports, run, started, wait_until
+from tests.support.processes import DEADLINE_S, RAFTCTL, ROOT, TWISTD, free_ports, run, started, wait_until
 from tests.support.releases import server_command
 from txraft.admin.cli.certs import write_certificates
 from txraft.client import connect
@@ -40,8 +40,10 @@ class Server:
 
     def start(self, release=ROOT):
         hosts = self._cluster.hosts
+        own = [*TWISTD, "-n", "--pidfile=", "raftcore", "-c", "raft.conf"]
+        command = own if release == ROOT else server_command(release)
         with hosts.inside(self._place) if hosts else contextlib.nullcontext():
-            self.process = self._cluster.stack.enter_context(started(server_command(release), self.directory))
+            self.process = self._cluster.stack.enter_context(started(command, self.directory))
 
     def kill(self):
         self.process.kill()

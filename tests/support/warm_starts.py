@@ -22,6 +22,7 @@ import socket
 import subprocess
 import sys
 import threading
+import time
 from collections.abc import Iterator
 from subprocess import Popen as ColdPopen
 from typing import Any
@@ -72,6 +73,10 @@ class Request:
     env: dict[str, str]
     start_new_session: bool
 
+    def own_places(self) -> set[pathlib.Path]:
+        """Return where it finds the modules that a test has written."""
+        return {pathlib.Path(each or self.cwd) for each in self.path} - {pathlib.Path(_ROOT)}
+
 
 def _request_for(options: dict[str, Any]) -> Request | None:
     """Translate the options of `Popen`. Return None if they need a cold start, or gain nothing from a warm one."""
@@ -117,7 +122,7 @@ def _suits_a_fork(request: Request) -> bool:
 
 def _hides_a_module(request: Request, modules: set[str]) -> bool:
     """Return whether a cold start might import other files than the parent has."""
-    for place in {pathlib.Path(each or request.cwd) for each in request.path} - {pathlib.Path(_ROOT)}:
+    for place in request.own_places():
         if place.is_file():
             return True
         for path in place.glob("*"):
@@ -125,6 +130,20 @@ def _hides_a_module(request: Request, modules: set[str]) -> bool:
             if is_module and path.name.partition(".")[0] in modules | {"sitecustomize", "usercustomize"}:
                 return True
     return False
+
+
+def _let_sources_age(request: Request) -> None:
+    """
+    Wait for the next second if a module was saved in this one, as a cold start does by its length.
+
+    The test may edit the module afterwards, and Python takes two files of one size and one second for the same.
+    """
+    for place in request.own_places():
+        for path in (path for depth in range(3) for path in place.glob("*/" * depth + "*.py")):
+            with contextlib.suppress(OSError):
+                # The times of files lag behind the clock by up to a tick of the kernel.
+                if 0 < (left_s := int(path.stat().st_mtime) + 1.02 - time.time()) <= 1.02:
+                    time.sleep(left_s)
 
 
 def _setting(env: dict[str, str]) -> object:
@@ -208,6 +227,8 @@ class Pool:
             self.is_on = bool(parent.modules)
             if not self.is_on or _hides_a_module(request, parent.modules):
                 return None
+            if "B" not in request.flags:
+                _let_sources_age(request)
             try:
                 return parent.fork(request, streams)
             except BaseException:
