@@ -49,7 +49,10 @@ except BaseException as error:
 _READ_AT_THE_START = re.compile(
     r"PYTHON(?!(PATH|HASHSEED|UNBUFFERED|DONTWRITEBYTECODE)$)|LANG|LC_|TZ|HOME|LD_|MALLOC_|OPENSSL_|LISTEN_|PROTOCOL_"
 )
-_DEPENDS_ON_IMPORTS = re.compile(r"sys\.(modules|path|meta_path)|__path__|gevent|multiprocessing|setrlimit|apsw")
+_DEPENDS_ON_IMPORTS = re.compile(
+    r"sys\.(modules|path|meta_path)|__path__|gevent|multiprocessing|setrlimit|apsw|pdb|logging"
+)
+"""A program with one of these words may depend on what is imported, or on what happens before that."""
 _PLAIN_OPTIONS = dict.fromkeys(("executable", "preexec_fn", "gid", "gids", "uid")) | {
     "close_fds": True,
     "pass_fds": (),
