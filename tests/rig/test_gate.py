@@ -21,5 +21,7 @@ def files_with(expression: str, paths: list[pathlib.Path]) -> set[str]:
 
 def test_each_file_with_tests_for_the_soak_keeps_real_processes_in_the_gate():
     paths = [path for path, text in FILES.items() if re.search(r"\bmark\.soak\b", text)]
+    # Upgrades from the releases before the last one may leave the gate.
+    paths = [path for path in paths if path.parent.name != "releases" or path.name == "test_rolling_upgrade.py"]
     assert paths
     assert files_with("process and not soak", paths) == {str(path.relative_to(ROOT)) for path in paths}
