@@ -13,8 +13,6 @@ import pytest
 
 from tests.rig.soak_results import FAILED, PASSED, SKIPPED, Results
 
-NO_TIME = "the soak has no time left"
-
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--cases", type=pathlib.Path, help="a JSON file with the ids of tests; --collect-only writes it")
@@ -33,7 +31,7 @@ def pytest_collection_finish(session: pytest.Session) -> None:
 
 
 class Timebox:
-    """With pytest-xdist, the workers select and skip the tests, and their controller records the results."""
+    """With pytest-xdist, the workers select the tests, and their controller records the results."""
 
     def __init__(self, config: pytest.Config) -> None:
         self._config, self._results = config, Results(config.option.results)
@@ -50,11 +48,13 @@ class Timebox:
                 self._results.record(case, SKIPPED, "pytest doesn't collect it in this environment")
 
     @pytest.hookimpl(tryfirst=True)
-    def pytest_runtest_setup(self) -> None:
+    def pytest_runtest_protocol(self) -> bool | None:
+        """Leave out a test when the time is up. To report thousands of them as skipped would take a minute."""
         if self._deadline is None:
             self._deadline = time.monotonic() + self._config.option.seconds
         elif time.monotonic() >= self._deadline:
-            pytest.skip(NO_TIME)
+            return True
+        return None
 
     def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
         """Record a failure at once, and any other result only after the teardown, which may still fail."""
@@ -65,8 +65,7 @@ class Timebox:
             self._outcomes[case] = FAILED, "".join(report.longreprtext.strip().splitlines()[-1:])
             self._results.record(case, *self._outcomes[case])
         elif report.skipped and not hasattr(report, "wasxfail"):
-            if (why := report.longrepr[2].removeprefix("Skipped: ")) != NO_TIME:
-                self._outcomes.setdefault(case, (SKIPPED, why))
+            self._outcomes.setdefault(case, (SKIPPED, report.longrepr[2].removeprefix("Skipped: ")))
         elif report.when != "teardown":
             if report.when == "call" or report.skipped:
                 self._outcomes.setdefault(case, (PASSED, ""))
