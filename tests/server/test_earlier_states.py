@@ -114,7 +114,7 @@ def copies(code, following):
 def backup(world, name, index, time_ms=None, unverified=False, replicas=copies):
     """Return the values in the backup, and why it isn't verified."""
     node, disk = world.node(name), world.cluster.servers[name].disk
-    meta, past = node.snapshots.describe(), history_on(disk).past
+    meta, archive = node.snapshots.describe(), history_on(disk).archive
     request = RestoreRequest(
         index, time_ms, unverified, name, (meta.last_index, meta.last_term), meta, Activate("", {}, 0)
     )
@@ -122,9 +122,9 @@ def backup(world, name, index, time_ms=None, unverified=False, replicas=copies):
     def create(path, meta):
         return SnapshotFileWriter(disk, Syncs(disk, False), path, meta)
 
-    replayer = Replayer(past, request, ReplayPlan(past, request, int), replicas, "/data", create, lambda *_: None)
+    replayer = Replayer(archive, request, ReplayPlan(archive, request, int), replicas, "/data", create, lambda *_: None)
     replayer.run()
-    with closing(past.open([f"/data/{BACKUP}"])) as reader:
+    with closing(archive.open([f"/data/{BACKUP}"])) as reader:
         (replica := Replica(world.codes[name])).restore(reader)
         assert reader.outline().meta.members() and replica.state.origin == replayer.plan.index - 1
     return values_of(replica.machine.machine), replayer.problem
@@ -149,7 +149,7 @@ def test_after_faults_and_deployments_the_backup_before_an_entry_is_the_state_th
     world.run(15)
     # The first server must cross all switches.
     disk = world.cluster.servers["s1"].disk
-    for path in filter(lambda path: path.endswith(".snapshot"), history_on(disk).past.retired()):
+    for path in filter(lambda path: path.endswith(".snapshot"), history_on(disk).archive.retired()):
         disk.unlink(path)
     last_index = max(index for index in recorded if recorded[index] != recorded[max(recorded)])
     for index in world.rng.sample([each for each in sorted(recorded) if each <= last_index], 12):

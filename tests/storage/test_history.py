@@ -29,8 +29,8 @@ LARGE = b"x" * 1200
 class Server:
     def __init__(self, age_ms=1000, max_bytes=None, disk=None):
         self.disk, self.now_ms, self.index = disk or FakeDisk(random.Random(0)), 0, 0
-        self.past = LogArchive(self.disk, Paths(DATA_DIR, LOG, STATE, SNAPSHOTS), b"".join)
-        self.history = History(self.past, age_ms, max_bytes, lambda: self.now_ms)
+        self.archive = LogArchive(self.disk, Paths(DATA_DIR, LOG, STATE, SNAPSHOTS), b"".join)
+        self.history = History(self.archive, age_ms, max_bytes, lambda: self.now_ms)
         snapshots = SnapshotStore(self.disk, SNAPSHOTS, 1, True, InlineWriter(), self.history)
         places = DATA_DIR, LOG, STATE, "s1", "c"
         self.store = LogStore(*places, 2048, True, self.disk, InlineWriter(), lambda: 7, float, snapshots)
@@ -53,10 +53,10 @@ class Server:
 
     def starts(self):
         self.history.prune()
-        return [each.index for each in self.past.look().starts]
+        return [each.index for each in self.archive.look().starts]
 
     def indexes(self, **wanted):
-        return [index for index, _, _ in entries(self.past.runs((self.index, 1), **wanted))]
+        return [index for index, _, _ in entries(self.archive.runs((self.index, 1), **wanted))]
 
 
 def test_compacted_entries_are_found_by_index_and_by_time():
@@ -71,7 +71,7 @@ def test_entries_that_were_never_committed_are_left_out():
     server.store.write(None, [run(2, "BC", term=2)], 2)
     server.store.reset(SnapshotMeta("c", 3, 3, 0, b"", 0))
     server.store.write(None, [run(4, "de", term=3)], 3)
-    assert entries(server.past.runs((4, 3))) == [(1, 1, b"a"), (2, 2, b"B"), (4, 3, b"d")]
+    assert entries(server.archive.runs((4, 3))) == [(1, 1, b"a"), (2, 2, b"B"), (4, 3, b"d")]
 
 
 def test_a_committed_entry_that_a_recovery_has_replaced_is_left_out():
@@ -79,12 +79,12 @@ def test_a_committed_entry_that_a_recovery_has_replaced_is_left_out():
     server.store.write(None, [run(1, "abc")], 3)
     server = server.restarted()
     server.store.write(None, [run(2, "-c")])
-    assert [data for _, _, data in entries(server.past.runs((3, 1)))] == [b"a", b"-", b"c"]
+    assert [data for _, _, data in entries(server.archive.runs((3, 1)))] == [b"a", b"-", b"c"]
 
 
 def test_a_lost_segment_costs_the_unproven_entry_before_it_too():
     server = Server().grow()
-    server.disk.unlink(server.past.look().segments[4].paths[0])
+    server.disk.unlink(server.archive.look().segments[4].paths[0])
     server.history.prune()
     assert (server.indexes(), server.history.reach.whole_index) == ([1, 2, 3, *range(6, 13)], 7)
 
@@ -101,7 +101,7 @@ def test_the_last_snapshot_before_the_age_stays_unless_nothing_is_kept():
     server = Server().grow()
     server.now_ms = 1007
     assert (server.starts(), server.indexes()[0]) == ([6, 9, 12], 7)
-    assert Server(age_ms=0).grow().past.retired() == []
+    assert Server(age_ms=0).grow().archive.retired() == []
 
 
 def test_the_oldest_files_go_at_the_limit_but_not_during_a_replay():
@@ -115,7 +115,7 @@ def test_the_oldest_files_go_at_the_limit_but_not_during_a_replay():
 def test_the_history_goes_before_the_disk_is_full():
     server = Server().grow()
     server.disk.free = GIB // 4
-    assert (server.starts(), server.past.retired()) == ([12], [])
+    assert (server.starts(), server.archive.retired()) == ([12], [])
 
 
 def on_a_full_disk():
@@ -143,7 +143,7 @@ def test_a_snapshot_takes_its_space_from_the_oldest_files():
 
 def test_a_full_disk_costs_the_oldest_files_and_makes_no_gap():
     server = on_a_full_disk()
-    assert server.history.keep(server.past.look().snapshots[-1].paths[0])
+    assert server.history.keep(server.archive.look().snapshots[-1].paths[0])
 
 
 @pytest.mark.parametrize(("error", "first"), [(errno.EDQUOT, 3), (errno.EACCES, 0), (errno.EFBIG, 0)])
@@ -173,7 +173,7 @@ def server(tmp_path):
 
 
 def oldest(server):
-    return server.past.look().starts[0].index
+    return server.archive.look().starts[0].index
 
 
 def test_a_start_and_a_backup_make_space_at_once(server):
@@ -193,10 +193,10 @@ def test_a_database_fails_only_when_the_history_is_gone(server, tmp_path, monkey
 
     monkeypatch.setattr(os, "pwrite", write)
     file.write(b"x" * 40_000, 0)
-    assert file.read(50_000, 0) == b"x" * 40_000 and server.past.retired()
+    assert file.read(50_000, 0) == b"x" * 40_000 and server.archive.retired()
     with pytest.raises(DatabaseFailed, match="Free some space"):
         file.write(bytes(200_000), 0)
-    assert not server.past.retired()
+    assert not server.archive.retired()
 
 
 def test_large_snapshots_stay_only_around_a_switch_of_the_code():
@@ -223,7 +223,7 @@ def test_what_was_pruned_before_a_purge_stays_deleted_after_a_power_failure():
     server.history.prune()
     server.history.clear(Syncs(server.disk, True))
     server.disk.crash("none")
-    assert server.past.retired() == []
+    assert server.archive.retired() == []
 
 
 def test_a_new_cluster_reaches_back_to_its_first_entry_with_a_time():
@@ -239,7 +239,7 @@ def test_a_new_cluster_reaches_back_to_its_first_entry_with_a_time():
 def test_a_rebuild_deletes_the_history():
     server = Server().grow()
     server.store.snapshots.set_aside("before-rebuild-13", 13)
-    assert server.past.retired() == []
+    assert server.archive.retired() == []
 
 
 @pytest.mark.parametrize(
@@ -259,22 +259,22 @@ def test_the_folder_is_hidden_in_a_directory_that_otherwise_has_only_files(direc
 def with_the_folders_of_0_6():
     server = Server().grow()
     server.disk.mkdir(f"{SNAPSHOTS}/history")
-    for path in filter(lambda path: "/.history/" in path, server.past.retired()):
+    for path in filter(lambda path: "/.history/" in path, server.archive.retired()):
         server.disk.rename(path, path.replace("/.history/", "/history/"))
-    for path in (*server.past.directories(), *server.past.folders()):
+    for path in (*server.archive.directories(), *server.archive.folders()):
         server.disk.fsync_directory(path)
-    assert len([*server.past.misplaced()]) == 3
+    assert len([*server.archive.misplaced()]) == 3
     return server
 
 
 @pytest.mark.parametrize("moved", range(4))
 def test_a_start_finishes_an_interrupted_move_and_nothing_is_lost_meanwhile(moved):
     server = with_the_folders_of_0_6()
-    for paths in [*server.past.misplaced()][:moved]:
+    for paths in [*server.archive.misplaced()][:moved]:
         server.disk.rename(*paths)
     assert server.starts() == [0, 3, 6, 9, 12]
     server = server.restarted()
-    assert (server.starts(), [*server.past.misplaced()]) == ([0, 3, 6, 9, 12], [])
+    assert (server.starts(), [*server.archive.misplaced()]) == ([0, 3, 6, 9, 12], [])
 
 
 def test_files_that_cannot_be_moved_are_pruned_and_purged_where_they_are():
@@ -282,7 +282,7 @@ def test_files_that_cannot_be_moved_are_pruned_and_purged_where_they_are():
     server.disk.fail("rename", error=errno.EXDEV)
     server.history.move_misplaced()
     server.now_ms = 1007
-    assert (server.starts(), len([*server.past.misplaced()])) == ([6, 9, 12], 2)
+    assert (server.starts(), len([*server.archive.misplaced()])) == ([6, 9, 12], 2)
     server.history.clear(Syncs(server.disk, True))
     server.disk.crash("none")
     assert [path for path in server.disk.file_names() if "history/" in path] == []
@@ -290,6 +290,6 @@ def test_files_that_cannot_be_moved_are_pruned_and_purged_where_they_are():
 
 def test_a_file_that_is_in_both_folders_counts_once():
     server = with_the_folders_of_0_6()
-    for path, new_path in server.past.misplaced():
+    for path, new_path in server.archive.misplaced():
         server.disk.pwrite(server.disk.create(new_path), 0, server.disk.read_file(path))
-    assert (server.starts(), [*server.past.misplaced()]) == ([0, 3, 6, 9, 12], [])
+    assert (server.starts(), [*server.archive.misplaced()]) == ([0, 3, 6, 9, 12], [])

@@ -157,7 +157,7 @@ def _node_services(
     """Return the node, with the services for its history, and for its machine's files and source."""
     files, node = files_of(machine), operations.node
     earlier = HistoryService(reactor, plan, node, history)
-    operations.past, operations.earlier, node.purger.end_replays = history.past, earlier, earlier.purge
+    operations.archive, operations.earlier, node.purger.end_replays = history.archive, earlier, earlier.purge
     service: Any = node
     if files:
         service = MachineFiles(files, plan.config.data_dir, node, reactor)

@@ -60,8 +60,8 @@ class History:
     :ivar reach: as of the last `prune`; None if unknown.
     """
 
-    def __init__(self, past: LogArchive, age_ms: int, max_bytes: int | None, wall_ms: Callable[[], int]) -> None:
-        self.past, self._files = past, past.files
+    def __init__(self, archive: LogArchive, age_ms: int, max_bytes: int | None, wall_ms: Callable[[], int]) -> None:
+        self.archive, self._files = archive, archive.files
         self._age_ms, self._max_bytes, self._wall_ms = age_ms, max_bytes, wall_ms
         self.is_due, self.is_held = True, False
         self.reach: Reach | None = None
@@ -77,13 +77,13 @@ class History:
 
         Only replays up to the entry at `index` need the archive, so it is pruned together with those entries.
         """
-        return self._move(path, self.past.paths.data_dir, f"{index:020d}-{os.path.basename(path)}")
+        return self._move(path, self.archive.paths.data_dir, f"{index:020d}-{os.path.basename(path)}")
 
     def _move(self, path: str, directory: str, name: str) -> bool:
         try:
-            if not self._age_ms or self.past.log_id is None or not self.make_space(directory):
+            if not self._age_ms or self.archive.log_id is None or not self.make_space(directory):
                 return False
-            self._rename(path, self.past.path_for(directory, name))
+            self._rename(path, self.archive.path_for(directory, name))
         except (FileNotFoundError, StorageError):
             return False
         finally:
@@ -102,7 +102,7 @@ class History:
         After a crash or an error, the remaining files are read, pruned and purged where they are.
         """
         with suppress(FileNotFoundError, StorageError):
-            for path, new_path in self.past.misplaced():
+            for path, new_path in self.archive.misplaced():
                 self._rename(path, new_path)
 
     def needed_bytes(self, directory: str) -> int:
@@ -119,7 +119,7 @@ class History:
         Prune the history now if a directory's disk is nearly full. Return whether `needed_bytes` are free afterwards.
         """
         with suppress(StorageError):
-            if self._files.free_bytes(directory) < self.needed_bytes(directory) and self.past.retired():
+            if self._files.free_bytes(directory) < self.needed_bytes(directory) and self.archive.retired():
                 self.prune()
             return self._files.free_bytes(directory) >= self.needed_bytes(directory)
         return False
@@ -129,11 +129,11 @@ class History:
         Delete the oldest archived files after a write found the disk full. Return True if a retry may now succeed.
         """
         with suppress(StorageError):
-            before = {*self.past.retired()}
+            before = {*self.archive.retired()}
             # A disk of another size is another disk, and its space wouldn't help.
             if self._files.total_bytes(directory) in map(self._files.total_bytes, {*map(directory_of, before)}):
                 self.prune(freed_bytes=1)
-                return not before.issubset(self.past.retired())
+                return not before.issubset(self.archive.retired())
         return False
 
     def prune(self, coming_bytes: int = 0, freed_bytes: int = 0) -> None:
@@ -145,7 +145,7 @@ class History:
         :raises StorageError: a directory can't be read or changed.
         """
         self.is_due = False
-        found = self.past.look()
+        found = self.archive.look()
         self._snapshot_bytes = max([coming_bytes, *(each.size for each in found.snapshots[-1:])])
         for path in found.junk:
             self._files.unlink(path)
@@ -169,7 +169,7 @@ class History:
             return 0
         if self._max_bytes is not None:
             return self._max_bytes
-        paths = self.past.paths
+        paths = self.archive.paths
         disk_bytes = min(map(self._files.total_bytes, (directory_of(paths.log_file), paths.snapshot_dir)))
         return min(max(GIB, 4 * self._snapshot_bytes), disk_bytes // 10)
 
@@ -197,16 +197,16 @@ class History:
 
         :raises StorageError: a file may be left.
         """
-        for path in self.past.retired():
+        for path in self.archive.retired():
             self._files.unlink(path)
         # Also the empty ones, since `prune` doesn't sync what it deletes. And their parents, for removed folders.
-        for folder in (*self.past.folders(), *self.past.directories()):
+        for folder in (*self.archive.folders(), *self.archive.directories()):
             try:
                 syncs.directory_of(os.path.join(folder, ""))
             except StorageError as error:
                 if not isinstance(error.__cause__, FileNotFoundError | NotADirectoryError):
                     raise
-        self.reach = _reach_of(self.past.look())
+        self.reach = _reach_of(self.archive.look())
 
 
 def _retired(found: Inventory) -> list[ArchivedFile]:

@@ -140,7 +140,7 @@ class LogStore:
         state = self._state_file.read()
         sequences = find_segments(self._files, self._log_file)
         if state is not None and self._history is not None:
-            self._history.past.log_id = state[0].incarnation
+            self._history.archive.log_id = state[0].incarnation
             self._history.move_misplaced()
         snapshot = self.snapshots.recover()
         if state is None:
@@ -202,7 +202,7 @@ class LogStore:
             self._files, self._syncs, self._log_file, self._segment_bytes, log_id=identity.incarnation
         )
         if self._history is not None:
-            self._history.past.log_id, self._wal.retire = identity.incarnation, self._history.keep
+            self._history.archive.log_id, self._wal.retire = identity.incarnation, self._history.keep
         return self._wal
 
     def _check_identity(self, found: Identity) -> None:

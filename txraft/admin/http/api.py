@@ -139,7 +139,7 @@ ROUTES = (
         "search_log",
         "Return a page of the committed calls in this server's history and log, with their arguments." + _ANYWHERE,
         answers.FoundLines,
-        lambda ops, body: ops.log_search.page(ops.past, **body),
+        lambda ops, body: ops.log_search.page(ops.archive, **body),
         schema.LogSearch,
         respond=lambda page: Response(200, "application/json", page + b"\n"),
     ),

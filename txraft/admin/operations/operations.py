@@ -134,7 +134,7 @@ class Operations:
         self.node = node
         self.health = Health(node, seconds, warnings)
         self.history = History()
-        self.past: LogArchive | None = None
+        self.archive: LogArchive | None = None
         """Reads the log and the history on this server's disk. None if the server has a store of its own."""
         self.earlier: EarlierStates | None = None
         self._certificate_end_s = certificate_end_s

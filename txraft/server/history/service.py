@@ -83,8 +83,8 @@ class Task(msgspec.Struct):
 def make_history(config: Config) -> History:
     """Return the object that archives and prunes old files, with the paths and limits of this configuration."""
     paths = Paths(config.data_dir, config.log_file, config.core_map_file, config.snapshot_dir)
-    past = LogArchive(FileSystem(), paths, code_in)
-    return History(past, config.history_age, config.history_bytes, lambda: time.time_ns() // 1_000_000)
+    archive = LogArchive(FileSystem(), paths, code_in)
+    return History(archive, config.history_age, config.history_bytes, lambda: time.time_ns() // 1_000_000)
 
 
 @attrs.define
@@ -111,7 +111,7 @@ class HistoryService(MultiService):
         self._reactor, self._plan, self._node, self._history = reactor, plan, node, history
         # twistd may change the directory later.
         self._search_path = [os.path.abspath(each) for each in sys.path if isinstance(each, str)]
-        folders = history.past.folders_in(os.path.abspath(plan.config.snapshot_dir))
+        folders = history.archive.folders_in(os.path.abspath(plan.config.snapshot_dir))
         self._scratch, self._scratch_of_0_6 = (os.path.join(each, "txraft-scratch") for each in folders)
         self._data_dir = os.path.abspath(plan.config.data_dir)
         self._disk = WriterThread(reactor, "txraft-history")
@@ -130,10 +130,10 @@ class HistoryService(MultiService):
             # A crash may have left it.
             with contextlib.suppress(StorageError):
                 self._remove_scratch()
-            for directory in self._history.past.directories():
+            for directory in self._history.archive.directories():
                 # `History.move_misplaced` has emptied this folder, unless it has the files of another program.
                 with contextlib.suppress(OSError):
-                    os.rmdir(self._history.past.folders_in(directory)[1])
+                    os.rmdir(self._history.archive.folders_in(directory)[1])
             self._history.make_space(self._data_dir)
             space.givers[self._data_dir] = self._history.give_way
         super().startService()
@@ -178,7 +178,7 @@ class HistoryService(MultiService):
     def _erase(self) -> None:
         self._remove_scratch()
         # This syncs the folder that had the scratch directory.
-        self._history.clear(Syncs(self._history.past.files, self._plan.config.fsync))
+        self._history.clear(Syncs(self._history.archive.files, self._plan.config.fsync))
 
     def _remove_scratch(self) -> None:
         for path in (self._scratch, self._scratch_of_0_6):
@@ -298,7 +298,7 @@ class HistoryService(MultiService):
             answer = msgspec.msgpack.decode(frame[1])
             if answer["state"] == "ready":
                 # From now on the file has no name, so nothing is left of it after a crash.
-                reader = self._history.past.open([os.path.join(self._scratch, BACKUP)])
+                reader = self._history.archive.open([os.path.join(self._scratch, BACKUP)])
                 backup.held = HeldSnapshot(reader.outline(), SnapshotReader(reader, self._disk))
             backup.answer = answer
         finally:
@@ -311,7 +311,7 @@ class HistoryService(MultiService):
 
     def _task(self, request: RestoreRequest, installed: Reference | None) -> Task:
         self._remove_scratch()
-        config, paths = self._plan.config, Paths(*map(os.path.abspath, attrs.astuple(self._history.past.paths)))
+        config, paths = self._plan.config, Paths(*map(os.path.abspath, attrs.astuple(self._history.archive.paths)))
         # A child keeps the working copy of a database in the data directory.
         used = [paths.snapshot_dir, *[paths.data_dir] * (extras_of(self._node.machine).txraft_files is not None)]
         for each in used:
