@@ -9,6 +9,7 @@ import pytest
 
 from tests.support.projects import Project, bank, in_asyncio, replay_all
 from tests.support.typed_log import Log
+from txraft import load_backup
 from txraft.admin.cli.raftctl import main
 from txraft.errors import CannotStart, WrongVersion
 from txraft.typed.model.stores import fingerprinted
@@ -222,6 +223,8 @@ async def test_data_that_needs_a_removed_migration_is_not_opened(project):
     with pytest.raises(CannotStart, match="copied without its migration"):
         async with project.serving(third):
             pass
+    with pytest.raises(WrongVersion, match="copied without its migration"):
+        load_backup(third, max(project.data_dir.glob("snapshots/*.snapshot")))
 
 
 def test_a_copy_inside_of_a_package_can_also_be_imported_from_beside_it(project):

@@ -11,6 +11,7 @@ from txraft.storage.backup_file import open_backup
 from txraft.typed.model.machine import Machine, is_machine
 from txraft.typed.replica.chunks import is_typed_snapshot
 from txraft.typed.state_machine import TypedStateMachine
+from txraft.typed.versions.migration import require_no_stripped_migration
 
 M = TypeVar("M", bound=Machine)
 
@@ -60,5 +61,7 @@ def load_replica(machine: type[Machine], path: str, directory: str) -> TypedStat
         for chunk in iter(reader.next_chunk, None):
             restoring.add(chunk)
     restoring.finish()
+    if replica.active is not None:
+        require_no_stripped_migration(replica.running_class, replica.active.schema.version)
     replica.switching.run_all()
     return replica
