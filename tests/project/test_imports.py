@@ -83,12 +83,10 @@ RULES = {
     "admin.cli.dev_reload": "admin user_code.watching",
     "admin.cli.client_port": "admin client errors net.addresses typed",
     "server": "__version__ admin client compat config config_values deploy errors frontend interfaces machine_extras "
-    "monitoring net node reason_codes seams storage typed util",
+    "monitoring net node reason_codes seams storage typed user_code.ownership util",
     "server.check_config": "core.log errors user_code interfaces deploy.texts server.plan sessions storage typed",
-    "deploy.source_archive": "admin.operations.entries config.keys config.plugins core.log deploy errors "
-    "user_code interfaces "
-    "sessions.comparisons node reason_codes seams server.machine_files server.plan "
-    "storage.files storage.history storage.writer typed util",
+    "deploy.source_archive": "config.keys config.plugins core.log deploy errors interfaces machine_extras node seams "
+    "sessions.comparisons storage.files storage.writer typed user_code util",
     "server.history": "admin.operations.entries config.keys core errors machine_extras node deploy "
     "server.plan sessions storage user_code util",
     "server.dev_server": "config.plugins deploy errors server typed user_code util",
@@ -99,8 +97,7 @@ RULES = {
     "machine_extras monitoring net node reason_codes server storage",
     "testing.memory": "client core.levels errors node.settings parts sessions.results typed machine_extras",
     "testing": "compat config.plugins core deploy errors formats interfaces machine_extras net node seams "
-    "sessions storage "
-    "typed",
+    "sessions storage typed user_code.launching",
 }
 MAY_IMPORT = {
     f"txraft.{part}".rstrip("."): [f"txraft.{name}" for name in [part, *allowed.split()]]

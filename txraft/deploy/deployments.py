@@ -137,7 +137,7 @@ class Deployments:
                 for each in role.progress
                 if each in members and (each in awaited or not server.is_down(role, each))
             ]
-            level = next(filter(self._upgrades.all_know, (Level.V0_6, Level.V0_5, Level.V0_4)), 0)
+            level = next(filter(self._upgrades.all_know, (Level.V0_7, Level.V0_6, Level.V0_5, Level.V0_4)), 0)
         else:
             up = [raft.leader_id] if raft.leader_id else []
         return Facts(
@@ -324,6 +324,7 @@ class Deployments:
             facts.libraries if rules.records_libraries(facts) else UNSET,
             *rules.hashes_to_record(facts),
             keeps_writes=rules.keeps_writes(facts) or UNSET,
+            level=rules.level_to_record(facts),
         )
         leader.append_unreserved(EntryKind.CHECK, encode(entry))
         if state.lacks_versions_of(entry):
@@ -496,6 +497,8 @@ class Deployments:
 
 def _level_of(active: Activate) -> Level:
     """Return the feature level that all members had when this entry was written, as its fields show."""
+    if active.level is not UNSET:
+        return Level.V0_7
     return Level.V0_4 if active.versions is UNSET else Level.V0_5 if active.further is UNSET else Level.V0_6
 
 

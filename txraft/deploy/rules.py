@@ -38,6 +38,7 @@ from txraft.core.membership import Membership
 from txraft.core.quorum import is_quorum
 from txraft.deploy.replicas.confirmation import Result
 from txraft.sessions.comparisons import UNCOUNTED, Activate, differing_names
+from txraft.util.extra_records import ExtraRecords
 
 STANDING = b"\xc1"
 """How the payload of a `Report` begins if it is a `DeploymentStatus`."""
@@ -125,7 +126,7 @@ class Facts(Struct, frozen=True, kw_only=True):
     :ivar others: the statuses of the other members that are up.
     :ivar unheard: the members that are up, but have sent no status. A follower only knows that of its leader.
     :ivar active: the active code; None if there is none yet.
-    :ivar level: the highest of the levels 4 to 6 that all members have; else 0. Only a leader needs it.
+    :ivar level: the highest of the levels 4 to 7 that all members have; else 0. Only a leader needs it.
     :ivar served_index: see `DeploymentStatus`.
     :ivar has_migrated: a migration has just replaced its code. A migration does so on all servers at the same entry.
     :ivar is_paused: it applies nothing, since its state is being compared or saved.
@@ -288,6 +289,13 @@ def may_lack_writes(active: Activate | None, has_inactive_code: bool, lacked_fie
 def collects_writes(active: Activate | None) -> bool:
     """Return whether a standby keeps its writes to new attributes until the switch. It does from release 0.6 on."""
     return active is not None and active.further is not UNSET
+
+
+def extra_records_under(active: Activate | None) -> ExtraRecords:
+    """Return how the entries after this activation treat `log.info`: as the oldest release among the members did."""
+    if active is None or active.level is not UNSET:
+        return ExtraRecords.GUARDED
+    return ExtraRecords.OFF if active.further is UNSET else ExtraRecords.RAISING
 
 
 # -- what a server may do
@@ -620,7 +628,16 @@ def _may_protect(facts: Facts) -> bool:
         return facts.level >= 5 and has_majority(facts)
     if facts.active.libraries is UNSET and records_libraries(facts):
         return True
+    if facts.active.level != level_to_record(facts):
+        return True
     return hashes_to_record(facts) != (facts.active.further, facts.active.builds)
+
+
+def level_to_record(facts: Facts) -> int | UnsetType:
+    """Return the feature level for this leader's next `Activate` entry. A recorded level stays."""
+    if facts.active is not None and facts.active.level is not UNSET:
+        return facts.active.level
+    return 7 if facts.level >= 7 and hashes_to_record(facts)[0] is not UNSET else UNSET
 
 
 def records_libraries(facts: Facts) -> bool:

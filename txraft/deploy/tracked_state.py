@@ -13,6 +13,7 @@ from txraft.seams import Snapshot
 from txraft.sessions.comparisons import Activate, Point
 from txraft.sessions.table import SessionTable
 from txraft.user_code.fingerprint import Code
+from txraft.util.extra_records import extra_records
 
 UNKNOWN_CODE = "0" * 12
 """The fingerprint of a machine without source."""
@@ -105,6 +106,7 @@ class TrackedState(State):
         if self._compared[0] is not self.code or self._compared[1] is not active:
             self._compared = self.code, active
             self._difference = rules.difference_from(active, self, self.ignored)
+            self.run(extra_records.set, rules.extra_records_under(active))
         self.has_inactive_code = bool(self._difference)
         self.is_trusted = not (self.has_inactive_code or self.unconfirmed)
         if additions is None:

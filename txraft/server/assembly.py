@@ -167,7 +167,7 @@ def _node_services(
     if not (extras_of(machine).code or code_of(type(machine))):
         return [service, earlier]
     # Imported only if needed: txraft's own machines have no source to keep.
-    from txraft.deploy.source_archive.service import around_node
+    from txraft.server.archiving import around_node
 
     node.evidence.store = ChecksumFile(plan.config.data_dir)
     before, after = around_node(plan, machine, node, reactor, history)

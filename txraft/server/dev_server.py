@@ -36,9 +36,7 @@ from txraft.typed.lint.determinism import ALLOWED, require_deterministic
 from txraft.typed.plugin import TypedPlugin
 from txraft.typed.versions.migration import version_of
 from txraft.user_code.dependencies import Source
-from txraft.user_code.ownership import (
-    TXRAFT_DIRECTORY,
-)
+from txraft.user_code.ownership import TXRAFT_DIRECTORY
 from txraft.user_code.watching import ImportWatch
 from txraft.util import breakpoints, development
 from txraft.util.development import Channel, Message

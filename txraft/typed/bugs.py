@@ -17,12 +17,7 @@ from twisted.logger import Logger
 
 from txraft.errors import InvalidStatement
 from txraft.typed.calls.methods import error_in, error_parts
-from txraft.user_code.ownership import (
-    is_library_path,
-    is_platform_frame,
-    is_stdlib_frame,
-    package_of,
-)
+from txraft.user_code.ownership import is_library_path, is_platform_frame, is_stdlib_frame, package_of
 from txraft.util import development
 from txraft.util.replay import replay
 from txraft.util.tracebacks import one_line, traceback_of

@@ -32,9 +32,7 @@ from typing import Any
 import attrs
 
 from txraft.user_code.libraries import builds_of, directory_of, locate, owner_of, release_of, versions_of
-from txraft.user_code.ownership import (
-    PYTHON_DIRECTORY,
-)
+from txraft.user_code.ownership import PYTHON_DIRECTORY
 
 SUBMODULE = "_txraft_submodule"
 """

@@ -19,9 +19,7 @@ from txraft.user_code.fingerprint import Module, has_libraries
 from txraft.user_code.import_trace import MAX_BYTES
 from txraft.user_code.libraries import directory_of, owner_of
 from txraft.user_code.overlay import is_below
-from txraft.user_code.ownership import (
-    TXRAFT_DIRECTORY,
-)
+from txraft.user_code.ownership import TXRAFT_DIRECTORY
 
 _MAX_ENTRIES = 2000
 """A search ends after so many files, and skips larger directories."""

@@ -15,9 +15,7 @@ import time
 import types
 from typing import Any, NamedTuple
 
-from txraft.user_code.ownership import (
-    is_users_path,
-)
+from txraft.user_code.ownership import is_users_path
 
 STARTED_NS = time.time_ns()
 """When txraft was imported. No machine is older."""

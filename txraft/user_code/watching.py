@@ -21,10 +21,7 @@ from txraft.user_code.import_trace import MISSING
 from txraft.user_code.layout import hash_of_file
 from txraft.user_code.libraries import directory_of
 from txraft.user_code.overlay import is_below
-from txraft.user_code.ownership import (
-    is_platform_path,
-    is_users_path,
-)
+from txraft.user_code.ownership import is_platform_path, is_users_path
 
 COARSE_S = 3.0
 """Some file systems have coarse times. A file that is younger than this may change, and keep its time."""

@@ -10,7 +10,7 @@ from enum import Enum, auto
 
 
 class ExtraRecords(Enum):
-    """How `txraft.server.process.log_levels` treats extra records. An embedded server makes none."""
+    """How `txraft.util.log_levels` treats extra records. An embedded server makes none."""
 
     OFF = auto()
     """They aren't made, as before release 0.6."""

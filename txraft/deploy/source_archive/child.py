@@ -26,12 +26,13 @@ from txraft.deploy.source_archive.old_files import OldFiles
 from txraft.deploy.source_archive.shadowing import Shadow
 from txraft.errors import ChildFailed, TxraftError
 from txraft.interfaces import ISnapshotImage, IStateMachine, IStreamedSnapshot
+from txraft.machine_extras import extras_of
 from txraft.node.state import State
-from txraft.server.machine_files import files_of
 from txraft.user_code.fingerprint import fingerprint_of, use_archive
 from txraft.user_code.layout import ProjectLayout
 from txraft.user_code.references import resolve
 from txraft.util.breakpoints import skip_in_child
+from txraft.util.log_levels import inherit_logging
 
 _ALIVE_S = 0.02
 """The least time between two signs of life."""
@@ -45,6 +46,7 @@ def main() -> NoReturn:
     child = _Child(*join_parent())
     # Discard stderr like stdout. The server doesn't read that pipe meanwhile, so the user's code could fill it.
     os.dup2(sys.stdout.fileno(), sys.stderr.fileno())
+    inherit_logging()
     try:
         child.work()
     except BaseException as error:
@@ -153,7 +155,8 @@ class _Child:
                 if engines
                 else "it has another fingerprint on this host now, because its imports lead to other modules"
             )
-        if (files := files_of(machine)) is not None:
+        files: Any = extras_of(machine).txraft_files
+        if files is not None:
             files.keep_in(self._data_dir)
         return machine
 

@@ -2,37 +2,28 @@
 
 from __future__ import annotations
 
-import math
 import os
 import secrets
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from typing import Any, TypeVar
 
-from twisted.application.service import MultiService, Service
+from twisted.application.service import MultiService
 from twisted.internet.defer import Deferred, DeferredList
 from twisted.logger import Logger
 from zope.interface import implementer
 
-from txraft import reason_codes
-from txraft.admin.operations.entries import call_in
 from txraft.config.keys import Config
-from txraft.core.log import EntryRun
+from txraft.core.log import EntryKind, EntryRun
 from txraft.deploy.replay_job import FailedAtEntry, ISourceArchive, OtherExceptions, OtherResults, Replay
 from txraft.deploy.source_archive import archives, channel
 from txraft.deploy.source_archive.archives import Copy, Folder, Sources
 from txraft.deploy.source_archive.channel import Job, Kind
-from txraft.deploy.source_archive.collecting import codes_of, collect
-from txraft.deploy.source_archive.late_imports import LateImports
 from txraft.deploy.source_archive.process import Child, Process
 from txraft.errors import ChildFailed, StorageError
-from txraft.interfaces import IStateMachine
-from txraft.node import RaftNode
 from txraft.node.reason import Reason
 from txraft.seams import ISnapshotReader, ISnapshotStore, ISnapshotWriter, Snapshot
-from txraft.server.plan import Plan
 from txraft.sessions.comparisons import Activate
 from txraft.storage.files import FileSystem, Syncs
-from txraft.storage.history import History
 from txraft.storage.writer import WriterThread
 from txraft.user_code.launching import search_path
 from txraft.util.clock import Periodic
@@ -45,30 +36,6 @@ CHECK_S = 5.0
 _log = Logger("txraft.server.kept_source.service")
 
 
-def around_node(
-    plan: Plan, machine: IStateMachine, node: RaftNode, reactor: Any, history: History
-) -> tuple[list[Service], ...]:
-    """Set `node.kept_code` if the machine has source. Return the services to start before the node, and after it."""
-    if not (codes := codes_of(plan.plugin, machine)):
-        return [], []
-    manifest, source = collect(plan.plugin, codes, plan.config.machine_options)
-    data = archives.pack(manifest, (source.modules | source.other_modules).values(), source.files)
-    kept = SourceArchive(reactor, plan.config, data, manifest.sources, lambda: node.failure is None)
-    kept.retire = lambda path: history.keep_copy(path, node.snapshots.newest_index)
-    node.kept_code = kept
-    warnings = [Reason(reason_codes.COPY_INCOMPLETE, f"{each}.", grace_s=math.inf) for each in source.warnings]
-    if source.failure:
-        sentence = (
-            f"The copy of this code can't run: {source.failure}. Until a fresh Python can import the state machine, a "
-            "crash followed by a change of the code may need the old files; see docs/deploy.md."
-        )
-        private = source.failure if manifest.machine else ""
-        warnings.append(Reason(reason_codes.COPY_CANNOT_RUN, sentence, grace_s=math.inf, private=private))
-    kept.warnings = warnings
-    node.checks.append(lambda: warnings)
-    return [LateImports(source)], [kept]
-
-
 @implementer(ISourceArchive)
 class SourceArchive(MultiService):
     """
@@ -78,18 +45,26 @@ class SourceArchive(MultiService):
 
     :param data: this start's archive, which has these `sources`.
     :param may_write: returns False if the node has failed, and may have given up its lock.
+    :param describe_call: returns the call in a log entry as text for an error message, if the entry has one.
     :ivar warnings: about this start's archive, for the log.
     :ivar retire: gets the path of a source archive that no start needs, in a thread. Returns whether it has moved the
         file away.
     """
 
     def __init__(
-        self, reactor: Any, config: Config, data: bytes, sources: Sources, may_write: Callable[[], bool]
+        self,
+        reactor: Any,
+        config: Config,
+        data: bytes,
+        sources: Sources,
+        may_write: Callable[[], bool],
+        describe_call: Callable[[EntryKind, bytes], str | None],
     ) -> None:
         super().__init__()
         self.warnings: list[Reason] = []
         self.retire: Callable[[str], bool] = lambda path: False
         self._reactor, self._data, self._sources, self._may_write = reactor, data, sources, may_write
+        self._describe_call = describe_call
         self._folder = Folder(config.data_dir, Syncs(FileSystem(), config.fsync))
         self._silence_s = config.snapshot_child_timeout / 1000
         # twistd may change the directory later.
@@ -228,7 +203,7 @@ class SourceArchive(MultiService):
                 await process.start(job)
                 return await talk(process)
             except FailedAtEntry as error:
-                why = f"the copy of code {fingerprint} fails at {_entry_in(runs, error.index)}: {error}"
+                why = f"the copy of code {fingerprint} fails at {self._entry_in(runs, error.index)}: {error}"
                 failures.append(FailedAtEntry(why, error.raised, error.index))
             except ChildFailed as error:
                 verb = "differs" if error.raised in (OtherExceptions.__name__, OtherResults.__name__) else "can't run"
@@ -237,16 +212,15 @@ class SourceArchive(MultiService):
                 self._close(process)
         raise failures[0] if failures else ChildFailed(f"{self._folder.path} has no copy of code {fingerprint}")
 
+    def _entry_in(self, runs: Sequence[EntryRun], index: int) -> str:
+        """Describe a log entry for an error message, such as `entry 17, deposit("ann", 20)`."""
+        run = next(run for run in runs if index <= run.last_index)
+        call = self._describe_call(run.kind, run.commands[index - run.first_index])
+        return f"entry {index}, {call}" if call else f"entry {index}"
+
     def _close(self, process: Process) -> None:
         self._closing.add(closed := process.close())
         closed.addCallback(lambda _: self._closing.discard(closed))
-
-
-def _entry_in(runs: Sequence[EntryRun], index: int) -> str:
-    """Describe a log entry for an error message, such as `entry 17, deposit("ann", 20)`."""
-    run = next(run for run in runs if index <= run.last_index)
-    call = call_in(run.kind, run.commands[index - run.first_index])
-    return f"entry {index}, {call}" if call else f"entry {index}"
 
 
 async def _replay(process: Process, order: Replay, runs: Sequence[EntryRun], store: ISnapshotStore) -> Snapshot:

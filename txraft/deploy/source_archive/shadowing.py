@@ -22,9 +22,7 @@ from txraft.deploy.source_archive.old_files import OldFiles
 from txraft.user_code.fingerprint import Module, is_users
 from txraft.user_code.layout import find_with_others, is_asked_by
 from txraft.user_code.libraries import directory_of, namespace
-from txraft.user_code.ownership import (
-    PYTHON_DIRECTORY,
-)
+from txraft.user_code.ownership import PYTHON_DIRECTORY
 
 _NOT_FOUND = ModuleNotFoundError.__name__
 _OPERATORS = "add sub mul matmul truediv floordiv mod divmod pow lshift rshift and or xor"

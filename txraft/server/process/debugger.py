@@ -22,11 +22,7 @@ from twisted.logger import Logger
 
 from txraft.node import RaftNode
 from txraft.server.process.hangs import HangWatch
-from txraft.user_code.ownership import (
-    is_platform_frame,
-    module_of,
-    package_of,
-)
+from txraft.user_code.ownership import is_platform_frame, module_of, package_of
 from txraft.util import breakpoints
 from txraft.util.development import Channel, Message
 

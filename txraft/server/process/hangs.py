@@ -27,11 +27,7 @@ from txraft.machine_extras import extras_of
 from txraft.node import RaftNode
 from txraft.node.state import State
 from txraft.server.process.signals import StopSignals
-from txraft.user_code.ownership import (
-    is_stdlib_frame,
-    module_of,
-    package_of,
-)
+from txraft.user_code.ownership import is_stdlib_frame, module_of, package_of
 from txraft.util.clock import Periodic
 from txraft.util.decorators import undecorated
 

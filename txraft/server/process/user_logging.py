@@ -2,7 +2,7 @@
 Passes Python's `logging` to the log of `twistd`, wherever the program has set up no handler of its own.
 
 Our handler is `logging.lastResort`, since one on the root logger would turn a later `basicConfig` into a no-op.
-`log_levels` adds the records of the level INFO.
+`txraft.util.log_levels` adds the records of the level INFO.
 """
 
 from __future__ import annotations
@@ -10,13 +10,12 @@ from __future__ import annotations
 import atexit
 import functools
 import logging
-import os
 import sys
 from typing import Any
 
 from twisted.logger import Logger, LoggingFile, LogLevel, globalLogBeginner
 
-from txraft.server.process.log_levels import enable_extra_records
+from txraft.util.log_levels import enable_extra_records
 from txraft.util.replay import replay
 from txraft.util.tracebacks import traceback_of
 
@@ -29,24 +28,13 @@ _LEVELS = {
     logging.INFO: LogLevel.info,
 }
 
-_ADOPTED = "_TXRAFT_ADOPTED_LOGGING"
-"""This variable of the environment tells a server's child processes that it runs under `twistd`."""
-
 
 @functools.cache
 def adopt_logging() -> None:
     """Call this before the user's code is imported. It changes the whole process."""
-    os.environ[_ADOPTED] = "1"
     logging.lastResort = _ToTwisted()
     enable_extra_records()
     _keep_levels_of_streams()
-
-
-def inherit_logging() -> None:
-    """In a child that replays entries, make the same records as its server, since a record can fail a command."""
-    if _ADOPTED in os.environ:
-        logging.lastResort = logging.NullHandler()
-        enable_extra_records()
 
 
 def _keep_levels_of_streams() -> None:

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import functools
 import logging
+import os
 import sys
 from collections.abc import Callable
 from types import MethodType
@@ -19,6 +20,9 @@ from twisted.logger import Logger
 
 from txraft.util.extra_records import ExtraRecords, extra_records
 from txraft.util.tracebacks import traceback_of
+
+_ADOPTED = "_TXRAFT_ADOPTED_LOGGING"
+"""This variable of the environment tells a server's child processes that it runs under `twistd`."""
 
 _effective_level, _is_enabled = logging.Logger.getEffectiveLevel, logging.Logger.isEnabledFor
 _basic_config = logging.basicConfig
@@ -54,6 +58,7 @@ class _ImplicitHandler(logging.StreamHandler):  # type: ignore[type-arg]
 
 def enable_extra_records() -> None:
     """Patch `logging`. Call this once, before the user's code is imported."""
+    os.environ[_ADOPTED] = "1"
     logging.Logger.getEffectiveLevel = _get_effective_level  # type: ignore[method-assign]
     logging.Logger.isEnabledFor = _is_enabled_for  # type: ignore[method-assign]
     logging.basicConfig = _configure
@@ -62,6 +67,13 @@ def enable_extra_records() -> None:
     _guard(logging.LoggerAdapter, "log")
     if logging.root.level == logging.WARNING:
         logging.root.setLevel(_DefaultLevel(logging.WARNING))
+
+
+def inherit_logging() -> None:
+    """In a child that replays entries, make the same records as its server, since a record can fail a command."""
+    if _ADOPTED in os.environ:
+        logging.lastResort = logging.NullHandler()
+        enable_extra_records()
 
 
 def _configure(**settings: Any) -> None:

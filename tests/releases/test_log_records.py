@@ -1,0 +1,61 @@
+"""A faulty `log.info` fails its command only in release 0.6. Each entry keeps the outcome that it had."""
+
+import pytest
+
+from tests.support.deployed import OLD, Deployed, balance, client_of, deploy, stop
+from tests.support.processes import started, wait_until
+from tests.support.releases import check_out, server_command
+
+pytestmark = [pytest.mark.process, pytest.mark.long]
+
+LINE = 'logging.getLogger("bank").info("deposit", extra={"name": 1} if amount == 1 else {})'
+SOURCE = OLD.replace("if amount < 0:", f"{LINE}\n        if amount < 0:", 1) + "\nimport logging\n"
+
+
+def deploy_old(release, count, tmp_path, stack):
+    command = server_command(check_out(release, tmp_path))
+
+    def start(server, source):
+        (server.directory / "bank.py").write_text(source)
+        server.process = stack.enter_context(started(command, server.directory))
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(Deployed, "start", start)
+        return deploy(tmp_path, stack, count, SOURCE)
+
+
+def deposit(*servers, amount=1):
+    """Return the amount that was acknowledged."""
+    with client_of(*servers) as bank:
+        try:
+            bank.deposit("ann", amount)
+        except KeyError:
+            return 0
+    return amount
+
+
+@pytest.mark.parametrize("edit", ["", "LIMIT = 5\n"], ids=["same code", "replay in a child"])
+@pytest.mark.parametrize(("release", "total"), [pytest.param("0.5", 13, marks=pytest.mark.soak), ("0.6", 10)])
+def test_entries_keep_their_outcomes_after_a_crash_and_an_upgrade(tmp_path, stack, release, total, edit):
+    [server] = deploy_old(release, 1, tmp_path, stack)
+    assert sum(deposit(server, amount=each) for each in (1, 1, 10, 1)) == total
+    for added in range(2):
+        server.kill()
+        server.start(SOURCE + edit)
+        server.wait_until_ready()
+        assert balance(server) == total + added
+        assert deposit(server) == 1
+        assert "than the first time" not in server.output
+
+
+@pytest.mark.parametrize(("release", "each"), [pytest.param("0.5", 1, marks=pytest.mark.soak), ("0.6", 0)])
+def test_a_mixed_cluster_acts_as_its_old_release(tmp_path, stack, release, each):
+    servers = deploy_old(release, 3, tmp_path, stack)
+    for count, server in enumerate(servers, 1):
+        assert [deposit(one) for one in servers] == [each] * 3
+        stop(server)
+        server.start()
+        server.wait_until_ready()
+        assert [balance(one) for one in servers] == [3 * count * each] * 3
+    wait_until(lambda: deposit(*servers), "the cluster uses the new level")
+    assert [balance(one) for one in servers] == [9 * each + 1] * 3

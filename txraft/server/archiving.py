@@ -1,0 +1,48 @@
+"""Connects a server's node to its source archives."""
+
+from __future__ import annotations
+
+import math
+from typing import Any
+
+from twisted.application.service import Service
+
+from txraft import reason_codes
+from txraft.admin.operations.entries import call_in
+from txraft.deploy.source_archive import archives
+from txraft.deploy.source_archive.collecting import codes_of, collect
+from txraft.deploy.source_archive.late_imports import LateImports
+from txraft.deploy.source_archive.service import SourceArchive
+from txraft.interfaces import IStateMachine
+from txraft.node import RaftNode
+from txraft.node.reason import Reason
+from txraft.server.plan import Plan
+from txraft.storage.history import History
+
+
+def around_node(
+    plan: Plan, machine: IStateMachine, node: RaftNode, reactor: Any, history: History
+) -> tuple[list[Service], ...]:
+    """
+    Give the node a source archive of the running code. Return the services to start before the node, and after it.
+
+    Both lists are empty if the state machine has no source to archive.
+    """
+    if not (codes := codes_of(plan.plugin, machine)):
+        return [], []
+    manifest, source = collect(plan.plugin, codes, plan.config.machine_options)
+    data = archives.pack(manifest, (source.modules | source.other_modules).values(), source.files)
+    service = SourceArchive(reactor, plan.config, data, manifest.sources, lambda: node.failure is None, call_in)
+    service.retire = lambda path: history.keep_copy(path, node.snapshots.newest_index)
+    node.kept_code = service
+    warnings = [Reason(reason_codes.COPY_INCOMPLETE, f"{each}.", grace_s=math.inf) for each in source.warnings]
+    if source.failure:
+        sentence = (
+            f"The copy of this code can't run: {source.failure}. Until a fresh Python can import the state machine, a "
+            "crash followed by a change of the code may need the old files; see docs/deploy.md."
+        )
+        private = source.failure if manifest.machine else ""
+        warnings.append(Reason(reason_codes.COPY_CANNOT_RUN, sentence, grace_s=math.inf, private=private))
+    service.warnings = warnings
+    node.checks.append(lambda: warnings)
+    return [LateImports(source)], [service]
