@@ -45,16 +45,16 @@ def jobs(count: int) -> TypedStateMachine:
 
 
 @dataclass
-class Folder:
+class ArchiveFolder:
     name: str
-    parent: Folder | None
-    children: list[Folder]
+    parent: ArchiveFolder | None
+    children: list[ArchiveFolder]
 
 
 def folders(count: int) -> TypedStateMachine:
-    replica, made = jobs(0), [Folder("", None, [])]
+    replica, made = jobs(0), [ArchiveFolder("", None, [])]
     for number in range(1, count):
-        made.append(Folder(f"folder {number}", parent := made[number // 10], []))
+        made.append(ArchiveFolder(f"folder {number}", parent := made[number // 10], []))
         parent.children.append(made[-1])
     replica.machine.jobs = {0: made[0]}
     return replica

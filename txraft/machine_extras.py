@@ -142,7 +142,7 @@ class NewAttributes(Protocol):
 class StateFiles(Protocol):
     """What a node needs of `txraft.typed.model.stores.Files`."""
 
-    def note_switch(self, before: Mapping[str, str], now: Mapping[str, str]) -> None: ...
+    def on_switch(self, before: Mapping[str, str], now: Mapping[str, str]) -> None: ...
 
 
 class Attempt(Protocol):

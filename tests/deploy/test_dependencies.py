@@ -1,4 +1,4 @@
-"""When the further files and builds of a simulated cluster count as code."""
+"""When the dependencies and builds of a simulated cluster count as code."""
 
 import pytest
 

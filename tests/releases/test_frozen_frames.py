@@ -118,7 +118,7 @@ def test_the_report_of_a_server_is_read(release, report):
 )
 def test_what_a_server_says_about_its_code_is_read(release, standing):
     payload = FRAMES[release]["Standing"]
-    assert (payload[:1], msgspec.msgpack.decode(payload[1:], type=rules.DeploymentStatus)) == (rules.STANDING, standing)
+    assert (payload[:1], msgspec.msgpack.decode(payload[1:], type=rules.DeploymentStatus)) == (rules.PREFIX, standing)
 
 
 def test_result_checksums_are_read_and_written_as_before():

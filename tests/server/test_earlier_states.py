@@ -10,7 +10,7 @@ from tests.support.seeds import seeds
 from tests.support.simulated_deployments import World, show_code
 from tests.support.tills import capped, first, host, priced, renamed
 from txraft.core.log import EntryKind
-from txraft.deploy.replay_job import Replay, first_state, report_on
+from txraft.deploy.replay_job import ReplayRequest, first_state, report_on
 from txraft.deploy.tracked_state import TrackedState
 from txraft.errors import ChildFailed, WrongVersion
 from txraft.server.history.replay_plan import Refused, ReplayPlan, RestoreRequest, code_in
@@ -80,7 +80,7 @@ class Replica:
         self.machine.extra_parts = [("skew", b"")]
 
     def restore(self, reader):
-        request = Replay(None, reader and reader.outline(), None, ignores_libraries=True)
+        request = ReplayRequest(None, reader and reader.outline(), None, ignores_libraries=True)
         sessions, chunks = ([*reader.sessions()], [*iter(reader.next_chunk, None)]) if reader else ([], [])
         self.state = first_state(self.machine, request, sessions, chunks[OF_WITNESS:], lambda: None)
 

@@ -69,12 +69,12 @@ class Recording(FileSystem):
 
 def test_a_copy_is_synced_before_it_gets_its_name(tmp_path):
     files = Recording()
-    archives.Folder(tmp_path, Syncs(files, True)).store(b"a", {"f": {}}, [])
+    archives.ArchiveFolder(tmp_path, Syncs(files, True)).store(b"a", {"f": {}}, [])
     assert files.calls[-4:] == ["sync file", "rename", "sync kept-source", f"sync {tmp_path.name}"]
 
 
 def test_a_crash_loop_neither_piles_up_copies_nor_deletes_one(tmp_path):
-    folder = archives.Folder(tmp_path, Syncs(FileSystem(), False))
+    folder = archives.ArchiveFolder(tmp_path, Syncs(FileSystem(), False))
     known = [old] = folder.store(b"old", {"o": {}}, [])
     for _ in range(3):
         known = folder.store(b"same", {"n": {}}, known)
@@ -88,7 +88,7 @@ def test_a_crash_loop_neither_piles_up_copies_nor_deletes_one(tmp_path):
 
 
 def test_each_change_of_a_further_file_has_its_copy_until_no_code_needs_it(tmp_path):
-    folder, known = archives.Folder(tmp_path, Syncs(FileSystem(), False)), []
+    folder, known = archives.ArchiveFolder(tmp_path, Syncs(FileSystem(), False)), []
     for price in "1234567":
         known = folder.store(price.encode(), {"f": {"prices.json": price}}, known)
     needed = [entry_of("f", further={"prices.json": price}) for price in "26"]

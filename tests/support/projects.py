@@ -9,7 +9,7 @@ import textwrap
 
 import txraft
 from tests.support.processes import free_ports
-from txraft.deploy.replay_job import Replay
+from txraft.deploy.replay_job import ReplayRequest
 from txraft.sessions.comparisons import Activate
 from txraft.typed.model.stores import fingerprinted
 
@@ -80,7 +80,7 @@ def order_for(node, fingerprint, snapshot=None):
     """Return the order and the runs that lead from a snapshot to the state that a node has now."""
     meta = node.snapshots.describe()
     first_index = snapshot.meta.last_index + 1 if snapshot else 1
-    return Replay(entry_of(fingerprint), snapshot, meta), [*node.raft.log.runs(first_index, meta.last_index + 1)]
+    return ReplayRequest(entry_of(fingerprint), snapshot, meta), [*node.raft.log.runs(first_index, meta.last_index + 1)]
 
 
 async def replay_all(server, machine, snapshot=None):

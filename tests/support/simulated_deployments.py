@@ -133,7 +133,7 @@ class World:
     :ivar snapshots: the machine's chunks of each snapshot that has reached a disk.
     :ivar kept: each server's copies. Without `has_copies`, they stay empty, as for a class in `__main__`.
     :ivar libraries: those that are installed on each host. A server finds them at its start.
-    :ivar files: the same for further files, whose text is also their hash. So are `builds` and `environment`.
+    :ivar files: the same for dependencies, whose text is also their hash. So are `builds` and `environment`.
     """
 
     def __init__(self, seed=0, size=3, passive=0, code=first, has_copies=True, files=None, **settings):

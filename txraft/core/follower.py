@@ -154,7 +154,7 @@ class Follower(Role):
             raft.send(server_id, pre_vote(raft, server_id))
 
     def on_pre_vote_response(self, sender: str, message: PreVoteResponse) -> None:
-        """Note the refusal, which may name a leader."""
+        """Record the refusal, which may name a leader."""
         self.refusals.pop(sender, None)
         if message.refusal is not None:
             self.refusals[sender] = message.refusal

@@ -98,7 +98,7 @@ class Liveness:
     # -- distance
 
     def measured(self, server_id: str, round_trip_us: int | None) -> None:
-        """Note the round trip to a peer. None: forget it."""
+        """Record the round trip to a peer. None: forget it."""
         if round_trip_us is None:
             del self.round_trips_us[server_id]
         else:

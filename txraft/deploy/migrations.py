@@ -26,6 +26,7 @@ from txraft import reason_codes
 from txraft.compat.sentences import private_in_migration
 from txraft.core.leader import Leader
 from txraft.core.levels import Level
+from txraft.core.log import EntryKind
 from txraft.core.raft import Raft
 from txraft.deploy.tracked_state import TrackedState
 from txraft.errors import ChangeRefused, ChangeUnderWay
@@ -35,7 +36,6 @@ from txraft.node.local_server import LocalServer, Phase
 from txraft.node.notices import FRESH_S, NoticeKind, Notices
 from txraft.node.reason import Reason
 from txraft.node.snapshots.keeper import SnapshotKeeper
-from txraft.node.upgrades import Upgrades
 
 _log = Logger("txraft.node.deployments.migrations")
 
@@ -80,15 +80,10 @@ class Migrations:
     """Runs migrations of the state on this server, and coordinates them if it leads. Only typed machines have any."""
 
     def __init__(
-        self,
-        server: LocalServer,
-        state: TrackedState,
-        upgrades: Upgrades,
-        snapshots: SnapshotKeeper,
-        forker: IForker | None,
+        self, server: LocalServer, state: TrackedState, snapshots: SnapshotKeeper, forker: IForker | None
     ) -> None:
         self._server, self._clock, self._state = server, server.clock, state
-        self._upgrades, self._snapshots, self._forker = upgrades, snapshots, forker
+        self._snapshots, self._forker = snapshots, forker
         self.switching: Switching | None = state.extras.switching
         self._statuses, self._sent = Notices(server, _KIND), MigrationStatus()
         self.receive = self._statuses.receive
@@ -98,6 +93,8 @@ class Migrations:
         self._pending: tuple[int, float] = 0, 0.0
         """The pending entry, and when this server has applied it."""
         self._logged_problem = ""
+        self._appended: tuple[Leader | None, int] = None, 0
+        """The leadership that has last appended an entry of a migration, and the index of that entry."""
 
     def tick(self, raft: Raft, switching: Switching) -> None:
         """Advance a migration: run it on this server, report the progress, and as the leader begin or end it."""
@@ -111,7 +108,7 @@ class Migrations:
             return
         self._send_status(raft, switching)
         self._announce(raft, switching)
-        if isinstance(raft.role, Leader) and self._upgrades.may_migrate(raft.role):
+        if isinstance(raft.role, Leader) and self._may_migrate(raft.role):
             if switching.pending_index:
                 self._decide(raft.role, switching)
             elif switching.offer:
@@ -184,6 +181,31 @@ class Migrations:
 
     # -- the leader
 
+    @property
+    def is_running(self) -> bool:
+        """Whether commands must wait: a migration is pending, or this leader has yet to apply its entry about one."""
+        is_pending = self.switching is not None and self.switching.pending_index
+        return bool(is_pending) or (self._appended[0] is not None and self._awaits_own_entry())
+
+    def _awaits_own_entry(self) -> bool:
+        leader, index = self._appended
+        if leader is None or leader.raft.role is not leader or leader.raft.applied_index >= index:
+            self._appended = None, 0
+        return self._appended[0] is not None
+
+    def _may_migrate(self, leader: Leader) -> bool:
+        """
+        Return whether the leader may append an entry of a migration. It must have applied all earlier such entries.
+        """
+        raft = leader.raft
+        is_current = raft.log.term(raft.applied_index) == raft.term and not self._awaits_own_entry()
+        return is_current and leader.reconfiguration.transfer_to is None and not raft.holds_time
+
+    def _append(self, leader: Leader, entry: bytes) -> None:
+        """Append an entry that begins or ends a migration."""
+        leader.append_unreserved(EntryKind.COMMAND, entry)
+        self._appended = leader, leader.raft.log.last_index
+
     def _lacking(self, raft: Raft, switching: Switching) -> list[str]:
         """Return the members that aren't known to offer this server's migration."""
         return [
@@ -196,7 +218,7 @@ class Migrations:
             return
         if self._lacking(raft, switching) or raft.membership.is_changing or self._unready(raft):
             return
-        self._upgrades.append_migration(leader, switching.begin())
+        self._append(leader, switching.begin())
 
     def _unready(self, raft: Raft) -> list[str]:
         progress = raft.role.progress if isinstance(raft.role, Leader) else {}
@@ -226,7 +248,7 @@ class Migrations:
             entry = switching.end(index, digest=digests[min(digests)])
         else:
             return
-        self._upgrades.append_migration(leader, entry)
+        self._append(leader, entry)
 
     # -- operators
 
@@ -249,9 +271,9 @@ class Migrations:
         leader, switching = self._server.leadership(), self.switching
         if switching is None or not switching.problem:
             raise ChangeRefused("no migration has failed; one begins by itself when all members have the new class")
-        if not self._upgrades.may_migrate(leader):
+        if not self._may_migrate(leader):
             raise ChangeUnderWay("the leader is busy with another change; try again in a moment")
-        self._upgrades.append_migration(leader, switching.end(0))
+        self._append(leader, switching.end(0))
         return switching.title
 
     def reasons(self) -> Iterator[Reason]:

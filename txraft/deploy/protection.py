@@ -60,7 +60,7 @@ class Protection(Extension):
             server, state, replicas, snapshots, upgrades, replays, verifier, end_reads
         )
         self.reporter = Reporter(server, state, deployments, replicas, replays)
-        self.migrations = Migrations(server, state, upgrades, snapshots, forker)
+        self.migrations = Migrations(server, state, snapshots, forker)
         self.stopping = Stopping(server, state, store, snapshots, deployments)
         self.preferred_leaders = deployments.serving, deployments.confirmed, deployments.with_majority, replicas.sources
         self.checks = self.reporter.reasons, self.migrations.reasons
@@ -114,6 +114,9 @@ class Protection(Extension):
     def holds_state(self) -> bool:
         # Testing `is_leaving` first saves a call for each request.
         return self.replicas.holds_state or (self.deployments.is_leaving and self.deployments.holds_state)
+
+    def is_converting_state(self) -> bool:
+        return self.migrations.is_running
 
     def refusal(self, raft: Raft) -> Refusal:
         return (self.replicas if self._server.is_quarantined else self.deployments).refusal(raft)

@@ -31,7 +31,7 @@ CAUSES = "A command may depend on the environment, a file, a clock, or a module 
 
 
 @attrs.frozen
-class Replay:
+class ReplayRequest:
     """
     Instructions for a child process: apply entries with the code that was active at them.
 
@@ -40,7 +40,7 @@ class Replay:
     :ivar meta: the metadata of the new snapshot. Its `last_index` is the last entry to apply.
     :ivar expected: the last digest of a confirmed server among these entries; None if there is none.
     :ivar ignores_libraries: whether the installed libraries may have other versions than that code had.
-    :ivar notes: the result checksums that these entries had the first time.
+    :ivar checksums: the result checksums that these entries had the first time.
     :ivar ignores_results: whether calls may have other results, as long as the same ones raise.
     :ivar is_substitute: `code` is the server's own, and runs instead of the code that was active.
     """
@@ -50,14 +50,14 @@ class Replay:
     meta: SnapshotMeta
     expected: Report | None = None
     ignores_libraries: bool = False
-    notes: tuple[Checkpoints, ...] = ()
+    checksums: tuple[Checkpoints, ...] = ()
     ignores_results: bool = False
     is_substitute: bool = False
 
     @property
     def proven_index(self) -> int:
         """The last entry up to which a digest or checksums can verify this replay; 0 if there are none."""
-        return max([self.expected.index if self.expected else 0, *(each.index for each in self.notes)])
+        return max([self.expected.index if self.expected else 0, *(each.index for each in self.checksums)])
 
 
 class OtherExceptions(WrongVersion):
@@ -98,13 +98,13 @@ class ISourceArchive(Interface):
     def probe(code: Activate) -> Deferred[None]:
         """Test that archived code can run. Fires when a child process has imported it, and has made a machine."""
 
-    def replay(order: Replay, runs: Sequence[EntryRun], store: ISnapshotStore) -> Deferred[Snapshot]:
+    def replay(request: ReplayRequest, runs: Sequence[EntryRun], store: ISnapshotStore) -> Deferred[Snapshot]:
         """Apply `runs` with the archived code in a child process. Fires when `store` has a snapshot of the result."""
 
 
 def replay(
     machine: IStateMachine,
-    order: Replay,
+    request: ReplayRequest,
     sessions: Iterable[bytes],
     chunks: Iterable[bytes],
     runs: Iterable[EntryRun],
@@ -113,38 +113,42 @@ def replay(
     """
     Restore a snapshot into a new machine, apply `runs`, verify the result, and return the state. It runs in a child.
 
-    :param sessions: the chunks of the table of sessions in `order.snapshot`. They are read before `chunks`.
+    :param sessions: the chunks of the table of sessions in `request.snapshot`. They are read before `chunks`.
     :param alive: called after each chunk and each run.
     :raises WrongVersion: the result isn't known to be what the active code has made.
     :raises FatalError: see `State.apply`.
     """
-    state = first_state(machine, order, sessions, chunks, alive)
+    state = first_state(machine, request, sessions, chunks, alive)
     for run in _cut(runs, state.checksums):
         state.apply(run)
         alive()
         if state.unconfirmed is Unconfirmed.LIBRARIES:
             raise WrongVersion(f"other libraries were installed at entry {state.unconfirmed_index}")
-        if order.expected is not None and run.first_index <= order.expected.index <= run.last_index:
-            _require_digest(state, order.expected, alive)
+        if request.expected is not None and run.first_index <= request.expected.index <= run.last_index:
+            _require_digest(state, request.expected, alive)
         if state.checksums.stops[:1] == [run.last_index]:
-            _require_checksums(state, order)
+            _require_checksums(state, request)
     if state.unconfirmed_index:
         raise WrongVersion(f"the copy isn't the code that was active at entry {state.unconfirmed_index}")
     return state
 
 
 def first_state(
-    machine: IStateMachine, order: Replay, sessions: Iterable[bytes], chunks: Iterable[bytes], alive: Callable[[], None]
+    machine: IStateMachine,
+    request: ReplayRequest,
+    sessions: Iterable[bytes],
+    chunks: Iterable[bytes],
+    alive: Callable[[], None],
 ) -> TrackedState:
     """Return the state at which a replay begins: a new machine, restored from the snapshot if there is one."""
     state = TrackedState(machine, code=code_of(type(machine)))
     # The server has chosen the archive by its dependencies.
-    state.ignored = [Unconfirmed.FILES, *[Unconfirmed.LIBRARIES] * order.ignores_libraries]
-    if order.is_substitute:
+    state.ignored = [Unconfirmed.FILES, *[Unconfirmed.LIBRARIES] * request.ignores_libraries]
+    if request.is_substitute:
         state.ignored = [*Unconfirmed]
-    state.checksums.expect(order.notes)
-    if order.snapshot is not None:
-        restoring = Restoring(state, order.snapshot)
+    state.checksums.expect(request.checksums)
+    if request.snapshot is not None:
+        restoring = Restoring(state, request.snapshot)
         for add, source in ((restoring.add_sessions, sessions), (restoring.add, chunks)):
             for chunk in source:
                 add(chunk)
@@ -162,12 +166,12 @@ def _cut(runs: Iterable[EntryRun], checksums: ResultChecksums) -> Iterator[Entry
         yield run
 
 
-def _require_checksums(state: TrackedState, order: Replay) -> None:
+def _require_checksums(state: TrackedState, request: ReplayRequest) -> None:
     found = state.checksums.compare()
     # Up to its check, the digest decides.
-    if found is None or (order.expected is not None and found.last_index <= order.expected.index):
+    if found is None or (request.expected is not None and found.last_index <= request.expected.index):
         return
-    if found.is_of_exceptions or not order.ignores_results:
+    if found.is_of_exceptions or not request.ignores_results:
         raise (OtherExceptions if found.is_of_exceptions else OtherResults)(f"{found}. {CAUSES}")
 
 

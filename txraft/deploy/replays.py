@@ -26,9 +26,9 @@ from twisted.python.failure import Failure
 
 from txraft.core.log import EntryKind
 from txraft.core.raft import Raft
-from txraft.deploy import replay_job, texts
+from txraft.deploy import texts
 from txraft.deploy.checksums import Mismatch
-from txraft.deploy.replay_job import FailedAtEntry, ISourceArchive, OtherExceptions, OtherResults
+from txraft.deploy.replay_job import FailedAtEntry, ISourceArchive, OtherExceptions, OtherResults, ReplayRequest
 from txraft.deploy.replicas.confirmation import last_digest, unapplied
 from txraft.deploy.rules import Replay, Unconfirmed
 from txraft.deploy.tracked_state import TrackedState
@@ -192,25 +192,25 @@ class Replays:
             last_index = min(last_index, self._stop_index - 1)
         expected = last_digest(raft, first_index, last_index, state.sessions.comparisons.last)
         meta = self._snapshots.describe(last_index)
-        order = self._with_tolerance(
-            replay_job.Replay(code, snapshot, meta, expected, notes=self._verifier.expected(raft)), tolerance
+        request = self._with_tolerance(
+            ReplayRequest(code, snapshot, meta, expected, checksums=self._verifier.expected(raft)), tolerance
         )
         _log.info(
             "no running server has a confirmed state, so the archived code {code} replays the "
             "entries {first} to {last}",
-            code=order.code.fingerprint,
+            code=request.code.fingerprint,
             first=first_index,
             last=last_index,
         )
-        self._child = self.archive.replay(order, raft.log.runs(first_index, last_index + 1), self._store)
-        self._child.addBoth(self._ended, order, tolerance)
+        self._child = self.archive.replay(request, raft.log.runs(first_index, last_index + 1), self._store)
+        self._child.addBoth(self._ended, request, tolerance)
 
-    def _with_tolerance(self, order: replay_job.Replay, tolerance: Tolerance) -> replay_job.Replay:
+    def _with_tolerance(self, request: ReplayRequest, tolerance: Tolerance) -> ReplayRequest:
         if tolerance is Tolerance.OWN_CODE:
             own = Activate(self._state.fingerprint, {}, 0, further=self._state.further)
-            return attrs.evolve(order, code=own, is_substitute=True)
+            return attrs.evolve(request, code=own, is_substitute=True)
         return attrs.evolve(
-            order,
+            request,
             ignores_results=tolerance is not Tolerance.NONE,
             ignores_libraries=tolerance is Tolerance.LIBRARIES,
         )
@@ -230,27 +230,27 @@ class Replays:
         calls = (run.first_index for run in runs if run.kind in (EntryKind.COMMAND, EntryKind.SESSION))
         return next(calls, unconfirmed_index)
 
-    def _ended(self, outcome: object, order: replay_job.Replay, tolerance: Tolerance) -> None:
+    def _ended(self, outcome: object, request: ReplayRequest, tolerance: Tolerance) -> None:
         self._child, before, self.problem = None, self.problem, ""
         if not isinstance(outcome, Failure):
-            self._verifier.record_verified(min(order.proven_index, order.meta.last_index))
+            self._verifier.record_verified(min(request.proven_index, request.meta.last_index))
             if tolerance is not Tolerance.NONE:
                 self.on_tolerated(tolerance.value)
         elif not outcome.check(CancelledError):
             why, raised = outcome.getErrorMessage(), getattr(outcome.value, "raised", "")
-            _log.warn("the archived code {code} can't replay the log: {why}", code=order.code.fingerprint, why=why)
-            if order.is_substitute:
+            _log.warn("the archived code {code} can't replay the log: {why}", code=request.code.fingerprint, why=why)
+            if request.is_substitute:
                 # The operator needs to know which library is missing.
                 self.problem = before or why
                 return
-            self.problem, self._tolerance = why, self._next_tolerance(order, raised)
+            self.problem, self._tolerance = why, self._next_tolerance(request, raised)
             if raised in (OtherExceptions.__name__, OtherResults.__name__):
-                entries = self._snapshots.newest_index + 1, order.proven_index
+                entries = self._snapshots.newest_index + 1, request.proven_index
                 self._verifier.record_child_mismatch(Mismatch(raised == OtherExceptions.__name__, *entries))
             if isinstance(outcome.value, FailedAtEntry):
-                self._record_failing_entry(outcome.value.index, order)
+                self._record_failing_entry(outcome.value.index, request)
 
-    def _next_tolerance(self, failed: replay_job.Replay, raised: str) -> Tolerance:
+    def _next_tolerance(self, failed: ReplayRequest, raised: str) -> Tolerance:
         if raised == OtherResults.__name__:
             return Tolerance.RESULTS
         may_be_gone = not {*(failed.code.libraries or ())} <= {*self._state.libraries}
@@ -260,8 +260,8 @@ class Replays:
         is_gone = may_be_gone and raised == ModuleNotFoundError.__name__
         return Tolerance.OWN_CODE if is_gone and can_verify else Tolerance.NONE
 
-    def _record_failing_entry(self, index: int, order: replay_job.Replay) -> None:
-        if index <= order.proven_index:
+    def _record_failing_entry(self, index: int, request: ReplayRequest) -> None:
+        if index <= request.proven_index:
             # A server has applied the entry before. So the child differs, and its earlier results may differ, too.
             return
         if self._state.unconfirmed_index < index:

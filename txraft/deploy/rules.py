@@ -40,7 +40,7 @@ from txraft.deploy.replicas.confirmation import Result
 from txraft.sessions.comparisons import UNCOUNTED, Activate, differing_names
 from txraft.util.extra_records import ExtraRecords
 
-STANDING = b"\xc1"
+PREFIX = b"\xc1"
 """How the payload of a `Report` begins if it is a `DeploymentStatus`."""
 
 CHECK, SNAPSHOT = "check", "snapshot"

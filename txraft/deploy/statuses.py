@@ -7,12 +7,12 @@ import msgspec
 from txraft.core.leader import Leader
 from txraft.core.levels import Level
 from txraft.core.raft import Raft
-from txraft.deploy.rules import STANDING, DeploymentStatus
+from txraft.deploy.rules import PREFIX, DeploymentStatus
 from txraft.node.diagnosis.why import silent_voters
 from txraft.node.local_server import LocalServer
 from txraft.node.notices import NoticeKind, Notices, peers_with
 
-_KIND = NoticeKind(STANDING, Level.V0_4, repeat_s=1.0, decode=msgspec.msgpack.Decoder(DeploymentStatus).decode)
+_KIND = NoticeKind(PREFIX, Level.V0_4, repeat_s=1.0, decode=msgspec.msgpack.Decoder(DeploymentStatus).decode)
 
 
 class PeerStatuses:

@@ -201,7 +201,7 @@ class TrackedState(State):
         """Judge the state anew, since the entry at `index` has made `code` active, perhaps also for earlier entries."""
         is_first = not self.activations
         if not is_first and self.extras.txraft_files is not None:
-            self.extras.txraft_files.note_switch(self.activations[-1].modules, code.modules)
+            self.extras.txraft_files.on_switch(self.activations[-1].modules, code.modules)
         self.activations.append(code)
         if rules.covers(code, self.unconfirmed_index):
             self.confirm(index)

@@ -55,6 +55,10 @@ class Extension:
         """Return True while the state must stay unchanged. The node then applies no entries, and answers no reads."""
         return False
 
+    def is_converting_state(self) -> bool:
+        """Return True while the cluster converts the state to a new version. The leader then appends no commands."""
+        return False
+
     def refusal(self, raft: Raft) -> Refusal:
         """Return the error for clients while `LocalServer.refuses_clients` or `is_quarantined` is set."""
         return Quarantined(None)

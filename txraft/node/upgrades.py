@@ -40,8 +40,6 @@ class Upgrades:
         # each new level.
         self._machine_levels = Level(self._extras.newest_level), Level.V0_3
         self.switching = self._extras.switching
-        self._migrating: tuple[Leader | None, int] = None, 0
-        """The leadership that has last appended an entry of a migration, and the index of that entry."""
         self._transport = server.transport
         self._token_floor = TokenFloor(server, self._extras)
         self.is_settled = False
@@ -70,7 +68,7 @@ class Upgrades:
         return max(self._server.found_level, of_log)
 
     def found(self, level: Level) -> None:
-        """Note that the cluster uses this level, as the state shows."""
+        """Record that the cluster uses this level, as the state shows."""
         self._server.found_level, self.is_settled = max(self._server.found_level, level), False
 
     def all_know(self, level: Level) -> bool:
@@ -148,31 +146,10 @@ class Upgrades:
 
     @property
     def holds_commands(self) -> bool:
-        """Whether a leader must append no command, because a token floor is due or a migration hasn't ended."""
+        """Whether a leader must append no command, because a token floor is due or the state is being converted."""
         if self._server.may_owe_floor and not self._server.holds_commands:
             return True
-        if self.switching is None:
-            return False
-        return bool(self.switching.pending_index) or (self._migrating[0] is not None and self._awaits_own_entry())
-
-    def _awaits_own_entry(self) -> bool:
-        leader, index = self._migrating
-        if leader is None or leader.raft.role is not leader or leader.raft.applied_index >= index:
-            self._migrating = None, 0
-        return self._migrating[0] is not None
-
-    def may_migrate(self, leader: Leader) -> bool:
-        """
-        Return whether the leader may append an entry of a migration. It must have applied all earlier such entries.
-        """
-        raft = leader.raft
-        is_current = raft.log.term(raft.applied_index) == raft.term and not self._awaits_own_entry()
-        return is_current and leader.reconfiguration.transfer_to is None and not raft.holds_time
-
-    def append_migration(self, leader: Leader, entry: bytes) -> None:
-        """Append an entry that begins or ends a migration."""
-        leader.append_unreserved(EntryKind.COMMAND, entry)
-        self._migrating = leader, leader.raft.log.last_index
+        return self.switching is not None and self._server.extension.is_converting_state()
 
     def _may_change_version(self, leader: Leader) -> bool:
         raft = leader.raft
@@ -247,7 +224,7 @@ def _versions_in(machine: str) -> dict[str, int]:
 def _why_too_old(found: dict[str, int], needed: dict[str, int]) -> str:
     """Return why a server with these versions can't follow the cluster. Empty if it can."""
     if found[""] > needed[""] > 0:
-        # A later version may have a migration that removes parts.
+        # A later version may have removed parts.
         return ""
     for name, version in sorted(needed.items()):
         if found.get(name, 0) < version:

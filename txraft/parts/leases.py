@@ -85,7 +85,7 @@ class Lease:
         return 0.0 if self.is_refused or self.is_inherited else self.asked + share * self.seconds - clock()
 
     def extend(self, asked: float) -> None:
-        """Note that a renewal has succeeded, which was sent at this time."""
+        """Record that a renewal has succeeded, which was sent at this time."""
         self.asked = max(self.asked, asked)
 
     def stop(self) -> None:

@@ -121,7 +121,7 @@ class Activate(Struct, frozen=True, tag="activate"):
     level: int | UnsetType = UNSET
 
     def has_source(self, fingerprint: str, further: Mapping[str, str]) -> bool:
-        """Return whether a server or a copy with this fingerprint and these further files has this code's source."""
+        """Return whether a server or a copy with this fingerprint and these dependencies has this code's source."""
         return self.fingerprint == fingerprint and not differing_names(self.further, further)
 
     def has_libraries(self, libraries: Mapping[str, str] | None, builds: Mapping[str, str]) -> bool:

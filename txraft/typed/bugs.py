@@ -48,7 +48,7 @@ class BugLog:
         self._logged: set[tuple[CodeType, int]] = set()
         self._due_s: dict[Hashable, float] = {}
 
-    def note_command(
+    def on_command_error(
         self, error: BaseException, outcome: bytes, name: str, index: int, is_rolled_back: bool, has_caller: bool
     ) -> None:
         """
@@ -73,14 +73,14 @@ class BugLog:
             self._warn(error, outcome, name, f"{rest}. The server that answers the call logs the traceback")
         self._logged.add(line)
 
-    def note_query(self, error: BaseException, outcome: bytes, name: str) -> None:
+    def on_query_error(self, error: BaseException, outcome: bytes, name: str) -> None:
         """
         Log a query's exception with its traceback, unless the code has raised it on purpose or it was logged recently.
         """
         if self.is_awaited is not None and (verdict := self._verdict(error)) and self.admit(_bug_in(outcome)):
             self._warn(error, outcome, name, f". {verdict}", traceback_of(error, _plain_text))
 
-    def note_child(self, outcome: bytes, seconds: float) -> None:
+    def on_child_error(self, outcome: bytes, seconds: float) -> None:
         """
         Update the rate limit after a query has failed in a forked child, which has logged the traceback itself.
 

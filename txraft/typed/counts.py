@@ -45,7 +45,7 @@ class Count:
         return self._up_to_timed + self._stride - self.left
 
     def timed(self, began_s: float) -> None:
-        """Note the end of a call that began at this `perf_counter`."""
+        """Record the end of a call that began at this `perf_counter`."""
         seconds = perf_counter() - began_s
         self.seconds += seconds * self._stride
         self.recent_s += (seconds - self.recent_s) * (RECENT_WEIGHT if self._up_to_timed else 1)

@@ -273,7 +273,7 @@ class TypedStateMachine(MachineExtras):
             count.errors += outcome[:1] != b"="
             count.seconds += seconds
         if outcome[:1] == b"!":
-            self.bug_log.note_child(outcome, seconds)
+            self.bug_log.on_child_error(outcome, seconds)
         return outcome
 
     def _count_of(self, request: bytes) -> Count | None:
@@ -356,7 +356,7 @@ class TypedStateMachine(MachineExtras):
         """Return the outcome of a call that has raised an exception. `count` is None if its method hasn't run."""
         self._sums.may_have_errors = True
         if isinstance(error, BUGS):
-            self._note_bug(error)
+            self._record_bug(error)
         outcome = encode_error(
             error, self._version.is_current, self._version.running.modules, attributes_as_json(error)
         )
@@ -373,9 +373,9 @@ class TypedStateMachine(MachineExtras):
             return
         name, has_caller = f"{self._name}.{count.name}", self._calls is self._version.calls
         if count.kind == "command":
-            self.bug_log.note_command(error, outcome, name, self.position[0], bool(self.transactions), has_caller)
+            self.bug_log.on_command_error(error, outcome, name, self.position[0], bool(self.transactions), has_caller)
         elif not (self.transactions and self.transactions.store.interrupted):
-            self.bug_log.note_query(error, outcome, name)
+            self.bug_log.on_query_error(error, outcome, name)
 
     def answer_for(self, is_awaited: Callable[[int], bool]) -> None:
         self.bug_log.is_awaited = is_awaited
@@ -437,7 +437,7 @@ class TypedStateMachine(MachineExtras):
         may_propose = self._version.proposers and self.switching.state.pending is None
         return self._scheduler.next_command(elapsed_ms) if may_propose else None
 
-    def _note_bug(self, error: BaseException) -> None:
+    def _record_bug(self, error: BaseException) -> None:
         self.bug = error, lines_of(error)
 
     # -- entries of the servers
@@ -537,7 +537,7 @@ class TypedStateMachine(MachineExtras):
         if running.machine is getattr(self, "machine", None):
             self._scheduler.version = version
         else:
-            self._scheduler = Scheduler(version, self.txraft_additions, self._sums, self._note_bug)
+            self._scheduler = Scheduler(version, self.txraft_additions, self._sums, self._record_bug)
         self.txraft_additions.follow([*version.additions()], running.versions[""])
         self._run = self.txraft_additions.around(self._carry_out if version.transactions is None else self._transact)
         # These are copies and not properties, since the node and the ports read some of them for each request.

@@ -48,7 +48,7 @@ class TimerFaults:
     The faults of one replica. A method is a bound method of the machine or of a part.
 
     :ivar faults: of the methods whose last call has failed.
-    :ivar wakes: the position of the last call of each `wake`, until `note_due` finds that its timer is no longer due.
+    :ivar wakes: the position of the last call of each `wake`, until `record_due` finds that its timer is no longer due.
     """
 
     _log = Logger()
@@ -58,9 +58,9 @@ class TimerFaults:
         self.wakes: dict[Callable[[], Any], object] = {}
         self._left_due: dict[Callable[[], Any], int] = {}
 
-    def note_error(self, method: Callable[[], Any], error: BaseException, result: object, elapsed_ms: int) -> None:
+    def record_error(self, method: Callable[[], Any], error: BaseException, result: object, elapsed_ms: int) -> None:
         """
-        Note the exception that is being handled. Log it once until the method works again, since it is called often.
+        Record the exception that is being handled. Log it once until the method works again, since it is called often.
 
         :param result: what the method has returned, if that is the mistake; else `NO_RESULT`.
         """
@@ -73,9 +73,9 @@ class TimerFaults:
             what = f"raised {type(error).__name__} at {os.path.basename(code.co_filename)}:{line}"
         self.faults[method] = _Fault(what, elapsed_ms, type(error))
 
-    def note_due(self, wake: Callable[[], Any], is_due: bool, position: object) -> None:
+    def record_due(self, wake: Callable[[], Any], is_due: bool, position: object) -> None:
         """
-        Note whether a timer is due at a position.
+        Record whether a timer is due at a position.
 
         If no command has run since `wake`, a due timer means unfinished work.
         """

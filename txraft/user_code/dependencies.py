@@ -38,7 +38,7 @@ MAX_NAMES = 100
 """Servers send each other the names. So any further ones share a single hash."""
 OTHERS = "other files"
 _TOO_MANY = (
-    f"the state machine imports or reads more than {MAX_NAMES} further files. All count as code, but messages call the "
+    f"the state machine imports or reads more than {MAX_NAMES} other files. All count as code, but messages call the "
     f'rest "{OTHERS}"; let its module and its package import less'
 )
 

@@ -123,8 +123,8 @@ def _recover(config: Config, members: list[str], plugin: IStateMachinePlugin, na
         if named is not None:
             tell, build = functools.partial(print, flush=True), functools.partial(plugin.build, config.machine_options)
             tell("Applying the log to the state machine, to find the entries at which it fails...")
-            notes = [checksums.decode(ChecksumFile(config.data_dir).read(slot)) for slot in (0, 1)]
-            failures = failing_entries(recovered, store.snapshots, build, named, tell, [*filter(None, notes)])
+            records = [checksums.decode(ChecksumFile(config.data_dir).read(slot)) for slot in (0, 1)]
+            failures = failing_entries(recovered, store.snapshots, build, named, tell, [*filter(None, records)])
             if not failures:
                 raise CannotRecover("the state machine carries out every entry on this disk; nothing was changed")
             plan = attrs.evolve(plan, failures=failures, replaced=without(recovered.runs, failures))

@@ -92,7 +92,7 @@ class Manifest(msgspec.Struct, frozen=True):
 
 
 @attrs.frozen
-class Copy:
+class Archive:
     """
     One source archive on the disk: its zip file, its serial number, and the versions of the code that it contains.
     """
@@ -145,7 +145,7 @@ def read(path: str) -> tuple[Manifest, dict[str, bytes]]:
         raise StorageError(f"{path} can't be read: {error}") from error
 
 
-def superfluous(archives: Sequence[Copy], codes: Collection[Activate]) -> list[Copy]:
+def superfluous(archives: Sequence[Archive], codes: Collection[Activate]) -> list[Archive]:
     """Return the archives that can be deleted: all but the oldest and the newest for each code version in `codes`."""
     needed = []
     for code in codes:
@@ -154,7 +154,7 @@ def superfluous(archives: Sequence[Copy], codes: Collection[Activate]) -> list[C
     return [archive for archive in archives if archive not in needed]
 
 
-class Folder:
+class ArchiveFolder:
     """
     The directory with a server's source archives.
 
@@ -165,18 +165,18 @@ class Folder:
         self.path = os.path.join(os.path.abspath(data_dir), FOLDER)
         self._syncs, self._files = syncs, syncs.files
 
-    def load(self) -> tuple[list[Copy], list[str]]:
+    def load(self) -> tuple[list[Archive], list[str]]:
         """Return the readable source archives, newest first, and an error message for each unreadable one."""
         archives, problems = [], []
         for name, number, digest in self._names():
             path = os.path.join(self.path, name)
             try:
-                archives.append(Copy(path, number, digest, read(path)[0].sources))
+                archives.append(Archive(path, number, digest, read(path)[0].sources))
             except StorageError as error:
                 problems.append(str(error))
         return archives, problems
 
-    def store(self, data: bytes, sources: Sources, archives: Sequence[Copy]) -> list[Copy]:
+    def store(self, data: bytes, sources: Sources, archives: Sequence[Archive]) -> list[Archive]:
         """
         Write and sync `data` as the newest source archive. Return all archives, with the new one first.
 
@@ -188,7 +188,7 @@ class Folder:
         same = next((archive for archive in alike if archive.digest == digest), None)
         number = max((number for _, number, _ in self._names()), default=0)
         number += same is None or same.number != number
-        made = Copy(os.path.join(self.path, f"{number:08}-{digest}.zip"), number, digest, sources)
+        made = Archive(os.path.join(self.path, f"{number:08}-{digest}.zip"), number, digest, sources)
         try:
             make_directory(self._files, self._syncs, self.path)
             self._files.rename(same.path if same else self._write(data), made.path)

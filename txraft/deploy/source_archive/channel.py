@@ -19,7 +19,7 @@ from collections.abc import Iterable, Iterator
 import msgspec
 
 from txraft.core.log import EntryKind, EntryRun
-from txraft.deploy.replay_job import Replay
+from txraft.deploy.replay_job import ReplayRequest
 from txraft.sessions.comparisons import Activate
 from txraft.user_code.references import Reference
 
@@ -63,12 +63,12 @@ class Job(msgspec.Struct):
     """
     The server's first message to a child process: which archived code to load, and what to replay with it.
 
-    :ivar order: the replay; None: only make the machine, to test the archive.
+    :ivar request: the replay; None: only make the machine, to test the archive.
     :ivar installed: one of txraft's own machines, which runs instead of a source archive.
     """
 
     code: Activate
-    order: Replay | None
+    request: ReplayRequest | None
     is_directed: bool = False
     installed: Reference | None = None
 

@@ -17,7 +17,7 @@ import msgspec
 
 from txraft.config.plugins import plugin_of
 from txraft.core.log import EntryRun
-from txraft.deploy.replay_job import Replay, first_state, replay, report_on
+from txraft.deploy.replay_job import ReplayRequest, first_state, replay, report_on
 from txraft.deploy.source_archive import archives, channel
 from txraft.deploy.source_archive.archives import Manifest
 from txraft.deploy.source_archive.channel import Job, Kind
@@ -103,9 +103,9 @@ class _Child:
         os.mkdir(self._scratch, 0o700)
         self._position = os.open(os.path.join(self._scratch, channel.POSITION), os.O_WRONLY | os.O_CREAT, 0o600)
         machine = self._import(job)
-        if job.order is not None:
+        if job.request is not None:
             self._begin("it read the snapshot")
-            (self._follow if job.is_directed else self._replay)(machine, job.order)
+            (self._follow if job.is_directed else self._replay)(machine, job.request)
         self._send(Kind.END)
 
     def _import(self, job: Job) -> IStateMachine:
@@ -115,7 +115,7 @@ class _Child:
         self._begin("it was checked")
         manifest, files, shadow = self._unpack(job.code.fingerprint)
         self._begin("it was imported")
-        shadow.has_stand_ins = job.order is not None and job.order.ignores_libraries
+        shadow.has_stand_ins = job.request is not None and job.request.ignores_libraries
         files.install()
         shadow.install()
         return self._make(manifest, job.code.fingerprint)
@@ -160,12 +160,12 @@ class _Child:
             files.keep_in(self._data_dir)
         return machine
 
-    def _replay(self, machine: Any, order: Replay) -> None:
+    def _replay(self, machine: Any, request: ReplayRequest) -> None:
         sessions, chunks, runs = self._pieces(), self._pieces(), self._runs(self._pieces())
-        self._save(replay(machine, order, sessions, chunks, runs, self._alive))
+        self._save(replay(machine, request, sessions, chunks, runs, self._alive))
 
-    def _follow(self, machine: Any, order: Replay) -> None:
-        state = first_state(machine, order, self._pieces(), self._pieces(), self._alive)
+    def _follow(self, machine: Any, request: ReplayRequest) -> None:
+        state = first_state(machine, request, self._pieces(), self._pieces(), self._alive)
         for kind, data in self._frames():
             if kind is Kind.RUNS:
                 for run in self._runs([data]):

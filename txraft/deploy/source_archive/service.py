@@ -14,9 +14,9 @@ from zope.interface import implementer
 
 from txraft.config.keys import Config
 from txraft.core.log import EntryKind, EntryRun
-from txraft.deploy.replay_job import FailedAtEntry, ISourceArchive, OtherExceptions, OtherResults, Replay
+from txraft.deploy.replay_job import FailedAtEntry, ISourceArchive, OtherExceptions, OtherResults, ReplayRequest
 from txraft.deploy.source_archive import archives, channel
-from txraft.deploy.source_archive.archives import Copy, Folder, Sources
+from txraft.deploy.source_archive.archives import Archive, ArchiveFolder, Sources
 from txraft.deploy.source_archive.channel import Job, Kind
 from txraft.deploy.source_archive.process import Child, Process
 from txraft.errors import ChildFailed, StorageError
@@ -65,13 +65,13 @@ class SourceArchive(MultiService):
         self.retire: Callable[[str], bool] = lambda path: False
         self._reactor, self._data, self._sources, self._may_write = reactor, data, sources, may_write
         self._describe_call = describe_call
-        self._folder = Folder(config.data_dir, Syncs(FileSystem(), config.fsync))
+        self._folder = ArchiveFolder(config.data_dir, Syncs(FileSystem(), config.fsync))
         self._silence_s = config.snapshot_child_timeout / 1000
         # twistd may change the directory later.
         self._search_path = search_path()
         self._disk = WriterThread(reactor, "txraft-kept-source")
-        self._archives: list[Copy] | None = None
-        self._own: Copy | None = None
+        self._archives: list[Archive] | None = None
+        self._own: Archive | None = None
         self._is_busy = False
         self._jobs: set[Deferred[Any]] = set()
         self._closing: set[Deferred[None]] = set()
@@ -103,7 +103,7 @@ class SourceArchive(MultiService):
             job.cancel()
         return DeferredList([*self._closing, self._disk.stop()])
 
-    def _known(self) -> list[Copy]:
+    def _known(self) -> list[Archive]:
         """Return the archives, newest first. The first call reads them; the node may ask during its own start."""
         if self._archives is None:
             self._archives, problems = self._folder.load()
@@ -111,7 +111,7 @@ class SourceArchive(MultiService):
                 _log.warn("a copy of earlier code is ignored: {problem}. You can delete it", problem=problem)
         return self._archives
 
-    def _stored(self, found: list[Copy]) -> None:
+    def _stored(self, found: list[Archive]) -> None:
         self._archives, self._own = found, found[0]
 
     def _check(self) -> None:
@@ -119,7 +119,7 @@ class SourceArchive(MultiService):
             self._is_busy = True
             self._disk.run(self._restore, self._known(), self._own).addCallback(self._checked)
 
-    def _restore(self, known: list[Copy], own: Copy | None) -> tuple[list[Copy], Copy | None]:
+    def _restore(self, known: list[Archive], own: Archive | None) -> tuple[list[Archive], Archive | None]:
         """
         Return the archives that still exist, and the archive of the running code. Write that one again if it is
         missing.
@@ -133,7 +133,7 @@ class SourceArchive(MultiService):
             return present, None
         return present, present[0]
 
-    def _checked(self, found: tuple[list[Copy], Copy | None]) -> None:
+    def _checked(self, found: tuple[list[Archive], Archive | None]) -> None:
         if found[1] is not None and found[1] is not self._own:
             _log.info("the copy of this code was missing, and is now in {path}", path=self._folder.path)
         self._is_busy, (self._archives, self._own) = False, found
@@ -153,10 +153,10 @@ class SourceArchive(MultiService):
             # Forget them again after the deletion, since a check that is under way may still report them.
             self._disk.run(self._remove, doomed).addCallback(lambda _: self._forget(doomed))
 
-    def _remove(self, doomed: list[Copy]) -> None:
+    def _remove(self, doomed: list[Archive]) -> None:
         self._folder.delete(archive.path for archive in doomed if not self.retire(archive.path))
 
-    def _forget(self, doomed: list[Copy]) -> None:
+    def _forget(self, doomed: list[Archive]) -> None:
         self._archives = [archive for archive in self._known() if archive not in doomed]
 
     # -- the children
@@ -171,11 +171,11 @@ class SourceArchive(MultiService):
 
         return self._begin(Job(code, None), wait)
 
-    def replay(self, order: Replay, runs: Sequence[EntryRun], store: ISnapshotStore) -> Deferred[Snapshot]:
+    def replay(self, request: ReplayRequest, runs: Sequence[EntryRun], store: ISnapshotStore) -> Deferred[Snapshot]:
         """
         Apply log entries with archived code in a child process, and save the resulting state as a snapshot in `store`.
         """
-        return self._begin(Job(order.code, order), lambda process: _replay(process, order, runs, store), runs)
+        return self._begin(Job(request.code, request), lambda process: _replay(process, request, runs, store), runs)
 
     def _begin(self, job: Job, talk: Callable[[Process], Awaitable[R]], runs: Sequence[EntryRun] = ()) -> Deferred[R]:
         def ended(result: Any) -> Any:
@@ -223,9 +223,11 @@ class SourceArchive(MultiService):
         closed.addCallback(lambda _: self._closing.discard(closed))
 
 
-async def _replay(process: Process, order: Replay, runs: Sequence[EntryRun], store: ISnapshotStore) -> Snapshot:
-    if order.snapshot is not None:
-        reader = await _opened(store, order.snapshot)
+async def _replay(
+    process: Process, request: ReplayRequest, runs: Sequence[EntryRun], store: ISnapshotStore
+) -> Snapshot:
+    if request.snapshot is not None:
+        reader = await _opened(store, request.snapshot)
         try:
             await _send_snapshot(process, reader)
         finally:
@@ -233,7 +235,7 @@ async def _replay(process: Process, order: Replay, runs: Sequence[EntryRun], sto
     pieces = channel.encode_runs(runs)
     while (frame := await process.receive())[0] is Kind.NEXT:
         await process.send_next(Kind.RUNS, pieces)
-    writer: ISnapshotWriter = store.begin(order.meta)
+    writer: ISnapshotWriter = store.begin(request.meta)
     try:
         while frame[0] is not Kind.END:
             await (writer.write_sessions if frame[0] is Kind.SESSIONS else writer.write)(frame[1])

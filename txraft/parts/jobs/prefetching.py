@@ -86,7 +86,7 @@ class Batch(Generic[T]):
             return job
 
     def finish(self, job: Job[T], may_wait: bool) -> bool:
-        """Note that a job is done. Return True if its report can wait. Otherwise the caller must send `done`."""
+        """Record that a job is done. Return True if its report can wait. Otherwise the caller must send `done`."""
         with self._lock:
             self._done.append((job.id, job.token))
             self._current = None
@@ -110,7 +110,7 @@ class Batch(Generic[T]):
         return (self._jobs.finish, *done[0]) if done else None
 
     def confirm(self, refused: Iterable[int] = ()) -> None:
-        """Note that the servers have got `done`, and have refused the jobs with these ids."""
+        """Record that the servers have got `done`, and have refused the jobs with these ids."""
         with self._lock:
             done, self._done, self._reported = self._done, [], ()
         if refused:

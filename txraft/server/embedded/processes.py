@@ -30,7 +30,7 @@ def own(server: object, config: Config, ports: Iterable[int]) -> None:
 
 
 def disown(server: object) -> None:
-    """Note that the server has closed its ports and files."""
+    """Record that the server has closed its ports and files."""
     _owned.pop(server, None)
 
 

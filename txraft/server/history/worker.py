@@ -19,9 +19,9 @@ import msgspec
 
 from txraft.core.log import EntryRun
 from txraft.core.snapshot import SnapshotMeta
-from txraft.deploy.replay_job import Replay
+from txraft.deploy.replay_job import ReplayRequest
 from txraft.deploy.source_archive import archives, channel
-from txraft.deploy.source_archive.archives import Copy, Folder
+from txraft.deploy.source_archive.archives import Archive, ArchiveFolder
 from txraft.deploy.source_archive.channel import Job, Kind
 from txraft.deploy.source_archive.child import join_parent
 from txraft.deploy.source_archive.process import Child
@@ -99,11 +99,11 @@ class _RestoreWorker:
     def _create(self, path: str, meta: SnapshotMeta) -> SnapshotFileWriter:
         return SnapshotFileWriter(self._archive.files, self._syncs, path, meta, lambda written: self._require_space())
 
-    def _source_archives(self) -> list[Copy]:
-        found = Folder(self._task.paths.data_dir, self._syncs).load()[0]
+    def _source_archives(self) -> list[Archive]:
+        found = ArchiveFolder(self._task.paths.data_dir, self._syncs).load()[0]
         for each in reversed(self._archive.look().copies):
             with contextlib.suppress(StorageError):
-                found.append(Copy(each.paths[-1], 0, "", archives.read(each.paths[-1])[0].sources))
+                found.append(Archive(each.paths[-1], 0, "", archives.read(each.paths[-1])[0].sources))
         return found
 
     def _replicas(self, code: Activate | None, following: Activate | None) -> list[_Replica]:
@@ -124,7 +124,7 @@ class _Replica:
 
     def restore(self, reader: SnapshotFileReader | None) -> None:
         # The digests show whether other libraries matter.
-        replay = Replay(
+        replay = ReplayRequest(
             self._code, reader.outline() if reader else None, self._task.request.meta, ignores_libraries=True
         )
         self._child.start(Job(self._code, replay, is_directed=True, installed=self._installed))

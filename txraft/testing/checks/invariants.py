@@ -392,7 +392,7 @@ class ClusterInvariants:
 
     def note_loss(self, server_id: str) -> None:
         """
-        Note that a server's disk has lost durable data, which a quorum of other servers still has.
+        Record that a server's disk has lost durable data, which a quorum of other servers still has.
 
         Present leaders may believe for the rest of their terms that the server has what it had acknowledged.
         """
@@ -401,7 +401,7 @@ class ClusterInvariants:
         seen.lost_in_term = max(other.term for other in self._seen.values())
 
     def record_wipe(self, server_id: str) -> None:
-        """Note that a server has lost its whole disk. It comes back as a new server that has promised nothing."""
+        """Record that a server has lost its whole disk. It comes back as a new server that has promised nothing."""
         old, new = self._seen[server_id], _Seen()
         new.wiped = [*old.wiped, (old.raft, old.votes)] if old.raft is not None else old.wiped
         self.note_loss(server_id)

@@ -198,7 +198,7 @@ class TrueSnapshots(proxyForInterface(ISnapshotStore, "_store")):  # type: ignor
         return len(self._disk.read_file(path))
 
     def removing(self, done: Deferred[Any]) -> Deferred[Any]:
-        """Note that received data may be removed until `done` fires."""
+        """Record that received data may be removed until `done` fires."""
 
         def ended(result: Any) -> Any:
             self._removals -= 1
@@ -208,7 +208,7 @@ class TrueSnapshots(proxyForInterface(ISnapshotStore, "_store")):  # type: ignor
         return done.addBoth(ended)
 
     def record_added(self, partial: TruePartial, offer: Snapshot, stop: int) -> None:
-        """Note that data up to `stop` is added to a snapshot. No other one may have replaced that."""
+        """Record that data up to `stop` is added to a snapshot. No other one may have replaced that."""
         is_newest = partial is self._receiving and partial.is_open
         self._require(is_newest, "data was added to a snapshot that another one had replaced", offer.meta)
         key = (self._server_id, offer)

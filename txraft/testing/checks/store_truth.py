@@ -167,7 +167,7 @@ class TrueSegments:
 
     def opened(self, kept: Sequence[Snapshot]) -> None:
         """
-        Note the snapshots that a start has found. After a crash, a removed snapshot may be back, without its entries.
+        Record the snapshots that a start has found. After a crash, a removed snapshot may be back, without its entries.
         """
         self._useless = {snapshot for snapshot in kept if not self._reaches_back_to(snapshot)}
 

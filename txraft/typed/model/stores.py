@@ -125,7 +125,7 @@ class Store(Nested, Protocol):
         """Free the files and the memory, for good."""
 
     def fail(self, error: DatabaseFailed) -> DatabaseFailed:
-        """Note that the store has failed on this server: see `trouble`."""
+        """Record that the store has failed on this server: see `trouble`."""
 
     def begin_query(self) -> None:
         """Limit the time of statements, until `end_query`."""
@@ -391,7 +391,7 @@ class Files:
         """See `Store`. The child of a migration may make the first store."""
         return (self.store or self._unused).forking()
 
-    def note_switch(self, before: Mapping[str, str], now: Mapping[str, str]) -> None:
+    def on_switch(self, before: Mapping[str, str], now: Mapping[str, str]) -> None:
         """Call this when an entry activates code. The arguments are `Code.modules` of the old code and the new one."""
         if (store := self.store) is not None and store.is_active:
             shared = before.keys() & now.keys()

@@ -58,7 +58,7 @@ class Scheduler:
         dues: Dues = self._attempt(timer.wake_at, dues_of, self.version.is_current) or NEVER
         if self._timers.wakes:
             _, time_ms, elapsed_ms = position = self._machine._position
-            self._timers.note_due(timer.wake, dues.have_come(elapsed_ms, time_ms), position)
+            self._timers.record_due(timer.wake, dues.have_come(elapsed_ms, time_ms), position)
         return dues
 
     def failing(self, elapsed_ms: int) -> dict[str, str]:
@@ -104,7 +104,7 @@ class Scheduler:
             raise
         except BaseException as error:
             self._on_bug(error)
-            self._timers.note_error(method, error, result, self._machine._position[2])
+            self._timers.record_error(method, error, result, self._machine._position[2])
             return None
         if self._timers.faults:
             self._timers.faults.pop(method, None)
