@@ -61,8 +61,8 @@ class Mismatch(NamedTuple):
     """
     Entries whose replay differs from the first time.
 
-    :ivar is_of_exceptions: other calls raise.
-    :ivar parts: these parts of the state have another digest. With neither, only results differ.
+    :ivar is_of_exceptions: a call raises an exception that it didn't raise the first time, or the reverse.
+    :ivar parts: the attributes of the state that have another digest; empty if only the calls' outcomes differ.
     """
 
     is_of_exceptions: bool
@@ -143,7 +143,7 @@ class ResultChecksums:
         return max(found, default=None)
 
     def export(self, cluster_id: str, term: int, index: int) -> Checkpoints:
-        """Return the checkpoints up to the entry that was just applied, to store or send. This ends `expect`."""
+        """Return the result checksums up to the entry that was just applied, to store them or to send them to peers."""
         raised, results = sums = self._read() or (0, 0)
         self._recent.append((index, sums))
         self._expected = ()

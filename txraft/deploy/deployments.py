@@ -87,7 +87,9 @@ class Deployments:
 
     @property
     def holds_state(self) -> bool:
-        """Whether to pause applying: this server is stopping, and the next entry could make its state unconfirmed."""
+        """
+        Whether to stop applying entries during a shutdown, so that inactive code doesn't spoil a state that is right.
+        """
         return self.is_leaving and self._state.has_inactive_code and not self._state.unconfirmed
 
     @property
@@ -195,11 +197,11 @@ class Deployments:
 
     @property
     def _takes_snapshot(self) -> bool:
-        """Whether this server asks for the leader's snapshot as soon as its state differs."""
+        """Whether to ask for the leader's snapshot at once if this server's state differs, instead of at the switch."""
         return self._is_new or self._is_accepted
 
     def verified_replicas(self, raft: Raft) -> list[str]:
-        """Return the other members that are up, and have a confirmed state."""
+        """Return the running peers whose state is known to be what the active code computes."""
         return [server_id for server_id, each in self.statuses.others(raft).items() if each.is_confirmed]
 
     def is_rolling(self, raft: Raft) -> bool:
@@ -248,7 +250,7 @@ class Deployments:
 
     def evaluate(self, raft: Raft) -> None:
         """
-        Apply the rules again, so that a server that may no longer serve stops before it answers a client.
+        Decide anew whether this server may answer clients and lead, so that it stops before it gives a wrong result.
 
         Call this after a change of the role, and after each run of entries while `is_busy`.
         """
@@ -257,7 +259,9 @@ class Deployments:
             self._follow(raft, self.facts(raft))
 
     def _follow(self, raft: Raft, facts: Facts) -> None:
-        """Take the leader's next step, and set the node's flags to what this server's stage allows."""
+        """
+        Act on the deployment's rules: append the leader's next entry, and tell the node whether it may serve and lead.
+        """
         server, state, leader = self._server, self._state, raft.role if isinstance(raft.role, Leader) else None
         self._table_check.require_fit(raft, facts)
         if not state.unconfirmed:
@@ -339,7 +343,9 @@ class Deployments:
         return own + rules.serving(self.statuses.others(raft).items())
 
     def confirmed(self) -> Collection[str] | None:
-        """Return the servers with a confirmed state. They should lead if no server with the active code can."""
+        """
+        Return the servers whose state is known to be right. They should lead if no server with the active code can.
+        """
         raft = self._server.raft
         if raft is None or self._table.code is None:
             return None
@@ -359,9 +365,9 @@ class Deployments:
 
     def hand_over(self) -> bool:
         """
-        Prepare a stop. Call this again and again, until it returns True.
+        Prepare a shutdown, and return whether it may go on. Call this in each tick until it returns True.
 
-        The last server with the active code stops taking commands, and lets another server confirm its state.
+        The last server with the old code stops taking commands, and stays until another server has the same state.
         """
         raft, now = self._server.live, self._clock.seconds()
         if not self.is_leaving:
@@ -426,7 +432,9 @@ class Deployments:
             self._due_at = self._clock.seconds() + IDLE_POLL_S
 
     def _settle_mismatch(self, facts: Facts) -> None:
-        """After a replay that differed, warn unless the state that has replaced it is known to be right."""
+        """
+        If this server's replay gave other results than before its restart, warn unless a peer had the right state.
+        """
         verifier = self._verifier
         if verifier.mismatch is None:
             return
@@ -440,7 +448,11 @@ class Deployments:
             self.warn(texts.OTHER_REPLAY)
 
     def _update_standby_time(self, raft: Raft, facts: Facts) -> None:
-        """Count how long this standby has differed only in files, with an equal state. See `rules.has_host_files`."""
+        """
+        Count how long this server has had other data files than the cluster, without computing another state.
+
+        After some time, `rules.has_host_files` takes these files for local configuration.
+        """
         if not rules.differs_only_in_files(facts):
             self._equal_s = 0.0
         elif self.differs:
@@ -457,7 +469,7 @@ class Deployments:
 
     def _update_was_compared(self) -> None:
         """
-        Record whether a check has compared this standby since it caught up. Checks in the replayed log don't count.
+        Record whether this server's new code has passed a comparison of digests since it caught up with the cluster.
         """
         state, last = self._state, self._replicas.confirmation
         if not state.unconfirmed and last.result is Result.DIFFERS:

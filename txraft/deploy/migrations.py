@@ -134,7 +134,9 @@ class Migrations:
             self._work = _Work(self._server, self._state, self._forker, attempt)
 
     def _compact_after_switch(self, raft: Raft, index: int) -> None:
-        """Take a snapshot after the switch, and drop the log before it. Only the old class can run that log."""
+        """
+        After a migration, take a snapshot and drop the earlier log, so that this server can do without the old class.
+        """
         if index != self._switched_index:
             self._switched_index = index
             self._snapshots.keep_nothing_before(index)
@@ -172,7 +174,7 @@ class Migrations:
             _log.info("{sentence}", sentence=_can_go(switching))
 
     def _is_done(self, raft: Raft, switching: Switching) -> bool:
-        """Return whether this server has old classes that no member needs."""
+        """Return whether all members have finished the migration, so that the user may delete the old classes."""
         return bool(switching.old_files) and not switching.is_old and not self._needing(raft, switching)
 
     def _needing(self, raft: Raft, switching: Switching) -> list[str]:
@@ -207,7 +209,9 @@ class Migrations:
         self._appended = leader, leader.raft.log.last_index
 
     def _lacking(self, raft: Raft, switching: Switching) -> list[str]:
-        """Return the members that aren't known to offer this server's migration."""
+        """
+        Return the members that haven't reported the same migration code as this server's. The migration waits for them.
+        """
         return [
             name for name, status in self._members(raft).items() if status is None or status.offer != switching.offer
         ]
@@ -264,7 +268,7 @@ class Migrations:
 
     def retry(self) -> str:
         """
-        Let an abandoned migration be tried again with the same code. Return what it is called.
+        Allow a failed migration to run again with the same code, for `raftctl migrate`. Return its name for messages.
 
         :raises Refusal: this server doesn't lead, or no migration was abandoned.
         """

@@ -61,11 +61,11 @@ class ReplayRequest:
 
 
 class OtherExceptions(WrongVersion):
-    """In a replay, other calls have raised than the first time."""
+    """In a replay, a call has raised an exception that it didn't raise the first time, or the reverse."""
 
 
 class OtherResults(WrongVersion):
-    """In a replay, the same calls have raised as the first time, but results differ."""
+    """In a replay, a call has returned another result than the first time. The exceptions were the same."""
 
 
 class FailedAtEntry(ChildFailed):

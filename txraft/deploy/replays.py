@@ -42,7 +42,11 @@ _log = Logger("txraft.node.deployments.replays")
 
 
 class Tolerance(Enum):
-    """Which difference the next replay may accept, after a stricter one has failed. The value is the warning's text."""
+    """
+    How to relax the next replay with old code, after a strict one has failed: it may have other results or libraries.
+
+    Operators get a warning if such a replay succeeds. Each member's value is the text of that warning.
+    """
 
     NONE = ""
     RESULTS = texts.OTHER_REPLAY
@@ -90,7 +94,8 @@ class Replays:
     @property
     def progress(self) -> Replay:
         """
-        Whether a replay with the archived code is possible or running. It runs until its snapshot has become the state.
+        Whether a replay with the archived old code is possible, impossible, or running. Restoring its result counts,
+        too.
         """
         state = self._state
         if self._child is not None or state.is_confirmed_by(self._snapshots.newest_index):
@@ -128,9 +133,7 @@ class Replays:
             self._prune(raft, self.archive, active)
 
     def forget(self) -> None:
-        """
-        Cancel the replay, since the state is confirmed by now. Its snapshot would keep this server from taking its own.
-        """
+        """Cancel the running replay and forget earlier failures, since this server has got the right state by now."""
         if self._child is not None:
             self._child.cancel()
         self.problem, self._tolerance, self._stop_index = "", Tolerance.NONE, 0
@@ -167,7 +170,9 @@ class Replays:
         archive.keep_only([*self._codes_from(first_index), *later])
 
     def _codes_from(self, index: int) -> list[Activate]:
-        """Return the activation that holds for the entry at `index`, and all later ones."""
+        """
+        Return the `Activate` entry of the code that must apply the entry at `index`, and those of all later codes.
+        """
         codes = self._state.activations
         return codes[max((at for at, each in enumerate(codes) if each.first_index <= index), default=0) :]
 
@@ -272,10 +277,10 @@ class Replays:
 
 def _first_source(codes: list[Activate]) -> tuple[Activate, list[int]]:
     """
-    Return the activation whose source the next replay needs, and the last entry before each later switch.
+    Choose the code for the next replay. Return its `Activate` entry, and the last index before each change of code.
 
-    Consecutive activations may name the same source, and differ only in which dependencies they list. They count as
-    one. The one that lists more is returned, since it identifies the archive more exactly.
+    Consecutive entries may activate the same source, and differ only in which dependencies they list. That is no change
+    of code. The entry that lists more is returned, since it identifies the archive more exactly.
     """
     code, *later = codes
     while later:

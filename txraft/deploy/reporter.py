@@ -44,7 +44,10 @@ class Reporter:
 
     @property
     def is_proven(self) -> bool:
-        """Whether this server is on standby, and a rollout may go on: it can take over, and another server serves."""
+        """
+        Whether the operator may deploy to the next server: this one has new code and could take over, and another
+        serves.
+        """
         raft = self._server.raft
         if raft is None or not self._state.has_inactive_code:
             return False
@@ -106,9 +109,9 @@ class Reporter:
     @property
     def _early_write(self) -> str:
         """
-        The warning that a command has written a new attribute before its version was active; empty if none has.
+        The warning that a command has written to an attribute of a new `version` that isn't active yet; else empty.
 
-        Where versions become active with their code, only a standby does so, and no client sees that.
+        Only clusters with a member of release 0.4 or earlier need it. In later ones, no client sees such a write.
         """
         additions, active = self._state.extras.txraft_additions, self._table.code
         return "" if additions is None or (active and active.versions) else str(additions.early_write)

@@ -104,7 +104,7 @@ class DeploymentStatus(Struct, frozen=True, omit_defaults=True):
 
 
 class Replay(Enum):
-    """Whether this server can repair its unconfirmed state by replaying the log with the archived old code."""
+    """Whether this server can recompute its state with the archived old code, after new code has replayed the log."""
 
     NO = auto()
     """There is no need, no copy, or the child has failed."""
@@ -118,8 +118,9 @@ class Replay(Enum):
 
 class Facts(Struct, frozen=True, kw_only=True):
     """
-    All that one server knows about a deployment. In the list below, "it" is that server. `TrackedState` explains
-    `has_inactive_code` and the four fields after it.
+    The input of all rules in this module: a view of one server's code and state, and of what its peers have reported.
+
+    In the list below, "it" is that server. `TrackedState` explains `has_inactive_code` and the four fields after it.
 
     :ivar membership_index: the entry of the last change of the members.
     :ivar is_current: it has applied an entry of its leader's term, and so all entries of earlier leaders.
@@ -168,7 +169,9 @@ class Facts(Struct, frozen=True, kw_only=True):
 
     @property
     def is_trusted(self) -> bool:
-        """Whether this server has the active code and a confirmed state, so that clients may see its results."""
+        """
+        Whether clients may see this server's results: it runs the active code, and its state is known to be right.
+        """
         return not (self.has_inactive_code or self.unconfirmed)
 
     @property
@@ -213,9 +216,9 @@ class ServerCode(Protocol):
 
 def difference_from(active: Activate | None, own: ServerCode, ignored: Collection[Unconfirmed] = ()) -> Unconfirmed:
     """
-    Return the most serious way in which a server's code differs from the active code; `NONE` if there is none.
+    Return how a server's code differs from the cluster's active code: in source, dependencies, libraries, or `NONE`.
 
-    Each entry that such code applies leaves the state unconfirmed, with this cause.
+    Of several differences, the first in that list counts. Whatever such code computes is unconfirmed, with this cause.
     """
     if active is None:
         return Unconfirmed.NONE
@@ -234,24 +237,26 @@ class UnconfirmedRange(NamedTuple):
     first_index: int = 0
 
     def including(self, index: int, cause: Unconfirmed) -> UnconfirmedRange:
-        """Return the range that also has the entry at `index`. Of the two causes, it keeps the more serious one."""
+        """
+        Return this range of possibly wrong entries, widened to include `index`, with the more serious of both causes.
+        """
         return UnconfirmedRange(max(self.cause, cause), min(self.first_index or index, index))
 
 
 def is_confirmed_by(snapshot_index: int, unconfirmed_index: int, origin: int) -> bool:
     """
-    Return whether restoring a snapshot would repair an unconfirmed state.
+    Return whether restoring a snapshot would repair a state that may be wrong from `unconfirmed_index` on.
 
-    The snapshot must include the first unconfirmed entry, and be newer than `origin`, from which the state began.
+    The snapshot must include that entry, and be newer than `origin`, the snapshot from which the state was computed.
     """
     return 0 < unconfirmed_index <= snapshot_index and snapshot_index > origin
 
 
 def covers(activation: Activate, index: int) -> bool:
     """
-    Return whether an activation makes its code active for the entry at `index`, which may precede the activation.
+    Return whether an `Activate` entry says which code must apply the entry at `index`.
 
-    If it covers all unconfirmed entries of a state, their comparison with the earlier code no longer matters.
+    An activation can be retroactive: the one at entry 60 may name the code for all entries from 50 on.
     """
     return index >= activation.first_index
 
@@ -260,7 +265,9 @@ def unconfirmed_by(
     activation: Activate, index: int, is_first: bool, difference: Unconfirmed, origin: int, changed_index: int
 ) -> UnconfirmedRange:
     """
-    Return the applied entries that become unconfirmed, since the activation at `index` names other code for them.
+    Return the entries that turn out to have been applied by the wrong code, after a retroactive `Activate` entry.
+
+    For example, entry 60 activates new code from entry 50 on, but this server has applied entry 55 with the old code.
 
     :param is_first: whether no code was active before.
     :param difference: how this server's code differs from the activated code.
@@ -277,7 +284,7 @@ def unconfirmed_by(
 
 def may_lack_writes(active: Activate | None, has_inactive_code: bool, lacked_fields: bool) -> bool:
     """
-    Return whether a restored snapshot is unconfirmed, because it may lack writes of the active code.
+    Return whether a restored snapshot can't be trusted, since an older class has written it without the newer fields.
 
     Under release 0.4, new code could fill new fields before a server with the old class wrote the snapshot.
 
@@ -287,7 +294,11 @@ def may_lack_writes(active: Activate | None, has_inactive_code: bool, lacked_fie
 
 
 def collects_writes(active: Activate | None) -> bool:
-    """Return whether a standby keeps its writes to new attributes until the switch. It does from release 0.6 on."""
+    """
+    Return whether new code that isn't active yet buffers its writes to attributes that the old class lacks.
+
+    The switch to the new code then keeps or drops them. Clusters do so from release 0.6 on.
+    """
     return active is not None and active.further is not UNSET
 
 
@@ -376,7 +387,7 @@ def wait_s(replay: Replay) -> float:
 
 class OverrideReason(Enum):
     """
-    Why the cluster may adopt an unconfirmed state instead of staying unavailable.
+    Why the cluster may go on with a state that it couldn't verify after a change of code, instead of staying down.
 
     Only `UNSERVED` is sure to keep all acknowledged results.
     """
@@ -390,7 +401,11 @@ class OverrideReason(Enum):
 
 
 def override_reason(facts: Facts) -> OverrideReason | None:
-    """Return why the cluster may adopt this server's unconfirmed state; None if it must wait for a confirmed one."""
+    """
+    Return why the cluster may go on with this server's state, although nothing proves that the old code agrees with it.
+
+    None: the cluster must wait for a server or a replay that has the right state.
+    """
     # Don't require `knows_voters` here. It is false just after an election, so a new leader would lose its override,
     # and the leadership would go back and forth.
     if any(each.is_confirmed for each in facts.staying.values()):
@@ -420,7 +435,7 @@ def keeps_writes(facts: Facts) -> bool:
 
 
 def _is_unserved(facts: Facts) -> bool:
-    """Return whether no client can have seen the effect of this server's unconfirmed entries."""
+    """Return whether the entries that changed code has applied here are all newer than any result that a client saw."""
     if facts.unconfirmed is Unconfirmed.DIGEST:
         # The difference was seen at `unconfirmed_index`, but has begun earlier.
         return False
@@ -434,7 +449,7 @@ def _is_unserved(facts: Facts) -> bool:
 
 def lacks_libraries(facts: Facts) -> bool:
     """
-    Return whether this server's state is unconfirmed because other versions of libraries are installed now.
+    Return whether this server can't repeat earlier results for sure, because libraries were updated since.
 
     The cluster then waits for a while, since a voter that is down may still have the old versions.
     """
@@ -448,7 +463,7 @@ def _awaits_no_voter(facts: Facts) -> bool:
 
 
 def may_replay(facts: Facts) -> bool:
-    """Return whether this server may still confirm its state, by a replay with the archived code in a child process."""
+    """Return whether this server may still get the right state, by replaying its log with the archived old code."""
     if facts.replay in (Replay.LACKS_LIBRARIES, Replay.OTHER_RESULTS):
         has_better = any(each.may_replay or each.is_confirmed for each in facts.voters.values())
         return _awaits_no_voter(facts) and not has_better
@@ -456,14 +471,16 @@ def may_replay(facts: Facts) -> bool:
 
 
 def is_replay_expected(facts: Facts) -> bool:
-    """Return whether any voter may still confirm its state by a replay. If so, the cluster waits for that."""
+    """
+    Return whether any voter may still recompute the right state with the archived old code. The cluster then waits.
+    """
     is_possible = may_replay(facts) or facts.replay is Replay.OTHER_RESULTS
     return is_possible or any(each.may_replay for each in facts.voters.values())
 
 
 def is_replay_due(facts: Facts) -> bool:
     """
-    Return whether to start a replay with the archived code now, because no voter can share a confirmed state.
+    Return whether to replay the log with the archived old code now, because no running voter has the right state.
 
     Each voter runs its own replay, so that none waits for the transfer of a snapshot.
     """
@@ -482,7 +499,7 @@ def _has_verified_replica(facts: Facts) -> bool:
 
 def settles_for_equal(facts: Facts) -> bool:
     """
-    Return whether to accept a state that equals a confirmed one, although its dicts may have another order.
+    Return whether to trust a state that is `==` to a verified replica's, although its dicts may have another order.
 
     This is the last resort, when no verified replica and no replay can give the exact state.
     """
@@ -502,8 +519,9 @@ def is_verified_by_peer(facts: Facts, index: int, checkpoint_index: int) -> bool
     servers crash, only the leader may have checksums of the last results. The others then count as confirmed, although
     their replay may be as wrong as the leader's.
 
-    :param checkpoint_index: that of the `Checkpoints` with which the other server must agree, or 0. If the others have
-        had another environment all along, they never had the results that this server gave its clients.
+    :param checkpoint_index: the peer must also have computed this server's stored checksums up to this entry; 0: none.
+        If the others have had another environment all along, they never had the results that this server gave its
+        clients.
     """
     verified_replicas = [each for each in facts.others.values() if each.is_confirmed]
     if facts.unconfirmed or not facts.knows_voters or not verified_replicas:
@@ -698,7 +716,9 @@ HOST_FILES_S = 600.0
 
 def differs_only_in_files(facts: Facts) -> bool:
     """
-    Return whether this standby has the active source and libraries, but other dependencies or another Python build.
+    Return whether this server's code differs from the active code only in files that may belong to its host.
+
+    These are dependencies, such as a data file, and the builds of Python and of the libraries.
     """
     active = facts.active
     if active is None or not facts.has_inactive_code:
@@ -725,7 +745,7 @@ def has_host_files(facts: Facts, is_joining: bool, equal_s: float) -> bool:
 
 class Help(NamedTuple):
     """
-    What a confirmed leader does for unconfirmed servers.
+    What the leader does for followers whose state may be wrong, since they run changed code.
 
     :ivar snapshots: it sends each of these servers a snapshot that includes the entry at that index.
     :ivar checks: it appends a check soon.
@@ -739,7 +759,7 @@ class Help(NamedTuple):
 
 def help_of(facts: Facts, changed_index: int) -> Help:
     """
-    Return the snapshots and checks with which this leader confirms the other servers' states.
+    Return which snapshots and digests this leader must provide, so that followers with changed code get a right state.
 
     `changed_index` is the last entry that has changed the leader's state.
     """
@@ -771,7 +791,7 @@ class Leaving(Enum):
 
 
 def leaving_of(facts: Facts) -> Leaving:
-    """Return when this stopping server may leave, so that the cluster keeps a voter with a confirmed state."""
+    """Return when this stopping server may leave. If only it has the old code, it must first pass its state on."""
     if all(is_alike(facts, each) for each in facts.staying.values()) or not facts.is_trusted:
         return Leaving.NOW
     if facts.leader_id == facts.server_id:
@@ -783,13 +803,13 @@ def leaving_of(facts: Facts) -> Leaving:
 
 
 def has_successor(facts: Facts, caught_up: Collection[str]) -> bool:
-    """Return whether the last server with the old code may stop: a voter in `caught_up` has a confirmed state."""
+    """Return whether the last server with the old code may stop: a voter in `caught_up` has the same state by now."""
     return any(each.is_confirmed and name in caught_up for name, each in facts.staying.items())
 
 
 def is_hand_over_impossible(facts: Facts) -> bool:
     """
-    Return whether the stopping leader can confirm no other voter's state, so that waiting is useless.
+    Return whether the stopping leader can't pass its state on to any voter, so that waiting is useless.
 
     That is so if all of them run release 0.4 and have computed another state. They then accept no snapshot.
     """
@@ -820,7 +840,9 @@ def is_served(facts: Facts) -> bool:
 
 def request_of(facts: Facts, last: Result, was_compared: bool, needs_snapshot: bool) -> str:
     """
-    Return what this server asks of the leader to get its state confirmed: `CHECK`, `SNAPSHOT`, or "" for nothing.
+    Return what a follower whose state may be wrong asks of the leader.
+
+    That is `CHECK` to compare digests, `SNAPSHOT` to replace the state, or "" for nothing.
 
     :param last: what the last check has said about its state.
     :param was_compared: whether a check has compared it since it has caught up.
@@ -844,7 +866,11 @@ def request_of(facts: Facts, last: Result, was_compared: bool, needs_snapshot: b
 
 
 def takes_snapshot(facts: Facts, request: str) -> bool:
-    """Return whether this server would take a confirmed leader's snapshot: it has asked for one, or nobody serves."""
+    """
+    Return whether to replace this server's possibly wrong state by the leader's snapshot.
+
+    The server does so if it has asked for a snapshot, or if no server can answer clients.
+    """
     is_stuck = facts.is_current and facts.replay is not Replay.RUNNING and not is_served(facts)
     return bool(facts.unconfirmed) and (request == SNAPSHOT or is_stuck)
 

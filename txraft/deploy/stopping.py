@@ -54,9 +54,9 @@ class Stopping:
 
     def record_served(self) -> Deferred[None]:
         """
-        Store the last entry whose effect clients may have seen. After a restart, new code may apply the later ones.
+        Write to disk the last entry whose effect clients may have seen. Further calls do nothing.
 
-        Only the first call does so. A failing server calls this, too.
+        After a restart, changed code can safely apply the later entries, since that changes no acknowledged result.
         """
         return Deferred.fromCoroutine(self._record_served())
 

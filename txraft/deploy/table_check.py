@@ -19,7 +19,9 @@ LEADERLESS_S = 5.0
 
 
 class TableCheck:
-    """Stops this server with `WrongVersion` once it is certain that its class doesn't fit the SQL tables."""
+    """
+    Stops this server with `WrongVersion` if its class declares another SQL schema than the replicated database has.
+    """
 
     def __init__(self, state: TrackedState) -> None:
         self._state, self._extras = state, state.extras
@@ -27,8 +29,9 @@ class TableCheck:
 
     def require_fit(self, raft: Raft, facts: Facts) -> None:
         """
-        Raise if this server has caught up, and the tables still don't fit. Call this before it serves or activates
-        code.
+        Raise `WrongVersion` if the class's SQL schema differs from the database's, although this server has caught up.
+
+        Call this before the server answers clients or activates its code.
         """
         if not (self._extras.table_refusal and facts.is_current and _has_caught_up(raft)):
             return
@@ -39,8 +42,9 @@ class TableCheck:
 
     def tick(self, raft: Raft, tick_s: float) -> None:
         """
-        Raise if the tables don't fit and no leader has come for a while, unless the log has a script that may change
-        them.
+        Raise `WrongVersion` if the class's SQL schema differs from the database's, and no leader appears for a while.
+
+        Keep waiting if this server's own log has an SQL script that may yet change the schema.
         """
         is_waiting = self._extras.table_refusal and raft.leader_id is None and raft.is_restored
         self._leaderless_s = self._leaderless_s + tick_s if is_waiting else 0.0

@@ -85,17 +85,25 @@ class TrackedState(State):
         return bool(own) and self.extras.versions() not in ({}, own)
 
     def lacks_versions_of(self, code: Activate | None) -> bool:
-        """Return whether an activation announces this class's versions, and their own entry is yet to be applied."""
+        """
+        Return whether an `Activate` entry announces this class's `version`, while the state still has the old version.
+        """
         return code is not None and code.versions == self.extras.class_versions and self.has_new_versions
 
     @property
     def awaits_versions(self) -> bool:
-        """Whether the state is between the two entries of a switch: this code is active, but its versions aren't."""
+        """
+        Whether a deployment is half done: this server's code is active, but the entry that raises `version` is to come.
+        """
         return not self.has_inactive_code and self.lacks_versions_of(self._comparisons.code)
 
     @property
     def keeps_writes(self) -> bool:
-        """Whether writes to the coming version's new attributes must be kept. No snapshot could store them yet."""
+        """
+        Whether the machine buffers writes to new attributes, which count once the new `version` is active.
+
+        A snapshot would lose these writes, so none may be taken meanwhile.
+        """
         active = self._comparisons.code
         return active is not None and active.keeps_writes is True and self.lacks_versions_of(active)
 
@@ -120,20 +128,24 @@ class TrackedState(State):
 
     @property
     def unequal_index(self) -> int:
-        """The first unconfirmed entry since the state's digest last equalled a verified replica's; 0: none."""
+        """
+        The first entry that may have made the state wrong since its digest last matched a verified replica's; 0: none.
+        """
         return self._since_equal.first_index
 
     @property
     def is_equal(self) -> bool:
-        """Whether the state is confirmed, or at least `==` to a confirmed one."""
+        """Whether the state is known to be right, apart from what `==` ignores, such as the order of a dict."""
         return not self._since_equal.cause
 
     def is_confirmed_by(self, snapshot_index: int) -> bool:
-        """Return whether restoring the snapshot that ends at this entry would replace unconfirmed effects."""
+        """Return whether restoring the snapshot that ends at this entry would undo what the wrong code has computed."""
         return rules.is_confirmed_by(snapshot_index, self.unconfirmed_index, self.origin)
 
     def mark_equal(self, index: int) -> None:
-        """Record that the state is `==` to a confirmed one at the entry that was just applied. Its order may differ."""
+        """
+        Record that the state's digest matches a verified replica's at `index`. The order of its dicts may still differ.
+        """
         self._since_equal = UnconfirmedRange()
         self.checksums.forget(index)
         if not self.keeps_writes:
@@ -144,7 +156,11 @@ class TrackedState(State):
             self.run(additions.drop_writes)
 
     def settle_for_equal(self) -> bool:
-        """Count the state as confirmed up to its last equal digest. Return whether that changes anything."""
+        """
+        Trust the state up to the last digest that matched a verified replica's, whatever the order of its dicts.
+
+        Return whether more entries are trusted than before.
+        """
         before = self.unconfirmed_index
         self.unconfirmed, self.unconfirmed_index = self._since_equal
         self._update_code()
@@ -198,7 +214,7 @@ class TrackedState(State):
             self.checksums.add_checkpoint(at.index)
 
     def _on_activation(self, index: int, code: Activate) -> None:
-        """Judge the state anew, since the entry at `index` has made `code` active, perhaps also for earlier entries."""
+        """Update which entries the wrong code has applied, now that the entry at `index` has made `code` active."""
         is_first = not self.activations
         if not is_first and self.extras.txraft_files is not None:
             self.extras.txraft_files.on_switch(self.activations[-1].modules, code.modules)

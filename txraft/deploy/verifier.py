@@ -128,8 +128,8 @@ class ReplayVerifier:
     @property
     def is_wrong_state_kept(self) -> bool:
         """
-        Whether the state of the differing replay was confirmed instead of replaced. Acknowledged results have then
-        changed.
+        Whether the cluster goes on with the state of a replay that gave other results than clients got before the
+        restart.
         """
         return self._wrong_origin == self._state.origin and self._state.is_equal
 

@@ -159,7 +159,7 @@ class LogArchive:
 
     def folders_in(self, directory: str) -> tuple[str, str]:
         """
-        Return the folder for the old files of a directory, and a second folder that may still have some.
+        Return the folder into which a directory's old files are moved, and the one that release 0.6 may have used.
 
         The first is hidden, so that `cp snapshots/* DEST` meets only files. It is visible only in a directory that has
         the snapshots' folder anyway, so that `rm -r data/*` leaves no data behind. Release 0.6 never hid it.
@@ -200,7 +200,9 @@ class LogArchive:
         return [path for at, pattern, _ in self._kinds for path in self._retired(self.folders_in(at), pattern)]
 
     def misplaced(self) -> Iterator[tuple[str, str]]:
-        """Yield the path of each file in the second folder of `folders_in`, and its path in the first one."""
+        """
+        Yield the present and the proper path of each archived file that lies in the wrong folder, as after release 0.6.
+        """
         for directory, pattern, _ in self._kinds:
             folder, other = self.folders_in(directory)
             for path in self._retired([other], pattern):

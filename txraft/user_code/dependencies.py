@@ -67,7 +67,7 @@ class Source:
     :ivar modules: by name. The first one has the machine's class.
     :ivar other_modules: the other modules of the user's packages.
     :ivar absent: names that were imported, but were no modules.
-    :ivar file_manifest: None if they are unknown.
+    :ivar file_manifest: which files the project has; None if that is unknown.
     :ivar dependencies: those of each class, by its fingerprint.
     :ivar failure: why another process can't make the machine; empty if it can.
     :ivar stale: why this process runs other code than this; empty if it doesn't.

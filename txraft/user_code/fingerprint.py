@@ -201,7 +201,9 @@ def hash_of_source(source: bytes) -> str:
 
 
 def running_imports(module: Module, in_functions: bool) -> set[str]:
-    """Return the full names that a module imports, except for migrations and for type checkers."""
+    """
+    Return the full names that a module imports, without those that only `@migration` methods or type checkers need.
+    """
     if (tree := _tree_of(module.data)) is None:
         return set()
     prune(tree)
@@ -533,7 +535,7 @@ def prune(tree: ast.Module) -> list[ast.stmt]:
 
 
 def _join_submodules(node: ast.Import) -> None:
-    """Merge the two names into which `raftctl copy-code` has split `import a.b`, so that both forms hash alike."""
+    """Undo the way in which `raftctl copy-code` rewrites `import a.b`, so that a copy hashes like its original."""
     for alias, top in itertools.pairwise([*node.names]):
         if alias.asname == SUBMODULE and alias.name.startswith(f"{top.name}."):
             vars(alias).update(asname=top.asname, prefix_steps=top.name.count("."))

@@ -41,7 +41,7 @@ _INSTALLED = ("importlib.metadata", "importlib_metadata", "pkg_resources")
 @attrs.frozen
 class File:
     """
-    A data file or a directory listing of the old code, embedded in a vendored version. One of its paths may be empty.
+    A data file or a directory listing that `raftctl copy-code` has embedded in its copy of the user's old code.
 
     :ivar beside: its path from the directory that has the top-level modules and packages.
     :ivar relative: its path from the working directory.
@@ -55,7 +55,9 @@ class File:
 @attrs.frozen
 class Original:
     """
-    The data files and hashes of old code, which `raftctl copy-code` writes into a vendored version's `__init__.py`.
+    Describes a *vendored version*: the copy of the user's old code that `raftctl copy-code` makes for a migration.
+
+    The copy's `__init__.py` creates this object, with the data files and hashes that the old code had.
 
     :ivar package: the vendored version's name.
     :ivar modules: the original names of the vendored version's modules and packages.
@@ -71,12 +73,12 @@ class Original:
 
     @property
     def directory(self) -> str:
-        """The absolute path of the vendored version's package."""
+        """The absolute path of the package into which `raftctl copy-code` has copied the old code."""
         return os.path.abspath(next(iter(sys.modules[self.package].__path__)))
 
     def dependency_hashes(self, hash_of: Callable[[str, bytes], str]) -> dict[str, str]:
         """
-        Return the hashes of the old code's dependencies, so that the vendored version counts as the same code.
+        Return the hashes that the old code's dependencies had, so that its copy counts as the same code.
 
         A module that was edited or deleted after the copying gets a different hash.
         """
@@ -90,7 +92,7 @@ class Original:
     @contextlib.contextmanager
     def reading(self) -> Iterator[None]:
         """
-        While the vendored version is imported, redirect its file reads and `import_module` calls to the old files.
+        While the copy of the old code is imported, redirect its file reads and `import_module` calls to the old files.
 
         This monkeypatches `open`, `os` and `importlib` until the `with` block ends.
         """
@@ -114,7 +116,7 @@ class Original:
             yield
 
     def _places_of(self, file: File) -> set[str]:
-        """Return each path by which the vendored version may ask for a file."""
+        """Return each absolute path at which the copy of the old code may look for one of its data files."""
         places = [file.relative] if file.relative else []
         if file.beside:
             places += [os.path.join(self.directory, file.beside), self._today(file.beside)]
@@ -122,7 +124,7 @@ class Original:
 
     def _today(self, beside: str) -> str:
         """
-        Turn a project path such as "shop/.env" into its absolute path in the current code, outside of the vendored one.
+        Turn a project path such as "shop/.env" into its absolute path in the current release, outside of the copy.
         """
         top = beside.partition("/")[0]
         for place in getattr(top in self.modules and locate(top), "submodule_search_locations", None) or ():
@@ -136,7 +138,7 @@ class Original:
 
 
 def original_of(module: str) -> Original | None:
-    """Return the metadata of the vendored version that contains this imported module, or None if none contains it."""
+    """If `raftctl copy-code` has written this imported module, return the old code's files and hashes; else None."""
     while module := module.rpartition(".")[0]:
         if isinstance(found := getattr(sys.modules.get(module), "__dict__", {}).get(ATTRIBUTE), Original):
             return found
@@ -144,7 +146,9 @@ def original_of(module: str) -> Original | None:
 
 
 def _importing_package() -> str:
-    """Return the name of the vendored version whose module this thread is importing; empty for any other module."""
+    """
+    Return the name of the package by `raftctl copy-code` that this thread is importing; empty for any other import.
+    """
     frame: FrameType | None = sys._getframe()
     while frame is not None and (name := frame.f_globals.get("__name__")) not in _INSTALLED:
         if frame.f_code.co_name == "<module>" and getattr(sys.modules.get(str(name)), "__spec__", None):
@@ -163,7 +167,7 @@ def _scratch() -> tempfile.TemporaryDirectory[str]:
 
 class _View:
     """
-    Maps the paths that a vendored version opens to its old data files, which this class unpacks into `scratch`.
+    Redirects the paths that a copy of old code opens to its old data files, which this class unpacks into `scratch`.
 
     :param today: returns the current release's path for one in the directory `copy`.
     """
@@ -193,9 +197,7 @@ class _View:
         return self._outside(path)
 
     def _outside(self, path: Any) -> Any:
-        """
-        Redirect a file that the vendored version lacks, such as `.env` or a log, to the current project's directory.
-        """
+        """Redirect a file that the copy of the old code lacks, such as `.env` or a log, to the current project."""
         whole = os.path.abspath(path)
         for copy in self._copy:
             if whole.startswith(copy) and not whole.endswith((".py", ".pyc")) and not os.path.lexists(whole):

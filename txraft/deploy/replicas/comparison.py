@@ -155,12 +155,16 @@ class Replicas:
 
     @property
     def holds_state(self) -> bool:
-        """Whether applying must pause, because the state is being confirmed, or saved before a rebuild."""
+        """
+        Whether applying must pause, because the state is being compared with a peer's, or saved before it is replaced.
+        """
         taker = self._rebuilder.taker
         return self._confirming is not None or (taker is not None and taker.holds_state)
 
     def wants(self, offer: Snapshot) -> bool:
-        """Return whether this server needs a snapshot although its log may have all entries of it."""
+        """
+        Return whether to accept the leader's snapshot in order to replace a wrong state, although the log is complete.
+        """
         index = offer.meta.last_index
         return self.rebuild_index <= index if self.rebuild_index else self._state.is_confirmed_by(index)
 
@@ -187,7 +191,9 @@ class Replicas:
 
     def applied(self, raft: Raft, run: EntryRun) -> None:
         """
-        Handle entries of the kind CHECK that were just applied. Call this before the next entry changes the state.
+        React to applied entries about the comparison of replicas: update the quarantine, and hash the state if asked.
+
+        Call this before the next entry changes the state.
         """
         self._update_quarantine(raft)
         # After a recovery, the cluster has a new id. The digests from under the old id can still confirm a replay.
@@ -353,7 +359,9 @@ class Replicas:
         return [server_id for server_id, alarm in findings.alarms_of(_members(raft)).items() if alarm.is_quarantined]
 
     def sources(self) -> Collection[str] | None:
-        """Return the servers that should lead, because a rebuild needs their state; None if any may lead."""
+        """
+        Return the servers with the right state, one of which must lead to send it to a diverged replica. None: any may.
+        """
         raft, findings = self._server.raft, self._findings
         if raft is None or findings is None or not isinstance(leader := raft.role, Leader):
             return None
@@ -424,7 +432,7 @@ class Replicas:
         return _cost_s(findings) * 100 / percent if percent else None
 
     def _awaited(self, raft: Raft, findings: Findings) -> list[str]:
-        """Return the members whose report on the last check should still come."""
+        """Return the running members that have yet to report their digest for the last comparison."""
         if self._digesting is None and self._clock.seconds() >= self._checked_at + PATIENCE_S + 2 * _cost_s(findings):
             return []
         down = getattr(raft.role, "silent_voters", ())
@@ -434,7 +442,7 @@ class Replicas:
         return [server_id for server_id in findings.current.missing if server_id in up]
 
     def _why_no_checks(self, raft: Raft, findings: Findings | None) -> str:
-        """Return why a leader appends no check; empty if it does."""
+        """Return why the replicas can't be compared, as a text for operators; empty if they can."""
         if self.digester.machine is None:
             return NO_DIGEST
         if not raft.membership.members:
@@ -481,24 +489,32 @@ class Replicas:
         self._earlier = [own] if own is not None else []
 
     def keep_state(self, raft: Raft) -> None:
-        """Count this server's unconfirmed state as confirmed, and have it compared again."""
+        """
+        Accept this server's state although nothing has verified it, and have it compared with the other replicas again.
+        """
         self._state.confirm(raft.applied_index)
         self.restored()
 
     def share(self, wanted: Mapping[str, int]) -> None:
-        """As the leader, send each of these unconfirmed servers a snapshot that includes the entry at its index."""
+        """
+        As the leader, send snapshots to followers whose state may be wrong after a change of their code.
+
+        `wanted` has, by server id, the index of an entry that the snapshot must include.
+        """
         if wanted.keys() - self._shared.keys():
             self._due_at = 0.0
         self._shared = wanted
 
     def restore_confirmed(self, raft: Raft) -> None:
-        """Replace this server's unconfirmed state by its newest snapshot, which the leader or a child has made."""
+        """
+        Replace this server's possibly wrong state by the newest snapshot, from the leader or a replay with old code.
+        """
         if not self.rebuild_index:
             self._rebuilder.advance(raft, self._state.unconfirmed_index, lambda: bool(self._state.unconfirmed))
 
     def hurry(self) -> None:
         """
-        As the leader, compare the replicas soon, whatever that costs, because an unconfirmed server waits for that.
+        As the leader, compare the replicas soon, whatever that costs. A follower waits to learn if its state is right.
         """
         self._hurried_until = self._clock.seconds() + POLL_S
 
@@ -514,7 +530,11 @@ class Replicas:
         return False
 
     def send_state(self, raft: Raft, server_ids: Collection[str]) -> None:
-        """As the leader, rebuild unconfirmed servers of release 0.4, which take a snapshot in no other way."""
+        """
+        As the leader, replace the state of followers of release 0.4 that run changed code.
+
+        This appends a `Rebuild` entry, since that release accepts such a snapshot in no other way.
+        """
         findings = self._findings
         if findings is None:
             self.hurry()

@@ -28,7 +28,7 @@ _SCANNED_ENTRIES = 4096
 
 
 class Result(Enum):
-    """The outcome of comparing an unconfirmed state's digest with those of the verified replicas."""
+    """Whether a state that changed code has computed has the same digest as a state that is known to be right."""
 
     EQUAL = "equal"
     DIFFERS = "differs"
@@ -43,7 +43,7 @@ class Result(Enum):
 @attrs.frozen
 class Confirmation:
     """
-    What the comparison of digests at the entry `index` has said about this server's unconfirmed state.
+    The result of comparing this server's digest at the entry `index` with those of replicas that are known to be right.
 
     :ivar parts: the parts of the state that differ.
     :ivar is_live: whether the server had caught up with the cluster then, and didn't replay an old check.
@@ -59,10 +59,10 @@ class Confirmation:
 
 def is_worth_a_digest(raft: Raft, findings: Findings) -> bool:
     """
-    Return whether an unconfirmed server should pause and hash its state at the check that it has just applied.
+    Return whether a server whose state may be wrong should hash it now, to compare it with a peer's digest in the log.
 
-    A server that replays needs only the last check that has a digest. It also pauses at the last such check before
-    other code became active. Later commands may call `uuid4()`, and then no later digest would be equal.
+    Hashing is costly, so a replay does it only at the last check that has a digest, and at the last such check before
+    each change of code. Later commands may call `uuid4()`, and then no later digest would be equal.
     """
     index, has_digest, is_last = findings.current.at.index, bool(findings.current.compared), True
     for _, entry in unapplied(raft):
@@ -108,7 +108,11 @@ def confirm(
 
 
 def awaits_other_code(raft: Raft, code: Code, changed_index: int) -> bool:
-    """Return whether an entry that is yet to be applied will show that other code was active at `changed_index`."""
+    """
+    Return whether this server has applied entries with the wrong code, as a later `Activate` entry in its log shows.
+
+    Such an entry can be retroactive. `changed_index` is the last entry that `code` has applied.
+    """
     activations = (entry for _, entry in unapplied(raft) if isinstance(entry, Activate))
     covering = (each for each in activations if each.first_index <= changed_index)
     return not all(each.has_source(code.fingerprint, code.further) for each in covering)

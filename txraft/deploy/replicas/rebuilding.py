@@ -48,7 +48,7 @@ _log = Logger("txraft.node.replicas.rebuilding")
 
 class Rebuilder:
     """
-    Rebuilds the state of this server.
+    Replaces this server's diverged state by a snapshot from the leader, and keeps the old state for inspection.
 
     :ivar problem: why the last step has failed; empty if it hasn't.
     :ivar taker: saves the old state before a rebuild; None if there was no rebuild yet.
@@ -71,8 +71,8 @@ class Rebuilder:
         """
         Archive the present state and its snapshots, since `offer` will replace them. Fails with `StorageError`.
 
-        :param index: that of the `Rebuild` entry; 0 if the server differs, but gets the snapshot because it lacks
-            entries.
+        :param index: the entry that has ordered the rebuild, for the folder's name. 0: there is none, and this diverged
+            server gets the snapshot only because it lags.
         """
         return self._saving.run(self._save, offer, (self._state.origin, index))
 
@@ -110,7 +110,11 @@ class Rebuilder:
         _log.error("the rebuild of this server has to wait: {why}", why=self.problem)
 
     def advance(self, raft: Raft, index: int, is_needed: Callable[[], bool]) -> None:
-        """Restore the newest snapshot if it includes the entry at `index`. `is_needed` is asked after reading it."""
+        """
+        Begin to replace this server's state by its newest snapshot, if that includes the entry at `index`.
+
+        Reading the snapshot takes time. If `is_needed` returns False afterwards, the state stays.
+        """
         newest = next(iter(self._store.kept()), None)
         if newest is None or self._is_restoring or self._clock.seconds() < self._retry_at:
             return
@@ -229,7 +233,11 @@ class RebuildSender:
 
 
 def can_take(leader: Leader, server_id: str, index: int) -> bool:
-    """Return whether the server answers, has the `Rebuild` entry, and isn't receiving a snapshot in any case."""
+    """
+    Return whether the leader can send a follower the snapshot that replaces its diverged state.
+
+    The follower must be up, have the entry at `index`, and receive no other snapshot.
+    """
     progress = leader.progress.get(server_id)
     return (
         progress is not None

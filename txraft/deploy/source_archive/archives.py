@@ -230,7 +230,7 @@ class ArchiveFolder:
             self.delete([path])
 
     def _names(self) -> list[tuple[str, int, str]]:
-        """Return name, number and digest of each file, newest first."""
+        """Return the file name, the serial number and the hash of each source archive, newest first."""
         found = [(each[0], int(each[1]), each[2]) for each in map(_NAME.fullmatch, self._listing()) if each]
         return sorted(found, key=lambda each: -each[1])
 

@@ -52,7 +52,7 @@ class OldFiles(Overlay):
 
     def find(self, path: str, given: str, is_read: bool) -> str:
         """
-        Return where to access a file as the archived code saw it. End the process if its old content is needed but
+        Return the path that has a file's content as of the archiving. Exit the process if that content is needed but
         gone.
         """
         found, mark = super().find(path, given, is_read), self._old.marks.get(path)

@@ -60,9 +60,9 @@ class Refused(Exception):
 
 def target_after(entry: ArchivedFile | Point) -> Point:
     """
-    Return the recovery target whose backup ends with this entry, to offer it to the operator.
+    Return the value for `raftctl backup --before` that gives a backup up to this entry, to offer it to the operator.
 
-    A target is the first entry to leave out. It is at least 2, since each backup needs the members in entry 1.
+    That value is the first entry to leave out. It is at least 2, since each backup needs the members in entry 1.
     """
     return Point(max(1, entry.index) + 1, entry.time_ms or 0)
 
@@ -257,9 +257,10 @@ def _start_for(found: Inventory, index: int, request: RestoreRequest) -> Archive
 
 def _chosen(checkpoints: list[Checkpoint]) -> list[Checkpoint]:
     """
-    Choose the checkpoints to verify, since digests are costly: the last two, and earlier ones at doubling distances.
+    Choose the digests that a replay verifies, since hashing is costly: the last two, and others at doubling distances.
 
-    The digest after the backup isn't enough. If the accident has deleted everything, a wrong replay matches it, too.
+    The last one isn't enough. If a mistaken command has deleted all data, a wrong replay has the same empty state
+    there.
     """
     chosen, distance, cost_ms = checkpoints[-2:], 3, 0
     while distance <= len(checkpoints):
