@@ -20,14 +20,17 @@ _HEAD = Struct(">HI")
 
 
 class ChecksumFile:
-    """Reads and writes the result checksums in one data directory. Write only while that directory is locked."""
+    """
+    Keeps checksums of the commands' results in a file, so that a replay of the log after a crash can be verified. Write
+    only while the data directory is locked.
+    """
 
     def __init__(self, data_dir: str) -> None:
         self._path = os.path.join(os.path.abspath(data_dir), NAME)
         self._descriptor: int | None = None
 
     def read(self, slot: int) -> bytes:
-        """Return the encoded checksums in one of the two slots; empty if they are missing or torn."""
+        """Return the encoded checksums of this server (slot 0) or of a peer (slot 1); empty if missing or torn."""
         with suppress(OSError), open(self._path, "rb") as file:
             data = os.pread(file.fileno(), _SLOT_BYTES, slot * _SLOT_BYTES).ljust(_HEAD.size, b"\0")
             length, checksum = _HEAD.unpack_from(data)
@@ -36,7 +39,7 @@ class ChecksumFile:
         return b""
 
     def write(self, slot: int, record: bytes) -> None:
-        """Overwrite the encoded checksums in one slot, with one system call. Errors of the disk are ignored."""
+        """Overwrite the checksums of this server (slot 0) or of a peer (1) in one system call. Ignore disk errors."""
         try:
             if self._descriptor is None:
                 self._descriptor = os.open(self._path, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o600)

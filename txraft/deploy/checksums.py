@@ -32,12 +32,12 @@ _MASK = 2**64 - 1
 
 class Checkpoints(msgspec.Struct, frozen=True, array_like=True, tag=1):
     """
-    A record of one server's result checksums up to the entry at `index`, against which a replay is verified.
+    Checksums of the results that commands had on one server, up to entry `index`. A replay must reproduce them.
 
     It is stored and sent as a msgpack array.
 
-    :ivar term: of that entry. With `cluster_id`, it says which log the record is about.
-    :ivar sums_at: the sums by index, also at `index`.
+    :ivar term: the term of entry `index`. With `cluster_id`, it identifies the log.
+    :ivar sums_at: maps some log indexes, including `index`, to two running checksums: of exceptions, and of results.
     """
 
     cluster_id: str
@@ -59,10 +59,10 @@ def decode(data: bytes) -> Checkpoints | None:
 
 class Mismatch(NamedTuple):
     """
-    Entries whose replay differs from the first time.
+    A range of log entries whose replay gave other results, or another state, than their first execution.
 
     :ivar is_of_exceptions: a call raises an exception that it didn't raise the first time, or the reverse.
-    :ivar parts: the attributes of the state that have another digest; empty if only the calls' outcomes differ.
+    :ivar parts: the attributes of the state whose hashes differ; empty if only results or exceptions differ.
     """
 
     is_of_exceptions: bool
@@ -81,9 +81,9 @@ class Mismatch(NamedTuple):
 
 class ResultChecksums:
     """
-    Records a machine's result checksums at certain entries, and compares them with stored ones during a replay.
+    Detects a wrong replay of the log, by comparing running checksums of the commands' results with stored ones.
 
-    :ivar stops: the entries after which to call `compare`, in order. A run must not go past one.
+    :ivar stops: the log indexes that have a stored checksum, in order. Stop applying at each, and call `compare`.
     """
 
     def __init__(self, read: Callable[[], Sums | None]) -> None:
@@ -102,9 +102,9 @@ class ResultChecksums:
 
     def restored(self, origin: int) -> None:
         """
-        Restart the checkpoints at `origin`, the last entry of the snapshot that was just restored.
+        Begin to record result checksums anew from `origin`, the last entry of the snapshot that was just restored.
 
-        If a stored record has a checkpoint at that entry, its earlier checkpoints are taken over, too.
+        If the checksums from before the restart have a value for that entry, keep their earlier values, too.
         """
         self.forget(origin)
         # In place, since `State.stops` is the same list.
@@ -117,7 +117,7 @@ class ResultChecksums:
                 }
 
     def forget(self, index: int) -> None:
-        """Drop all checkpoints, since other code may have computed them, and begin anew at the entry just applied."""
+        """Drop all recorded checksums, which other code may have computed. Begin anew at the just applied `index`."""
         self._sums_at = {}
         self._recent.clear()
         self.add_checkpoint(index)
@@ -132,7 +132,7 @@ class ResultChecksums:
         """
         Compare the replay's checksums with the stored ones. Return the entries that differ, or None.
 
-        Call this when the first entry of `stops` was just applied.
+        Call this right after applying entry `stops[0]`, the next entry that has a stored checksum.
         """
         index, own, found = self.stops.pop(0), self._sums_at, []
         self.add_checkpoint(index)
@@ -165,7 +165,10 @@ class ResultChecksums:
         return sums if found == index or (at > 0 and recent[at - 1][1] == sums) else None
 
     def prune(self, digest_index: int) -> None:
-        """Drop the checkpoints before `digest_index`, which a digest has verified, and those beyond the limit."""
+        """
+        Drop the result checksums before entry `digest_index`, where a hash of the whole state has made them needless.
+        Keep at most `MAX_CHECKPOINTS` of the rest.
+        """
         kept = sorted(index for index in self._sums_at if index >= digest_index)
         # The first one stays, since the other servers have it, too.
         self._sums_at = {index: self._sums_at[index] for index in kept[:1] + kept[1 - MAX_CHECKPOINTS :]}

@@ -36,16 +36,17 @@ _log = Logger("txraft.node.deployments.deployments.Deployments")
 
 class Deployments:
     """
-    Moves one server through a deployment: puts it on standby, gets its state confirmed, and activates new code.
+    Takes one server through a rolling deployment of the user's code. With new code, the server is on standby: it
+    answers no clients until its state is verified, and a log entry has made that code the cluster's active code.
 
-    It does nothing for the key-value store, whose code is txraft's.
+    This class does nothing for the built-in key-value store, which has no user code.
 
-    :ivar is_busy: whether to call `evaluate` after each run of entries.
+    :ivar is_busy: whether this server refuses or delays commands. Then call `evaluate` after each applied batch.
     :ivar is_leaving: whether this server is about to stop.
-    :ivar was_compared: whether a check has compared this standby since it caught up, and has found no difference.
+    :ivar was_compared: whether this standby's state was compared with its peers' since it caught up, and didn't differ.
     :ivar changed_past: the warning that acknowledged results may have changed; empty if there is none.
-    :ivar on_evaluated: called with the facts after a tick has followed the rules.
-    :ivar explain_outage: see `Reporter`.
+    :ivar on_evaluated: called at the end of `tick`, so that the progress can be logged.
+    :ivar explain_outage: returns the message for clients if the cluster is down until an operator acts; else "".
     """
 
     def __init__(
@@ -80,15 +81,14 @@ class Deployments:
 
     @property
     def is_enabled(self) -> bool:
-        """
-        Whether this machine is protected against changes of its code. That needs its source, and digests of its state.
-        """
+        """Whether safe deployments are on. They need the state machine's source, and a way to hash its state."""
         return self._table.code is not None or not (self._state.code is None or self._replicas.digester.machine is None)
 
     @property
     def holds_state(self) -> bool:
         """
-        Whether to stop applying entries during a shutdown, so that inactive code doesn't spoil a state that is right.
+        Whether to stop applying entries during a shutdown: the state is still right, but this server's code differs
+        from the cluster's and could spoil it.
         """
         return self.is_leaving and self._state.has_inactive_code and not self._state.unconfirmed
 
@@ -106,9 +106,9 @@ class Deployments:
 
     def start(self, raft: Raft, served_index: int | None) -> None:
         """
-        Prepare to verify the replay of the log, and decide whether this server begins on standby.
+        Prepare to verify the replay of the log, and decide whether this server may answer clients from the start.
 
-        :param served_index: see `Recovered`.
+        :param served_index: the last entry whose effect clients may have seen before the restart; None after a crash.
         """
         self._served_index = raft.log.last_index if served_index is None else served_index
         self._accepted_index = raft.log.last_index if self._server.settings.accept_changed_code else 0
@@ -128,7 +128,7 @@ class Deployments:
         return is_status
 
     def facts(self, raft: Raft) -> Facts:
-        """Collect the input of the rules: this server's code and state, and what its peers have reported."""
+        """Collect what deployment decisions depend on: this server's code and state, and its peers' reports."""
         server, state, role = self._server, self._state, raft.role
         others, members, level = self.statuses.others(raft), raft.membership.members, 0
         if isinstance(role, Leader):
@@ -180,16 +180,16 @@ class Deployments:
 
     @property
     def _has_migrated(self) -> bool:
-        """Whether a migration has just switched this server to the new class, which the log has yet to activate."""
+        """Whether a migration has just moved this server to the new class, while the log still names the old code."""
         has_inactive_code = self._state.has_inactive_code and not self._state.unconfirmed
         return has_inactive_code and self._served_under is not None and self._served_under is self._table.code
 
     @property
     def differs(self) -> bool:
         """
-        Whether this server's new code has computed another state than the active code.
+        Whether this server's new code has computed a different state from the same log than the cluster's code has.
 
-        A new member's difference doesn't count: it may come from calls before the deployment.
+        False for a new member: it also replays commands from before the deployment, so a difference proves nothing.
         """
         state = self._state
         is_differing = bool(state.unconfirmed) and self._replicas.confirmation.result is Result.DIFFERS
@@ -197,7 +197,7 @@ class Deployments:
 
     @property
     def _takes_snapshot(self) -> bool:
-        """Whether to ask for the leader's snapshot at once if this server's state differs, instead of at the switch."""
+        """Whether to replace a differing state by the leader's snapshot now, not only when the old code stops."""
         return self._is_new or self._is_accepted
 
     def verified_replicas(self, raft: Raft) -> list[str]:
@@ -208,7 +208,7 @@ class Deployments:
         """
         Return whether a rollout is under way: this server or a peer can't answer clients.
 
-        Servers then exchange exact digests and result checksums. This is False until all members have release 0.6.
+        Servers then exchange extra hashes to verify each other's states. Always False until all members run txraft 0.6.
         """
         active = self._table.code
         if active is None or active.further is UNSET:
@@ -252,16 +252,14 @@ class Deployments:
         """
         Decide anew whether this server may answer clients and lead, so that it stops before it gives a wrong result.
 
-        Call this after a change of the role, and after each run of entries while `is_busy`.
+        Call this when the Raft role changes. While `is_busy` is set, also call it after each batch of applied entries.
         """
         if self.is_enabled:
             self._due_at = 0.0
             self._follow(raft, self.facts(raft))
 
     def _follow(self, raft: Raft, facts: Facts) -> None:
-        """
-        Act on the deployment's rules: append the leader's next entry, and tell the node whether it may serve and lead.
-        """
+        """Set whether this server may answer clients and lead. As the leader, append the deployment's next entry."""
         server, state, leader = self._server, self._state, raft.role if isinstance(raft.role, Leader) else None
         self._table_check.require_fit(raft, facts)
         if not state.unconfirmed:
@@ -289,7 +287,10 @@ class Deployments:
         return raft.leader_id is None or (leader is not None and not leader.serves)
 
     def refusal(self, raft: Raft) -> Quarantined:
-        """Return what a server on standby tells its clients. It names the leader unless that one is on standby, too."""
+        """
+        Return the error for clients while a deployment keeps this server from answering. The error redirects them to
+        the leader, unless the leader can't answer either.
+        """
         leader, why = self._server.not_leader(raft), "this server is on standby during a deployment"
         status = self.statuses.others(raft).get(leader.leader_id or "")
         if leader.leader_id != raft.server_id and (status is None or status.serves):
@@ -343,9 +344,7 @@ class Deployments:
         return own + rules.serving(self.statuses.others(raft).items())
 
     def confirmed(self) -> Collection[str] | None:
-        """
-        Return the servers whose state is known to be right. They should lead if no server with the active code can.
-        """
+        """Return the servers whose state is verified, as fallback leaders during a deployment. None: no preference."""
         raft = self._server.raft
         if raft is None or self._table.code is None:
             return None
@@ -353,13 +352,14 @@ class Deployments:
 
     def with_majority(self) -> Collection[str] | None:
         """
-        Return the voters that share the majority's code. One of them should lead, since it can activate that code.
+        Return a majority of voters with identical code, as preferred leaders: only such a leader can move the cluster
+        to that code. None: no preference.
         """
         raft = self._server.raft
         return None if raft is None or not self._state.has_inactive_code else rules.majority(self.facts(raft))
 
     def require_successor(self, raft: Raft, change: Change) -> None:
-        """:raises ChangeRefused: the change would take out the last voters with the active code."""
+        """Raise `ChangeRefused` if a membership change during a rollout would leave no voter with the old code."""
         if serving := rules.last_with_active_code(self.facts(raft), {*change.removed, *change.learners}):
             raise ChangeRefused(texts.last_with_active_code(serving))
 
@@ -393,7 +393,7 @@ class Deployments:
     # -- each tick
 
     def tick(self, raft: Raft) -> None:
-        """Advance the deployment: evaluate the rules, start a replay if one is due, and send this server's status."""
+        """Take the deployment's next step, replay the log with the old code if needed, and report to the peers."""
         if not self.is_enabled or self._clock.seconds() < self._due_at:
             return
         state, active = self._state, self._table.code
@@ -449,9 +449,9 @@ class Deployments:
 
     def _update_standby_time(self, raft: Raft, facts: Facts) -> None:
         """
-        Count how long this server has had other data files than the cluster, without computing another state.
+        Count how long this server has had different data files than the cluster, yet has computed the same state.
 
-        After some time, `rules.has_host_files` takes these files for local configuration.
+        After `rules.HOST_FILES_S`, the files count as local configuration, and not as an unfinished deployment.
         """
         if not rules.differs_only_in_files(facts):
             self._equal_s = 0.0
@@ -469,7 +469,7 @@ class Deployments:
 
     def _update_was_compared(self) -> None:
         """
-        Record whether this server's new code has passed a comparison of digests since it caught up with the cluster.
+        Record whether this server, on new code, has caught up and then passed a comparison with its peers' states.
         """
         state, last = self._state, self._replicas.confirmation
         if not state.unconfirmed and last.result is Result.DIFFERS:
@@ -482,7 +482,7 @@ class Deployments:
             self.was_compared |= is_live or not state.unconfirmed
 
     def _exchange(self, raft: Raft, facts: Facts) -> None:
-        """Send this server's status to its peers. As the leader, provide the checks and snapshots that they ask for."""
+        """Send the deployment status to peers. As the leader, start the state comparisons and snapshots they need."""
         state, status = self._state, self.status(raft, facts)
         self._verifier.tell(raft, facts.others, self.is_rolling(raft), facts.is_current)
         self.statuses.tell(raft, status)
@@ -508,7 +508,7 @@ class Deployments:
 
 
 def _level_of(active: Activate) -> Level:
-    """Return the feature level that all members had when this entry was written, as its fields show."""
+    """Return the txraft release that all members supported when this entry was written, judging by its fields."""
     if active.level is not UNSET:
         return Level.V0_7
     return Level.V0_4 if active.versions is UNSET else Level.V0_5 if active.further is UNSET else Level.V0_6

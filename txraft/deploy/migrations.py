@@ -55,13 +55,14 @@ REFORK_S = 5.0
 
 class MigrationStatus(msgspec.Struct, frozen=True, omit_defaults=True):
     """
-    One member's progress with migrations.
+    What a member tells its peers about its progress in migrating the state from an old class to a new one.
 
-    :ivar asks: whether it has old classes. Then it needs the statuses of the others, also of those that have none.
-    :ivar is_ready: whether it could begin to migrate at once.
-    :ivar index: the pending entry. `digest` and `problem` are those of its attempt.
-    :ivar clean_index: the entry of the last switch, if the member's snapshot and log no longer need the old class; else
-        -1.
+    :ivar asks: whether the sender still has old classes, and therefore wants every peer to send its status.
+    :ivar is_ready: whether the sender could begin to migrate at once.
+    :ivar index: the log entry that began the running migration; 0 if none runs.
+    :ivar digest: the hash of the sender's migrated state, once that is computed.
+    :ivar problem: why the migration has failed on the sender; else empty.
+    :ivar clean_index: the entry that completed the last migration; -1 while the sender still needs the old class.
     """
 
     offer: str = ""
@@ -77,7 +78,10 @@ _KIND = NoticeKind(PREFIX, Level.V0_4, repeat_s=0.5, decode=msgspec.msgpack.Deco
 
 
 class Migrations:
-    """Runs migrations of the state on this server, and coordinates them if it leads. Only typed machines have any."""
+    """
+    Converts this server's state to a new version of the user's class. On the leader, it also coordinates the members.
+    Only state machines built with `txraft.typed` have migrations.
+    """
 
     def __init__(
         self, server: LocalServer, state: TrackedState, snapshots: SnapshotKeeper, forker: IForker | None
@@ -122,7 +126,7 @@ class Migrations:
     # -- each member
 
     def _on_pending_changed(self, switching: Switching) -> None:
-        """Start or release this server's conversion of the state, since an entry has begun or ended a migration."""
+        """Start converting the state if a log entry has begun a migration, or clean up if an entry has ended it."""
         if self._work is not None:
             self._work.release()
             self._work = None
@@ -160,7 +164,7 @@ class Migrations:
         self._statuses.tell(status, status, None if is_asked else ())
 
     def _members(self, raft: Raft) -> dict[str, MigrationStatus | None]:
-        """Return the status of each member; None for one that is silent."""
+        """Return each member's migration status by server id; None for a member that hasn't reported recently."""
         statuses = self._statuses.fresh() | {raft.server_id: self._sent}
         return {server_id: statuses.get(server_id) for server_id in raft.membership.members}
 
@@ -185,7 +189,7 @@ class Migrations:
 
     @property
     def is_running(self) -> bool:
-        """Whether commands must wait: a migration is pending, or this leader has yet to apply its entry about one."""
+        """Whether commands must wait for a migration. A leader waits as soon as it has appended a migration entry."""
         is_pending = self.switching is not None and self.switching.pending_index
         return bool(is_pending) or (self._appended[0] is not None and self._awaits_own_entry())
 
@@ -196,9 +200,7 @@ class Migrations:
         return self._appended[0] is not None
 
     def _may_migrate(self, leader: Leader) -> bool:
-        """
-        Return whether the leader may append an entry of a migration. It must have applied all earlier such entries.
-        """
+        """Return whether the leader may begin or end a migration now. All earlier migration entries must be applied."""
         raft = leader.raft
         is_current = raft.log.term(raft.applied_index) == raft.term and not self._awaits_own_entry()
         return is_current and leader.reconfiguration.transfer_to is None and not raft.holds_time
@@ -259,18 +261,18 @@ class Migrations:
     @property
     def distribution(self) -> str:
         """
-        The name and version of the installed package that has the running class, for operators.
+        The name and version of the installed package with the user's class, such as "shop 1.4.0", for operators.
 
-        It is empty for an old class, whose vendored version lies in the new class's package.
+        Empty while the old class runs before a migration: it ships inside the new package, whose version would mislead.
         """
         code, switching = self._state.code, self.switching
         return "" if code is None or (switching is not None and switching.is_old) else code.release
 
     def retry(self) -> str:
         """
-        Allow a failed migration to run again with the same code, for `raftctl migrate`. Return its name for messages.
+        Let a failed migration run again with unchanged code, for `raftctl migrate`. Return the migration's title.
 
-        :raises Refusal: this server doesn't lead, or no migration was abandoned.
+        :raises Refusal: this server doesn't lead, is busy with another change, or no migration has failed.
         """
         leader, switching = self._server.leadership(), self.switching
         if switching is None or not switching.problem:
@@ -282,7 +284,8 @@ class Migrations:
 
     def reasons(self) -> Iterator[Reason]:
         """
-        Yield a migration's progress, for `raftctl why`. Only a failure degrades the health, which a rollout waits for.
+        Yield messages about a migration's progress, for `raftctl why`. Only a failed migration counts as unhealthy,
+        since a rolling deployment waits for each server to be healthy.
         """
         raft, switching = self._server.live, self.switching
         if raft is None or switching is None or not raft.is_restored:
@@ -342,7 +345,7 @@ class _Work:
     Migrates a copy of the state in a child process, and loads the result in slices, so that the server stays
     responsive.
 
-    :ivar result: the digest and the problem. Both are empty until the attempt is over.
+    :ivar result: the hash of the migrated state, and an error message if it failed. Both are empty until the end.
     """
 
     def __init__(self, server: LocalServer, state: TrackedState, forker: IForker | None, attempt: Attempt) -> None:

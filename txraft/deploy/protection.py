@@ -35,7 +35,7 @@ from txraft.seams import ILogStore, Snapshot
 
 
 class Protection(Extension):
-    """Keeps clients from seeing a wrong state, after a change of the code or when replicas differ. See `Extension`."""
+    """The node's hooks that keep clients from seeing a wrong state, after a code change or when replicas diverge."""
 
     def __init__(
         self,
@@ -49,7 +49,12 @@ class Protection(Extension):
         propose: Callable[..., Deferred[Any]],
         end_reads: Callable[[Refusal], None],
     ) -> None:
-        """For `propose` and `end_reads`, see `Node.propose_check_entry` and `Node.end_reads`."""
+        """
+        Create and connect the components that compare replicas and run deployments.
+
+        :param propose: replicates a log entry about the comparison of replicas (`Node.propose_check_entry`).
+        :param end_reads: fails all pending reads and watches with the given error (`Node.end_reads`).
+        """
         self._server, self._state, self._proposals = server, state, proposals
         self.replicas = replicas = Replicas(
             server, state, store.snapshots, snapshots, upgrades, forker, propose, end_reads
@@ -67,7 +72,7 @@ class Protection(Extension):
         self._wire()
 
     def _wire(self) -> None:
-        """Let each component call those that were created after it. No component sets a callback of another one."""
+        """Set all callbacks between the components here, since a constructor can't be given a later component."""
         replicas, deployments = self.replicas, self.deployments
         replicas.verified_replicas = deployments.verified_replicas
         replicas.on_compared = deployments.evaluate

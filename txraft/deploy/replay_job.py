@@ -33,16 +33,16 @@ CAUSES = "A command may depend on the environment, a file, a clock, or a module 
 @attrs.frozen
 class ReplayRequest:
     """
-    Instructions for a child process: apply entries with the code that was active at them.
+    Tells a child process to recompute the state, by applying log entries with the old code that first applied them.
 
-    :ivar code: the entry that has activated that code.
+    :ivar code: the log entry that identifies the old code.
     :ivar snapshot: the state before the first entry; None: the initial state.
     :ivar meta: the metadata of the new snapshot. Its `last_index` is the last entry to apply.
-    :ivar expected: the last digest of a confirmed server among these entries; None if there is none.
+    :ivar expected: the last trusted hash of the state among these entries, which the replay must match; or None.
     :ivar ignores_libraries: whether the installed libraries may have other versions than that code had.
-    :ivar checksums: the result checksums that these entries had the first time.
-    :ivar ignores_results: whether calls may have other results, as long as the same ones raise.
-    :ivar is_substitute: `code` is the server's own, and runs instead of the code that was active.
+    :ivar checksums: checksums of the commands' original results, which the replay must match, too.
+    :ivar ignores_results: whether return values may differ, as long as the same commands raise exceptions.
+    :ivar is_substitute: whether `code` names the server's present code instead, because the old code can't run.
     """
 
     code: Activate
@@ -56,7 +56,7 @@ class ReplayRequest:
 
     @property
     def proven_index(self) -> int:
-        """The last entry up to which a digest or checksums can verify this replay; 0 if there are none."""
+        """The last entry with a known state hash or result checksum to verify this replay against; 0 if none."""
         return max([self.expected.index if self.expected else 0, *(each.index for each in self.checksums)])
 
 
@@ -80,8 +80,8 @@ class ISourceArchive(Interface):
     """
     Keeps the versions of the user's source that this server has run, and runs them in child processes.
 
-    An archive has the code of a class, and that of its old classes. If several match an activation
-    (`Activate.has_source`), the one that ran last is tried first.
+    Each archive has the source of the user's class, and of the older classes that it migrates from. If several archives
+    match the requested code (`Activate.has_source`), the most recently run is tried first.
 
     The Deferreds fail with `ChildFailed` or `StorageError`, whose message tells an operator why. Cancelling one kills
     its child, and leaves nothing behind.
@@ -91,9 +91,7 @@ class ISourceArchive(Interface):
         """Return whether an archive has this code. It is called in each tick, so it must not touch the disk."""
 
     def keep_only(codes: Collection[Activate]) -> None:
-        """
-        Delete the archives that have none of these codes, in the background. That of the running code always stays.
-        """
+        """Delete, in the background, all archived source except the versions in `codes` and the running version."""
 
     def probe(code: Activate) -> Deferred[None]:
         """Test that archived code can run. Fires when a child process has imported it, and has made a machine."""
@@ -111,12 +109,12 @@ def replay(
     alive: Callable[[], None],
 ) -> TrackedState:
     """
-    Restore a snapshot into a new machine, apply `runs`, verify the result, and return the state. It runs in a child.
+    In a child process, restore a snapshot into `machine`, apply the entries in `runs`, and return the verified state.
 
-    :param sessions: the chunks of the table of sessions in `request.snapshot`. They are read before `chunks`.
-    :param alive: called after each chunk and each run.
-    :raises WrongVersion: the result isn't known to be what the active code has made.
-    :raises FatalError: see `State.apply`.
+    :param sessions: the snapshot's client sessions, in pieces. They are read before `chunks`, the machine's data.
+    :param alive: called after each piece and each batch of entries, to show that the child doesn't hang.
+    :raises WrongVersion: the code, the libraries, the results or the state differ from the first execution.
+    :raises FatalError: the machine has failed at an entry, or an entry can't be decoded.
     """
     state = first_state(machine, request, sessions, chunks, alive)
     for run in _cut(runs, state.checksums):
@@ -158,7 +156,7 @@ def first_state(
 
 
 def _cut(runs: Iterable[EntryRun], checksums: ResultChecksums) -> Iterator[EntryRun]:
-    """Split runs so that one ends at each checkpoint, where the checksums are compared."""
+    """Split batches of entries after each index that has a stored checksum, so that it can be compared there."""
     for run in runs:
         while checksums.stops and (index := checksums.stops[0] + 1) <= run.last_index:
             yield run.before(index)
@@ -176,7 +174,7 @@ def _require_checksums(state: TrackedState, request: ReplayRequest) -> None:
 
 
 def report_on(state: TrackedState, alive: Callable[[], None]) -> Report:
-    """Hash a state, to compare it with the digests in the log. The report is empty if the machine has no digests."""
+    """Hash a state, to compare it with the hashes in the log. The report is empty if the machine can't be hashed."""
     digester = Digester(state, None)
     if digester.machine is None:
         return Report(0, "", 0)

@@ -43,9 +43,9 @@ _log = Logger("txraft.node.deployments.replays")
 
 class Tolerance(Enum):
     """
-    How to relax the next replay with old code, after a strict one has failed: it may have other results or libraries.
+    Which differences to accept when retrying a failed replay of the log with old code: in results, or in libraries.
 
-    Operators get a warning if such a replay succeeds. Each member's value is the text of that warning.
+    Operators get a warning if such a retry succeeds. Each enum value is the text of that warning.
     """
 
     NONE = ""
@@ -59,12 +59,13 @@ class Tolerance(Enum):
 
 class Replays:
     """
-    Runs the child processes that replay this server's log with old code, and deletes source archives that none needs.
+    Repairs this server's state after a code change, by replaying the log with the archived old code in child processes.
+    Also deletes the archives that are no longer needed.
 
     :ivar archive: the source archives; None if this server has none.
     :ivar problem: why the last child has failed; empty if it hasn't.
-    :ivar fatal_index: the entry at which the last child has crashed or hung, if all earlier ones are confirmed; else 0.
-    :ivar on_tolerated: called with the cause when a child has replayed entries with a `Tolerance`.
+    :ivar fatal_index: the entry at which the last child crashed or hung, if the state before it is verified; else 0.
+    :ivar on_tolerated: called with a warning's text when a replay has succeeded only under relaxed rules (`Tolerance`).
     """
 
     def __init__(
@@ -94,8 +95,8 @@ class Replays:
     @property
     def progress(self) -> Replay:
         """
-        Whether a replay with the archived old code is possible, impossible, or running. Restoring its result counts,
-        too.
+        Whether a replay of the log with the archived old code is possible, impossible, or running. It counts as running
+        until the server has restored the resulting snapshot.
         """
         state = self._state
         if self._child is not None or state.is_confirmed_by(self._snapshots.newest_index):
@@ -108,21 +109,21 @@ class Replays:
 
     @property
     def why_no_copy(self) -> str | None:
-        """Why the active code can't be imported from its archive. Empty if it can, and None until that was tried."""
+        """The error from test-importing the archived copy of the cluster's code; "" if it works, None if untested."""
         active = self._state.sessions.comparisons.code
         return self._probed[1] if active is not None and active == self._probed[0] else None
 
     def lacks_libraries_of(self, code: Activate) -> bool:
-        """Return whether this host is known to have another version of a library than that code had."""
+        """Return whether a library on this host is known to have another version than the entry `code` records."""
         state = self._state
         pairs = (code.libraries or {}, state.libraries), (code.builds or {}, state.builds)
         return any(name in old and name in own for old, own in pairs for name in differing_names(old, own))
 
     def tick(self, raft: Raft, is_current: bool) -> None:
         """
-        Test that the active code's archive can be imported, and delete unneeded archives. Call this after each tick.
+        Test that the archived copy of the cluster's code can be imported, and delete unneeded archives, on each tick.
 
-        :param is_current: whether this server has caught up. During a replay, the state names an earlier active code.
+        :param is_current: whether this server has caught up. If not, do nothing: the cluster may have newer code.
         """
         state, active = self._state, self._state.sessions.comparisons.code
         if active is None or not is_current:
@@ -159,8 +160,8 @@ class Replays:
 
     def _prune(self, raft: Raft, archive: ISourceArchive, active: Activate) -> None:
         """
-        Delete the archives that no replay from the two newest snapshots needs. The older one is the fallback for
-        damage.
+        Delete archived source that isn't needed to replay the log from either of the two newest snapshots. The older
+        snapshot counts because the newest may turn out to be damaged.
         """
         first_index = min((each.meta.last_index for each in self._store.kept()[:2]), default=0) + 1
         if first_index <= self._state.origin or self._pruned == (first_index, active):
@@ -170,15 +171,14 @@ class Replays:
         archive.keep_only([*self._codes_from(first_index), *later])
 
     def _codes_from(self, index: int) -> list[Activate]:
-        """
-        Return the `Activate` entry of the code that must apply the entry at `index`, and those of all later codes.
-        """
+        """Return the versions of the code that are needed to replay the log from `index` on, oldest first."""
         codes = self._state.activations
         return codes[max((at for at, each in enumerate(codes) if each.first_index <= index), default=0) :]
 
     def begin(self, raft: Raft) -> None:
         """
-        Start a child process that replays the entries after the newest snapshot. Do nothing while one is being taken.
+        Start a child process that replays the log from the newest snapshot with the archived old code. Do nothing while
+        a snapshot is being taken.
         """
         if self._snapshots.taker.status().way:
             return
@@ -224,7 +224,7 @@ class Replays:
         """
         Return the first entry from `first_index` on that may have changed the state.
 
-        The replay uses the code that was active there, so it needs no archive of earlier code.
+        A replay begins with the code that the cluster ran at that entry, so older code needn't be in the archive.
         """
         state = self._state
         if self._codes_from(first_index)[0].has_source(state.fingerprint, state.further):
@@ -277,10 +277,10 @@ class Replays:
 
 def _first_source(codes: list[Activate]) -> tuple[Activate, list[int]]:
     """
-    Choose the code for the next replay. Return its `Activate` entry, and the last index before each change of code.
+    Return the first code version in `codes`, for the next replay, and the last log index before each later version.
 
-    Consecutive entries may activate the same source, and differ only in which dependencies they list. That is no change
-    of code. The entry that lists more is returned, since it identifies the archive more exactly.
+    Consecutive entries count as one version if they name the same source, and one merely lists more dependencies. The
+    entry with the longer list is returned, since it identifies the archived source more exactly.
     """
     code, *later = codes
     while later:

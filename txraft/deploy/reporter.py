@@ -26,7 +26,7 @@ _log = Logger("txraft.node.deployments.reporter.Reporter")
 
 
 class Reporter:
-    """Reports on the `Deployments` of one server, and remembers what it has logged."""
+    """Tells operators how a code deployment goes on this server, in its status, health and log, without repeats."""
 
     def __init__(
         self, server: LocalServer, state: TrackedState, deployments: Deployments, replicas: Replicas, replays: Replays
@@ -39,14 +39,14 @@ class Reporter:
         """The code of the last reason for not serving, the time when it began, and whether it was logged."""
 
     def explain_outage(self) -> str:
-        """Return what clients are told if no server will serve without an operator; else empty."""
+        """Return the message for clients if a deployment keeps the cluster down until an operator acts; else ""."""
         return texts.FOR_CLIENTS.get(self._told[0], "")
 
     @property
     def is_proven(self) -> bool:
         """
-        Whether the operator may deploy to the next server: this one has new code and could take over, and another
-        serves.
+        Whether the operator may deploy to the next server. That is safe once this server runs the new code and could
+        take over, while a peer still answers clients.
         """
         raft = self._server.raft
         if raft is None or not self._state.has_inactive_code:
@@ -58,7 +58,7 @@ class Reporter:
         return can_take_over and any(each.serves for each in self._deployments.statuses.others(raft).values())
 
     def codes(self, raft: Raft) -> dict[str, MemberCode]:
-        """Return the code of this server, and of each other member that is up."""
+        """Return which version of the user's code each running member has, including this one, by server id."""
         if not self._deployments.is_enabled:
             return {}
         active, statuses = self._table.code, self._deployments.statuses.others(raft)
@@ -87,7 +87,7 @@ class Reporter:
         return rules.failures_survived(raft.membership, self._table.code, up, spare), serving
 
     def reasons(self) -> Iterator[Reason]:
-        """Yield the problems of this server's code and deployment, for `raftctl why` and the health."""
+        """Yield messages about problems with this server's code or deployment, for `raftctl why` and health checks."""
         raft, state, active = self._server.live, self._state, self._table.code
         if self._deployments.changed_past:
             yield Reason(reason_codes.PAST_CHANGED, self._deployments.changed_past)
@@ -109,9 +109,10 @@ class Reporter:
     @property
     def _early_write(self) -> str:
         """
-        The warning that a command has written to an attribute of a new `version` that isn't active yet; else empty.
+        The warning that a command has set a newly added attribute before the cluster moved to the class's new
+        `version`; empty if none has.
 
-        Only clusters with a member of release 0.4 or earlier need it. In later ones, no client sees such a write.
+        This matters only while a member runs txraft 0.4 or earlier. Later releases hide such writes from clients.
         """
         additions, active = self._state.extras.txraft_additions, self._table.code
         return "" if additions is None or (active and active.versions) else str(additions.early_write)
@@ -135,7 +136,7 @@ class Reporter:
         """
         Log each change of the deployment's progress once.
 
-        This also stops a single server whose state can't be confirmed, since no peer can help it.
+        :raises WrongVersion: a one-server cluster can't verify its state after a code change, and so must stop.
         """
         server, active, now = self._server, self._table.code, self._clock.seconds()
         if server.is_replaying or server.phase is not Phase.RUNNING or raft.leader_id is None:

@@ -47,7 +47,7 @@ CHECK, SNAPSHOT = "check", "snapshot"
 
 
 class Unconfirmed(IntEnum):
-    """Why a server's state may differ from what the active code computes. Of several causes, the highest counts."""
+    """Why a server's state may be wrong, such as after a code change. Of several causes, the highest value is kept."""
 
     NONE = 0
     DIGEST = 1
@@ -62,26 +62,26 @@ class Unconfirmed(IntEnum):
 
 class DeploymentStatus(Struct, frozen=True, omit_defaults=True):
     """
-    What a server tells the others about its code and its state, so that the leader can decide on a switch.
+    What a server tells its peers about its code and state, so that the leader can decide when new code takes over.
 
-    Release 0.4 sends only the fields without a default. In the list below, "it" is the sender.
+    The active code is the version that the log says must apply entries. txraft 0.4 sends only the required fields.
 
-    :ivar serves: it has the active code and a confirmed state.
-    :ivar is_confirmed: its state is confirmed, and it isn't quarantined.
-    :ivar served_index: the last entry whose effect a client of this server may have seen, or that is in one of its
-        snapshots. 0 while it serves.
-    :ivar wants: what it needs from the leader to be confirmed: `CHECK`, `SNAPSHOT`, or nothing.
-    :ivar differs: its changed code has given another state than the active code.
-    :ivar libraries: see `Code`. None: it runs release 0.4.
-    :ivar wanted_index: a snapshot that includes this entry would confirm it. 0: it needs none now.
-    :ivar has_copy: a child could replay its log with the active code, and with the active libraries.
-    :ivar may_replay: it has a child that may yet confirm its state, or is about to start one.
-    :ivar lacks_room: its log has no space for commands. So no leader chooses it as a successor, and none waits for it.
-    :ivar further: the hashes of its code's dependencies. See `Code`, also for `builds`.
-    :ivar unproven: it has caught up with the entries above the first index and up to the second one, but had no
-        checksums to verify their results.
-    :ivar agrees: by server id, the index of that server's `Checkpoints`, if it has computed the same results.
-    :ivar has_host_files: the files and builds in which it differs seem to belong to its host. See `has_host_files`.
+    :ivar serves: the sender answers clients, since it runs the active code and `is_confirmed` holds.
+    :ivar is_confirmed: the sender's state is known to be what the active code computes, and hasn't diverged.
+    :ivar served_index: the last entry whose effect the sender's clients may have seen, or that is in one of its
+        snapshots. 0 while `serves` holds.
+    :ivar wants: what the sender asks of the leader: `CHECK` to compare states, `SNAPSHOT` to replace its own, or "".
+    :ivar differs: the sender's new code has computed a different state than the active code.
+    :ivar libraries: the version of each library that the code imports. None from txraft 0.4.
+    :ivar wanted_index: the entry that a snapshot must include to repair the sender's state; 0 if none is needed now.
+    :ivar has_copy: the sender has a working archive of the active code, and the libraries to replay its log with it.
+    :ivar may_replay: such a replay is running or about to start, and may yet repair the sender's state.
+    :ivar lacks_room: the sender's log is full, so no leader transfers the leadership to it or waits for it.
+    :ivar further: a hash of each other module or file that importing the code loads or reads.
+    :ivar builds: Python's minor version, and a hash of each library's files.
+    :ivar unproven: the range (after, last) of entries that the sender caught up on without checksums to verify them.
+    :ivar agrees: for each peer, the index up to which the sender has reproduced that peer's checksums of results.
+    :ivar has_host_files: the sender differs from the active code only in files that seem specific to its host.
     """
 
     fingerprint: str
@@ -118,23 +118,26 @@ class Replay(Enum):
 
 class Facts(Struct, frozen=True, kw_only=True):
     """
-    The input of all rules in this module: a view of one server's code and state, and of what its peers have reported.
-
-    In the list below, "it" is that server. `TrackedState` explains `has_inactive_code` and the four fields after it.
+    The input of all deployment decisions: this server's code and state, and what its peers have reported.
 
     :ivar membership_index: the entry of the last change of the members.
-    :ivar is_current: it has applied an entry of its leader's term, and so all entries of earlier leaders.
+    :ivar is_current: this server has applied an entry of its leader's term, and so all entries of earlier leaders.
     :ivar others: the statuses of the other members that are up.
-    :ivar unheard: the members that are up, but have sent no status. A follower only knows that of its leader.
-    :ivar active: the active code; None if there is none yet.
-    :ivar level: the highest of the levels 4 to 7 that all members have; else 0. Only a leader needs it.
-    :ivar served_index: see `DeploymentStatus`.
-    :ivar has_migrated: a migration has just replaced its code. A migration does so on all servers at the same entry.
-    :ivar is_paused: it applies nothing, since its state is being compared or saved.
-    :ivar is_log_full: as a follower, it stores no entries until it has a newer snapshot.
-    :ivar is_handing_over: it is stopping, and is the last voter with the active code.
-    :ivar may_accept: `accept_changed_code` names its code, and no command has come since its start.
-    :ivar has_waited: it has had a leader for `wait_s`, and no voter has served meanwhile.
+    :ivar unheard: the members that are up, but have sent no status. On a follower, this lists at most the leader.
+    :ivar active: the entry that names the active code, which is the version that may answer clients; None if none yet.
+    :ivar has_inactive_code: this server's code differs from the active code.
+    :ivar unconfirmed: why the state may be wrong, from entry `unconfirmed_index` on.
+    :ivar has_new_versions: this server's class declares another `version` than the cluster uses.
+    :ivar awaits_versions: this server's code is active, but the entry that raises `version` has yet to come.
+    :ivar level: the txraft release that all members support, 4 to 7 for 0.4 to 0.7; else 0. Set only on a leader.
+    :ivar served_index: the last entry whose effect this server's clients may have seen, or that is in its snapshots.
+    :ivar has_migrated: a migration has just replaced the class, as it does on all servers at the same entry.
+    :ivar is_paused: no entries are applied, since the state is being compared or saved.
+    :ivar is_log_full: this follower stores no entries until it has a newer snapshot.
+    :ivar is_handing_over: this server is stopping, and is the last voter with the active code.
+    :ivar may_accept: the operator has approved this code with `accept_changed_code`, and no command has come since the
+        server started.
+    :ivar has_waited: there has been a leader for `wait_s` seconds, but no voter has answered clients.
     """
 
     server_id: str
@@ -186,7 +189,7 @@ class Facts(Struct, frozen=True, kw_only=True):
 
     @property
     def knows_voters(self) -> bool:
-        """Whether this server knows enough to decide: it has caught up, and has heard from the voters that are up."""
+        """Whether this server has caught up and has each running voter's status, as deployment decisions require."""
         return self.is_current and not any(map(self.membership.is_voter, self.unheard))
 
     @property
@@ -199,7 +202,10 @@ class Facts(Struct, frozen=True, kw_only=True):
 
 
 class ServerCode(Protocol):
-    """The hashes and versions that identify the code on one server. `Code` explains them."""
+    """
+    Identifies one server's code: hashes of its source (`fingerprint`) and dependencies (`further`), its libraries'
+    versions, and Python's version with hashes of the libraries' files (`builds`).
+    """
 
     @property
     def fingerprint(self) -> str: ...
@@ -218,7 +224,7 @@ def difference_from(active: Activate | None, own: ServerCode, ignored: Collectio
     """
     Return how a server's code differs from the cluster's active code: in source, dependencies, libraries, or `NONE`.
 
-    Of several differences, the first in that list counts. Whatever such code computes is unconfirmed, with this cause.
+    If several differ, the first in that list is returned. The kinds of difference in `ignored` are skipped.
     """
     if active is None:
         return Unconfirmed.NONE
@@ -254,7 +260,7 @@ def is_confirmed_by(snapshot_index: int, unconfirmed_index: int, origin: int) ->
 
 def covers(activation: Activate, index: int) -> bool:
     """
-    Return whether an `Activate` entry says which code must apply the entry at `index`.
+    Return whether the code that `activation` names is responsible for applying the log entry at `index`.
 
     An activation can be retroactive: the one at entry 60 may name the code for all entries from 50 on.
     """
@@ -271,7 +277,8 @@ def unconfirmed_by(
 
     :param is_first: whether no code was active before.
     :param difference: how this server's code differs from the activated code.
-    :param origin: see `State`, like `changed_index`.
+    :param origin: the last entry of the snapshot that this server's state was restored from; 0 if none.
+    :param changed_index: the last entry that may have changed the state since that snapshot; 0 if none.
     """
     found = UnconfirmedRange()
     if not is_first and covers(activation, origin):
@@ -284,9 +291,9 @@ def unconfirmed_by(
 
 def may_lack_writes(active: Activate | None, has_inactive_code: bool, lacked_fields: bool) -> bool:
     """
-    Return whether a restored snapshot can't be trusted, since an older class has written it without the newer fields.
+    Return whether a restored snapshot may have lost data, because an older version of the user's class wrote it.
 
-    Under release 0.4, new code could fill new fields before a server with the old class wrote the snapshot.
+    Under txraft 0.4, commands could fill new fields during a rollout, and old servers left those out of snapshots.
 
     :param lacked_fields: whether the snapshot lacks fields that this server's class has.
     """
@@ -295,15 +302,18 @@ def may_lack_writes(active: Activate | None, has_inactive_code: bool, lacked_fie
 
 def collects_writes(active: Activate | None) -> bool:
     """
-    Return whether new code that isn't active yet buffers its writes to attributes that the old class lacks.
+    Return whether, during a rollout, the new code buffers its writes to attributes that the old class lacks.
 
-    The switch to the new code then keeps or drops them. Clusters do so from release 0.6 on.
+    The writes are kept or dropped when the new code takes over. Buffering begins once all members run txraft 0.6.
     """
     return active is not None and active.further is not UNSET
 
 
 def extra_records_under(active: Activate | None) -> ExtraRecords:
-    """Return how the entries after this activation treat `log.info`: as the oldest release among the members did."""
+    """
+    Return how to treat a command's `logging` calls below the enabled level. Such a call can raise and so change the
+    command's result, so all members must behave like the oldest txraft release among them, which `active` shows.
+    """
     if active is None or active.level is not UNSET:
         return ExtraRecords.GUARDED
     return ExtraRecords.OFF if active.further is UNSET else ExtraRecords.RAISING
@@ -334,9 +344,9 @@ class May(NamedTuple):
     What a server is allowed to do in one stage of a deployment.
 
     :ivar serve: give results to its clients.
-    :ivar append: as the leader, append commands and checks.
-    :ivar count_time: as the leader, let elapsed time pass, so that timers fire.
-    :ivar lead: be a successor, and stay the leader.
+    :ivar append: as the leader, append commands, and entries that compare the replicas.
+    :ivar count_time: as the leader, advance the replicated clock, so that the state machine's timers fire.
+    :ivar lead: receive a leadership transfer, and stay the leader.
     """
 
     serve: bool
@@ -378,7 +388,7 @@ RESULTS_WAIT_S = 15.0
 
 def wait_s(replay: Replay) -> float:
     """
-    Return how many seconds to wait for a voter that is down, and may have the right state.
+    Return how many seconds to wait for a voter that is down, if no running server can verify its state after an update.
 
     After that, the cluster accepts a state that it couldn't verify, and warns.
     """
@@ -389,7 +399,7 @@ class OverrideReason(Enum):
     """
     Why the cluster may go on with a state that it couldn't verify after a change of code, instead of staying down.
 
-    Only `UNSERVED` is sure to keep all acknowledged results.
+    Acknowledged results may then change, except with `UNSERVED`, where no client has seen the unverified entries.
     """
 
     UNSERVED = auto()
@@ -425,10 +435,10 @@ def override_reason(facts: Facts) -> OverrideReason | None:
 
 def keeps_writes(facts: Facts) -> bool:
     """
-    Return whether the new code's writes to its new attributes must survive the switch that this leader makes.
+    Return whether to keep what the new code has written to newly added attributes, when this leader activates it.
 
-    A standby usually drops such writes, since the old code has answered those calls. But calls that were left
-    unanswered at a clean stop get their results from the new code, so their writes count.
+    Such writes are usually dropped, since clients got their results from the old code, which lacks these attributes.
+    But commands left unanswered at a clean stop get their results from the new code, so their writes must stay.
     """
     has_collected = facts.has_new_versions and collects_writes(facts.active)
     return has_collected and override_reason(facts) is OverrideReason.UNSERVED
@@ -449,7 +459,7 @@ def _is_unserved(facts: Facts) -> bool:
 
 def lacks_libraries(facts: Facts) -> bool:
     """
-    Return whether this server can't repeat earlier results for sure, because libraries were updated since.
+    Return whether a replay of the log might give different results here, because libraries have been updated.
 
     The cluster then waits for a while, since a voter that is down may still have the old versions.
     """
@@ -513,15 +523,14 @@ def settles_for_equal(facts: Facts) -> bool:
 
 def is_verified_by_peer(facts: Facts, index: int, checkpoint_index: int) -> bool | None:
     """
-    Return whether another server has verified the cluster's state at this entry. None: it is too early to tell.
+    Return whether a peer has verified its state at entry `index` against the original results. None: not yet known.
 
-    A server whose replay has differed takes another server's state, and asks this to decide whether to warn. When all
-    servers crash, only the leader may have checksums of the last results. The others then count as confirmed, although
-    their replay may be as wrong as the leader's.
+    A server whose replay went wrong takes a peer's state, and warns the operator if this returns False. The peer may
+    have made the same mistake unnoticed: after all servers crash, only the leader may have checksums of the last
+    results.
 
-    :param checkpoint_index: the peer must also have computed this server's stored checksums up to this entry; 0: none.
-        If the others have had another environment all along, they never had the results that this server gave its
-        clients.
+    :param checkpoint_index: unless 0, the peer must also have reproduced this server's stored result checksums up to
+        this entry. A peer with a different environment may never have had the results that this server's clients got.
     """
     verified_replicas = [each for each in facts.others.values() if each.is_confirmed]
     if facts.unconfirmed or not facts.knows_voters or not verified_replicas:
@@ -534,7 +543,7 @@ def is_verified_by_peer(facts: Facts, index: int, checkpoint_index: int) -> bool
 
 
 def is_active(active: Activate | None, status: DeploymentStatus) -> bool:
-    """Return whether a server has the active code."""
+    """Return whether the sender of `status` runs the source and libraries that the log prescribes in `active`."""
     return (
         active is not None
         and active.has_source(status.fingerprint, status.further)
@@ -552,9 +561,7 @@ def _counts_libraries(facts: Facts) -> bool:
 
 
 def _code_of(active: Activate | None, server: ServerCode) -> tuple[object, ...]:
-    """
-    Return a key that is equal for servers with the same code. It has only what the log records as part of the code.
-    """
+    """Return a key for grouping servers by their code. Libraries and files count only if `active` tracks them."""
     if active is None:
         return (server.fingerprint,)
     libraries = None if active.libraries is UNSET else server.libraries
@@ -571,7 +578,7 @@ def _changes(recorded: Hashes, found: dict[str, str]) -> dict[str, str | None]:
 
 
 def majority(facts: Facts) -> list[str]:
-    """Return a quorum of voters that have the same code, which may therefore become active. Empty if there is none."""
+    """Return a quorum of voters with identical code, which the cluster needs to adopt that code; else empty."""
     codes = {name: _code_of(facts.active, each) for name, each in facts.staying.items()}
     if not facts.is_leaving:
         codes[facts.server_id] = _code_of(facts.active, facts)
@@ -588,7 +595,7 @@ def majority(facts: Facts) -> list[str]:
 
 
 def has_majority(facts: Facts) -> bool:
-    """Return whether a quorum of the voters has this server's code, so that it may become active."""
+    """Return whether a quorum of the voters has this server's code, so that the cluster may adopt that code."""
     return facts.server_id in majority(facts)
 
 
@@ -652,7 +659,10 @@ def _may_protect(facts: Facts) -> bool:
 
 
 def level_to_record(facts: Facts) -> int | UnsetType:
-    """Return the feature level for this leader's next `Activate` entry. A recorded level stays."""
+    """
+    Return the txraft release that all members support (7 for 0.7), to record in the next `Activate` entry; `UNSET`
+    before 0.7. A value that the log already has is kept.
+    """
     if facts.active is not None and facts.active.level is not UNSET:
         return facts.active.level
     return 7 if facts.level >= 7 and hashes_to_record(facts)[0] is not UNSET else UNSET
@@ -660,9 +670,9 @@ def level_to_record(facts: Facts) -> int | UnsetType:
 
 def records_libraries(facts: Facts) -> bool:
     """
-    Return whether this leader's next `Activate` entry lists the versions of the libraries.
+    Return whether the leader includes the libraries' versions when it next records the cluster's code in the log.
 
-    From then on, an update of a library is a deployment. That begins when all members have the same versions.
+    That begins once all members have the same versions. From then on, updating a library counts as a code change.
     """
     if _counts_libraries(facts):
         return True
@@ -676,11 +686,11 @@ Hashes = dict[str, str] | UnsetType
 
 def hashes_to_record(facts: Facts) -> tuple[Hashes, Hashes]:
     """
-    Return the hashes of dependencies, and of Python and the libraries, for this leader's next `Activate` entry.
+    Return the hashes that the leader logs as part of the cluster's code: (dependency files, Python and libraries).
 
-    A server with another hash than the recorded one goes on standby. But some files differ on each host, such as a
-    local configuration. So a file is recorded only once all members have the same hash. It is marked as ignored if a
-    server that has to serve has another one.
+    A server whose hashes differ from these stops answering clients. But some files, such as local configuration, differ
+    on each host. So a file is recorded only once all members have the same hash. A file is marked as ignored if it
+    differs between the servers that must answer clients.
     """
     further, builds = (facts.active.further, facts.active.builds) if facts.active else (UNSET, UNSET)
     # At a switch, the majority is to serve. Otherwise, a server that differs is part of a rollout.
@@ -706,7 +716,7 @@ def _common(own: dict[str, str], others: list[dict[str, str]], before: Hashes) -
 
 
 def uncounted(recorded: Hashes) -> list[str]:
-    """Return the files that the log marks as differing between hosts. A change of them isn't a deployment."""
+    """Return the files that the log marks as host-specific. Editing them doesn't count as a change of the code."""
     return [name for name, value in (recorded or {}).items() if value == UNCOUNTED]
 
 
@@ -728,13 +738,13 @@ def differs_only_in_files(facts: Facts) -> bool:
 
 def has_host_files(facts: Facts, is_joining: bool, equal_s: float) -> bool:
     """
-    Return whether the files in which this standby differs seem specific to its host, and not part of a rollout.
+    Return whether the files in which this server differs from the cluster seem host-specific, and not a rollout.
 
-    The leader then marks these files as ignored, so that this server can serve.
+    The leader then marks these files as ignored, so that this server can answer clients.
 
-    :param is_joining: it has started empty, and has never had the active code.
-    :param equal_s: for how long it has been on standby without computing another state. A file that changes the state
-        must go on counting, or this server would give its clients other results.
+    :param is_joining: this server has started with an empty log, and its files have never matched the cluster's.
+    :param equal_s: for how many seconds it has computed the same state as its peers despite these files. A file that
+        affects the state must never be ignored, or clients would get different results here.
     """
     if not (differs_only_in_files(facts) and facts.is_current and is_served(facts)):
         return False
@@ -747,9 +757,9 @@ class Help(NamedTuple):
     """
     What the leader does for followers whose state may be wrong, since they run changed code.
 
-    :ivar snapshots: it sends each of these servers a snapshot that includes the entry at that index.
-    :ivar checks: it appends a check soon.
-    :ivar rebuilds: it rebuilds these servers of release 0.4, which take a snapshot in no other way.
+    :ivar snapshots: the followers to send a snapshot to, each with the log index that the snapshot must include.
+    :ivar checks: whether to compare the replicas' states soon.
+    :ivar rebuilds: the followers on txraft 0.4, which accept such a snapshot only after a `Rebuild` entry orders it.
     """
 
     snapshots: dict[str, int]
@@ -759,7 +769,7 @@ class Help(NamedTuple):
 
 def help_of(facts: Facts, changed_index: int) -> Help:
     """
-    Return which snapshots and digests this leader must provide, so that followers with changed code get a right state.
+    Return which snapshots and comparisons this leader must provide, to repair or verify followers with changed code.
 
     `changed_index` is the last entry that has changed the leader's state.
     """
@@ -791,7 +801,7 @@ class Leaving(Enum):
 
 
 def leaving_of(facts: Facts) -> Leaving:
-    """Return when this stopping server may leave. If only it has the old code, it must first pass its state on."""
+    """Return when this stopping server may exit. The last server with the old code must first pass its state on."""
     if all(is_alike(facts, each) for each in facts.staying.values()) or not facts.is_trusted:
         return Leaving.NOW
     if facts.leader_id == facts.server_id:
@@ -811,14 +821,14 @@ def is_hand_over_impossible(facts: Facts) -> bool:
     """
     Return whether the stopping leader can't pass its state on to any voter, so that waiting is useless.
 
-    That is so if all of them run release 0.4 and have computed another state. They then accept no snapshot.
+    That happens if all remaining voters have diverged and run txraft 0.4, which accepts no snapshot in that case.
     """
     return all(each.differs and each.libraries is None for each in facts.staying.values())
 
 
 def last_with_active_code(facts: Facts, ending: Collection[str]) -> list[str]:
     """
-    Return the voters with the active code, if a change of the membership would take out all of them during a rollout.
+    Return the voters that still run the old code in a rollout, if a membership change removes them all; else empty.
 
     The leader refuses such a change. `ending` has the servers that would lose their vote.
     """
@@ -842,11 +852,11 @@ def request_of(facts: Facts, last: Result, was_compared: bool, needs_snapshot: b
     """
     Return what a follower whose state may be wrong asks of the leader.
 
-    That is `CHECK` to compare digests, `SNAPSHOT` to replace the state, or "" for nothing.
+    That is `CHECK` to compare hashes of the states, `SNAPSHOT` to replace the follower's state, or "" for nothing.
 
-    :param last: what the last check has said about its state.
-    :param was_compared: whether a check has compared it since it has caught up.
-    :param needs_snapshot: its log is due to be compacted, which only a confirmed server can do.
+    :param last: the result of the follower's last comparison.
+    :param was_compared: whether the follower has passed a comparison since it caught up.
+    :param needs_snapshot: whether the follower needs a right state soon, for example to compact its log.
     """
     if not facts.unconfirmed or facts.replay is Replay.RUNNING:
         return ""
@@ -880,9 +890,9 @@ def takes_snapshot(facts: Facts, request: str) -> bool:
 
 def failures_survived(membership: Membership, active: Activate, up: Mapping[str, DeploymentStatus], most: int) -> int:
     """
-    Return how many of these voters may fail, up to `most`, without an outage that lasts until one of them is back.
+    Return how many voters may fail during a rollout, up to `most`, so that the rest can still answer clients.
 
-    :param up: the statuses of the voters that are up. One of them serves.
+    :param up: the statuses of the running voters. At least one of them must be answering clients now.
     """
     for count in range(1, most + 1):
         for failed in combinations(sorted(up), count):

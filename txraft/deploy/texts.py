@@ -52,11 +52,13 @@ class Found(NamedTuple):
     """
     Details for the message that says why this server doesn't answer clients.
 
-    :ivar changes: see `changes`.
-    :ivar parts: the parts of its state that differed at the last check.
-    :ivar differs: see `DeploymentStatus`.
-    :ivar is_proven: see `Reporter`.
-    :ivar why_no_copy: see `Replays`, like `fatal_index`. `why_no_replay` is `Replays.problem`.
+    :ivar changes: a text that lists the modules and libraries in which this server differs from the cluster.
+    :ivar parts: the parts of the state that differed when the replicas were last compared.
+    :ivar differs: whether the new code has computed a different state than the old code.
+    :ivar is_proven: whether this server could take over, so that the operator may deploy to the next server.
+    :ivar why_no_copy: why the archived old code can't be imported; empty if it can, None if untested.
+    :ivar why_no_replay: why replaying the log with the old code has failed; else empty.
+    :ivar fatal_index: the entry at which that replay crashed or hung; else 0.
     """
 
     changes: str
@@ -69,7 +71,7 @@ class Found(NamedTuple):
 
 
 def reason_of(facts: Facts, found: Found) -> Reason:
-    """Return why a server doesn't serve, and what to do."""
+    """Return the message that tells operators why a deployment keeps this server from answering, and what to do."""
     if found.is_proven:
         code = reason_codes.STANDBY_DIFFERS if found.differs else reason_codes.CHANGED_CODE
         return Reason(code, _standby(found), grace_s=USUAL_ROLLOUT_S)
@@ -83,7 +85,7 @@ def reason_of(facts: Facts, found: Found) -> Reason:
 
 
 def _outage(facts: Facts, found: Found) -> Reason | None:
-    """Return why no server will serve without help; None if one soon will."""
+    """Return why no server can answer clients until an operator acts; None if the cluster will soon recover alone."""
     has_code = not facts.has_inactive_code or any(rules.is_active(facts.active, each) for each in facts.voters.values())
     if not has_code and not rules.majority(facts):
         return Reason(reason_codes.NO_COMMON_CODE, _no_majority(facts), is_out=True)
@@ -255,7 +257,7 @@ def uncounted(active: Activate | None) -> str:
 
 
 def libraries_never_alike(facts: Facts) -> str:
-    """Return the warning that a member has other libraries, so that their updates aren't protected yet; else empty."""
+    """Return a warning if library updates can't be tracked yet, as the members' versions never matched; else ""."""
     if facts.active is None or facts.active.libraries is not UNSET:
         return ""
     for name, each in facts.others.items():
@@ -269,7 +271,7 @@ def libraries_never_alike(facts: Facts) -> str:
 
 
 def tables_differ(differences: str) -> str:
-    """Return the sentence for a class that doesn't declare the SQL tables as they are."""
+    """Return the message for operators that the user's class declares another SQL schema than the database has."""
     return (
         f"The tables aren't as this server's class declares them: {differences}. Deploy a class that declares them as "
         "they are, or change them with a script; see docs/database.md#change-the-schema."

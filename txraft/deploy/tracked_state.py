@@ -21,24 +21,25 @@ UNKNOWN_CODE = "0" * 12
 
 class TrackedState(State):
     """
-    A `State` that knows whether the cluster's active code has computed it, so that clients may see it.
+    A server's state, with a record of which code has computed it. Clients may see only what the active code computes,
+    which is the version of the user's code that the log prescribes.
 
     :ivar code: the user's code that applies the next entry; None if the machine is txraft's, or has no source.
     :ivar has_inactive_code: whether `code` differs from the active code.
     :ivar unconfirmed: why the state may differ from what the active code computes, if it may.
-    :ivar unconfirmed_index: the first entry whose effect is unconfirmed; 0: none.
-    :ivar is_trusted: whether `code` is active and the state is confirmed.
-    :ivar activations: the code that was active at `origin`, if there was any, and each later one.
-    :ivar ignored: the ways in which `code` may differ, and still count as the active code. Only a child sets this.
+    :ivar unconfirmed_index: the first entry that may have been applied wrongly; 0 if there is none.
+    :ivar is_trusted: whether `code` is the active code, and the state is known to be right.
+    :ivar activations: each version of the code that has been active since the restored snapshot, oldest first.
+    :ivar ignored: the kinds of difference from the active code to overlook. Set only for a replay in a child process.
     :ivar checksums: the checksums of the results of applied calls.
-    :ivar unchecked_index: the entry of a check. When the replay reaches it, the state must be compared with the digest
-        that this server had there before its restart. 0: no such comparison is pending.
+    :ivar unchecked_index: the entry at which this server last hashed its state before its restart. The replay must give
+        the same hash there. 0: no such comparison is pending.
     """
 
     def __init__(self, machine: IStateMachine, sessions: SessionTable | None = None, code: Code | None = None) -> None:
         """
-        :param code: the machine's code, unless the machine has an attribute `code`. A typed machine has one, since a
-            migration changes its code.
+        Wrap `machine`, whose source `code` identifies. If the machine has its own attribute `code`, that is used
+        instead: machines of `txraft.typed` have it, since a migration changes their code at run time.
         """
         super().__init__(machine, sessions)
         self.code = self._code = code
@@ -80,27 +81,29 @@ class TrackedState(State):
 
     @property
     def has_new_versions(self) -> bool:
-        """Whether this server's class, or one of its parts, declares another `version` than the cluster uses."""
+        """Whether the user's class, or a component in it, declares another `version` here than the cluster uses."""
         own = self.extras.class_versions
         return bool(own) and self.extras.versions() not in ({}, own)
 
     def lacks_versions_of(self, code: Activate | None) -> bool:
         """
-        Return whether an `Activate` entry announces this class's `version`, while the state still has the old version.
+        Return whether the state has yet to be raised to the `version` that both the log entry `code` and this server's
+        class declare.
         """
         return code is not None and code.versions == self.extras.class_versions and self.has_new_versions
 
     @property
     def awaits_versions(self) -> bool:
         """
-        Whether a deployment is half done: this server's code is active, but the entry that raises `version` is to come.
+        Whether a deployment is between its two log entries: the first has made this server's code the cluster's, and
+        the second will raise the state to the class's new `version`.
         """
         return not self.has_inactive_code and self.lacks_versions_of(self._comparisons.code)
 
     @property
     def keeps_writes(self) -> bool:
         """
-        Whether the machine buffers writes to new attributes, which count once the new `version` is active.
+        Whether writes to newly added attributes wait in a buffer, to take effect with the class's new `version`.
 
         A snapshot would lose these writes, so none may be taken meanwhile.
         """
@@ -128,9 +131,7 @@ class TrackedState(State):
 
     @property
     def unequal_index(self) -> int:
-        """
-        The first entry that may have made the state wrong since its digest last matched a verified replica's; 0: none.
-        """
+        """The first entry that may have been applied wrongly since the state last matched a trusted peer's; or 0."""
         return self._since_equal.first_index
 
     @property
@@ -143,9 +144,7 @@ class TrackedState(State):
         return rules.is_confirmed_by(snapshot_index, self.unconfirmed_index, self.origin)
 
     def mark_equal(self, index: int) -> None:
-        """
-        Record that the state's digest matches a verified replica's at `index`. The order of its dicts may still differ.
-        """
+        """Record that the state at entry `index` is `==` to a trusted peer's. The order of dicts may still differ."""
         self._since_equal = UnconfirmedRange()
         self.checksums.forget(index)
         if not self.keeps_writes:
@@ -157,7 +156,7 @@ class TrackedState(State):
 
     def settle_for_equal(self) -> bool:
         """
-        Trust the state up to the last digest that matched a verified replica's, whatever the order of its dicts.
+        Trust the state up to the last entry at which it was `==` to a trusted peer's, even if dict order differed.
 
         Return whether more entries are trusted than before.
         """
@@ -167,7 +166,7 @@ class TrackedState(State):
         return self.unconfirmed_index != before
 
     def confirm(self, index: int) -> None:
-        """Record that the state is what the active code computes, up to the entry that was just applied."""
+        """Mark the state as known to be right up to `index`, the entry that was just applied."""
         self.mark_equal(index)
         self.settle_for_equal()
 
@@ -214,7 +213,10 @@ class TrackedState(State):
             self.checksums.add_checkpoint(at.index)
 
     def _on_activation(self, index: int, code: Activate) -> None:
-        """Update which entries the wrong code has applied, now that the entry at `index` has made `code` active."""
+        """
+        Decide anew whether the state can be trusted, now that entry `index` has made `code` the cluster's code. That
+        can be retroactive, so entries that were already applied may turn out right or wrong.
+        """
         is_first = not self.activations
         if not is_first and self.extras.txraft_files is not None:
             self.extras.txraft_files.on_switch(self.activations[-1].modules, code.modules)

@@ -50,14 +50,15 @@ class ChecksumStore(Protocol):
 
 class ReplayVerifier:
     """
-    Stores one server's result checksums as it applies entries, and verifies its replay against them after a restart.
+    Stores checksums of the commands' results, and verifies after a restart that replaying the log reproduces them.
 
-    :ivar store: set it before the start. None: the checksums end with the process.
-    :ivar is_enabled: whether to call `applied`.
-    :ivar is_rolling: whether this server or another one doesn't serve, as in a rollout.
-    :ivar mismatch: how this server's last replay differed; None if it didn't, or if that is settled.
-    :ivar disputed: this server's checksums from before that replay, if they cover calls after the last common digest.
-    :ivar unproven: see `DeploymentStatus`.
+    :ivar store: keeps the checksums on disk; set it before `start`. None: they are kept only in memory.
+    :ivar is_enabled: whether the machine has result checksums and known source. Only then call `applied`.
+    :ivar is_rolling: whether a rollout is under way. New checksums are then sent to the peers, too.
+    :ivar mismatch: how the last replay differed; None if it didn't, or once that is repaired or reported.
+    :ivar disputed: the checksums from before a replay that differed, for the peers to compare with their own. None if
+        they cover no command since the replicas' states were last found equal.
+    :ivar unproven: the range (after, last) of entries that this server caught up on without checksums to verify them.
     """
 
     def __init__(self, server: LocalServer, state: TrackedState) -> None:
@@ -84,7 +85,7 @@ class ReplayVerifier:
             self.record_verified(max((each.index for each in records), default=0))
 
     def stop(self) -> None:
-        """Close the file of checksums. Later ones are kept only in memory."""
+        """Close the file of result checksums. From now on, new checksums are kept only in memory."""
         if self.store is not None:
             self.store.close()
         self.store = None
@@ -107,7 +108,7 @@ class ReplayVerifier:
         return [each for each in records if each is not None and each.cluster_id == self._server.identity.cluster_id]
 
     def record_verified(self, index: int) -> None:
-        """Record that checksums or a digest verify this server's replay up to the entry at `index`."""
+        """Record that this server's replay of the log is checked against the original run up to entry `index`."""
         self.unproven = max(self.unproven[0], index), self.unproven[1]
 
     def record_own_mismatch(self, found: Mismatch) -> None:
@@ -128,8 +129,8 @@ class ReplayVerifier:
     @property
     def is_wrong_state_kept(self) -> bool:
         """
-        Whether the cluster goes on with the state of a replay that gave other results than clients got before the
-        restart.
+        Whether this server's replay gave different results than clients got before the restart, and the cluster has
+        kept the resulting state anyway.
         """
         return self._wrong_origin == self._state.origin and self._state.is_equal
 
@@ -182,12 +183,12 @@ class ReplayVerifier:
 
     def tell(self, raft: Raft, peers: Collection[str], is_rolling: bool, is_current: bool) -> None:
         """
-        Send the newest checksums to the peers, during a rollout or after a differing replay.
+        Send the newest result checksums for peers to compare, during a rollout or after a replay that went wrong.
 
         Call this before the deployment status is sent.
 
         :param peers: the members that are up.
-        :param is_current: see `Facts`.
+        :param is_current: whether this server has applied an entry of its leader's term.
         """
         self.is_rolling = is_rolling
         if self._state.unconfirmed:
@@ -203,7 +204,8 @@ class ReplayVerifier:
         """
         Return, for each peer whose checksums match this server's, the entry up to which they match.
 
-        Only the peers in `asking` are compared anew, so that the status doesn't change with each call.
+        Only the peers in `asking` are compared anew. The others keep their old value, because each change of this
+        result causes a status message to all peers.
         """
         for sender, record in self._notices.fresh().items() if asking and not self._state.unconfirmed else ():
             if sender in asking and self._checksums.agrees_with(record):

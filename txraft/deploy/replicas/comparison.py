@@ -77,12 +77,12 @@ _log = Logger("txraft.node.replicas.comparison.Replicas")
 
 class Replicas:
     """
-    Compares this server's state with the other members'.
+    Detects and repairs diverged replicas. At a log entry called a check, all members hash their states and compare.
 
-    :ivar confirmation: what the last check has said about this server's state, if that was unconfirmed.
-    :ivar verified_replicas: returns the other members that are up, and have a confirmed state.
-    :ivar is_rolling: returns whether a server may need an exact digest to be confirmed.
-    :ivar on_other_replay: called when the replay has given another digest than before the start.
+    :ivar confirmation: the result of the last check at which this server's state was in doubt, as after a code change.
+    :ivar verified_replicas: returns the running peers whose state is known to be right.
+    :ivar is_rolling: returns whether a rollout is under way. Checks then also hash details such as the order of dicts.
+    :ivar on_other_replay: called when replaying the log has given a different state than before the restart.
     :ivar on_compared: called when a check has confirmed this server's state, or has found it different.
     """
 
@@ -97,7 +97,7 @@ class Replicas:
         propose: Callable[..., Deferred[Any]],
         end_reads: Callable[[Refusal], None],
     ) -> None:
-        """For `propose` and `end_reads` see `RaftNode.propose_check_entry` and `RaftNode.end_reads`."""
+        """`propose` replicates a log entry about a comparison. `end_reads` fails all pending reads and watches."""
         self.digester = Digester(state, forker)
         self._server, self._clock, self._state, self._store = server, server.clock, state, store
         self._upgrades, self._propose, self._end_reads = upgrades, propose, end_reads
@@ -134,7 +134,7 @@ class Replicas:
 
     @property
     def is_unconfirmed(self) -> bool:
-        """Whether this server's state may not be what the active code has made."""
+        """Whether this server's state may be wrong, because changed code or a differing replay has computed it."""
         return bool(self._state.unconfirmed)
 
     @property
@@ -149,7 +149,7 @@ class Replicas:
 
     @property
     def rebuild_index(self) -> int:
-        """The entry that a snapshot must include to rebuild this server; 0 if the server needs none."""
+        """The log index that a snapshot must reach to replace this server's diverged state; 0: no repair is due."""
         alarm = self._own_alarm if self.is_quarantined else None
         return alarm.rebuild_index if alarm is not None and alarm.rebuild_index > self._state.origin else 0
 
@@ -169,7 +169,10 @@ class Replicas:
         return self.rebuild_index <= index if self.rebuild_index else self._state.is_confirmed_by(index)
 
     def before_receiving(self, raft: Raft, offer: Snapshot) -> Deferred[None]:
-        """Before a snapshot replaces the state, save it on disk if it differs or if a rebuild was ordered."""
+        """
+        Save a diverged state to disk for later inspection, before the leader's snapshot replaces it. Do the same for
+        any state whose replacement a `Rebuild` entry has ordered.
+        """
         indexes = [
             at for at, entry in unapplied(raft) if isinstance(entry, Rebuild) and raft.server_id in entry.servers
         ]
@@ -180,7 +183,7 @@ class Replicas:
         return self._rebuilder.save(offer, max(indexes, default=self.rebuild_index))
 
     def refusal(self, raft: Raft) -> Quarantined:
-        """Return what a quarantined server tells its clients. It names the leader if that one serves."""
+        """Return the error for clients of a diverged server. It names the leader, unless that has diverged, too."""
         findings, leader = self._findings, self._server.not_leader(raft)
         alarm = findings.alarms.get(leader.leader_id or "") if findings is not None else None
         if alarm is not None and alarm.is_quarantined:
@@ -191,7 +194,8 @@ class Replicas:
 
     def applied(self, raft: Raft, run: EntryRun) -> None:
         """
-        React to applied entries about the comparison of replicas: update the quarantine, and hash the state if asked.
+        Handle applied entries about the comparison of replicas: hash the state if an entry asks for that, and refuse
+        clients if this server was found to have diverged.
 
         Call this before the next entry changes the state.
         """
@@ -221,8 +225,8 @@ class Replicas:
 
     def _confirm(self, raft: Raft) -> None:
         """
-        Compare this server's digest with those of the verified replicas, once they are in the log. Then resume
-        applying.
+        Decide whether this server's state is right, once trusted peers have put their state hashes into the log. Then
+        resume applying entries, which was paused for this comparison.
         """
         findings, own, begun = self._table.last, self._report, self._confirming
         if begun is None or own is None or findings is None:
@@ -265,7 +269,7 @@ class Replicas:
             self._report = self._new_report(own.index, problem=_UNCONFIRMED, cost_ms=own.cost_ms, changed_parts=parts)
 
     def restored(self) -> None:
-        """Drop the running comparison and update the quarantine, since a snapshot has replaced the state."""
+        """After a snapshot is restored, drop the running comparison, and update whether this server has diverged."""
         self._forget_digest()
         self._digested_index, self._checked_at, self.confirmation = 0, self._clock.seconds(), Confirmation()
         assert self._server.raft is not None
@@ -317,7 +321,7 @@ class Replicas:
         self._report = self._confirming = None
 
     def end(self, stopped: Stopped) -> None:
-        """End child processes, transfers and requests: this server does nothing more."""
+        """Shut down: cancel child processes and snapshot transfers, and fail waiting requests with `stopped`."""
         waiters, self._waiters = self._waiters, []
         for waiter in waiters:
             waiter.errback(stopped)
@@ -328,7 +332,7 @@ class Replicas:
     # -- what is due
 
     def tick(self, raft: Raft) -> None:
-        """Report this server's digest and advance rebuilds. As the leader, append a check if one is due."""
+        """Report this server's state hash and repair diverged replicas. As the leader, start a comparison if due."""
         now = self._clock.seconds()
         if self._confirming is not None:
             self._confirm(raft)
@@ -352,7 +356,7 @@ class Replicas:
             self._propose_quietly(self._check_entry(raft))
 
     def quarantined(self) -> list[str]:
-        """Return the members that must not serve, because a check has found that their state differs."""
+        """Return the members that must not answer clients, because their state has diverged from the others'."""
         raft, findings = self._server.raft, self._findings
         if raft is None or findings is None or not findings.alarms:
             return []
@@ -360,7 +364,8 @@ class Replicas:
 
     def sources(self) -> Collection[str] | None:
         """
-        Return the servers with the right state, one of which must lead to send it to a diverged replica. None: any may.
+        Return the preferred leaders while a diverged replica waits for a snapshot: the servers whose state is known to
+        be right. None: no preference.
         """
         raft, findings = self._server.raft, self._findings
         if raft is None or findings is None or not isinstance(leader := raft.role, Leader):
@@ -399,7 +404,7 @@ class Replicas:
         return is_free and _is_up_to_date(raft)
 
     def _propose_quietly(self, entry: Entry) -> None:
-        """Propose an entry without a waiter. If it is lost, a later tick proposes it again."""
+        """Propose an entry in the background, ignoring errors. If it is lost, a later tick proposes it again."""
 
         def ended(outcome: object) -> None:
             self._is_proposing = False
@@ -427,12 +432,15 @@ class Replicas:
         return findings is None or not self._awaited(raft, findings)
 
     def _pause_s(self, findings: Findings | None) -> float | None:
-        """Return the shortest time between two checks, from their cost on the slowest server. None: checks are off."""
+        """
+        Return the seconds between two comparisons of the replicas, so that hashing takes at most `check_percent` of the
+        slowest server's time. None: periodic comparisons are off.
+        """
         percent = self._server.settings.check_percent
         return _cost_s(findings) * 100 / percent if percent else None
 
     def _awaited(self, raft: Raft, findings: Findings) -> list[str]:
-        """Return the running members that have yet to report their digest for the last comparison."""
+        """Return the running members that have yet to report the hash of their state for the last comparison."""
         if self._digesting is None and self._clock.seconds() >= self._checked_at + PATIENCE_S + 2 * _cost_s(findings):
             return []
         down = getattr(raft.role, "silent_voters", ())
@@ -483,7 +491,7 @@ class Replicas:
     # -- deployments
 
     def check_replay(self, raft: Raft) -> None:
-        """At the start, find this server's last digest in the log, so that the replayed state is compared with it."""
+        """At startup, find this server's last state hash in the log, to verify that the replay reproduces it."""
         own = last_own_digest(raft, raft.applied_index + 1, raft.log.last_index)
         self._state.unchecked_index = own.index if own is not None else 0
         self._earlier = [own] if own is not None else []
@@ -513,13 +521,11 @@ class Replicas:
             self._rebuilder.advance(raft, self._state.unconfirmed_index, lambda: bool(self._state.unconfirmed))
 
     def hurry(self) -> None:
-        """
-        As the leader, compare the replicas soon, whatever that costs. A follower waits to learn if its state is right.
-        """
+        """As the leader, compare the replicas soon despite the CPU cost, since a follower needs its state verified."""
         self._hurried_until = self._clock.seconds() + POLL_S
 
     def check_at_once(self, raft: Raft) -> bool:
-        """As the leader, put a digest of the present state into the log. Call this until it returns True."""
+        """As the leader, put a hash of the state into the log for peers to compare. Repeat until it returns True."""
         findings, self._due_at = self._findings, 0.0
         if self._is_proposing:
             return False
@@ -531,9 +537,9 @@ class Replicas:
 
     def send_state(self, raft: Raft, server_ids: Collection[str]) -> None:
         """
-        As the leader, replace the state of followers of release 0.4 that run changed code.
+        As the leader, send a snapshot to followers on txraft 0.4, whose state may be wrong after a code change.
 
-        This appends a `Rebuild` entry, since that release accepts such a snapshot in no other way.
+        Such a follower accepts the snapshot only after a `Rebuild` entry has ordered that, so this appends the entry.
         """
         findings = self._findings
         if findings is None:
@@ -549,7 +555,7 @@ class Replicas:
         """
         Compare the replicas now, whatever that costs. Fires with the result when the running members have reported.
 
-        Fails like `RaftNode.propose` without `forward`, or with `CheckRefused`.
+        Fails with `CheckRefused` if they can't be compared, `NotLeader` on a follower, or any error of a proposal.
         """
         try:
             raft = self._server.leadership().raft
@@ -567,12 +573,12 @@ class Replicas:
 
     def rebuild(self, server_id: str, keep: bool = False, force: bool = False) -> Deferred[int]:
         """
-        Begin to rebuild a server from the majority. Fires with the index of the entry that says so.
+        Order that a diverged server's state be replaced by the majority's. Fires with the log index of the order.
 
-        Fails like `check`.
+        Fails with `CheckRefused` if that isn't possible, `NotLeader` on a follower, or any error of a proposal.
 
-        :param keep: instead, keep the state of this server, and rebuild all others from it.
-        :param force: keep it even if a majority agrees on another state.
+        :param keep: do the reverse: keep the state of `server_id`, and copy it to all other members.
+        :param force: allow `keep` even if a majority agrees on another state.
         """
         try:
             entry = self._rebuild_entry(self._server.leadership().raft, server_id, keep, force)
@@ -613,7 +619,7 @@ class Replicas:
         return Rebuild({other: directory for other, directory in members.items() if other != server_id}, server_id)
 
     def status(self) -> ComparisonStatus:
-        """Return what the comparisons have found. Works in every phase."""
+        """Return whether the replicas' states were found equal, and which differ. Also works on a stopped server."""
         raft, findings = self._server.raft, self._findings
         if raft is None:
             return ComparisonStatus(why_unchecked="this server is not running")
@@ -628,28 +634,28 @@ class Replicas:
         return describe_findings(findings, _members(raft), raft.time_ms, is_pending, why)
 
     def reasons(self) -> Iterator[Reason]:
-        """Yield what keeps this server's rebuild from going on."""
+        """Yield a message for operators if a disk error delays the replacement of this server's diverged state."""
         if self.rebuild_index and self._rebuilder.problem:
             yield Reason(reason_codes.DIVERGED, f"The rebuild of this server has to wait: {self._rebuilder.problem}.")
 
 
 def _members(raft: Raft) -> dict[str, int]:
-    """Return the data directory id of each member."""
+    """Return the id of each member's data directory, by server id. A member with a wiped disk has a new one."""
     membership = raft.membership
     return {server_id: membership.incarnation(server_id) for server_id in sorted(membership.members)}
 
 
 def _rebuilds(findings: Findings) -> dict[str, int]:
-    """Return the index of the `Rebuild` entry for each server that is being rebuilt."""
+    """Return the servers whose state is being replaced by a snapshot, each with the log index of that order."""
     return {server_id: alarm.rebuild_index for server_id, alarm in findings.alarms.items() if alarm.rebuild_index}
 
 
 def _cost_s(findings: Findings | None) -> float:
-    """Return the most seconds that a server has needed for its digest in the last two checks."""
+    """Return the longest time, in seconds, that any server took to hash its state in the last two comparisons."""
     rounds = (findings.current, findings.previous) if findings is not None else ()
     return max((report.cost_ms for each in rounds if each for report in each.reports.values()), default=0) / 1000
 
 
 def _is_up_to_date(raft: Raft) -> bool:
-    """Return whether this server has applied all entries about comparisons. During a replay, its verdicts are old."""
+    """Return whether this server has caught up with a leader, and so knows the latest comparison of the replicas."""
     return raft.log.term(raft.applied_index) == raft.term and raft.leader_id is not None and not any(unapplied(raft))

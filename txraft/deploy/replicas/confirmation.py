@@ -28,7 +28,7 @@ _SCANNED_ENTRIES = 4096
 
 
 class Result(Enum):
-    """Whether a state that changed code has computed has the same digest as a state that is known to be right."""
+    """The outcome of comparing the hash of a state that new code has computed with the hash of a trusted state."""
 
     EQUAL = "equal"
     DIFFERS = "differs"
@@ -43,11 +43,11 @@ class Result(Enum):
 @attrs.frozen
 class Confirmation:
     """
-    The result of comparing this server's digest at the entry `index` with those of replicas that are known to be right.
+    The result of comparing this server's state at entry `index`, by hash, with replicas that are known to be right.
 
     :ivar parts: the parts of the state that differ.
-    :ivar is_live: whether the server had caught up with the cluster then, and didn't replay an old check.
-    :ivar is_equal: whether the state is `==` to a confirmed one. Only `Result.EQUAL` says that it is exactly the same.
+    :ivar is_live: whether the server had caught up with the cluster then, and wasn't replaying old entries.
+    :ivar is_equal: whether the states are `==`. Unless `result` is `EQUAL`, the order of their dicts may still differ.
     """
 
     index: int = 0
@@ -59,10 +59,10 @@ class Confirmation:
 
 def is_worth_a_digest(raft: Raft, findings: Findings) -> bool:
     """
-    Return whether a server whose state may be wrong should hash it now, to compare it with a peer's digest in the log.
+    Return whether a server whose state may be wrong should hash it now, to compare it with a peer's hash in the log.
 
-    Hashing is costly, so a replay does it only at the last check that has a digest, and at the last such check before
-    each change of code. Later commands may call `uuid4()`, and then no later digest would be equal.
+    Hashing is costly, so a server that replays its log compares only with the newest hash, and with the last hash
+    before each code change. That may be the last chance for a match, since later commands may call `uuid4()`.
     """
     index, has_digest, is_last = findings.current.at.index, bool(findings.current.compared), True
     for _, entry in unapplied(raft):
@@ -80,9 +80,9 @@ def confirm(
     raft: Raft, findings: Findings, own: Report, verified_replicas: Collection[str], may_wait: bool
 ) -> Confirmation | None:
     """
-    Compare this server's digest with the reports in its log. Return None to wait for more of them.
+    Compare `own`, this server's state hash, with the hashes in the log for the same entry. None: wait for more hashes.
 
-    :param verified_replicas: the servers that are up, and have a confirmed state.
+    :param verified_replicas: the running peers whose state is known to be right. With `may_wait`, they are awaited.
     """
     later = [entry for _, entry in unapplied(raft)]
     reports = [*findings.current.reports.values(), *(each for each in later if isinstance(each, Report))]
@@ -111,7 +111,8 @@ def awaits_other_code(raft: Raft, code: Code, changed_index: int) -> bool:
     """
     Return whether this server has applied entries with the wrong code, as a later `Activate` entry in its log shows.
 
-    Such an entry can be retroactive. `changed_index` is the last entry that `code` has applied.
+    An `Activate` entry names the code that must apply the log, and may do so for entries before itself, too.
+    `changed_index` is the last entry that this server has applied with `code`.
     """
     activations = (entry for _, entry in unapplied(raft) if isinstance(entry, Activate))
     covering = (each for each in activations if each.first_index <= changed_index)
@@ -119,16 +120,16 @@ def awaits_other_code(raft: Raft, code: Code, changed_index: int) -> bool:
 
 
 def last_own_digest(raft: Raft, first_index: int, last_index: int) -> Report | None:
-    """Return this server's last report with a digest, on a check between these entries, both included."""
+    """Return the last state hash that this server has logged for an index in this inclusive range, or None."""
     own = [each for each in _digests(raft, first_index, last_index) if each.server_id == raft.server_id]
     return own[-1] if own else None
 
 
 def last_digest(raft: Raft, first_index: int, last_index: int, findings: Findings | None) -> Report | None:
     """
-    Return the newest digest in the log for a check between these entries, to verify a replay; None if there is none.
+    Return the newest state hash that the log has for an index in this range, to verify a replay; None if it has none.
 
-    Quarantined servers don't count. If the others differ, the most common digest is returned.
+    Servers that are known to have diverged don't count. If the others disagree, the most common hash is returned.
     """
     reports = _digests(raft, first_index, last_index)
     reports = [each for each in reports if not (findings and findings.is_quarantined(each.server_id))]
@@ -143,7 +144,7 @@ def _digests(raft: Raft, first_index: int, last_index: int) -> list[Report]:
 
 
 def unapplied(raft: Raft) -> Iterator[tuple[int, Entry | None]]:
-    """Yield the entries of the kind CHECK that this server has yet to apply, each with its index."""
+    """Yield (index, entry) for each unapplied entry about replica comparisons or code changes (the kind CHECK)."""
     return _checks_from(raft, raft.applied_index + 1)
 
 

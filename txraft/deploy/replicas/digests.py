@@ -38,7 +38,10 @@ _MAX_NAME_CHARACTERS = 80
 
 class Digest(msgspec.Struct, frozen=True):
     """
-    A hash of each part of the state by name, and the processor time for computing them. `Report` explains the fields.
+    The hashes by which replicas are compared: one for each named part of the state, with the CPU time that they took.
+
+    :ivar is_partial: whether the hashes leave out data, in new fields that the cluster's version of the class lacks.
+    :ivar exact: a hash of what `==` ignores, such as the order of dicts; empty if it wasn't computed.
     """
 
     parts: dict[str, bytes]
@@ -48,15 +51,15 @@ class Digest(msgspec.Struct, frozen=True):
 
 
 class _TooLarge(BaseException):
-    """Aborts a digest that is too large for the reactor's thread. A machine's `except Exception` must not catch it."""
+    """Aborts hashing a state that would block the reactor too long. User code's `except Exception` can't catch it."""
 
 
 class Digester:
     """
-    Digests the state of one server.
+    Hashes one server's state, so that it can be compared with the other replicas.
 
-    :ivar machine: the `IComparedMachine`; None if the machine doesn't provide that.
-    :ivar cpu_s: returns the processor time of this thread. A pause of the process must not count as cost.
+    :ivar machine: the state machine; None if it can't be hashed, since it doesn't provide `IComparedMachine`.
+    :ivar cpu_s: the clock that measures the cost of hashing: this thread's CPU time, so that pauses don't count.
     """
 
     def __init__(self, state: State, forker: IForker | None) -> None:
@@ -68,12 +71,12 @@ class Digester:
 
     def digest(self, new_bytes: int, is_exact: bool = False) -> Deferred[Digest]:
         """
-        Digest the state as it is now. Cancel the Deferred if the result is no longer needed.
+        Hash the present state, in a forked child if it is large. Cancel the Deferred if the result is no longer needed.
 
         Fails with `ChildFailed`, or with the exception of the machine.
 
-        :param new_bytes: see `INLINE_BYTES`.
-        :param is_exact: whether to compute `Digest.exact`, too.
+        :param new_bytes: the growth of log and snapshots since the last hash. Above `INLINE_BYTES`, a child is used.
+        :param is_exact: whether to also hash what `==` ignores, such as the order of dicts.
         """
         if self._forker is None or (self._cost_ms <= INLINE_MS and new_bytes <= INLINE_BYTES):
             try:
@@ -90,7 +93,7 @@ class Digester:
         return done.addCallback(self._from_child, fork_ms)
 
     def compute(self, alive: Callable[[], None], is_exact: bool = False) -> Digest:
-        """Digest the state in one go, and call `alive` now and then. This is a job for a child."""
+        """Hash the whole state, calling `alive` as a heartbeat. This blocks, so run it in a child process."""
         return self._compute(_every(INLINE_VALUES, alive), is_exact)
 
     def _from_child(self, data: bytes | None, fork_ms: int) -> Digest:
@@ -123,9 +126,7 @@ class Digester:
 
 
 def _every(values: int, action: Callable[[], None]) -> Callable[[int], None]:
-    """
-    Return a `progress` callback for the machine. It calls `action` each time the machine has counted `values` values.
-    """
+    """Return a callback that adds up the progress counts it gets, and calls `action` after every `values` items."""
     left = values
 
     def progress(count: int) -> None:

@@ -51,7 +51,7 @@ class Rebuilder:
     Replaces this server's diverged state by a snapshot from the leader, and keeps the old state for inspection.
 
     :ivar problem: why the last step has failed; empty if it hasn't.
-    :ivar taker: saves the old state before a rebuild; None if there was no rebuild yet.
+    :ivar taker: writes the old state to disk before it is replaced; None until that is first needed.
     """
 
     def __init__(
@@ -69,10 +69,11 @@ class Rebuilder:
 
     def save(self, offer: Snapshot, index: int) -> Deferred[None]:
         """
-        Archive the present state and its snapshots, since `offer` will replace them. Fails with `StorageError`.
+        Set the diverged state and its snapshots aside for inspection, before the leader's snapshot `offer` replaces
+        them. Fails with `StorageError`.
 
-        :param index: the entry that has ordered the rebuild, for the folder's name. 0: there is none, and this diverged
-            server gets the snapshot only because it lags.
+        :param index: the log entry that ordered the replacement, used in the folder's name. 0 if the leader sends the
+            snapshot only because this server lags.
         """
         return self._saving.run(self._save, offer, (self._state.origin, index))
 
@@ -152,7 +153,7 @@ class Rebuilder:
 
 @attrs.define(eq=False)
 class _Sending:
-    """A snapshot on its way. The store opens `reader` first, and then the transport begins `transfer`."""
+    """A snapshot being sent to a follower. `reader` is None until the file is open, `transfer` until sending begins."""
 
     leader: Leader
     server_id: str
@@ -170,7 +171,10 @@ class _Sending:
 
 
 class RebuildSender:
-    """Sends this leader's snapshot to servers that are being rebuilt. The core only keeps the log for them."""
+    """
+    Sends the leader's snapshot to followers whose state must be replaced although their log is complete. The Raft core
+    doesn't run these transfers; it only retains the entries after the snapshot.
+    """
 
     def __init__(self, server: LocalServer, store: ISnapshotStore, keeper: SnapshotKeeper) -> None:
         self._store, self._keeper, self._transport, self._clock = store, keeper, server.transport, server.clock
@@ -180,7 +184,7 @@ class RebuildSender:
 
     def advance(self, leader: Leader | None, rebuilds: Mapping[str, int]) -> None:
         """
-        Send to these servers, and stop sending to any other.
+        Start or continue sending a snapshot to each server in `rebuilds`, and cancel the transfers to all others.
 
         :param rebuilds: the index of an entry that the snapshot must include, by server id.
         """

@@ -15,12 +15,13 @@ def describe_findings(
     findings: Findings, members: Mapping[str, int], time_ms: int, is_pending: bool, why_outdated: str
 ) -> ComparisonStatus:
     """
-    Return the status for these findings.
+    Summarize the last comparison of the replicas' states for operators: which are equal, differ, or weren't compared.
 
-    :param members: the data directory id of each present member.
+    :param members: the id of each member's data directory, so that a hash from a replaced disk is ignored.
     :param time_ms: the time of day now.
-    :param is_pending: reports on the last check are still expected. Then the check before it is shown.
-    :param why_outdated: why no check follows although one is needed; empty if checks take place.
+    :param is_pending: whether some hashes are still awaited. Then the previous comparison is shown, unless states
+        differ.
+    :param why_outdated: why a comparison that is due doesn't take place; else empty.
     """
     alarms = findings.alarms_of(members)
     shown = findings.previous if is_pending and findings.previous and not alarms else findings.current
@@ -52,7 +53,7 @@ def describe_findings(
 
 
 def _cause(server_id: str, shown: Round, model: Report | None) -> str:
-    """Return why a member wasn't compared; empty if the cause lies with the other members."""
+    """Return why a member's state wasn't compared, for operators; empty if the member has sent a usable hash."""
     report = shown.reports.get(server_id)
     if report is None:
         return "it hasn't reported"
@@ -62,7 +63,7 @@ def _cause(server_id: str, shown: Round, model: Report | None) -> str:
 
 
 def differences(comparison: ComparisonStatus) -> Iterator[Reason]:
-    """Yield a reason for each replica in quarantine, and one if no majority has the same state."""
+    """Yield a health warning for each replica that has diverged, and another if no majority agrees on a state."""
     for sentence, server_id in zip_longest(alarm_of(comparison), comparison.quarantined, fillvalue=""):
         yield Reason(reason_codes.DIVERGED, sentence, server_id, is_out=bool(server_id))
 
