@@ -33,12 +33,12 @@ GIB = 1 << 30
 @attrs.frozen
 class Reach:
     """
-    The range of earlier states that a server can rebuild from its history, for `raftctl status`.
+    How far back a server's old snapshots and log segments allow a point-in-time backup, for `raftctl status`.
 
     :ivar first_index: the earliest entry that `raftctl backup --before` accepts.
     :ivar time_ms: the time of the oldest state, in ms since 1970.
     :ivar whole_index: from this entry on, the log has no gap.
-    :ivar bytes: the size of the files in the history.
+    :ivar bytes: the total size of the old files that are kept only for such backups.
     """
 
     first_index: int
@@ -49,15 +49,17 @@ class Reach:
 
 class History:
     """
-    Archives the segments and snapshots that compaction would delete, and prunes them by age, size and free space.
+    Keeps the log segments and snapshots that compaction would delete, so that an operator can back up an earlier state.
+    It prunes these files by age, size and free space.
 
     All methods block. Several threads may call them at once.
 
     :param age_ms: how long files are kept. 0: keep nothing.
-    :param max_bytes: their total size. None: the larger of 1 GiB and four snapshots, but at most a tenth of the disk.
+    :param max_bytes: the size limit. None: the larger of 1 GiB and four snapshots, but at most a tenth of the disk.
     :ivar is_due: whether files were archived since the last `prune`.
-    :ivar is_held: set it while a replay reads the files. Then only a nearly full disk deletes any.
-    :ivar reach: as of the last `prune`; None if unknown.
+    :ivar is_held: set by the caller while a replay reads the files. They are then pruned only if the disk is nearly
+        full.
+    :ivar reach: how far back a backup can go, as of the last `prune`; None if unknown.
     """
 
     def __init__(self, archive: LogArchive, age_ms: int, max_bytes: int | None, wall_ms: Callable[[], int]) -> None:
@@ -68,12 +70,12 @@ class History:
         self._snapshot_bytes = 0
 
     def keep(self, path: str) -> bool:
-        """Move a segment or a snapshot into the history. Return False if the caller must delete it instead."""
+        """Archive an obsolete log segment or snapshot for later backups. Return False if the caller must delete it."""
         return self._move(path, directory_of(path), os.path.basename(path))
 
     def keep_copy(self, path: str, index: int) -> bool:
         """
-        Move a source archive into the history. Return False if the caller must delete it instead.
+        Move a zip file of old user code into the history folder. Return False if the caller must delete the file.
 
         Only replays up to the entry at `index` need the archive, so it is pruned together with those entries.
         """
@@ -97,9 +99,10 @@ class History:
 
     def move_misplaced(self) -> None:
         """
-        Move the files that release 0.6 has archived into today's folders. Call this before other threads use them.
+        After an upgrade, move the archived files from the folders of txraft 0.6 to the folders that this release uses.
 
-        After a crash or an error, the remaining files are read, pruned and purged where they are.
+        Call this before other threads use the files. An interrupted move is harmless: files in the old folders can
+        still be read and deleted.
         """
         with suppress(FileNotFoundError, StorageError):
             for path, new_path in self.archive.misplaced():
@@ -109,14 +112,14 @@ class History:
         """
         Return how many bytes must stay free on a directory's disk, for the next snapshot, a database and the log.
 
-        `prune` leaves twice as much. So it is ahead of need, and a replay has space for its own files. A write that
-        needs more calls `give_way`.
+        `prune` aims for twice this amount, as a margin and for the temporary files of a replay. If a write still finds
+        the disk full, the writer calls `give_way` to delete more archived files.
         """
         return 2 * self._snapshot_bytes + min(GIB // 8, self._files.total_bytes(directory) // 16)
 
     def make_space(self, directory: str) -> bool:
         """
-        Prune the history now if a directory's disk is nearly full. Return whether `needed_bytes` are free afterwards.
+        Prune archived files if a directory's disk has less than `needed_bytes` free. Return True if it has enough now.
         """
         with suppress(StorageError):
             if self._files.free_bytes(directory) < self.needed_bytes(directory) and self.archive.retired():
@@ -193,9 +196,9 @@ class History:
 
     def clear(self, syncs: Syncs) -> None:
         """
-        Delete the whole history, durably.
+        Delete all archived log segments, snapshots and copies of old code, and sync their directories.
 
-        :raises StorageError: a file may be left.
+        :raises StorageError: a deletion or a sync has failed, so some files may remain.
         """
         for path in self.archive.retired():
             self._files.unlink(path)
@@ -218,7 +221,7 @@ def _bytes_in(found: Inventory) -> int:
 
 
 def _before(found: Inventory, index: int) -> list[ArchivedFile]:
-    """Return the files that can be deleted if the oldest state to keep is the one at `index`."""
+    """Return the snapshots, log segments and code archives that only serve to recover states before `index`."""
     return [
         *(each for each in found.snapshots if each.index < index),
         *found.segments[: -len(found.segments_from(index + 1))],
@@ -228,10 +231,10 @@ def _before(found: Inventory, index: int) -> list[ArchivedFile]:
 
 def _superfluous(found: Inventory) -> Iterator[ArchivedFile]:
     """
-    Yield the snapshots that aren't worth their space, since a smaller piece of the log can rebuild their state.
+    Yield the snapshots to delete because they are larger than the log entries that can recompute their state.
 
-    A snapshot stays if the log before it has a gap. So do the snapshots on both sides of a change of the state
-    machine's code, since the old code may no longer run.
+    A snapshot is kept if the log before it has a gap. The snapshots just before and after a change of the state
+    machine's code are kept, too, since the old code may no longer run.
     """
     kept = found.snapshots[:1]
     for each, following in pairwise(found.snapshots[1:]):

@@ -47,12 +47,13 @@ T = TypeVar("T")
 @attrs.frozen
 class ArchivedFile:
     """
-    A log segment, snapshot or source archive that a replay can use. It is *live* while Raft still uses it.
+    A log segment, snapshot or zip file of the user's code, from which an earlier state can be recomputed.
 
-    :ivar paths: where to look for the file. A live file has two: its own, and the one to which compaction may move it.
-    :ivar index: of a segment, its first entry. Of a snapshot, its last entry. Of a source archive, an entry after
-        which no replay needs it.
-    :ivar time_ms: of that entry. None for a source archive, and for a segment without records.
+    :ivar paths: where to look for the file. A *live* file, which Raft still uses, has two paths: its current path, and
+        the path to which compaction may move it.
+    :ivar index: a segment's first log index, or a snapshot's last. For a zip file, the last entry that may need its
+        code.
+    :ivar time_ms: the timestamp of the entry at `index`. None for a zip file, and for an empty segment.
     """
 
     paths: tuple[str, ...]
@@ -85,10 +86,10 @@ class ArchivedSnapshot(ArchivedFile):
 @attrs.frozen(slots=False)
 class Inventory:
     """
-    A listing of a server's live and archived files, by kind and oldest first.
+    A listing of the files that Raft still uses and the files archived after compaction, by kind and oldest first.
 
-    :ivar copies: the source archives. Storage never unpacks these zip files.
-    :ivar junk: the paths of files in the history that are damaged, or of an earlier data directory.
+    :ivar copies: the zip files with old versions of the user's code. The storage layer never unpacks them.
+    :ivar junk: the paths of archived files to delete: damaged files, and leftovers of an earlier data directory.
     """
 
     segments: list[ArchivedSegment]
@@ -109,16 +110,16 @@ class Inventory:
     @cached_property
     def _lowest(self) -> list[float]:
         """
-        For each segment, the lowest first index of it and all later segments.
+        Sorted keys for finding a log index by bisection: item `i` is the lowest first index in `segments[i:]`.
 
-        A later segment can overwrite entries, so the first indexes themselves aren't sorted. This list is, for bisect.
+        The segments' own first indexes may be unsorted, since a later segment can overwrite earlier entries.
         """
         # A crash may have cut the record for which a segment was made. Its header then says nothing.
         firsts = [each.index if each.time_ms is not None or each.header.begins_anew else inf for each in self.segments]
         return [*accumulate(reversed(firsts), min)][::-1]
 
     def log_bytes(self, after: int, last_index: int) -> int | None:
-        """Return the size of the log between two entries, in whole segments. None: it has a gap there."""
+        """Return the bytes of the log between two indexes, counting whole segments; None if entries are missing."""
         segments = self.segments_from(after + 1)
         if not segments or segments[0].index > after + 1:
             return None
@@ -136,11 +137,11 @@ class Inventory:
 
 class LogArchive:
     """
-    Reads one server's snapshots and committed entries, whether they are live or archived.
+    Reads a server's snapshots and committed entries, both from Raft's current files and from archived older files.
 
     All methods block, and any thread may call them. They raise only `StorageError`.
 
-    :param code_in: returns `ArchivedSnapshot.code`, given the chunks of a snapshot's table of sessions.
+    :param code_in: extracts the version of the user's code from a snapshot's serialized session table, which stores it.
     """
 
     def __init__(
@@ -159,22 +160,27 @@ class LogArchive:
 
     def folders_in(self, directory: str) -> tuple[str, str]:
         """
-        Return the folder into which a directory's old files are moved, and the one that release 0.6 may have used.
+        Return two subfolders of `directory`: where old files are archived now, and where txraft 0.6 may have put them.
 
-        The first is hidden, so that `cp snapshots/* DEST` meets only files. It is visible only in a directory that has
-        the snapshots' folder anyway, so that `rm -r data/*` leaves no data behind. Release 0.6 never hid it.
+        The first is normally the hidden `.history`, so that `cp snapshots/* DEST` matches only files. In a parent of
+        the snapshot directory it is `history`, so that `rm -r data/*` leaves no data behind. The second has the other
+        of these two names. txraft 0.6 always used `history`.
         """
         is_parent = PurePath(os.path.abspath(directory)) in PurePath(os.path.abspath(self.paths.snapshot_dir)).parents
         visible, hidden = os.path.join(directory, _VISIBLE), os.path.join(directory, _HIDDEN)
         return (visible, hidden) if is_parent else (hidden, visible)
 
     def path_for(self, directory: str, name: str) -> str:
-        """Return the path that a file gets in the history. The log's id tells it from the files of an earlier log."""
+        """
+        Return the path at which to archive a file. The name has the log's id, to keep files of earlier logs apart.
+        """
         return os.path.join(self.folders_in(directory)[0], f"{self.log_id:016x}-{name}")
 
     def look(self) -> Inventory:
         """
-        List the live and the archived files. Cost: it lists the directories, and reads the header of each new file.
+        List the log segments, snapshots and archived code that a replay can use, including Raft's current files.
+
+        Cost: lists the directories, and reads the header of each file that is new since the last call.
         """
         if self.log_id is None:
             if (state := StateFile(self.files, Syncs(self.files, False), self.paths.core_map_file).look()) is None:
@@ -196,12 +202,12 @@ class LogArchive:
         return Inventory(found[0], found[1], found[2], junk)
 
     def retired(self) -> list[str]:
-        """Return the paths of all archived files, including damaged ones and those of an earlier log."""
+        """Return the paths of all archived files, even if damaged or left over from an earlier data directory."""
         return [path for at, pattern, _ in self._kinds for path in self._retired(self.folders_in(at), pattern)]
 
     def misplaced(self) -> Iterator[tuple[str, str]]:
         """
-        Yield the present and the proper path of each archived file that lies in the wrong folder, as after release 0.6.
+        Yield (current path, correct path) for each archived file in the wrong folder, as txraft 0.6 has left them.
         """
         for directory, pattern, _ in self._kinds:
             folder, other = self.folders_in(directory)
@@ -209,11 +215,11 @@ class LogArchive:
                 yield path, os.path.join(folder, os.path.basename(path))
 
     def directories(self) -> list[str]:
-        """Return the directories that can have a history folder: those of the log, the snapshots and the other data."""
+        """Return the log, snapshot and data directories. Each may have a subfolder with archived files."""
         return sorted({directory for directory, _, _ in self._kinds})
 
     def folders(self) -> list[str]:
-        """Return the history folders that exist."""
+        """Return the paths of the existing `history` and `.history` folders, which hold the archived files."""
         return [path for each in self.directories() for path in self._listed(each, f"{_VISIBLE}|{re.escape(_HIDDEN)}")]
 
     def _retired(self, folders: Sequence[str], pattern: str) -> list[str]:
@@ -260,9 +266,10 @@ class LogArchive:
 
     def runs(self, head: tuple[int, int], first_index: int = 0, since_ms: int = 0) -> Iterator[EntryRun]:
         """
-        Yield the committed entries from an index and a time on, in order. One segment at a time is in memory.
+        Yield batches of the committed entries at or after both `first_index` and `since_ms`, in log order.
 
-        Entries that this server lacks are left out, so the caller must check that each run follows the one before.
+        Entries that this server lacks are skipped, so the caller must check for gaps between the batches. Only one
+        segment is in memory at a time.
 
         :param head: the index and the term of the last entry to read. It must be committed, and on this disk.
         """
@@ -277,7 +284,9 @@ class LogArchive:
 
     def _proven(self, segments: list[ArchivedSegment], head: tuple[int, int]) -> Iterator[EntryRun]:
         """
-        Yield the entries of these segments that are known to be committed, by a record's commit index or by `head`.
+        Yield only the committed entries of these log segments, which may also contain uncommitted entries.
+
+        The proof is the commit index stored with each write, or `head`: the index and term of a committed entry.
         """
         # A segment replaces the log from its first entry on. After `raftctl recover`, that holds for committed ones.
         limits = [head[0] if each.time_ms is None else each.index - 1 for each in segments[1:]]
@@ -302,7 +311,7 @@ class LogArchive:
 
 
 def _at_any(paths: Sequence[str], read: Callable[[str], T]) -> T | None:
-    """Return `read(path)` for the first path whose file exists and is intact, or None. Compaction may move a file."""
+    """Read a file that compaction may move: return `read(path)` for the first intact file in `paths`, or None."""
     for path in paths:
         try:
             return read(path)
@@ -313,7 +322,7 @@ def _at_any(paths: Sequence[str], read: Callable[[str], T]) -> T | None:
 
 
 def _records(header: SegmentHeader, data: bytes) -> Iterator[tuple[list[EntryRun], int, int]]:
-    """Yield the runs, the commit index and the checksum of each record in a segment, up to the first damage."""
+    """Yield (entries, commit index, checksum) for each record in a log segment. Stop at the first damaged record."""
     offset = layout.HEADER_BYTES
     while (record := layout.decode_record_header(header, data, offset)) and not record.is_seal:
         if (payload := layout.decode_payload(header, data, offset, record)) is None:

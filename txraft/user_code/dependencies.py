@@ -52,7 +52,10 @@ _IMPURE = re.compile(rb"(?<!def )(?<![.\w])(open|exec|eval|input|__import__)\s*[
 
 @attrs.frozen
 class Dependencies:
-    """The modules and data files that a class needs beyond those in its fingerprint, with a hash of each by name."""
+    """
+    The modules and data files that a state machine class needs, but that its source hash (fingerprint) doesn't cover.
+    `hashes` has a hash of each by file name, so that servers can compare these files, too.
+    """
 
     modules: dict[str, Module]
     files: list[DataFile]
@@ -62,15 +65,15 @@ class Dependencies:
 @attrs.frozen
 class Source:
     """
-    The modules and data files of a state machine, as read at the server's start. They go into the source archive.
+    The modules and data files of a state machine, read at the server's start in order to archive them for replays.
 
-    :ivar modules: by name. The first one has the machine's class.
+    :ivar modules: the user's modules that the machine may import, by name. The first defines the machine's class.
     :ivar other_modules: the other modules of the user's packages.
-    :ivar absent: names that were imported, but were no modules.
+    :ivar absent: imported names for which no module exists, such as a missing optional library.
     :ivar file_manifest: which files the project has; None if that is unknown.
-    :ivar dependencies: those of each class, by its fingerprint.
-    :ivar failure: why another process can't make the machine; empty if it can.
-    :ivar stale: why this process runs other code than this; empty if it doesn't.
+    :ivar dependencies: for each class's fingerprint (source hash), the needed files that this hash doesn't cover.
+    :ivar failure: an error message if a child process can't build the machine from these files; otherwise empty.
+    :ivar stale: an error message if these files differ from the code that this process has imported; otherwise empty.
     :ivar has_lost_files: a data file was overwritten after the import. A replay with its new content would be wrong.
     """
 
@@ -99,8 +102,8 @@ def gather(machines: Sequence[tuple[Any, Code]], options: dict[str, str] | None 
     """
     Read all modules and data files of a state machine, so that they can be archived and compared between servers.
 
-    `machines` has a class and the old classes of its migrations, or one plugin, which is built with `options`. Each
-    `Code` that has no hashes of its dependencies yet gets them. This may block while a child process traces the import.
+    `machines` has a class and the old classes that it migrates from, or one plugin to build with `options`. This fills
+    in the dependency hashes of each `Code` that lacks them. It may block while a child process runs a trial import.
     """
     (wanted, newest), root = machines[0], machines[0][1].files[0]
     references = {code.fingerprint: found for kind, code in machines if (found := reference_to(kind))}
@@ -156,10 +159,11 @@ def _hashes(
     modules: Iterable[Module], files: Iterable[DataFile], overwritten: Mapping[str, str], own: str, newest: str
 ) -> dict[str, str]:
     """
-    Return the hash of each dependency of the class in the module `own`, by a path that is the same on all hosts.
+    Return the hash of each module and data file that a class depends on, keyed by a path that is the same on all hosts.
 
-    A vendored version must match the code that it was copied from, so its paths lose their prefix: `v1/shop/rules.py`
-    becomes `shop/rules.py`. `newest` is the module of the current class.
+    `own` is the module of that class, and `newest` is the module of the current state machine class. They differ for
+    old code that was copied into a package such as `v1` for a migration. The copy must compare equal to its original,
+    so `v1/shop/rules.py` gets the key `shop/rules.py`.
     """
     modules = [each for each in modules if not each.data.startswith(HEAD.encode())]
     # Compiled modules differ between processors.
@@ -186,10 +190,10 @@ def _compare_with_files(
     modules: Collection[Module], trace: ImportTrace, request: TraceRequest
 ) -> tuple[str, dict[str, str]]:
     """
-    Check whether files have changed since this process imported them.
+    Check whether the user's source or data files have changed since this process imported the state machine.
 
-    Return why the server must not start, or an empty text. Also return the data files that were overwritten, by path,
-    each with a description of the values that this process has got from the old content.
+    Return a pair. The first item is an error message if the server must not start, and otherwise empty. The second maps
+    each overwritten data file's path to the names and hashes of the variables that came from its old content.
     """
     if why := next(filter(None, map(staleness.why_stale, modules)), ""):
         return why, {}
@@ -211,7 +215,10 @@ def _compare_with_files(
 
 
 def _differing_values(request: TraceRequest) -> Iterator[tuple[str, str, str]]:
-    """Yield module, name and hash of each value of this process that a fresh import doesn't reproduce."""
+    """
+    Import the code again in a child process, to detect changed files. Yield (module, name, hash in this process) for
+    each constant or function that differs between the two processes.
+    """
     again = functools.cache(lambda: trace_import(request).values)
     for name, fresh in sorted(trace_import(request).values.items()):
         own, first = staleness.values_of(name), staleness.values_of(name, as_imported=True)
@@ -247,7 +254,7 @@ class _Graph:
                 waiting |= self.modules[name].imports
 
     def add_loaded(self, trace: ImportTrace) -> None:
-        """Add the modules that an import trace has found, such as those that are imported by a computed name."""
+        """Add the modules that a trial import has really loaded, since parsing the source misses dynamic imports."""
         self._loads = trace.loads
         names = {name for each in trace.loads.values() for name in each if name in trace.modules}
         self.add(names)
@@ -258,10 +265,10 @@ class _Graph:
 
     def is_plain(self, homes: Collection[str]) -> bool:
         """
-        Return whether the code is too simple to read any file, so that the slow import trace can be skipped.
+        Return whether the user's code clearly reads no files, so that no slow trial import is needed to find them.
 
-        Only the modules in `homes`, which define the classes, may have code. They may only import modules such as
-        `math`.
+        All modules must be empty except `homes`, which define the state machine classes. Those may not use builtins
+        such as `open`, and may import only libraries without file access, such as `math`.
         """
         for each in self.modules.values():
             others = [name for name in each.imports if self.modules.keys().isdisjoint(with_packages(name))]

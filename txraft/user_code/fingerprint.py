@@ -66,7 +66,8 @@ class Module:
     """
     One of the user's Python modules, with the bytes that its file had when txraft read it.
 
-    :ivar imports: each name that it may import, also for a migration. `from a.b import c` gives a, a.b and a.b.c.
+    :ivar imports: all names that the module may import, even inside `@migration` methods. `from a.b import c` gives a,
+        a.b and a.b.c.
     """
 
     name: str
@@ -93,12 +94,12 @@ class Module:
 @attrs.frozen
 class Recipe:
     """
-    The inputs of a fingerprint other than the source. An archive stores them, so that its fingerprint can be checked.
+    What is needed, besides the source, to recompute a class's fingerprint (source hash) and so verify archived code.
 
     :ivar title: the name of the class.
     :ivar roots: the modules of the class, of its base classes and of its type arguments.
-    :ivar links: the user's module that each imported name has led to. Empty: it has led to somebody else's.
-    :ivar engines: see `with_libraries`.
+    :ivar links: maps each imported name to the user's module that it resolved to, or to "" for Python's or a library's.
+    :ivar engines: the name and version of each library that the fingerprint also covers, such as SQLite.
     """
 
     title: str = ""
@@ -112,12 +113,12 @@ class Code:
     """
     Identifies a version of a state machine's code, by hashes of its source, its dependencies and its libraries.
 
-    :ivar fingerprint: 12 hexadecimal digits.
+    :ivar fingerprint: a hash of the class's module and the user's modules that it imports, as 12 hexadecimal digits.
     :ivar modules: a hash of each module, by name. Messages use them to say which module has changed.
-    :ivar libraries: the version of each installed distribution that these modules import, by name. They count as code,
-        too, but the fingerprint doesn't cover them.
+    :ivar libraries: the version of each installed distribution that these modules import, by name. A new version counts
+        as a change of the code, although the fingerprint stays the same.
     :ivar files: the modules that the fingerprint was made from. The first one has the class.
-    :ivar further: a hash of each dependency that the import loads or reads, by a name that all hosts give it.
+    :ivar further: a hash of each other module or data file that importing the class uses, by its path in the project.
     :ivar builds: Python's minor version, and a hash of the files of each of `libraries`, by name.
     :ivar release: the distribution that has the class, such as "shop 1.4.0", or empty. It is only shown to people.
     """
@@ -134,10 +135,10 @@ class Code:
 
 def parse(source: str | bytes) -> ast.Module:
     """
-    A thread-safe `ast.parse`.
+    A thread-safe `ast.parse`: it holds a lock, and pauses the garbage collector.
 
-    Python 3.11 counts a tree's depth in one variable for all threads. A finalizer that a garbage collection runs in the
-    middle lets another thread change it, which gives a `SystemError`. See python/cpython#106905.
+    Python 3.11 shares one depth counter for syntax trees between all threads. If a finalizer runs during a parse,
+    another thread can change that counter, which causes a `SystemError`. See python/cpython#106905.
     """
     with _parsing:
         was_enabled = gc.isenabled()
@@ -152,7 +153,7 @@ def parse(source: str | bytes) -> ast.Module:
 @functools.cache
 def code_of(machine: Any) -> Code | None:
     """
-    Return the fingerprint and the source of a state machine class, such as `Bank` or `Queue[Job]`.
+    Return the source and its hash (the fingerprint) for a state machine class, such as `Bank` or `Queue[Job]`.
 
     This reads the class's files, so call it soon after the import, before a deployment can replace them.
 
@@ -171,7 +172,7 @@ def code_of(machine: Any) -> Code | None:
 
 
 def with_libraries(code: Code, libraries: Iterable[tuple[str, str]]) -> Code:
-    """Return code whose fingerprint also covers these libraries. Each is a name and a version."""
+    """Return a copy of `code` whose source hash also covers these (name, version) pairs, such as SQLite's version."""
     recipe = attrs.evolve(code.recipe, engines=tuple(libraries))
     hashes = {name: _hash(version) for name, version in recipe.engines}
     fingerprint = _hash(f"{code.fingerprint} {sorted(hashes.items())}")
@@ -179,7 +180,7 @@ def with_libraries(code: Code, libraries: Iterable[tuple[str, str]]) -> Code:
 
 
 def fingerprint_of(recipe: Recipe, modules: Iterable[Module]) -> str:
-    """Compute the fingerprint of archived modules, without running them. :raises KeyError: a module is missing."""
+    """Recompute the source hash of archived modules, without running them. :raises KeyError: a module is missing."""
     by_name = {each.name: each for each in modules}
     roots = [by_name[name].spec for name in recipe.roots]
     code = _ArchivedProject(roots[0], recipe, by_name).code(recipe.title, roots)
@@ -187,7 +188,10 @@ def fingerprint_of(recipe: Recipe, modules: Iterable[Module]) -> str:
 
 
 def use_archive(recipes: Iterable[Recipe], modules: Iterable[Module]) -> None:
-    """Make `code_of` read these archived modules instead of the installed files. A child calls this before a replay."""
+    """
+    Make this process compute source hashes (`code_of`) from these archived modules, and not from the installed files. A
+    child process calls this before it replays the log with old code.
+    """
     by_name = {each.name: each for each in modules}
     _archived.update({(each.roots[0], each.title): (each, by_name) for each in recipes})
 
@@ -226,9 +230,9 @@ def read_module(spec: ModuleSpec) -> Module:
 
 def is_users(spec: ModuleSpec, root: ModuleSpec) -> bool:
     """
-    Return whether a module is the user's code, and not a part of Python or a library. Fingerprints depend on this.
+    Return whether a module is the user's code, and not a part of Python or a library.
 
-    `root` is the module that defines the state machine.
+    This decides which modules the state machine's source hash covers. `root` is the module that defines the machine.
     """
     top, own = spec.name.partition(".")[0], root.name.partition(".")[0]
     if not spec.has_location or _is_platform(spec):
@@ -245,9 +249,10 @@ def is_users(spec: ModuleSpec, root: ModuleSpec) -> bool:
 
 def is_own(spec: ModuleSpec, root: ModuleSpec) -> bool:
     """
-    Return whether a module is the user's, and so may be a dependency of the state machine in the module `root`.
+    Return whether a module is the user's code, and so may be archived with the state machine defined in `root`.
 
-    Unlike `is_users`, this also accepts a module in `site-packages` that no installed distribution lists.
+    This is more lenient than `is_users`, which selects the modules for the source hash: a module in `site-packages`
+    also counts if no installed distribution lists it.
     """
     if not spec.has_location or _is_platform(spec):
         return False
@@ -264,7 +269,7 @@ def with_packages(name: str) -> list[str]:
 
 
 def _libraries_among(names: Iterable[str], root: ModuleSpec) -> Iterator[ModuleSpec]:
-    """Yield the modules of libraries that these imports lead to."""
+    """Resolve these imported names, and yield the specs of the modules that belong to third-party libraries."""
     found = {}
     for name in names:
         if (top := name.partition(".")[0]) != "txraft" and top not in sys.stdlib_module_names:
@@ -299,7 +304,7 @@ def _spec_of(kind: type) -> ModuleSpec | None:
 
 
 def _is_platform(spec: ModuleSpec) -> bool:
-    """Return whether a module belongs to txraft, Twisted or Python. A user's `calendar.py` doesn't."""
+    """Return whether a module is part of txraft, Twisted or Python. False for a user's module that shadows Python's."""
     top = spec.name.partition(".")[0]
     if top in sys.stdlib_module_names:
         return not spec.has_location or str(spec.origin).startswith(PYTHON_DIRECTORY + os.sep)
@@ -308,10 +313,11 @@ def _is_platform(spec: ModuleSpec) -> bool:
 
 class _Project:
     """
-    Computes a fingerprint, by following the imports from a state machine's module through the user's other modules.
+    Computes a state machine's fingerprint: one hash over its module and all of the user's modules that it imports.
 
-    :ivar found: in the order of their first import.
-    :ivar running_imports: the names that they import, except for migrations and for type checkers.
+    :ivar found: the user's modules found so far, in the order of their first import.
+    :ivar running_imports: the names that these modules import, unless only `@migration` methods or type checkers need
+        them.
     """
 
     def __init__(self, root: ModuleSpec) -> None:
@@ -324,7 +330,9 @@ class _Project:
         self._links: dict[str, str] = {}
 
     def code(self, title: str, roots: Sequence[ModuleSpec]) -> Code:
-        """Compute the fingerprint of the class named `title`, from the modules in `roots` and all that they import."""
+        """
+        Hash the source of the modules in `roots` and of the user modules they import, for the class named `title`.
+        """
         names = tuple(self.found[number].name for number in dict.fromkeys(map(self.add, roots)))
         # `add` appends the modules that it finds.
         texts = [title, *(self.describe(spec) for spec in self.found)]
@@ -333,7 +341,8 @@ class _Project:
 
     def find(self, name: str) -> ModuleSpec | None:
         """
-        Return where a module would be imported from, or None. Record the lookup, so that an archive can repeat it.
+        Return a module's spec, or None. Record that the module exists, so that the source hash can later be recomputed
+        from archived files with the same result.
         """
         if (spec := _find(name)) is not None:
             self._links.setdefault(name, "")
@@ -345,9 +354,9 @@ class _Project:
 
     def add(self, spec: ModuleSpec) -> int:
         """
-        Add a module to the fingerprint, and return its serial number.
+        Add a module to the list of modules to hash, unless it is there already. Return its position in that list.
 
-        The fingerprint has that number instead of the module's name, so that renaming a module doesn't change it.
+        The source hash uses this position instead of the module's name, so that renaming a module keeps the hash.
         """
         if spec.origin not in self._numbers:
             self._numbers[spec.origin] = len(self.found)
@@ -360,7 +369,8 @@ class _Project:
 
     def describe(self, spec: ModuleSpec) -> str:
         """
-        Return a module's share of the fingerprint: its hash, and the serial numbers of the modules that it imports.
+        Return the text that a module contributes to the state machine's source hash: the hash of its syntax tree, and
+        the positions in `self.found` of the user's modules that it imports.
         """
         source = self.read(spec)
         tree = _tree_of(source)
@@ -376,9 +386,9 @@ class _Project:
 
     def _rename(self, node: ast.Import | ast.ImportFrom, importer: ModuleSpec) -> list[int]:
         """
-        Erase the names of the user's modules from an import statement, so that they don't affect the fingerprint.
+        Erase the names of the user's modules from an import node, so that renaming a module keeps the source hash.
 
-        Return the serial numbers of those modules, which are hashed instead.
+        Return the positions of those modules in `self.found`, which the caller hashes instead of the names.
         """
         package, numbers = "", []
         if isinstance(node, ast.ImportFrom):
@@ -409,7 +419,7 @@ class _Project:
 
 
 class _ArchivedProject(_Project):
-    """Computes the fingerprint of archived modules. It resolves imports as they were when the archive was made."""
+    """Recomputes the source hash of archived modules. It resolves imports as they were when the archive was made."""
 
     def __init__(self, root: ModuleSpec, recipe: Recipe, modules: dict[str, Module]) -> None:
         super().__init__(root)
@@ -444,7 +454,7 @@ def _module(spec: ModuleSpec, source: bytes, tree: ast.Module | None) -> Module:
 
 
 def _imports_in(tree: ast.Module, importer: ModuleSpec, for_checkers: bool) -> Iterator[str]:
-    """Yield the full names that a module imports, also in functions. They may be attributes of modules."""
+    """Yield the dotted names that a module imports, also in functions. `from a import b` always gives "a.b"."""
     stack: list[Any] = [node for node in tree.body if not _is_main(node)]
     while stack:
         node = stack.pop()
@@ -461,7 +471,7 @@ def _imports_in(tree: ast.Module, importer: ModuleSpec, for_checkers: bool) -> I
 
 
 def _named_imports(tree: ast.Module, importer: ModuleSpec, source: bytes) -> Iterator[str]:
-    """Yield the names in calls such as `import_module("shop.rules")`. They are no part of a fingerprint."""
+    """Yield the module names in calls such as `import_module("shop.rules")`. The source hash doesn't follow these."""
     functions = [each for each in ("import_module", "__import__", "find_spec") if each.encode() in source]
     for node in (node for top in tree.body if functions and not _is_main(top) for node in ast.walk(top)):
         if isinstance(node, ast.Call) and getattr(node.func, "id", getattr(node.func, "attr", "")) in functions:
@@ -500,7 +510,7 @@ def _read(spec: ModuleSpec) -> bytes:
 
 @functools.cache
 def has_libraries(directory: str) -> bool:
-    """Return whether an installer has put distributions into a directory."""
+    """Return whether a directory holds installed libraries, as `site-packages` or a `pip --target` directory does."""
     if os.path.basename(directory) in ("site-packages", "dist-packages"):
         return True
     return os.path.isdir(directory) and any(name.endswith(".dist-info") for name in os.listdir(directory))
@@ -516,7 +526,8 @@ def _distributions() -> typing.Mapping[str, list[str]]:
 
 def prune(tree: ast.Module) -> list[ast.stmt]:
     """
-    Remove from a syntax tree what a fingerprint ignores, such as docstrings. Return the removed migration methods.
+    Strip a syntax tree of the parts that must not affect the source hash, such as docstrings and `@migration` methods.
+    Return the removed `@migration` methods.
     """
     tree.body = [node for node in tree.body if not (_is_main(node) or is_optional_block(node))]
     migrations = []
@@ -535,7 +546,11 @@ def prune(tree: ast.Module) -> list[ast.stmt]:
 
 
 def _join_submodules(node: ast.Import) -> None:
-    """Undo the way in which `raftctl copy-code` rewrites `import a.b`, so that a copy hashes like its original."""
+    """
+    Normalize an import in old code that `raftctl copy-code` has copied, so that the copy hashes like its original.
+
+    That tool rewrites `import a.b` as `import v1.a.b as _txraft_submodule, v1.a as a`. This merges the two names.
+    """
     for alias, top in itertools.pairwise([*node.names]):
         if alias.asname == SUBMODULE and alias.name.startswith(f"{top.name}."):
             vars(alias).update(asname=top.asname, prefix_steps=top.name.count("."))
@@ -549,7 +564,11 @@ def _is_main(node: ast.stmt) -> bool:
 
 
 def is_optional_block(node: ast.stmt) -> bool:
-    """Return whether a statement is the block of optional imports that `raftctl copy-code` adds. See `OPTIONAL`."""
+    """
+    Return whether a statement is the `if _txraft_optional_migrations := ...` block, which source hashes ignore.
+
+    When `raftctl copy-code` copies old code, it puts the imports that only migrations need into that block.
+    """
     return isinstance(node, ast.If) and isinstance(node.test, ast.NamedExpr) and node.test.target.id == OPTIONAL
 
 

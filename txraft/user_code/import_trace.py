@@ -38,12 +38,13 @@ _PROGRAM = "from txraft.user_code.tracer import main; main()"
 
 class TraceRequest(Struct, frozen=True):
     """
-    Tells the child process of an import trace which state machines to import and build.
+    Tells a child process which state machines to import and build, to find out which modules and files they use.
 
-    :ivar modules: those of the user's that are known so far. The first one has the machine.
-    :ivar machines: the classes or the plugin to build, by fingerprint.
-    :ivar options: the plugin's keys; None for classes.
-    :ivar compared: the modules whose `values_of` are wanted.
+    :ivar modules: the user's modules that are known so far. The first defines the state machine.
+    :ivar machines: how to import each class or plugin to build, keyed by its source hash.
+    :ivar options: the configuration options for building a plugin; None if `machines` has classes.
+    :ivar compared: the modules whose constants and functions the child must hash, so that the parent can detect
+        changes.
     """
 
     modules: list[Module]
@@ -57,8 +58,9 @@ class DataFile(Struct, frozen=True):
     """
     A file that the user's code reads while it is imported, such as an SQL schema, with its content.
 
-    :ivar name: the same on each host, such as "shop/schema.sql".
-    :ivar readers: the modules whose import reads it, and the fingerprints of the machines whose building does.
+    :ivar name: the file's path within the project, such as "shop/schema.sql", which is the same on each host.
+    :ivar readers: the names of the modules that read the file at their import, and the source hashes of the state
+        machines that read it while they are constructed.
     """
 
     name: str
@@ -71,11 +73,11 @@ class FileManifest(Struct, frozen=True):
     """
     Records which files existed in the user's project when its code was archived, by absolute path.
 
-    A replay uses this to hide files that a later release has added, and to detect those that it has changed.
+    A log replay with that code uses this record to hide files that were added later, and to detect changed files.
 
-    :ivar marks: `MISSING`, `PRESENT` or `DIRECTORY`; or the hash of a file that a command may read.
-    :ivar listings: what the import has found in directories, in that order.
-    :ivar neighbours: the same for the directories of the modules.
+    :ivar marks: each path's status: `MISSING`, `PRESENT`, `DIRECTORY`, or the content's hash if a command may read it.
+    :ivar listings: the names in each directory that the code listed during its import, in the order that it saw them.
+    :ivar neighbours: the names in each directory that contains one of the user's modules.
     """
 
     directory: str = ""
@@ -86,10 +88,10 @@ class FileManifest(Struct, frozen=True):
 
 class ImportTrace(Struct):
     """
-    The modules and files that the import of a state machine has used. After a failure, those used until then.
+    The modules and files that a trial import of a state machine has used, up to its end or its failure.
 
-    :ivar loads: the modules that each reader (see `DataFile`) has asked for.
-    :ivar modules: the user's modules that were loaded, and the others in their packages.
+    :ivar loads: the imported module names, by importer: a module's name, or the source hash of a machine being built.
+    :ivar modules: the user's modules that were loaded, plus all other modules of the same packages.
     :ivar failure: why the import has failed; empty if it hasn't.
     """
 

@@ -16,8 +16,9 @@ def child_command(program: str, arguments: Sequence[str], path: Sequence[str], p
     Return the command that runs the source code `program` in a fresh Python, with `path` as its `sys.path`.
 
     :param arguments: the child's `sys.argv[1:]`.
-    :param python: the executable and its flags. By default, those of this process: -O changes what an `assert` does.
-    :raises ChildFailed: there is no Python to start.
+    :param python: the executable and its flags. The default copies this process's, since a flag like -O changes
+        results.
+    :raises ChildFailed: no Python executable was found.
     """
     python = python or [interpreter(), *cast(Any, subprocess)._args_from_interpreter_flags()]
     rest = f"sys.argv[{len(arguments) + 1}:]"
@@ -33,7 +34,7 @@ def interpreter() -> str:
     """
     Return the path of this Python's executable. Under uWSGI or mod_wsgi, `sys.executable` is another program.
 
-    :raises ChildFailed: there is none.
+    :raises ChildFailed: no Python executable was found.
     """
     name = f"python{sys.version_info.major}.{sys.version_info.minor}"
     own = [sys.executable] if os.path.basename(sys.executable or "").startswith("python") else []

@@ -38,7 +38,7 @@ def real_path(module: Module) -> str:
 
 
 def hash_of_file(path: str) -> str:
-    """Return the hash of a file on the disk, bypassing any overlay. Return an empty text if it can't be read."""
+    """Return the hash of a real file on the disk, even if `open` is monkeypatched. Return "" if it can't be read."""
     try:
         with io.FileIO(path) as file:
             return hashlib.file_digest(file, "sha256").hexdigest()[:16]
@@ -69,11 +69,11 @@ def is_asked_by(modules: Collection[str]) -> bool:
 
 class ProjectLayout:
     """
-    Knows the directories of the user's project, to tell its files from those of libraries and of the host.
+    Decides which files belong to the user's project, and not to a library or the host, so that they can be archived.
 
-    :param modules: the user's.
+    :param modules: the user's modules, whose locations define the project's directories.
     :param directory: the working directory.
-    :ivar roots: the items of `sys.path` that have the modules.
+    :ivar roots: the directories on `sys.path` that contain these modules.
     """
 
     def __init__(self, modules: Sequence[Module], directory: str, data_dir: str) -> None:
@@ -123,7 +123,7 @@ class ProjectLayout:
 
     def is_derived(self, given: str) -> bool:
         """
-        Return whether a path was probably built from `__file__`: it is absolute, but no literal in the source.
+        Guess whether the user's code built a path from `__file__`: the path is absolute, but isn't hard-coded.
 
         Such a file is deployed with the code, while a path such as "/etc/shop.conf" belongs to the host.
         """
@@ -206,7 +206,7 @@ class ProjectLayout:
 
 
 def _package_of(module: Module, root: str) -> str:
-    """Return the directory of a module's outermost package. Libraries may share a namespace package with it."""
+    """Return the directory of a module's outermost package. Skip namespace packages that libraries may share."""
     steps = os.path.relpath(real_path(module), root).split("/")[:-1]
     folders = [*itertools.accumulate(steps, os.path.join, initial=root)][1:] or [root]
     own = (each for each in folders if not has_libraries(root) or os.path.exists(f"{each}/__init__.py"))

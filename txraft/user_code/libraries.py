@@ -21,7 +21,7 @@ from importlib.machinery import ModuleSpec
 
 
 def locate(name: str) -> ModuleSpec | None:
-    """Return where a module would be imported from, or None. It doesn't matter which packages are imported already."""
+    """Return a module's spec, or None. Unlike `importlib.util.find_spec`, this imports no parent package."""
     package, _, _ = name.rpartition(".")
     try:
         if not package:
@@ -60,8 +60,8 @@ def builds_of(modules: Iterable[ModuleSpec]) -> dict[str, str]:
     """
     Return Python's minor version, and a hash of the `.py` files of each distribution that has one of these modules.
 
-    A library's number may stay the same while its code changes. The hash doesn't depend on where or by which tool the
-    library was installed. It leaves out compiled files, which differ between processors.
+    The hash detects a library whose code has changed under the same version number. It doesn't depend on where or by
+    which tool the library was installed. It leaves out compiled files, which differ between processors.
     """
     files: dict[str, dict[str, str]] = {}
     for info, specs in _by_distribution(modules).items():
@@ -73,7 +73,7 @@ def builds_of(modules: Iterable[ModuleSpec]) -> dict[str, str]:
 
 
 def release_of(module: ModuleSpec) -> str:
-    """Return the name and version of the distribution that has a module, such as "shop 1.4.0". Empty: none has it."""
+    """Return the name and version of the distribution that provides a module, such as "shop 1.4.0"; else ""."""
     if (info := _editable_of(module) or _distribution_of(module)) is None:
         return ""
     with contextlib.suppress(OSError):
@@ -131,7 +131,7 @@ def _sources_around(modules: Iterable[ModuleSpec]) -> Iterator[str]:
 
 
 def _hash_of(paths: dict[str, str]) -> str:
-    """Return a hash of the names and bytes of those files that exist."""
+    """Return one hash over the names and contents of files, given as {name: path}. Unreadable files are skipped."""
     total = hashlib.sha256()
     for name, path in sorted(paths.items()):
         with contextlib.suppress(OSError), open(path, "rb", buffering=0) as file:

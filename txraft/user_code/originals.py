@@ -43,8 +43,8 @@ class File:
     """
     A data file or a directory listing that `raftctl copy-code` has embedded in its copy of the user's old code.
 
-    :ivar beside: its path from the directory that has the top-level modules and packages.
-    :ivar relative: its path from the working directory.
+    :ivar beside: the file's path relative to the `sys.path` directory of the user's code, such as "shop/schema.sql".
+    :ivar relative: the file's path relative to the working directory.
     """
 
     beside: str
@@ -59,10 +59,11 @@ class Original:
 
     The copy's `__init__.py` creates this object, with the data files and hashes that the old code had.
 
-    :ivar package: the vendored version's name.
-    :ivar modules: the original names of the vendored version's modules and packages.
-    :ivar further: the original's `Code.further`.
-    :ivar rewritten: the hash of each module of `further` in the vendored version, where its imports have other names.
+    :ivar package: the name of the package that contains the copy, such as "v1".
+    :ivar modules: the names that the copied modules and packages had before the copying.
+    :ivar further: the original hash of each module and data file that the old class depends on, by path
+        (`Code.further`).
+    :ivar rewritten: the hashes of those modules after the copying rewrote their imports. They reveal later edits.
     """
 
     package: str
@@ -78,7 +79,8 @@ class Original:
 
     def dependency_hashes(self, hash_of: Callable[[str, bytes], str]) -> dict[str, str]:
         """
-        Return the hashes that the old code's dependencies had, so that its copy counts as the same code.
+        Return the hashes that an old class's dependencies had before `raftctl copy-code` copied them for a migration.
+        With these hashes, servers recognize the copy as the old code, although its imports were rewritten.
 
         A module that was edited or deleted after the copying gets a different hash.
         """
@@ -92,7 +94,7 @@ class Original:
     @contextlib.contextmanager
     def reading(self) -> Iterator[None]:
         """
-        While the copy of the old code is imported, redirect its file reads and `import_module` calls to the old files.
+        Let old code, copied by `raftctl copy-code`, find its own old data files and modules while it is imported.
 
         This monkeypatches `open`, `os` and `importlib` until the `with` block ends.
         """
@@ -116,7 +118,7 @@ class Original:
             yield
 
     def _places_of(self, file: File) -> set[str]:
-        """Return each absolute path at which the copy of the old code may look for one of its data files."""
+        """Return each absolute path at which old code, copied for a migration, may look for this data file."""
         places = [file.relative] if file.relative else []
         if file.beside:
             places += [os.path.join(self.directory, file.beside), self._today(file.beside)]
@@ -124,7 +126,7 @@ class Original:
 
     def _today(self, beside: str) -> str:
         """
-        Turn a project path such as "shop/.env" into its absolute path in the current release, outside of the copy.
+        Return the absolute path of a file such as "shop/.env" in the current project, not in the copy of old code.
         """
         top = beside.partition("/")[0]
         for place in getattr(top in self.modules and locate(top), "submodule_search_locations", None) or ():
@@ -138,7 +140,7 @@ class Original:
 
 
 def original_of(module: str) -> Original | None:
-    """If `raftctl copy-code` has written this imported module, return the old code's files and hashes; else None."""
+    """If a module is old code copied by `raftctl copy-code`, return that code's data files and hashes; else None."""
     while module := module.rpartition(".")[0]:
         if isinstance(found := getattr(sys.modules.get(module), "__dict__", {}).get(ATTRIBUTE), Original):
             return found
@@ -146,9 +148,7 @@ def original_of(module: str) -> Original | None:
 
 
 def _importing_package() -> str:
-    """
-    Return the name of the package by `raftctl copy-code` that this thread is importing; empty for any other import.
-    """
+    """If this thread is importing old code copied by `raftctl copy-code`, return the copy's package name; else ""."""
     frame: FrameType | None = sys._getframe()
     while frame is not None and (name := frame.f_globals.get("__name__")) not in _INSTALLED:
         if frame.f_code.co_name == "<module>" and getattr(sys.modules.get(str(name)), "__spec__", None):
@@ -167,9 +167,11 @@ def _scratch() -> tempfile.TemporaryDirectory[str]:
 
 class _View:
     """
-    Redirects the paths that a copy of old code opens to its old data files, which this class unpacks into `scratch`.
+    Redirects file paths, so that old code which was copied for a migration reads the data files that it had then.
 
-    :param today: returns the current release's path for one in the directory `copy`.
+    This class writes those `files` into the directory `scratch`. `copy` is the directory of the copied code.
+
+    :param today: maps a path relative to `copy` to the same file's path in the current project.
     """
 
     def __init__(self, files: dict[str, Content], scratch: str, copy: str, today: Callable[[str], str]) -> None:
@@ -197,7 +199,10 @@ class _View:
         return self._outside(path)
 
     def _outside(self, path: Any) -> Any:
-        """Redirect a file that the copy of the old code lacks, such as `.env` or a log, to the current project."""
+        """
+        If old code, copied for a migration, looks in its own directory for a file that wasn't copied (such as `.env`),
+        return that file's path in the current project. Return any other path unchanged.
+        """
         whole = os.path.abspath(path)
         for copy in self._copy:
             if whole.startswith(copy) and not whole.endswith((".py", ".pyc")) and not os.path.lexists(whole):
@@ -207,9 +212,9 @@ class _View:
 
 class _Redirect:
     """
-    Monkeypatches a function such as `open`, so that `choose` rewrites its first argument while `package` is imported.
+    Monkeypatches a function such as `open`: while `package` is imported, `choose` rewrites each call's first argument.
 
-    A module may keep a reference to this object. After `end`, it only passes calls on.
+    A module may still hold this wrapper after `end` has undone the patch. The wrapper then forwards calls unchanged.
     """
 
     _choosing = threading.local()
@@ -234,7 +239,7 @@ class _Redirect:
         return self.__wrapped__(chosen, *arguments[1:], **named)
 
     def end(self) -> None:
-        """Put the function back, unless somebody else has replaced it meanwhile."""
+        """Undo the monkeypatch: restore the original function, unless other code has patched it again meanwhile."""
         self._package = None
         if getattr(self._owner, self.__name__) is self:
             setattr(self._owner, self.__name__, self._before)

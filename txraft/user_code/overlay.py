@@ -38,7 +38,7 @@ def is_below(path: str, directories: Iterable[str]) -> bool:
 
 
 def mode_of(path: str) -> int:
-    """Return the `st_mode` of a file on the disk, bypassing the overlay. Return 0 if there is no such file."""
+    """Return the `st_mode` of a real file, even if `os.stat` is monkeypatched. Return 0 if there is no such file."""
     try:
         return posix.stat(path).st_mode
     except (OSError, ValueError):
@@ -46,7 +46,7 @@ def mode_of(path: str) -> int:
 
 
 def read_real(path: str) -> bytes:
-    """Read a file from the disk, bypassing the overlay. :raises OSError:"""
+    """Return the bytes of a real file, even if `open` is monkeypatched. :raises OSError: the file can't be read."""
     with io.FileIO(path) as file:
         return file.readall()
 
@@ -57,10 +57,10 @@ class Overlay:
 
     Writes go to a private directory, and reads look there first. Subclasses record or redirect the reads.
 
-    :param scratch: an empty directory.
-    :param shared: directories in which the process really writes.
-    :ivar own: the paths that lead into the private directory, also after their files were deleted.
-    :ivar written: those of them that the code has changed.
+    :param scratch: an empty directory, which becomes the private directory.
+    :param shared: directories that are exempt, so writes there change the real files.
+    :ivar own: the paths that are redirected to the private directory. A deleted path stays, to hide the real file.
+    :ivar written: the paths in `own` that the user's code has written or deleted.
     """
 
     def __init__(self, scratch: str, shared: Iterable[str] = ()) -> None:
@@ -112,7 +112,7 @@ class Overlay:
         return path in self.own
 
     def names(self, path: str, given: str) -> list[str]:
-        """List a directory, with the files that were added or deleted in the overlay. :raises OSError:"""
+        """List a directory as this process sees it, with the overlay's additions and deletions. May raise `OSError`."""
         if path not in self._directories:
             return posix.listdir(given)
         real = posix.listdir(given) if stat.S_ISDIR(mode_of(given)) else []
@@ -140,7 +140,8 @@ class Overlay:
 
     def _path_of(self, given: Any, dir_fd: int | None = None) -> str:
         """
-        Return a path argument as an absolute path. Empty: it bypasses the overlay, as a descriptor or `/dev` does.
+        Return the absolute path for an argument of a function such as `open`. Return "" if the call must not be
+        redirected, as for a file descriptor or a path in `/dev`.
         """
         if dir_fd is not None or not isinstance(given, str | bytes | os.PathLike) or not given:
             return ""
@@ -230,9 +231,9 @@ class Overlay:
 
 def _call(real: Any, given: Any, place: Any, /, *rest: Any, **named: Any) -> Any:
     """
-    Call the file function `real` with the redirected path `place`, but let an `OSError` name the original path.
+    Call the file function `real` with the redirected path `place`, but let an `OSError` name the original path `given`.
 
-    A command may return the error's text, which must be the same in a replay.
+    A state machine command may return the error's text as its result, and a log replay must give the same result.
     """
     try:
         return real(place, *rest, **named)
@@ -243,7 +244,7 @@ def _call(real: Any, given: Any, place: Any, /, *rest: Any, **named: Any) -> Any
 
 
 class _Entry:
-    """A replacement for `os.DirEntry` that sees the overlay's files."""
+    """A replacement for `os.DirEntry` that uses the patched `os` functions, so that it sees redirected files."""
 
     def __init__(self, directory: Any, name: Any) -> None:
         self.name, self.path = name, os.path.join(directory, name)
@@ -269,7 +270,7 @@ class _Entry:
 
 
 class _Entries(Iterator[_Entry]):
-    """The iterator and context manager that the overlay's `os.scandir` returns."""
+    """The result of the monkeypatched `os.scandir`. Like the real result, it is an iterator and a context manager."""
 
     def __init__(self, entries: Iterator[_Entry]) -> None:
         self._entries = entries

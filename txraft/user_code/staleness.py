@@ -29,9 +29,7 @@ _OPERATIONS = ("UNARY_", "BINARY_", "BUILD_", "CALL", "FORMAT_", "CONVERT_", "UN
 
 
 def why_stale(module: Module) -> str:
-    """
-    Return an error message if this process runs other code than the module's file has now; otherwise an empty text.
-    """
+    """Return an error message if a module's source file differs from the code that this process runs; else ""."""
     space, record = globals_of(module.name), import_record_of(module.name)
     if os.path.abspath(space.get("__file__") or "") != module.path:
         return ""
@@ -58,7 +56,7 @@ def replaced(path: str) -> str:
 
 
 def overwritten(path: str) -> str:
-    """Return why code can't be archived if this data file was saved between its import and the server's start."""
+    """Return the error message for a data file that can't be archived, since it changed after the import read it."""
     return f"{path} has changed since the import read it, and its old content is gone; write it before the import"
 
 
@@ -94,7 +92,7 @@ def values_of(name: str, as_imported: bool = False) -> dict[str, str]:
 
     This leaves out None and empty containers, which a program often fills after the import.
 
-    :param as_imported: undo what the program has changed since, as far as that was recorded.
+    :param as_imported: hash the values saved at the import, where available, instead of the current values.
     """
     space, hashes = globals_of(name), {}
     if as_imported and (record := import_record_of(name)):
@@ -143,9 +141,10 @@ def _text_of(value: Any, depth: int = 0) -> str:
 
 def _steps_of(code: types.CodeType) -> Iterator[str]:
     """
-    Yield the names, constants, operators and branches in a function's bytecode, to compare it with another version.
+    Yield the names, constants, operators and branches in a function's bytecode, to detect whether its code has changed.
 
-    The other instructions differ between patch releases of Python, which use each other's cached bytecode.
+    Other instructions are skipped. They can differ for the same source if another patch release of Python wrote the
+    cached `.pyc` file.
     """
     for each in dis.get_instructions(code):
         if each.argrepr == "''" or each.opname == "BUILD_STRING":

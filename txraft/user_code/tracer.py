@@ -56,7 +56,11 @@ _HARMLESS = ("platform", "uuid", "ctypes.util")
 
 
 def main() -> NoReturn:
-    """Run an import trace, and exit. `sys.argv[1]` is the directory that has the request, and gets the result."""
+    """
+    Run the child process that imports a state machine and records which modules and files it uses. Then exit.
+
+    `sys.argv[1]` is a directory. The child reads the file `request` there, and writes its result to the file `trace`.
+    """
     scratch = sys.argv[1]
     del sys.argv[1:]
     skip_in_child()
@@ -71,7 +75,7 @@ def main() -> NoReturn:
 
 
 class _Tracer(Overlay):
-    """Records the modules and files that an import uses. It is both an import hook and a file system overlay."""
+    """Records which modules and files an import uses, by hooking imports and patching functions such as `open`."""
 
     def __init__(self, scratch: str, request: TraceRequest) -> None:
         super().__init__(scratch)
@@ -129,7 +133,7 @@ class _Tracer(Overlay):
         return importlib.util.spec_from_file_location(name, place, loader=loader)
 
     def _adopt(self, spec: ModuleSpec) -> bool:
-        """Add a module to the import trace if it is the user's code. Return False for a module of a library."""
+        """If an imported module is the user's code, record its source and return True. Return False for a library."""
         self._is_suspended = True
         try:
             if is_own(spec, self._request.modules[0].spec) and hasattr(loader := spec.loader, "get_data"):
@@ -153,7 +157,7 @@ class _Tracer(Overlay):
         self.add(path, module.data)
 
     def _unzip(self, archive: str, package: str) -> None:
-        """Unpack a zipped package into the overlay, so that reads of its files can be traced like any others."""
+        """Unpack a zipped package into this process's private file view, so that reads of its files are recorded."""
         with zipfile.ZipFile(archive) as zipped:
             for name in zipped.namelist():
                 is_inside = name.startswith(f"{package}/") or "/" not in name
@@ -211,7 +215,8 @@ class _Tracer(Overlay):
 
     def finish(self, failure: str = "") -> NoReturn:
         """
-        Write the import trace to a file for the parent. Then exit, without waiting for threads of the user's code.
+        Write the recorded modules and files, and any error message `failure`, to a file for the parent process. Then
+        exit, without waiting for threads of the user's code.
         """
         try:
             self._is_suspended = True

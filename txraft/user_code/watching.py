@@ -30,7 +30,7 @@ _NO_CODE = re.compile(r"^[.#]|~$|^__pycache__$")
 
 
 def digest_of(path: str) -> str:
-    """Return a hash of a file, or of the names in a directory. Empty: it is missing, or can't be read."""
+    """Return a hash of a file's content, or of the names in a directory; "" if the path is missing or unreadable."""
     if os.path.isfile(path):
         return hash_of_file(path)
     try:
@@ -74,10 +74,11 @@ class ImportWatch:
     """
     A context manager that reports each project file that an import reads or fails to find, for `--reload` to watch.
 
-    It reports at once, since the import may hang or end the process. It also deletes the bytecode of these files:
-    Python would use that after a second save in one second, if the size is the same.
+    Each file is reported at once, since the import may hang or exit. Its cached bytecode is deleted, too. Otherwise,
+    Python would miss a second edit within the same second that keeps the file's size.
 
-    :param report: gets a path and its digest; or None if the import writes that file, which is then no code.
+    :param report: called with a path and the file's hash. The hash is None if the import writes the file, which then
+        doesn't count as code.
     """
 
     def __init__(self, report: Callable[[str, str | None], None]) -> None:

@@ -45,20 +45,22 @@ _NAME = re.compile(r"(\d{8,})-([0-9a-f]{16})\.zip")
 
 class Manifest(msgspec.Struct, frozen=True):
     """
-    The index of a source archive: which files it contains, and how to build the state machine from them.
+    The index of a source archive (a zip file of the user's code): its files, and how to build the state machine.
 
-    :ivar codes: the recipe for each fingerprint: that of the class, and those of its old classes.
-    :ivar machine: how to import the machine. None if no other process can. `obstacle` then says why, and the archive
-        has no modules.
-    :ivar options: the plugin's keys.
-    :ivar decimals: the precision, the rounding and the traps of `decimal`, which a program may set before it serves.
+    :ivar codes: how to recompute each fingerprint (source hash): for the class, and each old class that it migrates
+        from.
+    :ivar machine: how to import the state machine. If a child process can't load it, this is None, `obstacle` says why,
+        and the archive has no modules.
+    :ivar options: the configuration options with which the plugin builds the state machine.
+    :ivar decimals: the precision, rounding and traps of the server's `decimal` context, which a replay must use, too.
     :ivar files: the path in the zip file of each module.
     :ivar home: the name and the original path of the machine's module.
-    :ivar absent: names in import statements that were no modules.
-    :ivar further: see `Sources`. A source archive of release 0.5 lacks this field and the following ones.
+    :ivar absent: imported names for which no module existed, such as a missing optional library.
+    :ivar further: for each fingerprint, the hashes of the other modules and data files that the class depends on. An
+        archive by txraft 0.5 lacks this field and the following fields.
     :ivar paths: the original path of each module.
     :ivar data: the path in the zip file of each data file, by its original path.
-    :ivar surroundings: the file manifest; None if it is unknown.
+    :ivar surroundings: which files existed in the user's project when the archive was made; None if unknown.
     """
 
     format: int
@@ -87,7 +89,7 @@ class Manifest(msgspec.Struct, frozen=True):
 
     @property
     def sources(self) -> Sources:
-        """The versions of the code in this archive: for each fingerprint, the hashes of its dependencies."""
+        """The code versions in this archive. Maps each version's source hash to the hashes of its dependencies."""
         return {fingerprint: self.further.get(fingerprint, {}) for fingerprint in self.codes}
 
 
@@ -103,7 +105,7 @@ class Archive:
     sources: Sources
 
     def has(self, code: Activate) -> bool:
-        """Return whether this archive contains the version of the code that a log entry has activated."""
+        """Return whether this archive contains the version of the user's code that the log entry `code` names."""
         return any(code.has_source(*each) for each in self.sources.items())
 
 
@@ -128,7 +130,7 @@ def read(path: str) -> tuple[Manifest, dict[str, bytes]]:
     """
     Return the manifest of a source archive, and the bytes of each module by name and of each data file by path.
 
-    :raises StorageError: it can't be used.
+    :raises StorageError: the zip file is unreadable or damaged, or has an unknown format.
     """
     try:
         with zipfile.ZipFile(path) as archive:
@@ -156,7 +158,7 @@ def superfluous(archives: Sequence[Archive], codes: Collection[Activate]) -> lis
 
 class ArchiveFolder:
     """
-    The directory with a server's source archives.
+    The directory with a server's source archives: zip files of the user's code, kept to replay old log entries.
 
     All methods block. Only the process that has locked the data directory may change the archives.
     """
@@ -180,8 +182,8 @@ class ArchiveFolder:
         """
         Write and sync `data` as the newest source archive. Return all archives, with the new one first.
 
-        :param archives: those that are intact.
-        :raises StorageError: nothing was added.
+        :param archives: the readable archives that the directory already has, newest first.
+        :raises StorageError: the new archive couldn't be written or synced.
         """
         digest = hashlib.sha256(data).hexdigest()[:16]
         alike = [archive for archive in archives if archive.sources == sources]

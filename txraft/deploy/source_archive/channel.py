@@ -63,8 +63,8 @@ class Job(msgspec.Struct):
     """
     The server's first message to a child process: which archived code to load, and what to replay with it.
 
-    :ivar request: the replay; None: only make the machine, to test the archive.
-    :ivar installed: one of txraft's own machines, which runs instead of a source archive.
+    :ivar request: what to replay. With None, the child only builds the state machine, to test the archived code.
+    :ivar installed: how to import a built-in state machine, which then runs instead of archived code; otherwise None.
     """
 
     code: Activate
@@ -74,7 +74,7 @@ class Job(msgspec.Struct):
 
 
 def send(connection: socket.socket, kind: Kind, data: bytes = b"") -> None:
-    """Send a frame. :raises OSError:"""
+    """Send one message between a server and its child process. :raises OSError: the socket failed or timed out."""
     connection.sendall(_HEAD.pack(kind, len(data)))
     rest = memoryview(data)
     while rest:
@@ -83,7 +83,7 @@ def send(connection: socket.socket, kind: Kind, data: bytes = b"") -> None:
 
 
 def receive(connection: socket.socket) -> tuple[Kind, bytes]:
-    """Return the next frame. :raises OSError: also if the other side has gone."""
+    """Wait for the next message, and return its type and data. :raises OSError: the socket failed or was closed."""
     kind, length = _HEAD.unpack(_exactly(connection, _HEAD.size))
     return Kind(kind), _exactly(connection, length)
 
@@ -115,5 +115,5 @@ def encode_runs(runs: Iterable[EntryRun]) -> Iterator[bytes]:
 
 
 def decode_runs(piece: bytes) -> list[EntryRun]:
-    """Decode one message of `encode_runs` into its runs of log entries."""
+    """Decode one message that `encode_runs` has made, and return its batches of consecutive log entries."""
     return [EntryRun(*fields) for fields in msgspec.msgpack.decode(piece, type=list[_Run])]

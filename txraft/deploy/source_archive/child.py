@@ -73,7 +73,7 @@ def join_parent() -> tuple[socket.socket, str, str]:
 
 
 def _die_with(parent: int) -> None:
-    """End this process when the server does, also in a command that never ends."""
+    """Make this child process exit when its parent dies, even if the user's code is stuck in an endless loop."""
     with contextlib.suppress(ImportError, AttributeError, OSError):
         import ctypes
 
@@ -121,7 +121,11 @@ class _Child:
         return self._make(manifest, job.code.fingerprint)
 
     def _unpack(self, fingerprint: str) -> tuple[Manifest, OldFiles, Shadow]:
-        """Check that the archive's files have this fingerprint, and unpack them. None of their code has run yet."""
+        """
+        Verify the archived source against the hash `fingerprint`, and unpack it without running any of its code.
+
+        Return the archive's index, and the file overlay and import hook that make this process use the unpacked files.
+        """
         manifest, contents = archives.read(self._archive)
         if manifest.machine is None:
             raise ChildFailed(manifest.obstacle)
@@ -196,7 +200,7 @@ class _Child:
             yield kind, data
 
     def _runs(self, pieces: Iterable[bytes]) -> Iterator[EntryRun]:
-        """Yield each entry alone, so that the server can name the one at which this process fails."""
+        """Yield log entries one by one. Write each index to a file first, so the server can tell which entry failed."""
         for piece in pieces:
             self._begin("it replayed the log")
             for run in channel.decode_runs(piece):
@@ -226,7 +230,7 @@ class _Child:
         return f"{error}: {cause}" if cause is not None and str(cause) not in str(error) else str(error)
 
     def give_up(self, why: str, raised: str = "") -> NoReturn:
-        """Send the server an error message, and exit at once, so that no `except` in the user's code can go on."""
+        """Send the server an error message, and exit at once. Unlike an exception, user code can't catch this."""
         why = " ".join(why.split())[:_MAX_REASON_CHARACTERS]
         try:
             self._send(Kind.FAILED, f"{raised} {why}".encode(errors="replace"))

@@ -24,9 +24,9 @@ _sources: dict[object, Source] = {}
 
 def codes_of(plugin: object, machine: IStateMachine) -> list[Code]:
     """
-    Return the fingerprint and source of a state machine, and of each old class that its migrations read.
+    Return the source and source hash of a state machine's class, and of each old class that it migrates from.
 
-    The list is empty if the machine has no source file, or if its replicas can't be compared by digests.
+    The list is empty if the machine has no source file, or can't hash its state for a comparison between servers.
     """
     if isinstance(plugin, TypedPlugin) and isinstance(machine, TypedStateMachine):
         return [code for _, code in _classes_of(plugin)]
@@ -41,9 +41,12 @@ def _classes_of(plugin: TypedPlugin) -> list[tuple[Any, Code]]:
 
 def complete_codes(plugin: object, machine: IStateMachine, config: Config) -> None:
     """
-    Find and hash the dependencies of a state machine and of its old classes. Call this before the node is made.
+    Hash the modules and data files that a state machine depends on, so that servers can compare their code.
 
-    :raises CannotStart: this process runs other code than the files have.
+    The hashes go into the cached `Code` of its class, and of each old class that it migrates from. Call this before the
+    Raft node is created.
+
+    :raises CannotStart: the source files on the disk differ from the code that this process has imported.
     """
     codes = codes_of(plugin, machine)
     if codes and (why := _source_of(plugin, codes, config.machine_options, os.path.abspath(config.data_dir)).stale):
@@ -68,7 +71,7 @@ def _source_of(plugin: object, codes: list[Code], options: dict[str, str], data_
 
 
 def collect(plugin: object, codes: list[Code], options: dict[str, str]) -> tuple[Manifest, Source]:
-    """Return the manifest and the files for a source archive of this plugin's state machine."""
+    """Return the index and the files for a source archive: the copy of the running code that later replays use."""
     wanted = plugin.machine if isinstance(plugin, TypedPlugin) else plugin
     source = _source_of(plugin, codes, options)
     reference = None if source.has_lost_files else reference_to(wanted)

@@ -32,8 +32,8 @@ class LateImports(Service):
     """
     An import hook that loads the user's modules as they were at the server's start, even if the files have changed.
 
-    It serves each module's first import only. It stops serving when the program reloads the machine's module, or
-    imports it anew, as reloaders and tests do. Such a program wants the current files.
+    The hook handles only the first import of each module. It turns itself off once the state machine's module is
+    reloaded or imported again, since the auto-reloaders and tests that do so want the current files.
     """
 
     def __init__(self, source: Source) -> None:
@@ -86,8 +86,8 @@ class LateImports(Service):
         """
         Keep an optional module that was missing at the start from being imported after a deployment has added it.
 
-        This patches the finders of these directories. An import hook could only raise an exception, while
-        `importlib.util.find_spec` must return None.
+        This patches Python's finders for the directories in `places`. A `sys.meta_path` hook could hide a module only
+        by raising an exception, but `importlib.util.find_spec` must return None for a missing module.
         """
         for place in places:
             finder: Any = pkgutil.get_importer(place or os.getcwd()) if isinstance(place, str) else None
@@ -106,7 +106,7 @@ class LateImports(Service):
         return getattr(sys.modules.get(self._root), "__spec__", None)
 
     def show(self, module: Module) -> None:
-        """Let tracebacks show the lines that really run. With None as the mtime, `linecache` never rereads the file."""
+        """Pin a module's saved source in `linecache`, so that tracebacks stay right after its file has changed."""
         lines = io.StringIO(importlib.util.decode_source(module.data)).readlines()
         linecache.cache[module.path] = len(module.data), None, lines, module.path
         self._shown[module.name] = module.path

@@ -14,12 +14,14 @@ from txraft.user_code.overlay import Overlay, is_below, mode_of
 
 class OldFiles(Overlay):
     """
-    A file system overlay that shows archived code its old files during a replay.
+    A file system overlay for a log replay with archived code. The code sees its files as they were when archived.
 
-    A file that isn't in the archive is read from the disk, unless the file manifest shows that it has changed.
+    A file that isn't in the archive is read from the disk, unless `file_manifest` shows that the file has changed.
 
-    :param file_manifest: None for a source archive of release 0.5. Its code may then read no file beside its modules.
-    :param give_up: ends the process. An exception would become a command's result.
+    :param file_manifest: which project files existed at that time. None for an archive by txraft 0.5, whose code then
+        may not read data files next to its modules.
+    :param give_up: exits the process with an error message if a needed file is gone. An exception wouldn't stop the
+        replay, since it would count as the result of the running command.
     """
 
     def __init__(
@@ -40,7 +42,10 @@ class OldFiles(Overlay):
                 self.add_directory(path if mark == DIRECTORY else os.path.dirname(path))
 
     def absolute(self, given: str) -> str:
-        """Make a path absolute. If the archive knows the file under the old working directory, return that path."""
+        """
+        Make a path absolute. Resolve it against the working directory that the server had when it archived the code, if
+        the archive has a record of the file there. Otherwise, use the current working directory.
+        """
         path, old = os.path.abspath(given), self._old
         if old.directory not in ("", self._today) and not (os.path.isabs(given) and self._has(path)):
             former = os.path.normpath(os.path.join(old.directory, os.path.relpath(path, self._today)))
@@ -52,8 +57,9 @@ class OldFiles(Overlay):
 
     def find(self, path: str, given: str, is_read: bool) -> str:
         """
-        Return the path that has a file's content as of the archiving. Exit the process if that content is needed but
-        gone.
+        Return the path to open instead of `path`, so that archived code sees the file as it was when archived.
+
+        Exit the process if the code reads a file whose old content is lost.
         """
         found, mark = super().find(path, given, is_read), self._old.marks.get(path)
         if found not in (path, given) or self._is_suspended or mark == DIRECTORY:
@@ -85,9 +91,10 @@ class OldFiles(Overlay):
 
     def _old_file(self, path: str, mark: str, is_read: bool) -> str:
         """
-        Find an unchanged version on the disk of a file that the manifest lists, but the archive doesn't contain.
+        Return the path of an unchanged copy of a data file that archived code needs, but that wasn't archived itself.
 
-        This also searches `sys.path`, since the project may have moved. If a read finds none, the process ends.
+        `mark` is the file's old hash, or `PRESENT` to accept any content. This also searches `sys.path`, since the
+        project may have moved. If there is no such copy and `is_read` is set, the process exits.
         """
         if path not in self._checked:
             roots = [each for each in self._layout.roots if is_below(path, [os.path.dirname(each)])]

@@ -36,7 +36,8 @@ _PROGRAM = "from {} import main; main()"
 
 class Process:
     """
-    A non-blocking wrapper around `Child`: each method runs in a thread, and returns a Deferred.
+    Lets the reactor control a child process. Each method calls the blocking `Child` in a thread, and returns a
+    Deferred.
 
     Call `start` first, and always call `close`. If the child process fails, the Deferreds fail with `ChildFailed`.
     """
@@ -45,7 +46,7 @@ class Process:
         self._thread, self._child = WriterThread(reactor, "txraft-kept-source"), child
 
     def start(self, job: msgspec.Struct) -> Deferred[None]:
-        """Start the child, and give it its job."""
+        """Start the child process, and send it `job`, the message that says which work to do."""
         return self._thread.run(self._child.start, job)
 
     def send(self, kind: Kind, data: bytes | None) -> Deferred[None]:
@@ -63,7 +64,7 @@ class Process:
         return self._thread.run(self._child.receive)
 
     def close(self) -> Deferred[None]:
-        """Kill the child, and fire when it and its files are gone. Never fails."""
+        """Kill the child process, and delete its temporary files. The Deferred fires after that, and never fails."""
         self._child.interrupt()
         self._thread.run(self._child.close).addErrback(lambda _: None)
         return self._thread.stop()
@@ -73,11 +74,11 @@ class Child:
     """
     A handle of one child process that runs archived code. Its methods block, so the reactor uses `Process` instead.
 
-    :param archive: the path of the archive; empty if it needs none.
+    :param archive: the path of the zip file with the user's code; empty if the child needs no archived code.
     :param scratch: a directory that the child creates, and that `close` deletes.
     :param search_path: the child's `sys.path`.
-    :param silence_s: how long the child may show no progress. None: for ever.
-    :param program: the module whose `main` it runs.
+    :param silence_s: the child counts as failed after this many seconds without a message. None: no timeout.
+    :param program: the module whose `main` function the child runs.
     """
 
     def __init__(
@@ -157,9 +158,7 @@ class Child:
             raise (ChildFailed("it was cancelled") if self._is_closed else self._failure(self._why_gone())) from None
 
     def _failure(self, why: str, raised: str = "") -> ChildFailed:
-        """
-        Return the exception for a failed child. If the child was applying a log entry, the exception has its index.
-        """
+        """Return the exception for a failed child process, with the index of the entry being applied, if any."""
         with contextlib.suppress(OSError), open(os.path.join(self._scratch, channel.POSITION), "rb") as file:
             if index := int.from_bytes(file.read(8)):
                 return FailedAtEntry(why, raised, index)

@@ -43,12 +43,12 @@ class SourceArchive(MultiService):
 
     Start this service after the node, which locks the data directory, and in the same reactor turn.
 
-    :param data: this start's archive, which has these `sources`.
-    :param may_write: returns False if the node has failed, and may have given up its lock.
-    :param describe_call: returns the call in a log entry as text for an error message, if the entry has one.
-    :ivar warnings: about this start's archive, for the log.
-    :ivar retire: gets the path of a source archive that no start needs, in a thread. Returns whether it has moved the
-        file away.
+    :param data: the zip file of the running code. `sources` has the hashes of the code versions in that file.
+    :param may_write: returns False if the node has failed, and so may have unlocked the data directory.
+    :param describe_call: formats the method call in a log entry for an error message; None if the entry has no call.
+    :ivar warnings: problems with the archive of the running code, which `startService` logs.
+    :ivar retire: called in a thread with the path of an archive that is about to be deleted, since no restart needs it.
+        Returns True if it has moved the file elsewhere instead.
     """
 
     def __init__(
@@ -97,14 +97,14 @@ class SourceArchive(MultiService):
         super().startService()
 
     def stopService(self) -> Deferred[Any]:
-        """End all children, and wait for them."""
+        """Kill the child processes that run archived code. The Deferred fires when all have exited."""
         super().stopService()
         for job in [*self._jobs]:
             job.cancel()
         return DeferredList([*self._closing, self._disk.stop()])
 
     def _known(self) -> list[Archive]:
-        """Return the archives, newest first. The first call reads them; the node may ask during its own start."""
+        """Return the source archives, newest first. They load on first use, which may come before `startService`."""
         if self._archives is None:
             self._archives, problems = self._folder.load()
             for problem in problems:
@@ -121,8 +121,9 @@ class SourceArchive(MultiService):
 
     def _restore(self, known: list[Archive], own: Archive | None) -> tuple[list[Archive], Archive | None]:
         """
-        Return the archives that still exist, and the archive of the running code. Write that one again if it is
-        missing.
+        Write the source archive of the running code (`own`) again if its file is missing.
+
+        Return all archives that now exist, and the running code's archive, which is None if the write has failed.
         """
         present = [archive for archive in known if os.path.exists(archive.path)]
         if own in present:
@@ -143,9 +144,7 @@ class SourceArchive(MultiService):
         return any(archive.has(code) for archive in self._known())
 
     def keep_only(self, codes: Collection[Activate]) -> None:
-        """
-        Remove the archives that none of these code versions needs. Each version keeps its oldest and its newest one.
-        """
+        """Remove all source archives but the running code's, and the oldest and newest of each version in `codes`."""
         if not self.running or not self._may_write():
             return
         if doomed := [archive for archive in archives.superfluous(self._known(), codes) if archive != self._own]:
@@ -190,9 +189,11 @@ class SourceArchive(MultiService):
         self, job: Job, talk: Callable[[Process], Awaitable[R]], runs: Sequence[EntryRun]
     ) -> R:
         """
-        Run a job in a child process, trying each archive of its code until one works. Return the result of `talk`.
+        Run `job` in a child process. If that fails, retry with the next archive that has the same code version.
 
-        :raises ChildFailed: all have failed. It has the error of the newest archive.
+        `talk` exchanges the messages with the started child, and its result is returned.
+
+        :raises ChildFailed: no archive has worked. The exception has the error of the newest archive.
         """
         failures: list[ChildFailed] = []
         fingerprint = job.code.fingerprint

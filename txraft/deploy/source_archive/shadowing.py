@@ -36,10 +36,10 @@ class Shadow:
     """
     An import hook that loads the user's modules from a source archive instead of the installed files.
 
-    :param modules: the archive's, with their paths in `files`. The first one has the machine.
-    :param alive: called at each import.
-    :param give_up: ends the process, with a reason and the name of an exception.
-    :ivar has_stand_ins: whether the code may import a missing library, as long as it doesn't use it.
+    :param modules: the archived modules, with the state machine's module first. The overlay `files` has their source.
+    :param alive: called at each import, to send the server a heartbeat.
+    :param give_up: exits the process, given an error message and the name of an exception class to report.
+    :ivar has_stand_ins: whether the import of a missing library gives a stub. Any use of the stub exits the process.
     """
 
     def __init__(
@@ -105,8 +105,8 @@ class Shadow:
         """
         Handle the import of a module that is neither archived nor installed.
 
-        Return None if the import may fail, as an optional one did in the old code. Otherwise, return a stub if stubs
-        are allowed, or end the process.
+        Return None if a normal `ImportError` is right, as for an optional module that the old code also lacked. For a
+        missing library, return the spec of a stub if `has_stand_ins` is set. Otherwise, exit the process.
         """
         package, _, last = name.rpartition(".")
         if name in self._absent or not (package in self._modules or is_asked_by(self._modules)):
@@ -137,7 +137,7 @@ class Shadow:
 
 
 class _Posix:
-    """Replaces the module `posix` inside of `importlib`, so that Python's finders see the overlay's files."""
+    """Replaces `posix` inside `importlib`, so imports use the patched `os` functions that show archived files."""
 
     def __getattr__(self, name: str) -> Any:
         return getattr(os if name in ("stat", "listdir") else sys.modules["posix"], name)

@@ -28,12 +28,13 @@ EARLIER_CHECKS_MS = 1000
 
 class RestoreRequest(msgspec.Struct, frozen=True):
     """
-    An operator's request for a backup of an earlier state, with the facts of the server that a replay needs.
+    An operator's request for a backup of an earlier state, plus what the log replay must know about this server.
 
-    :ivar index: the first entry to leave out. None: the first one that is stamped at or after `time_ms`.
+    :ivar index: the backup ends just before this entry. None: before the first entry at or after the time `time_ms`.
     :ivar head: the index and the term of the last committed entry on this server's disk.
     :ivar meta: the metadata that a snapshot of the present state would have.
-    :ivar code: the server's own code. It replays a log that activates none. None without source archives.
+    :ivar code: the code version that the server runs, used if the log names no version. None if the state machine has
+        no source to archive.
     """
 
     index: int | None
@@ -49,8 +50,9 @@ class Refused(Exception):
     """
     This server can't make a backup of the requested earlier state. The message tells the operator why.
 
-    :ivar nearest: the closest recovery target that may work, with its time; None if there is none.
-    :ivar is_unverified: whether only the verification has failed, so that `--unverified` may help.
+    :ivar nearest: the closest log index, with its time, that the operator could ask for instead; None if there is none.
+    :ivar is_unverified: True if the replayed state only failed its verification against the cluster's state hashes.
+        `raftctl backup --unverified` may then succeed.
     """
 
     def __init__(self, why: str, nearest: Point | None, is_unverified: bool = False) -> None:
@@ -60,15 +62,19 @@ class Refused(Exception):
 
 def target_after(entry: ArchivedFile | Point) -> Point:
     """
-    Return the value for `raftctl backup --before` that gives a backup up to this entry, to offer it to the operator.
+    Return the index and time to suggest for `raftctl backup --before`, so that the backup ends with `entry`.
 
-    That value is the first entry to leave out. It is at least 2, since each backup needs the members in entry 1.
+    The index is `entry.index + 1`, but at least 2, since each backup needs the cluster's membership from entry 1.
     """
     return Point(max(1, entry.index) + 1, entry.time_ms or 0)
 
 
 def code_in(chunks: Iterator[bytes]) -> Activate | None:
-    """Return which code was active at a snapshot, or None, given the chunks of the snapshot's table of sessions."""
+    """
+    Return the version of the user's code that the cluster ran at a snapshot; None if none is recorded.
+
+    `chunks` is the snapshot's serialized table of client sessions, which also stores that version.
+    """
     table = SessionTable()
     for chunk in chunks:
         if not chunk.startswith((USER, COMPARISONS, CODE_LETTER)):
@@ -80,7 +86,7 @@ def code_in(chunks: Iterator[bytes]) -> Activate | None:
 @attrs.define
 class LogRange:
     """
-    Consecutive entries that the same code must replay. The range ends where the next one begins.
+    Consecutive log entries to replay with one version of the user's code. The range ends where the next range begins.
 
     `call_index` is the first entry in the range that calls the state machine; 0 if there is none.
     """
@@ -92,9 +98,7 @@ class LogRange:
 
 @attrs.frozen
 class Checkpoint:
-    """
-    An entry at which the replicas were compared, with their most common digest. A replay must reproduce that digest.
-    """
+    """A log position at which the servers hashed their states, with the most common hash. A replay must match it."""
 
     at: Point
     report: Report
@@ -102,13 +106,14 @@ class Checkpoint:
 
 class ReplayPlan:
     """
-    How to rebuild an earlier state: the snapshot to start from, the code for each log range, and the digests to verify.
+    How to recompute an earlier state for a backup: the snapshot to start from, the code version for each range of the
+    log, and the state hashes (digests) that verify the result.
 
     :param progress: called with the index of each entry that was read.
     :ivar meta: the metadata of the backup.
-    :ivar entry: the first entry that the backup lacks; None if this server lacks it, too.
-    :ivar checkpoints: in order. Only the last one can be at the backup's end, or after it.
-    :raises Refused: this server's history can't rebuild the state.
+    :ivar entry: the first log entry after the backup's end, to show to the operator; None if this server lacks it.
+    :ivar checkpoints: the state hashes to verify, in log order. All but the last lie before the backup's end.
+    :raises Refused: the snapshots and log entries that this server has kept can't produce the requested state.
     """
 
     def __init__(self, archive: LogArchive, request: RestoreRequest, progress: Callable[[int], None]) -> None:
@@ -128,12 +133,12 @@ class ReplayPlan:
 
     @property
     def is_snapshot(self) -> bool:
-        """True if a snapshot exists at the recovery target, so no replay is needed."""
+        """True if an existing snapshot has exactly the state that the operator wants, so no replay is needed."""
         return self.start.index == self.index - 1
 
     @property
     def can_verify(self) -> bool:
-        """True if the log has a digest at or after the recovery target, against which the replay can be verified."""
+        """True if the log has a state hash at or after the backup's last entry, to verify the replayed state with."""
         return any(each.at.index >= self.index - 1 for each in self.checkpoints[-1:])
 
     def _index_at(self, time_ms: int) -> int:
@@ -201,9 +206,9 @@ class ReplayPlan:
 
     def _record_checks(self, run: EntryRun) -> bool:
         """
-        Add a run's code activations and digests to the plan. Return False if the plan must end here.
+        Add the changes of the code version and the state hashes that these log entries record to the replay plan.
 
-        That happens where this server's state was replaced by a peer's, since no replay leads across such a rebuild.
+        Return False at an entry that had this server's state replaced by a peer's. A replay can't go past that entry.
         """
         for index, entry in enumerate(map(decode, run.commands), run.first_index):
             if isinstance(entry, Rebuild) and self._request.server_id in entry.servers:
@@ -257,10 +262,10 @@ def _start_for(found: Inventory, index: int, request: RestoreRequest) -> Archive
 
 def _chosen(checkpoints: list[Checkpoint]) -> list[Checkpoint]:
     """
-    Choose the digests that a replay verifies, since hashing is costly: the last two, and others at doubling distances.
+    Choose which of the log's state hashes a replay verifies, since hashing the state at all of them is too slow.
 
-    The last one isn't enough. If a mistaken command has deleted all data, a wrong replay has the same empty state
-    there.
+    Take the last two, then the 3rd, 6th, 12th and so on from the end, within a time budget. The last hash alone isn't
+    enough: if a mistaken command has deleted all data, even a wrong replay ends with the same empty state.
     """
     chosen, distance, cost_ms = checkpoints[-2:], 3, 0
     while distance <= len(checkpoints):

@@ -29,7 +29,9 @@ BACKUP = "backup"
 
 class Replica(Protocol):
     """
-    A temporary state machine that replays entries with one version of the code. Methods block, and raise `ChildFailed`.
+    A temporary local state machine that replays log entries for a backup, with one version of the user's code.
+
+    It is no member of the cluster. Its methods block, and raise `ChildFailed` if its child process fails.
     """
 
     def restore(self, reader: SnapshotFileReader | None) -> None:
@@ -51,11 +53,10 @@ Replicas = Callable[[Activate | None, Activate | None], Sequence[Replica]]
 @attrs.define(slots=False)
 class Replayer:
     """
-    Rebuilds an earlier state by replaying the log, writes it as a backup, and verifies it against the cluster's
-    digests.
+    Makes a backup of an earlier state by replaying the log, and verifies it against the state hashes in the log.
 
-    :ivar create: begins a snapshot file at a path.
-    :ivar progress: called with the name of a step, and the entry that it has reached.
+    :ivar create: returns a writer for a new snapshot file, given its path and metadata.
+    :ivar progress: called with the current step, such as "replaying", and the log index reached so far.
     :ivar verified_index: the entry at which the state is known to be right; 0 if the backup isn't verified.
     :ivar problem: why the backup isn't verified.
     """
@@ -78,10 +79,10 @@ class Replayer:
 
     def run(self) -> None:
         """
-        Write the backup file into the scratch directory, and set `verified_index` or `problem`.
+        Replay the log into a backup file in `scratch`. Set `verified_index` if the state is verified, else `problem`.
 
-        :raises Refused: the replay fails, or differs from a digest and the operator hasn't allowed that.
-        :raises StorageError: the disk is too full, or the history was deleted meanwhile.
+        :raises Refused: the replay fails, or its state hash differs from the cluster's and `--unverified` wasn't given.
+        :raises StorageError: the disk is too full, or a needed snapshot or log segment was deleted meanwhile.
         """
         try:
             self._copy() if self.plan.is_snapshot else self._replay()
@@ -136,7 +137,11 @@ class Replayer:
     def _with_any(
         self, replicas: Sequence[Replica], paths: Sequence[str], log_range: LogRange, last_index: int
     ) -> None:
-        """Replay one log range from the snapshot at `paths`. If a replica fails, try the next one."""
+        """
+        Load the snapshot at `paths`, and replay `log_range` on top of it, up to `last_index`.
+
+        `replicas` are local child processes, each with its own copy of the code. They are tried until one succeeds.
+        """
         failures = []
         for replica in replicas:
             try:

@@ -65,11 +65,11 @@ _log = Logger()
 
 class Task(msgspec.Struct):
     """
-    The message that tells a restore worker which backup to make, where the server's files are, and its limits.
+    Tells a worker process which earlier state to back up, where the server's files are, and which limits apply.
 
-    :ivar installed: how to import a built-in state machine; None for a user's, which runs from a source archive.
+    :ivar installed: how to import a built-in state machine. None for a user's machine, which runs from archived code.
     :ivar needed_bytes: the space to leave free, by directory.
-    :ivar silence_s: how long a child may show no progress.
+    :ivar silence_s: a child process that replays entries counts as failed after this many seconds without a message.
     """
 
     request: RestoreRequest
@@ -81,7 +81,7 @@ class Task(msgspec.Struct):
 
 
 def make_history(config: Config) -> History:
-    """Return the object that archives and prunes old files, with the paths and limits of this configuration."""
+    """Return the `History` that keeps compacted log segments and old snapshots, within the limits of `config`."""
     paths = Paths(config.data_dir, config.log_file, config.core_map_file, config.snapshot_dir)
     archive = LogArchive(FileSystem(), paths, code_in)
     return History(archive, config.history_age, config.history_bytes, lambda: time.time_ns() // 1_000_000)
@@ -101,9 +101,10 @@ class _Backup:
 
 class HistoryService(MultiService):
     """
-    Prunes the history regularly, and makes the backups of `raftctl backup --before`, one at a time.
+    Prunes the history (old log segments and snapshots) regularly, and makes backups of earlier states from it.
 
-    It implements `EarlierStates` for the admin port. It must start after the node, which locks the data directory.
+    The admin port calls it through `EarlierStates` for `raftctl backup --before`. One backup runs at a time. Start this
+    service after the node, which locks the data directory.
     """
 
     def __init__(self, reactor: Any, plan: Plan, node: RaftNode, history: History) -> None:
@@ -124,7 +125,8 @@ class HistoryService(MultiService):
 
     def startService(self) -> None:
         """
-        Remove leftover temporary files, and free disk space for the source archive and the database of this start.
+        Remove leftover temporary files. If the disk is nearly full, also prune old log segments and snapshots, so that
+        the starting server can write the archive of its code and its state machine's database.
         """
         if self._node.failure is None:
             # A crash may have left it.
@@ -170,7 +172,8 @@ class HistoryService(MultiService):
 
     def purge(self) -> Deferred[None]:
         """
-        Cancel a running backup, and durably delete the whole history. Fails with `StorageError` if a file remains.
+        Cancel a running backup, and durably delete all files that were kept for backups of earlier states. The Deferred
+        fails with `StorageError` if a file remains.
         """
         self._end("a purge has deleted its history")
         return self._worker_lock.run(self._disk.run, self._erase)
@@ -225,7 +228,8 @@ class HistoryService(MultiService):
 
     async def _catch_up(self, backup: _Backup, index: int | None, time_ms: int | None) -> None:
         """
-        Wait briefly until this server's disk has the recovery target, and a later digest to verify the replay.
+        Before a backup, wait briefly until this server has stored the log up to `index` or `time_ms`, and a later state
+        hash with which the backup can be verified.
 
         A timeout is no error, so a server without a quorum can still make a backup from the entries that it has.
         """

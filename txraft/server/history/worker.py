@@ -53,9 +53,10 @@ def main() -> None:
 
 class _RestoreWorker:
     """
-    Plans and runs the replay for one backup, reports its progress to the server, and stops before the disk is full.
+    Makes one backup of an earlier state by replaying the log. It reports progress, and stops before the disk is full.
 
-    :ivar facts: fields of `answers.Prepared` that each answer has.
+    :ivar facts: the first and last log index of the replay, once known. Each progress report and the result include
+        them.
     """
 
     def __init__(self, connection: socket.socket, task: Task, scratch: str) -> None:
@@ -116,7 +117,7 @@ class _RestoreWorker:
 
 
 class _Replica:
-    """Drives a child process that replays entries with archived code. The child waits between two method calls."""
+    """Controls a local child process that replays log entries for a backup. The child is idle between calls."""
 
     def __init__(self, task: Task, code: Activate, copy: str, scratch: str) -> None:
         self._task, self._code, self._installed = task, code, None if copy else task.installed
