@@ -9,7 +9,7 @@ from logging.handlers import BufferingHandler
 import pytest
 from twisted.logger import capturedLogs, formatEvent
 
-from txraft.server.process import log_levels
+from txraft.util import log_levels
 from txraft.util.extra_records import ExtraRecords, extra_records
 
 
@@ -20,6 +20,8 @@ def log(monkeypatch):
         monkeypatch.setattr(logging.Logger, name, vars(logging.Logger)[name])
     monkeypatch.setattr(logging.LoggerAdapter, "log", logging.LoggerAdapter.log)
     monkeypatch.setattr(logging, "basicConfig", logging.basicConfig)
+    monkeypatch.setattr(logging, "_is_internal_frame", logging._is_internal_frame)
+    monkeypatch.setenv(log_levels._ADOPTED, "1")
     monkeypatch.setattr(logging, "lastResort", BufferingHandler(100))
     monkeypatch.setattr(logging, "root", logging.RootLogger(logging.WARNING))
     monkeypatch.setattr(logging.Logger, "manager", logging.Manager(logging.root))
@@ -113,3 +115,15 @@ def test_a_basic_config_that_python_would_ignore_works_but_fails_only_entries_of
     assert stream.getvalue() == "DEBUG:bank:a\n"
     assert outcome(CALLS["debug"], log) is None
     assert "KeyError" in outcome(CALLS["debug"], log, ExtraRecords.RAISING)
+
+
+@pytest.mark.parametrize("mode", ExtraRecords)
+def test_a_subclass_gets_only_the_callers_keywords(log, mode):
+    class Tagged(logging.Logger):
+        def _log(self, level, msg, args):
+            super()._log(level, f"[bank] {msg}", args)
+
+    log.__class__ = Tagged
+    enable()
+    assert outcome(lambda log: log.info("i") or log.log(logging.WARNING, "w"), log, mode) is None
+    assert len(logging.lastResort.buffer) == (1 if mode is ExtraRecords.OFF else 2)

@@ -13,7 +13,7 @@ import logging
 import os
 import sys
 from collections.abc import Callable
-from types import MethodType
+from types import FrameType, MethodType
 from typing import Any
 
 from twisted.logger import Logger
@@ -26,6 +26,7 @@ _ADOPTED = "_TXRAFT_ADOPTED_LOGGING"
 
 _effective_level, _is_enabled = logging.Logger.getEffectiveLevel, logging.Logger.isEnabledFor
 _basic_config = logging.basicConfig
+_is_of_logging: Callable[[FrameType], bool] = vars(logging)["_is_internal_frame"]
 _reported: set[tuple[str, type]] = set()
 _log = Logger()
 
@@ -62,6 +63,7 @@ def enable_extra_records() -> None:
     logging.Logger.getEffectiveLevel = _get_effective_level  # type: ignore[method-assign]
     logging.Logger.isEnabledFor = _is_enabled_for  # type: ignore[method-assign]
     logging.basicConfig = _configure
+    vars(logging)["_is_internal_frame"] = _is_internal_frame
     _guard(logging.Logger, "info", logging.INFO)
     _guard(logging.Logger, "log")
     _guard(logging.LoggerAdapter, "log")
@@ -158,9 +160,6 @@ class _GuardedMethod:
         return MethodType(self._guarded, logger)
 
     def _call(self, logger: Any, arguments: tuple[Any, ...], keywords: dict[str, Any]) -> None:
-        # An adapter's `process` must get only the caller's keywords.
-        if isinstance(logger, logging.Logger) and isinstance(depth := keywords.get("stacklevel", 1), int):
-            keywords["stacklevel"] = depth + _own_frames()
         # This raises what Python raises without txraft, as for a missing message. It skips an extra record.
         self._method(logger, *arguments, **keywords)
         level = self._level or (arguments[0] if arguments else keywords["level"])
@@ -175,12 +174,9 @@ class _GuardedMethod:
             extra_records.reset(token)
 
 
-def _own_frames() -> int:
-    """Return how many frames of this module lie between the caller and the program's call of `logging`."""
-    frame, count = sys._getframe(1), 0
-    while frame.f_back and frame.f_globals.get("__name__") in (__name__, "logging"):
-        frame, count = frame.f_back, count + (frame.f_globals is globals())
-    return count
+def _is_internal_frame(frame: FrameType) -> bool:
+    """Return whether `logging` skips a frame when it looks for the line that has made a record."""
+    return frame.f_globals is globals() or _is_of_logging(frame)
 
 
 def _report(name: str, error: BaseException) -> None:
