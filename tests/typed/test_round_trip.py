@@ -240,6 +240,22 @@ def test_the_caller_is_warned_only_of_a_computed_field_that_is_out_of_date(kind)
     assert shop.get() == basket
 
 
+class AddingBasket(Basket):
+    def __post_init__(self):
+        for each in self.items:
+            self.total += each
+
+
+def test_the_caller_is_warned_of_a_total_that_post_init_adds_up_from_its_default():
+    basket = AddingBasket([])
+    shop = client(AddingBasket, basket)
+    basket.items.append(5.0)
+    with pytest.warns(RuntimeWarning, match="total keeps the server's value"):
+        assert shop.get().total == 0
+    basket.total = 5.0
+    assert shop.get() == basket
+
+
 def test_private_fields_that_no_annotation_covers_get_a_warning():
     shop, why = client(Any, value := {"a": [Booked(1, "ann")]}), "Booked arrives as a dict, without _guest"
     shop.put(Seat(1))

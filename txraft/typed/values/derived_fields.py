@@ -12,11 +12,13 @@ from txraft.typed.values.records import names_of, post_init_name
 
 
 @functools.cache
-def is_derived(kind: Any, name: str) -> bool:
+def is_derived(kind: Any, name: str, was_empty: bool) -> bool:
     """
     Return whether `__post_init__` seems to compute a field from other fields. True if its source is missing.
 
     `self.total = sum(self.items)` does. `self.visits = 0`, `self.id = uuid4()` and `self.cents += 5` don't.
+
+    :param was_empty: whether the field was 0 or empty before. Then a loop that adds to the field computes it, too.
     """
     try:
         statements = [*_statements(kind, post_init_name(kind), set())]
@@ -31,10 +33,10 @@ def is_derived(kind: Any, name: str) -> bool:
         # A field that is computed from its own value changes with each run. So does all that depends on it.
         if reads & drifting or (writes - assigned) & _operands(nodes):
             drifting |= writes
-        elif reads & (fields | derived):
+        if reads & (fields | derived):
             derived |= writes
         assigned |= writes
-    return f".{name}" in derived - drifting
+    return f".{name}" in (derived if was_empty else derived - drifting)
 
 
 def _statements(kind: Any, method: str, seen: set[str]) -> Iterator[tuple[str, list[ast.AST]]]:

@@ -348,7 +348,7 @@ def _warn_if_stale(about: Record, name: str, sent: object, computed: object) -> 
     # A running total has other rounding errors than a sum.
     if isinstance(sent, float) and isinstance(computed, float | int) and isclose(sent, computed, abs_tol=1e-9):
         return
-    if is_derived(about.kind, name):
+    if is_derived(about.kind, name, was_empty=not sent):
         warnings.warn(
             f"{about.kind.__name__}.{name} keeps the server's value, but `{post_init_name(about.kind)}` computes "
             "another one from the other fields. If it should follow them, update it in the command, or use a property",
