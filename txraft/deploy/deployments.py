@@ -421,7 +421,7 @@ class Deployments:
             self._replays.begin(raft)
         self._exchange(raft, facts)
         if active is not None:
-            self._upgrades.found(_level_of(active))
+            self._upgrades.found(rules.level_of(active))
         if self._needs_snapshot and state.is_trusted and not self._server.is_replaying:
             # Take a snapshot, so that a restart need not replay entries of the old code.
             self._needs_snapshot = False
@@ -505,13 +505,6 @@ class Deployments:
         self.changed_past = texts.changed_past(cause, changes, self._verifier.mismatch)
         self._verifier.settle()
         _log.error("{sentence}", sentence=self.changed_past)
-
-
-def _level_of(active: Activate) -> Level:
-    """Return the txraft release that all members supported when this entry was written, judging by its fields."""
-    if active.level is not UNSET:
-        return Level.V0_7
-    return Level.V0_4 if active.versions is UNSET else Level.V0_5 if active.further is UNSET else Level.V0_6
 
 
 def _is_current(raft: Raft) -> bool:

@@ -34,6 +34,7 @@ from typing import NamedTuple, Protocol
 
 from msgspec import UNSET, Struct, UnsetType
 
+from txraft.core.levels import Level
 from txraft.core.membership import Membership
 from txraft.core.quorum import is_quorum
 from txraft.deploy.replicas.confirmation import Result
@@ -300,13 +301,20 @@ def may_lack_writes(active: Activate | None, has_inactive_code: bool, lacked_fie
     return active is not None and not active.versions and not has_inactive_code and lacked_fields
 
 
+def level_of(active: Activate) -> Level:
+    """Return the txraft release that all members supported when this entry was written, judging by its fields."""
+    if active.level is not UNSET:
+        return Level.V0_7
+    return Level.V0_4 if active.versions is UNSET else Level.V0_5 if active.further is UNSET else Level.V0_6
+
+
 def collects_writes(active: Activate | None) -> bool:
     """
     Return whether, during a rollout, the new code buffers its writes to attributes that the old class lacks.
 
     The writes are kept or dropped when the new code takes over. Buffering begins once all members run txraft 0.6.
     """
-    return active is not None and active.further is not UNSET
+    return active is not None and level_of(active) >= Level.V0_6
 
 
 def extra_records_under(active: Activate | None) -> ExtraRecords:
@@ -314,9 +322,10 @@ def extra_records_under(active: Activate | None) -> ExtraRecords:
     Return how to treat a command's `logging` calls below the enabled level. Such a call can raise and so change the
     command's result, so all members must behave like the oldest txraft release among them, which `active` shows.
     """
-    if active is None or active.level is not UNSET:
+    # Without active code, the log doesn't tell which release has applied an entry.
+    if active is None or level_of(active) >= Level.V0_7:
         return ExtraRecords.GUARDED
-    return ExtraRecords.OFF if active.further is UNSET else ExtraRecords.RAISING
+    return ExtraRecords.OFF if level_of(active) < Level.V0_6 else ExtraRecords.RAISING
 
 
 # -- what a server may do

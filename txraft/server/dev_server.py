@@ -118,11 +118,7 @@ def _load(
 
 
 def _require_syntax(source: Source) -> None:
-    """
-    Raise `SyntaxError` now for a broken module that isn't imported yet. A command would otherwise fail halfway.
-
-    :raises SyntaxError: in a module that only a command imports. That command would fail halfway.
-    """
+    """Raise `SyntaxError` now for a broken module that isn't imported yet. A command would otherwise fail halfway."""
     for name, module in source.modules.items():
         if name not in sys.modules and module.path.endswith(".py"):
             SourceFileLoader(name, module.path).source_to_code(module.data, module.path)

@@ -60,7 +60,7 @@ class Relay:
         self._upstreams: dict[str, Upstream] = {}
 
     def upstream(self) -> Upstream | None:
-        """Return the route for a request that arrives now. None: this server answers or refuses it."""
+        """Return where to pass a request that arrives now. None: this server answers or refuses it."""
         refusal, tunnels = self._host.why_not_serving(), self._host.typed_tunnels
         if not isinstance(refusal, Quarantined) or refusal.leader_id is None or tunnels.is_too_old(refusal.leader_id):
             return None

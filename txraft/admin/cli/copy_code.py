@@ -152,7 +152,7 @@ def run(options: argparse.Namespace) -> int:
 
 def _load(reference: str) -> tuple[Any, Code]:
     """
-    Import `MODULE:CLASS`, and return the class with its source. :raises ValueError: it is no `Machine` in a file.
+    Import `MODULE:CLASS`, and return the class with its source.
 
     :raises ValueError: it is no typed machine with source.
     """
@@ -445,7 +445,7 @@ class _Imports:
     """Rewrites a module's import statements to use the vendored modules, without changing its fingerprint."""
 
     def __init__(self, module: Module, prefix: str, copied: Collection[str]) -> None:
-        self._module, self._prefix, self._archived = module, prefix, copied
+        self._module, self._prefix, self._copied = module, prefix, copied
         self._packages = {package for each in copied for package in with_packages(each)}
         self._optional: set[ast.AST] = set()
 
@@ -466,14 +466,14 @@ class _Imports:
         items = []
         for alias in node.names:
             top = alias.name.partition(".")[0]
-            if alias.name not in self._archived:
+            if alias.name not in self._copied:
                 self._require_apart(node, alias.name if alias.asname else top)
                 items.append(ast.unparse(alias))
             elif alias.asname or top == alias.name:
                 items.append(f"{self._prefix}.{alias.name} as {alias.asname or top}")
             else:
                 items.append(f"{self._prefix}.{alias.name} as {SUBMODULE}, {self._prefix}.{top} as {top}")
-        return f"import {', '.join(items)}" if any(alias.name in self._archived for alias in node.names) else text
+        return f"import {', '.join(items)}" if any(alias.name in self._copied for alias in node.names) else text
 
     def _import_from(self, node: Any, text: str) -> str:
         written = "." * node.level + (node.module or "")
@@ -484,7 +484,7 @@ class _Imports:
         sources: dict[str, list[str]] = {}
         for alias in node.names:
             target = f"{package}.{alias.name}" if locate(f"{package}.{alias.name}") else package
-            if target in self._archived:
+            if target in self._copied:
                 source = written if node.level else f"{self._prefix}.{package}"
             elif node.level:
                 # What only a migration imports stays where it is.
