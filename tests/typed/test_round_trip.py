@@ -240,7 +240,11 @@ def test_the_caller_is_warned_only_of_a_computed_field_that_is_out_of_date(kind)
     assert shop.get() == basket
 
 
-class AddingBasket(Basket):
+@dataclass
+class AddingBasket:
+    items: list[float]
+    total: float = 0
+
     def __post_init__(self):
         for each in self.items:
             self.total += each

@@ -171,7 +171,7 @@ def test_a_program_that_saves_its_settings_may_start_but_does_not_pass_for_one_w
     project.write({"settings.json": "5"})
     manifest, source = collect(TypedPlugin(machine), [code_of(machine)], {})
     assert source.stale == ""
-    assert manifest.machine is None and "settings.json has changed" in manifest.obstacle
+    assert manifest.machine is not None and "settings.json has changed" in source.warnings[0]
     assert code_of(machine).further["settings.json"] != dependencies.hash_of("settings.json", b"5")
 
 
@@ -182,7 +182,7 @@ def test_a_schema_that_changed_after_the_import_is_noticed(project, column):
     machine = project.load("bank:Bank", {"bank.py": source, "schema.sql": "CREATE TABLE t (a TEXT)"})
     TypedPlugin(machine).build({})
     project.write({"schema.sql": f"CREATE TABLE t ({column} TEXT)"})
-    assert source_of(machine).has_lost_files == (column == "b")
+    assert any("schema.sql has changed" in each for each in source_of(machine).warnings) == (column == "b")
 
 
 @pytest.mark.parametrize(

@@ -37,6 +37,7 @@ from txraft.node.local_server import LocalServer
 from txraft.node.snapshots.keeper import SnapshotKeeper
 from txraft.seams import ISnapshotStore
 from txraft.sessions.comparisons import Activate, differing_names
+from txraft.user_code.fingerprint import OVERWRITTEN
 
 _log = Logger("txraft.node.deployments.replays")
 
@@ -241,6 +242,8 @@ class Replays:
             self._verifier.record_verified(min(request.proven_index, request.meta.last_index))
             if tolerance is not Tolerance.NONE:
                 self.on_tolerated(tolerance.value)
+            elif any(each.startswith(OVERWRITTEN) for each in (request.code.further or {}).values()):
+                self.on_tolerated(texts.OTHER_FILES)
         elif not outcome.check(CancelledError):
             why, raised = outcome.getErrorMessage(), getattr(outcome.value, "raised", "")
             _log.warn("the archived code {code} can't replay the log: {why}", code=request.code.fingerprint, why=why)

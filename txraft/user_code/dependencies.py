@@ -18,6 +18,7 @@ import msgspec
 
 from txraft.user_code import staleness
 from txraft.user_code.fingerprint import (
+    OVERWRITTEN,
     Code,
     Module,
     code_of,
@@ -74,7 +75,6 @@ class Source:
     :ivar dependencies: for each class's fingerprint (source hash), the needed files that this hash doesn't cover.
     :ivar failure: an error message if a child process can't build the machine from these files; otherwise empty.
     :ivar stale: an error message if these files differ from the code that this process has imported; otherwise empty.
-    :ivar has_lost_files: a data file was overwritten after the import. A replay with its new content would be wrong.
     """
 
     modules: dict[str, Module]
@@ -86,7 +86,6 @@ class Source:
     failure: str
     stale: str
     warnings: list[str]
-    has_lost_files: bool
 
 
 def source_of(kind: Any) -> Source:
@@ -135,7 +134,7 @@ def gather(machines: Sequence[tuple[Any, Code]], options: dict[str, str] | None 
         warnings.append(_TOO_MANY)
     other_modules = {name: each for name, each in trace.modules.items() if name not in graph.modules}
     absent = frozenset(graph.absent - graph.modules.keys())
-    failure = next(map(staleness.overwritten, overwritten), trace.failure)
+    warnings += map(staleness.overwritten, overwritten)
     return Source(
         graph.modules,
         other_modules,
@@ -143,10 +142,9 @@ def gather(machines: Sequence[tuple[Any, Code]], options: dict[str, str] | None 
         trace.files,
         trace.file_manifest,
         dependencies,
-        failure,
+        trace.failure,
         stale,
         warnings,
-        bool(overwritten),
     )
 
 
@@ -169,8 +167,11 @@ def _hashes(
     # Compiled modules differ between processors.
     found = [(each.relative_path, hash_of_source(each.data)) for each in modules if each.path.endswith(".py")]
     found = [each for each in found if each[1] != hash_of_source(b"")]
-    # A process with the values of an overwritten file must not pass for one that has read the new content.
-    found += [(each.name, hash_of(each.name, overwritten.get(each.path, "").encode() or each.data)) for each in files]
+    for each in files:
+        values = overwritten.get(each.path)
+        found.append(
+            (each.name, OVERWRITTEN + hash_of("", values.encode()) if values else hash_of(each.name, each.data))
+        )
     prefix, original = own.split(".")[:-1], newest.split(".")[:-1]
     while prefix and prefix[-1:] == original[-1:]:
         del prefix[-1], original[-1]
@@ -183,7 +184,10 @@ def _hashes(
     if rest := sorted(groups, key=lambda name: (name.endswith(".py"), name))[MAX_NAMES:]:
         groups[OTHERS] = {f"{name} {digest}" for name in rest for digest in groups.pop(name)}
     joined = {name: " ".join(sorted(digests)) for name, digests in sorted(groups.items())}
-    return {name: hash_of("", text.encode()) if " " in text else text for name, text in joined.items()}
+    return {
+        name: OVERWRITTEN * (OVERWRITTEN in text) + hash_of("", text.encode()) if " " in text else text
+        for name, text in joined.items()
+    }
 
 
 def _compare_with_files(

@@ -48,6 +48,13 @@ Marks the block in which a vendored version imports what only its migrations nee
 It begins with `if _txraft_optional_migrations := {"Bank.from_version_1": 1}:`. The numbers are the versions that the
 methods read, so that such data can be refused after the old class has been deleted.
 """
+OVERWRITTEN = "?"
+"""
+Begins the hash of a data file in `Code.further` if the file was saved between its import and the server's start.
+
+The hash is then of the values that the import has got, so that this process doesn't pass for one with the new content.
+The source archive has only the new content, so a replay with it ends with a warning.
+"""
 
 _DIGITS = 12
 _NOT_BEHAVIOUR = {"ctx", "kind", "type_comment", "type_ignores", "str"}

@@ -56,8 +56,11 @@ def replaced(path: str) -> str:
 
 
 def overwritten(path: str) -> str:
-    """Return the error message for a data file that can't be archived, since it changed after the import read it."""
-    return f"{path} has changed since the import read it, and its old content is gone; write it before the import"
+    """Return the warning for a data file that was saved between its import and the server's start."""
+    return (
+        f"{path} has changed since the import read it, so a replay after a crash gets its new content; write it before "
+        "the import"
+    )
 
 
 def is_swapped(module: Module) -> bool:

@@ -74,7 +74,7 @@ def collect(plugin: object, codes: list[Code], options: dict[str, str]) -> tuple
     """Return the index and the files for a source archive: the copy of the running code that later replays use."""
     wanted = plugin.machine if isinstance(plugin, TypedPlugin) else plugin
     source = _source_of(plugin, codes, options)
-    reference = None if source.has_lost_files else reference_to(wanted)
+    reference = reference_to(wanted)
     modules = sorted((source.modules | source.other_modules).items()) if reference else []
     home, context = codes[0].files[0], decimal.getcontext()
     manifest = Manifest(
