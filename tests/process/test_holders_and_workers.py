@@ -61,7 +61,7 @@ def site(tmp_path: pathlib.Path) -> Iterator[Site]:
 HOLDER = """
 with shop.locks.hold("a", lease=timedelta(seconds=3), on_lost=lambda: print("called back")) as lock:
     signal.raise_signal(signal.SIGSTOP)
-    print("is held:", lock.is_held)
+    print(f"is held: {lock.is_held}")
     signal.pause()
 """
 
