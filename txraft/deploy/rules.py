@@ -397,7 +397,7 @@ RESULTS_WAIT_S = 15.0
 
 def wait_s(replay: Replay) -> float:
     """
-    Return how many seconds to wait for a voter that is down, if no running server can verify its state after an update.
+    Return how many seconds to wait for a stopped voter, which may be the only one left with the right state.
 
     After that, the cluster accepts a state that it couldn't verify, and warns.
     """

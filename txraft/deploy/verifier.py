@@ -140,7 +140,9 @@ class ReplayVerifier:
 
     def applied(self, raft: Raft, run: EntryRun) -> None:
         """
-        Verify the checksums after replayed entries, or store them after new ones. Call this before clients get results.
+        Store the checksums of the results of entries that were just applied. In a replay, compare with the stored ones.
+
+        Call this before clients get the results.
         """
         if self._checksums.stops:
             if raft.applied_index == self._checksums.stops[0]:
@@ -183,9 +185,10 @@ class ReplayVerifier:
 
     def tell(self, raft: Raft, peers: Collection[str], is_rolling: bool, is_current: bool) -> None:
         """
-        Send the newest result checksums for peers to compare, during a rollout or after a replay that went wrong.
+        Send peers the newest checksums of the commands' results, so that they can verify their own states with them.
 
-        Call this before the deployment status is sent.
+        That is needed during a rollout, and when this server's replay gave other results than before. Call this before
+        the deployment status is sent, since it also updates `unproven`.
 
         :param peers: the members that are up.
         :param is_current: whether this server has applied an entry of its leader's term.

@@ -75,7 +75,7 @@ class History:
 
     def keep_copy(self, path: str, index: int) -> bool:
         """
-        Move a zip file of old user code into the history folder. Return False if the caller must delete the file.
+        Move a source archive into the history. Return False if the history is off or full; the caller then deletes it.
 
         Only replays up to the entry at `index` need the archive, so it is pruned together with those entries.
         """
