@@ -104,6 +104,7 @@ def test_the_implicit_handler_can_be_customized(log):
     log.warning("a")
     handler.setFormatter(logging.Formatter("<%(message)s>"))
     log.warning("b")
+    log.info("the program has not enabled this")
     assert stream.getvalue() == "WARNING:bank:a\n<b>\n"
 
 

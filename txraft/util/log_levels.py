@@ -51,7 +51,8 @@ class _ImplicitHandler(logging.StreamHandler):  # type: ignore[type-arg]
         return (self.formatter, self.stream) != self._initial
 
     def emit(self, record: logging.LogRecord) -> None:
-        if self.is_customized:
+        # Without txraft, the program's format and stream would get no extra records.
+        if self.is_customized and record.levelno >= _effective_level(logging.getLogger(record.name)):
             super().emit(record)
         elif logging.lastResort and not _has_own_handler(logging.getLogger(record.name)):
             logging.lastResort.handle(record)

@@ -194,7 +194,7 @@ def _write_alias(alias: str, name: str, attribute: str, home: Module) -> str:
     except (ValueError, OSError) as error:
         why = error if isinstance(error, OSError) else "that name is taken"
         return f"note: import the copy as {name}. {alias}.py wasn't written: {why}."
-    return f"note: {_shown(path)} lets `import {alias}` work, too. Delete it if you don't use that name."
+    return f"note: {_shown(path)} lets `import {alias}` work without a wheel. Delete it if you don't use it."
 
 
 def _in_project(package: str, directory: pathlib.Path) -> pathlib.Path:
