@@ -356,7 +356,7 @@ PHASES = {
     "pending": lambda world: all(replica.switching.pending_index for replica in world.replicas()),
     "computed": lambda world: any(node.migrations._sent.digest for node in world.cluster.running()),
     "decided": lambda world: any(
-        node.migrations._pending[0] and node.upgrades._awaits_own_entry() for node in world.cluster.running()
+        node.migrations._pending[0] and node.migrations._awaits_own_entry() for node in world.cluster.running()
     ),
     "switched": lambda world: 2 in world.versions(),
 }
