@@ -40,6 +40,16 @@ def test_a_probe_of_a_peer_uses_the_status_of_its_link():
     assert probed(network, lonely, "s9").startswith("cannot connect")
 
 
+def test_a_probe_asks_again_if_the_peer_has_refused_the_last_attempt():
+    network = Network()
+    asker, old = Server(network, "s1", "s1 s2"), Server(network, "s2", cluster_id="other")
+    network.run()
+    assert "belongs to cluster" in probed(network, asker, "s2")
+    old.transport.stop()
+    Server(network, "s2", cluster_id="", incarnation=2)
+    assert probed(network, asker, "s2") == "reachable"
+
+
 def test_a_server_that_is_down_is_not_reachable():
     network = Network()
     assert probed(network, Server(network, "s1", "s1"), "s2").startswith("cannot connect: ")

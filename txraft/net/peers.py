@@ -32,6 +32,7 @@ from txraft.net.snapshot_links import AcceptSnapshot, SnapshotTransfer
 from txraft.net.tcp import listen_now
 from txraft.seams import (
     CONNECTING,
+    REFUSED,
     Addresses,
     Identity,
     ISnapshotReader,
@@ -234,7 +235,8 @@ class PeerTransport:
         Returns a Deferred of "reachable" or of the reason why not. It never fails, and fires within some seconds.
         """
         peer = self._peers.get(server_id)
-        if peer is not None and peer.address == address:
+        # A refusal may be out of date: an operator may just have restarted that server with an empty disk.
+        if peer is not None and peer.address == address and not peer.status.startswith(REFUSED):
             # A second connection would replace the link.
             return succeed(REACHABLE if peer.status == CONNECTED else peer.status)
         return probe(self._reactor, lambda: self._client_endpoint(address), self._registry, server_id)
