@@ -52,7 +52,8 @@ def test_each_entry_gives_the_same_result_and_the_same_state(replayed, name, sta
     (steps, state), facts = replayed(name, start), FACTS[name]
     assert [*steps.items()] == [(index, step) for index, step in facts["steps"].items() if int(index) > start]
     assert state.machine.machine.contents() == facts["contents"]
-    assert state.is_trusted
+    # Python's minor version counts as code, and 3.11 wrote these files.
+    assert state.is_trusted == (sys.version_info[:2] == (3, 11))
     assert digests(state) == facts["digests"], "servers of 0.6 compare their replicas with ours"
     assert state.machine.exact_digest(lambda count: None).hex() == facts["exact"]
 
