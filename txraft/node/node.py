@@ -72,7 +72,7 @@ from txraft.node.requests.pending import Proposals, Reads, Waiter
 from txraft.node.requests.session import Repeating, Session
 from txraft.node.requests.slow_queries import SlowQueries
 from txraft.node.requests.stale import StaleReads
-from txraft.node.requests.tunnels import TYPED_FRAME, Tunnels
+from txraft.node.requests.tunnels import OPERATOR_FRAME, TYPED_FRAME, Tunnels
 from txraft.node.requests.watches import Watches
 from txraft.node.round_trips import RoundTrips
 from txraft.node.settings import MAX_MADE_UP_TICKS, NodeSettings
@@ -161,6 +161,7 @@ class Node(Service):
         self._state = state = self._make_state()
         self.query = partial(state.run, machine.query)  # type: ignore[call-arg]
         self.tunnels, self.typed_tunnels = Tunnels(server), Tunnels(server, TYPED_FRAME)
+        self.operator_tunnels = Tunnels(server, OPERATOR_FRAME)
         self._disk_room = DiskRoom(log_store, clock)
         self._round_trips = RoundTrips(server)
         self._make_keepers(forker)
@@ -672,7 +673,7 @@ class Node(Service):
 
     def _receive_for_node(self, raft: Raft, sender: str, message: ClientMessage) -> None:
         if isinstance(message, Report):
-            parts = self.tunnels, self.typed_tunnels, self._round_trips, self._extension
+            parts = self.tunnels, self.typed_tunnels, self._round_trips, self._extension, self.operator_tunnels
             if not any(part.receive(sender, message.payload) for part in parts):
                 self.on_report(sender, message.payload)
         else:

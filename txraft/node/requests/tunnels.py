@@ -26,10 +26,10 @@ from txraft.core.levels import Level
 from txraft.core.messages import Report
 from txraft.node.local_server import LocalServer
 
-FRAME, TYPED_FRAME = b"\xd4", b"\xd5"
-"""How the payload of a `Report` begins if it is a `_Frame`: of a tunnel for HTTP, and of one for typed clients."""
+FRAME, TYPED_FRAME, PLUGIN_FRAME, OPERATOR_FRAME = b"\xd4", b"\xd5", b"\xd8", b"\xd9"
+"""How the payload of a `Report` begins if it is a `_Frame`: for HTTP, typed clients, a plugin's calls and operators."""
 
-_LEVELS = {FRAME: Level.V0_5, TYPED_FRAME: Level.V0_6}
+_LEVELS = {FRAME: Level.V0_5, TYPED_FRAME: Level.V0_6, PLUGIN_FRAME: Level.V0_7, OPERATOR_FRAME: Level.V0_7}
 
 PIECE_BYTES = 64 << 10
 WINDOW = 4
