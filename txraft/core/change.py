@@ -245,6 +245,7 @@ class Reconfiguration:
     :ivar has_steps: whether the membership is changing, or this leader has yet to resign after its removal.
     :ivar failure: why this leader has abandoned its last change, or None.
     :ivar given_up: the server that was the reason.
+    :ivar cancelled: the new servers of this leader's last change, if an operator has cancelled it.
     :ivar catching_up: the progress of new servers, by server id.
     :ivar unfit: those that must not get a vote, and why.
     :ivar departing: removed servers that still get entries, by server id.
@@ -257,6 +258,7 @@ class Reconfiguration:
         self.has_steps = False
         self.failure: str | None = None
         self.given_up = ""
+        self.cancelled: tuple[str, ...] = ()
         self.catching_up: dict[str, CatchUp] = {}
         self.unfit: dict[str, str] = {}
         self.departing: dict[str, Departure] = {}
@@ -281,8 +283,25 @@ class Reconfiguration:
         """
         membership = self.first_step(change)
         if membership is not None:
-            self.failure = None
+            self.failure, self.cancelled = None, ()
             self._append(membership)
+
+    def cancel(self) -> None:
+        """
+        Abandon the change whose new servers are catching up. A further entry does that, and no voter changes.
+
+        :raises ChangeRefused: no server is catching up. Once the joint configuration is in the log, it may have made
+            decisions, so the change must go on.
+        """
+        raft, membership = self._raft, self._raft.membership
+        if membership.outgoing:
+            raise ChangeRefused("too late: the new voters are in the log already; wait, and then change them back")
+        if not membership.next_voters:
+            raise ChangeRefused("no server is catching up, so there is nothing to cancel")
+        if raft.commit_index < raft.memberships.current_index or raft.log.term(raft.commit_index) != raft.term:
+            raise TooEarly("the beginning of the change is not committed yet; try again in a moment")
+        self.cancelled = newcomers(membership)
+        self._abandon("", f"an operator has cancelled the catch-up of {', '.join(self.cancelled)}")
 
     def first_step(self, change: Change) -> Membership | None:
         """
@@ -473,7 +492,7 @@ class Reconfiguration:
             self._append(joint(membership))
 
     def _abandon(self, server_id: str, why: str) -> None:
-        """Undo the change, because of this server."""
+        """Undo the change, because of this server. The id is empty if no server is the reason."""
         self.failure, self.given_up = why, server_id
         self._append(abandoned(self._raft.membership))
 

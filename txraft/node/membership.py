@@ -96,10 +96,27 @@ class PendingChanges:
 
         return self._wait(outcome, if_stopped=lambda why, _: OutcomeUnknown(index, why))
 
+    def cancel(self, leader: Leader) -> Deferred[Membership]:
+        """Ask `leader` to end a catch-up. Fires with the membership once that is committed."""
+        try:
+            leader.reconfiguration.cancel()
+        except core_change.ChangeRefused as error:
+            return fail(refusal(error))
+        index = leader.raft.memberships.current_index
+
+        def outcome(raft: Raft) -> Outcome:
+            if raft.role is not leader:
+                return OutcomeUnknown(index, "the leadership ended before the change was cancelled")
+            return raft.membership if raft.commit_index >= index else None
+
+        return self._wait(outcome, if_stopped=lambda why, _: OutcomeUnknown(index, why))
+
     def _why_given_up(self, leader: Leader) -> str:
         failure, server_id = leader.reconfiguration.failure, leader.reconfiguration.given_up
         if failure is None:
             return "another change was made in its place"
+        if not server_id:
+            return failure
         link = self._link_status(server_id)
         if link == CONNECTING:
             # Something took the connection and said nothing, such as another port of a server.
