@@ -3,22 +3,30 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Any
 
 from twisted.application.service import Service
-from twisted.internet.base import DelayedCall, ReactorBase
+from twisted.internet.base import ReactorBase
 from twisted.internet.task import LoopingCall
 
 from txraft.util import breakpoints
+from txraft.util.patches import SharedPatch, Undo, nothing_to_undo
+
+
+class RepeatedCall(LoopingCall):
+    """A `LoopingCall` on this clock. Twisted's constructor would install the global reactor, also under asyncio."""
+
+    def __init__(self, clock: Any, work: Callable[[], object]) -> None:
+        self.clock = clock
+        self.f, self.a, self.kw = work, (), {}
 
 
 class Periodic(Service):
     """Calls `work` every `interval_s`, and with `now` also at the start. Unlike `TimerService`, it stops at once."""
 
     def __init__(self, clock: Any, interval_s: float, work: Callable[[], object], now: bool = False) -> None:
-        self._loop = LoopingCall(work)
-        self._loop.clock = clock
+        self._loop = RepeatedCall(clock, work)
         self._interval_s, self._now = interval_s, now
 
     def startService(self) -> None:
@@ -31,9 +39,9 @@ class Periodic(Service):
             self._loop.stop()
 
 
-def use_monotonic_clock(reactor: Any, monotonic: Callable[[], float] = time.monotonic) -> None:
+def use_monotonic_clock(reactor: Any, monotonic: Callable[[], float] = time.monotonic) -> Undo:
     """
-    Make the reactor's timers count on a clock that nobody can set.
+    Make the reactor's timers count on a clock that nobody can set. Return the function that undoes this.
 
     Twisted's timers expire at a time of day. If that is set back by an hour, no timer fires for an hour: no heartbeat,
     no election, no timeout.
@@ -44,14 +52,35 @@ def use_monotonic_clock(reactor: Any, monotonic: Callable[[], float] = time.mono
 
     :param monotonic: returns seconds, for tests.
     """
-    if not isinstance(reactor, ReactorBase):
-        return
-    shift = reactor.seconds() - monotonic() + breakpoints.paused_s
+    return _replace_seconds(reactor, monotonic) if isinstance(reactor, ReactorBase) else nothing_to_undo
+
+
+@SharedPatch
+def _replace_seconds(reactor: Any, monotonic: Callable[[], float]) -> Iterator[None]:
+    original, was_patched = reactor.seconds, "seconds" in vars(reactor)
+    shift: float = original() - monotonic() + breakpoints.paused_s
 
     def seconds() -> float:
         return monotonic() + shift - breakpoints.paused_s
 
+    def restore() -> None:
+        if reactor.seconds is not seconds:
+            return  # The program has put its own patch on top of this one.
+        reactor.seconds = original
+        if not was_patched:
+            del reactor.seconds
+        for call in reactor.getDelayedCalls():
+            call.seconds = original
+            call.delay(-ahead_s)
+
     for call in reactor.getDelayedCalls():
-        assert isinstance(call, DelayedCall)
         call.seconds = seconds
     reactor.seconds = seconds
+    yield
+    ahead_s = round(seconds() - original(), 3)
+    if ahead_s <= 0:
+        restore()
+    else:
+        # The time of day was set back. The running turn has read our later time, and would fire the moved timers.
+        loop = getattr(reactor, "_asyncioEventloop", None)
+        (loop.call_soon if loop else reactor.callFromThread)(restore)
