@@ -84,6 +84,7 @@ from txraft.node.upgrades import Upgrades
 from txraft.seams import Addresses, Identity, ILogStore, ITransport, Snapshot
 from txraft.sessions.table import Opening, SessionCommand, SessionTable
 from txraft.util.clock import use_monotonic_clock
+from txraft.util.patches import nothing_to_undo
 
 LONE_ENTRIES = 4
 """With at most this many uncommitted entries, a leader may block briefly for its disk write, to save a flush."""
@@ -174,6 +175,7 @@ class Node(Service):
         self._wire()
         self._drained: Deferred[None] = Deferred()
         self._closed: Deferred[None] | None = None
+        self._restore_clock = nothing_to_undo
         self._failed: Deferred[FatalError] = Deferred()
 
     def _make_readers(self, forker: IForker | None) -> None:
@@ -513,9 +515,9 @@ class Node(Service):
         :raises StorageError: the data directory can't be used. Nothing was started, and the start may be tried again.
             The same holds for an exception of the transport, such as for a port that is in use.
         """
-        use_monotonic_clock(self._clock)
-        self.meters.seconds = self._clock.seconds
         recovered = self._store.open()
+        self._restore_clock = use_monotonic_clock(self._clock)
+        self.meters.seconds = self._clock.seconds
         try:
             recovered = without_stored_wish(recovered)
             raft = raft_from_disk(self.settings, self._core_settings, self._rng, recovered)
@@ -537,6 +539,7 @@ class Node(Service):
             self._transport.start(self.identity, self._receive, self._met_peer, self.snapshots.receiver.accept)
         except Exception:
             self._store.close()
+            self._restore_clock()
             raise
         self.succession.start(raft)
         self.raft = self._server.raft = raft
@@ -631,7 +634,7 @@ class Node(Service):
             self._extension.close()
             stopped = self.snapshots.stop().addCallback(lambda _: self._transport.stop())
             self._closed = stopped.addCallback(lambda _: self._store.close())
-        return self._within_timeout(self._closed)
+        return self._within_timeout(self._closed).addCallback(lambda _: self._restore_clock())
 
     def _within_timeout(self, waiting: Deferred[None]) -> Deferred[None]:
         """Return a Deferred that fires when `waiting` fires or fails, and after `stop_timeout` at the latest."""
