@@ -426,6 +426,15 @@ class Node(Service):
         self._begin_change(leader.raft)
         return self._changes.change(leader, change)
 
+    def cancel_catch_up(self) -> Deferred[Membership]:
+        """Give up the change whose new servers are still catching up. Fires and fails like `change_membership`."""
+        try:
+            leader = self._server.leadership()
+        except Refusal as refusal:
+            return fail(refusal)
+        self._begin_change(leader.raft)
+        return self._changes.cancel(leader)
+
     def bootstrap(self) -> Deferred[Membership]:
         """
         Begin a new cluster without the listed servers that are missing. Fires with its membership, which lacks them.
