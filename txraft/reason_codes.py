@@ -123,6 +123,7 @@ LOG_DIFFERS = _code("log_differs")
 # -- for `raftctl why` alone: they never count for the verdict
 
 MACHINE_UPGRADE = _code("machine_upgrade")
+UNPROTECTED = _code("unprotected")
 HOSTS_DIFFER = _code("hosts_differ")
 TABLES_DIFFER = _code("tables_differ")
 MIGRATION_WAITS = _code("migration_waits")

@@ -4,7 +4,7 @@ Searches the orders of stop, crash, start with either code, cut link and command
     python -m tests.rig.deployments --size 3 --depth 6 --change fix
 
 No acknowledged result may change. A connected majority must answer a command without an operator, unless none of its
-servers has the active code and they have no majority for another one.
+servers has the active code and they have no majority for another one. A plugin's cluster must answer then, too.
 
 The search is breadth-first. A forked process takes each step, since a simulated cluster can't be copied. Two orders
 count as one if they lead to the same `Trial.outline`, and the cluster runs for a while after each step. The random test
@@ -22,12 +22,13 @@ import traceback
 import pytest
 
 from tests.support.simulated_deployments import World, show_code
-from tests.support.tills import capped, first, listing, unguarded
+from tests.support.simulated_plugins import PluginWorld
+from tests.support.tills import capped, first, listing, plain, plain_capped, unguarded
 from txraft.errors import WrongVersion
 from txraft.testing.world import server as simulated
 from txraft.user_code.fingerprint import code_of
 
-CHANGES = {"fix": (first, capped), "addition": (listing, unguarded)}
+CHANGES = {"fix": (first, capped), "addition": (listing, unguarded), "plugin": (plain, plain_capped)}
 SETTLE_S, COMPARED_S, ANSWER_S = 0.9, 2.5, 5.0
 
 
@@ -36,7 +37,7 @@ class Trial:
 
     def __init__(self, size, change):
         self.codes = dict(zip(("old", "new"), CHANGES[change], strict=True))
-        self.world = World(size=size, code=self.codes["old"])
+        self.world = (PluginWorld if change == "plugin" else World)(size=size, code=self.codes["old"])
         self.cut, self.when_down, self.sales = "", {}, {}
         self.answered = []
         """An entry at or after each acknowledged sale, and the code that has answered it."""
@@ -100,6 +101,8 @@ class Trial:
         newest = max(connected, key=lambda name: world.node(name).raft.applied_index, default=None)
         if 2 * len(connected) <= len(world.ids):
             return False
+        if not world.has_digests:
+            return True
         return world.active(newest) in own or any(2 * own.count(each) > len(world.ids) for each in own)
 
     def _machine(self, name):

@@ -11,6 +11,9 @@ which event brings it. After each event, the promises of docs/deploy.md must hol
 - So does a changed one, if its results depend only on what counts as source, or if it is deployed without a fault.
 - Any other keeps each result, too, or its verdict says that the past is in doubt.
 
+Each seed that leaves 3 when divided by 4, from 100 on, draws a plugin without digests. Nothing checks its replays, so
+its price depends only on what counts as its code.
+
 Each change shows in a result or an exception. A change of only the state, after the last digest, isn't covered by the
 promises, and isn't drawn. A seed doesn't decide the timing of the processes.
 """
@@ -29,6 +32,7 @@ import traceback
 
 import attrs
 
+from tests.support.plugin_rollouts import FRONT_END, SERVICE, PluginCluster, plugin_shop
 from tests.support.rollouts import KEPT, SCHEMA, Cluster, Release, installed, program, shop
 
 LAYOUTS = {
@@ -76,6 +80,15 @@ READS = {
 }
 """The expression that gets the price, and the file that has it."""
 OWN_FILES = ("beside", "if it exists", "glob", "resources", "pkgutil", "relative path")
+UNSEEN_BY_PLUGINS = (
+    "computed",
+    "registry",
+    "relative path",
+    "dot-file",
+    "outside",
+    "environment",
+    "library of a library",
+)
 CHANGES = {"nothing": 3, "web.py": 1, "edit": 2, "price": 3, "price and edit": 3, "sold out": 1, "sold out and edit": 1}
 """With their weights. An edit changes the class, but no result. A shop that is sold out raises an exception."""
 EVENTS = {
@@ -110,12 +123,16 @@ class Project:
     size: int
     steps: tuple[tuple[str, str], ...]
     """A change, and the event that brings it."""
+    is_plugin: bool = False
 
     @classmethod
     def draw(cls, seed):
         rng = random.Random(seed)
         layout, size = rng.choice([*LAYOUTS]), rng.choice([1, 1, 3])
         unfit = {"flat": ("from", "relative", "resources"), "two packages": ("relative",)}.get(layout, ())
+        is_plugin = seed >= 100 and seed % 4 == 3
+        if is_plugin:
+            unfit += (*UNSEEN_BY_PLUGINS, *(OWN_FILES if layout == "flat" else ()))
         imports = rng.choice([each for each in [*IMPORTS, "import"] if each not in unfit])
         changes = rng.choices([*CHANGES], [*CHANGES.values()], k=3 if size == 1 else 2)
         return cls(
@@ -129,11 +146,14 @@ class Project:
             check_percent=rng.choice([2, 2, 2, 0]),
             size=size,
             steps=tuple(("nothing" if seed % 5 == 0 else each, rng.choice(EVENTS[size])) for each in changes),
+            is_plugin=is_plugin,
         )
 
     @property
     def is_all_source(self):
         """Whether the price depends only on modules that txraft can find, and on own files that the import reads."""
+        if self.is_plugin:
+            return not self.reads.startswith("library")
         if self.imports_in_command:
             return self.reads == "constant" and self.imports not in ("computed", "registry")
         is_own = self.layout != "flat" or PLACES[self.place][0] == "app" or self.reads == "relative path"
@@ -172,6 +192,9 @@ class Project:
         statement = IMPORTS[self.imports].format(name=name, package=name.rpartition(".")[0], relative=relative)
         top, body = ["REGISTRY = {}", f"EDITS = {edits}"], ["price = rates.price()"]
         (body if self.imports_in_command else top).insert(0, statement)
+        if self.is_plugin:
+            ports = FRONT_END if "embedded" in self.habits else SERVICE
+            return plugin_shop("\n".join(body), "\n".join(top), ports=ports, is_ordered="sets" not in self.habits)
         if "sets" in self.habits:
             body.append("labels = list({name, 'green', 'loose', 'organic', 'fair'})")
         if "timer" in self.habits:
@@ -244,7 +267,8 @@ def run(seed, directory):
     project = Project.draw(seed)
     with contextlib.ExitStack() as stack:
         settings = [f"check_percent={project.check_percent}"]
-        cluster = Cluster(directory, stack, project.release(0, 3, 0, 0), project.size, settings)
+        kind = PluginCluster if project.is_plugin else Cluster
+        cluster = kind(directory, stack, project.release(0, 3, 0, 0), project.size, settings)
         try:
             return deploy(project, cluster, random.Random(seed))
         except Exception as error:

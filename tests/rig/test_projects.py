@@ -13,10 +13,14 @@ SEEDS = {
     1: "source",
     18: "unseen",
     32: "unseen",
+    111: "plugin",
+    127: "plugin",
 }
 
 
 def kind_of(project):
+    if project.is_plugin:
+        return "plugin"
     if all(change == "nothing" for change, _ in project.steps):
         return "unchanged"
     return "source" if project.is_all_source else "unseen"

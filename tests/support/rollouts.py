@@ -239,6 +239,8 @@ KEPT = Outcome(set(), [])
 
 
 class Cluster:
+    port_key = "client_port"
+
     def __init__(self, directory, stack, release, size, settings=()):
         self.told = {}
         """The name and the price of each acknowledged order, by its place in the book."""
@@ -249,7 +251,7 @@ class Cluster:
         self.hosts = [Host(directory / f"n{at + 1}", stack, *ports[at::size]) for at in range(size)]
         for host in self.hosts:
             lines = [f"servers={','.join(each.server_id for each in self.hosts)}", f"rpc_port={host.rpc_port}"]
-            lines += [f"client_port={host.client_port}", f"http_server_port={host.http_port}", *settings, ""]
+            lines += [f"{self.port_key}={host.client_port}", f"http_server_port={host.http_port}", *settings, ""]
             host.directory.mkdir()
             (host.directory / "raft.conf").write_text("\n".join(lines))
             host.start(release)
@@ -372,9 +374,12 @@ class Cluster:
         answers = (host.post("/v1/check") for host in self.hosts if host.leads())
         return next(answers, {}).get("comparison", {}).get("result") in ("equal", "differs")
 
-    def _changes(self, host):
+    def book_of(self, host):
         with connect(Shop, f"127.0.0.1:{host.client_port}", timeout=DEADLINE_S) as client:
-            book = dict(enumerate(stale(client.book)(), 1))
+            return stale(client.book)()
+
+    def _changes(self, host):
+        book = dict(enumerate(self.book_of(host), 1))
         pairs = [(self.told.get(at), book.get(at)) for at in sorted(book | self.told)]
         return [f"{host.directory.name}: told {told}, has {has}" for told, has in pairs if told != has][:3]
 

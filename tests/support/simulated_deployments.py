@@ -136,6 +136,8 @@ class World:
     :ivar files: the same for dependencies, whose text is also their hash. So are `builds` and `environment`.
     """
 
+    has_digests = True
+
     def __init__(self, seed=0, size=3, passive=0, code=first, has_copies=True, files=None, **settings):
         self.files, self.builds, self.environment, self.notes = files or {}, {}, {}, {}
         self.has_copies, self.kept, self.libraries = has_copies, {}, {}
@@ -150,14 +152,26 @@ class World:
         self.cluster.record.require_table = lambda *facts: (
             self.node(facts[-1])._state.unconfirmed_index or same_table(*facts)
         )
-        self.cluster.record.compares = True
-        self.network = Network(self.cluster, seed)
+        self.cluster.record.compares = self.has_digests
+        self.network = self.connect_clients(seed)
         for name in self.ids:
-            self.start(name, code)
-        self.wait(lambda: all(self.serves(name) and self.active(name) for name in self.ids))
+            self.start(name, code[name] if isinstance(code, dict) else code)
+        self.wait(lambda: all(map(self.has_begun, self.ids)))
+
+    def connect_clients(self, seed):
+        return Network(self.cluster, seed)
+
+    def has_begun(self, name):
+        return self.serves(name) and self.active(name)
+
+    def build(self, code):
+        return TypedStateMachine(code.Till)
+
+    def machine_id(self, code):
+        return id_of(TypedPlugin(code.Till))
 
     def new_machine(self, name, code=None):
-        machine = TypedStateMachine((code or self.codes[name]).Till)
+        machine = self.build(code or self.codes[name])
         machine.installed = {
             "libraries": self.libraries.get(name, {"rates": "1.0"}),
             "further": self.files.get(name, {}),
@@ -184,7 +198,7 @@ class World:
 
     def start(self, name, code=None, **settings):
         self.codes[name] = code or self.codes[name]
-        self.cluster.servers[name].machine_id = id_of(TypedPlugin(self.codes[name].Till))
+        self.cluster.servers[name].machine_id = self.machine_id(self.codes[name])
         usual, self.cluster._settings = self.cluster._settings, self.cluster._settings | settings
         self.cluster.start(name)
         self.cluster._settings = usual
@@ -300,6 +314,6 @@ class World:
             receipts = self.cluster.servers[name].machine.machine.receipts
             assert {number: receipts.get(number) for number in told} == told, name
         for chunks in self.snapshots:
-            replica = TypedStateMachine(code.Till)
+            replica = self.build(code)
             replica.restore(chunks)
             assert all(self.told.get(number, total) == total for number, total in replica.machine.receipts.items())

@@ -16,8 +16,8 @@ from txraft.core.raft import Raft
 from txraft.deploy import rules, texts
 from txraft.deploy.replays import Replays
 from txraft.deploy.replicas.comparison import Replicas
-from txraft.deploy.replicas.confirmation import Confirmation, Result
-from txraft.deploy.rules import MAY, DeploymentStatus, Facts, Leaving, Step, Unconfirmed
+from txraft.deploy.replicas.confirmation import Confirmation, Result, unapplied
+from txraft.deploy.rules import MAY, DeploymentStatus, Facts, Leaving, OverrideReason, Step, Unconfirmed
 from txraft.deploy.statuses import PeerStatuses
 from txraft.deploy.table_check import TableCheck
 from txraft.deploy.tracked_state import TrackedState
@@ -26,7 +26,7 @@ from txraft.errors import ChangeRefused, Quarantined, Refusal
 from txraft.node.local_server import LocalServer
 from txraft.node.snapshots.keeper import SnapshotKeeper
 from txraft.node.upgrades import Upgrades
-from txraft.sessions.comparisons import Activate, encode
+from txraft.sessions.comparisons import Activate, NoActiveCode, encode
 
 IDLE_POLL_S = 0.1
 """While all servers serve, a server evaluates the rules at this interval, and whenever a status arrives."""
@@ -41,6 +41,8 @@ class Deployments:
 
     This class does nothing for the built-in key-value store, which has no user code.
 
+    :ivar is_wanted: whether the plugin wants the protection. None: only in a new cluster. Set it before `start`.
+    :ivar has_minority_code: whether this server has activated its code without a majority, and still lacks one.
     :ivar is_busy: whether this server refuses or delays commands. Then call `evaluate` after each applied batch.
     :ivar is_leaving: whether this server is about to stop.
     :ivar was_compared: whether this standby's state was compared with its peers' since it caught up, and didn't differ.
@@ -60,7 +62,9 @@ class Deployments:
         verifier: ReplayVerifier,
         end_reads: Callable[[Refusal], None],
     ) -> None:
-        self.is_busy = self.is_leaving = False
+        self.is_busy = self.is_leaving = self.has_minority_code = self._is_old_cluster = False
+        self._has_digests = replicas.digester.machine is not None
+        self.is_wanted: bool | None = self._has_digests
         self._server, self._clock, self._state, self._end_reads = server, server.clock, state, end_reads
         self._replicas, self._snapshots, self._upgrades, self._replays = replicas, snapshots, upgrades, replays
         self._table, self.statuses = state.sessions.comparisons, PeerStatuses(server)
@@ -81,8 +85,19 @@ class Deployments:
 
     @property
     def is_enabled(self) -> bool:
-        """Whether safe deployments are on. They need the state machine's source, and a way to hash its state."""
-        return self._table.code is not None or not (self._state.code is None or self._replicas.digester.machine is None)
+        """Whether code is active, or may become so. That needs the state machine's source."""
+        if self._table.code is not None:
+            return True
+        return not (self._state.code is None or self.is_wanted is False or self.needs_opt_in)
+
+    @property
+    def needs_opt_in(self) -> bool:
+        """Whether the plugin is unprotected because its cluster is older than release 0.7."""
+        return self._is_old_cluster and self._is_undecided
+
+    @property
+    def _is_undecided(self) -> bool:
+        return self.is_wanted is None and self._table.code is None and self._table.no_code is None
 
     @property
     def holds_state(self) -> bool:
@@ -130,15 +145,12 @@ class Deployments:
     def facts(self, raft: Raft) -> Facts:
         """Collect what deployment decisions depend on: this server's code and state, and its peers' reports."""
         server, state, role = self._server, self._state, raft.role
-        others, members, level = self.statuses.others(raft), raft.membership.members, 0
+        others, level = self.statuses.others(raft), 0
         if isinstance(role, Leader):
             # A switch can't be undone. So even after a quick failover, each member gets a whole timeout to be heard.
             awaited = [each for each, peer in role.progress.items() if not (peer.has_answered or role.is_silent(each))]
-            up = [
-                each
-                for each in role.progress
-                if each in members and (each in awaited or not server.is_down(role, each))
-            ]
+            members = [each for each in role.progress if each in raft.membership.members]
+            up = [each for each in members if each in awaited or not server.is_down(role, each)]
             level = next(filter(self._upgrades.all_know, (Level.V0_7, Level.V0_6, Level.V0_5, Level.V0_4)), 0)
         else:
             up = [raft.leader_id] if raft.leader_id else []
@@ -172,6 +184,9 @@ class Deployments:
             is_handing_over=self._is_handing_over,
             may_accept=self._is_accepted and max(1, state.changed_index) <= self._accepted_index,
             has_waited=self._waited_s >= rules.wait_s(self._replays.progress),
+            has_digests=self._has_digests,
+            opts_out=self.is_wanted is False,
+            is_unmarked=self.is_wanted is None and self._is_undecided and not _has_past(raft),
         )
 
     @property
@@ -254,9 +269,20 @@ class Deployments:
 
         Call this when the Raft role changes. While `is_busy` is set, also call it after each batch of applied entries.
         """
+        if self._table.no_code is not None:
+            self._upgrades.found(Level.V0_7)
         if self.is_enabled:
             self._due_at = 0.0
             self._follow(raft, self.facts(raft))
+        elif self._server.holds_commands or self.is_busy:
+            self._release(raft)
+
+    def _release(self, raft: Raft) -> None:
+        """Stop holding the node back, since the log has shown that the machine is unprotected."""
+        server = self._server
+        self.is_busy = server.holds_commands = server.refuses_clients = server.must_not_lead = False
+        server.hold_time(raft, self, False)
+        server.arm_flush()
 
     def _follow(self, raft: Raft, facts: Facts) -> None:
         """Set whether this server may answer clients and lead. As the leader, append the deployment's next entry."""
@@ -312,15 +338,23 @@ class Deployments:
             return
         if step is Step.ADD_VERSIONS:
             self._upgrades.append_versions(leader)
+        elif step is Step.RECORD_NO_CODE:
+            leader.append_unreserved(EntryKind.CHECK, encode(NoActiveCode(next_index if facts.active else 1)))
         elif step is Step.CLAIM:
+            if rules.override_reason(facts) is OverrideReason.NO_EVIDENCE:
+                self.warn(texts.CAUSES.get(facts.unconfirmed, texts.NO_REPLAY))
             self._activate(leader, facts, facts.unconfirmed_index)
+        elif facts.active is None:
+            self._activate(leader, facts, self._table.no_code.first_index if self._table.no_code else 1)
         else:
-            self._activate(leader, facts, 1 if facts.active is None else next_index)
+            self._activate(leader, facts, next_index)
         self._appended = leader, leader.raft.log.last_index
         self._server.arm_flush()
 
     def _activate(self, leader: Leader, facts: Facts, first_index: int) -> None:
-        state = self._state
+        state, level = self._state, rules.level_to_record(facts)
+        if facts.has_inactive_code and rules.lacks_evidence(facts.active):
+            self.has_minority_code = rules.is_in_minority(facts)
         entry = Activate(
             state.fingerprint,
             state.code.modules if state.code else {},
@@ -329,7 +363,8 @@ class Deployments:
             facts.libraries if rules.records_libraries(facts) else UNSET,
             *rules.hashes_to_record(facts),
             keeps_writes=rules.keeps_writes(facts) or UNSET,
-            level=rules.level_to_record(facts),
+            level=level,
+            lacks_digests=(level is not UNSET and not facts.has_digests) or UNSET,
         )
         leader.append_unreserved(EntryKind.CHECK, encode(entry))
         if state.lacks_versions_of(entry):
@@ -383,6 +418,9 @@ class Deployments:
             _log.info("this is the last server with the active code; it lets the others confirm their states")
             self._is_handing_over = True
             self.evaluate(raft)
+        if rules.lacks_evidence(facts.active):
+            is_idle = raft.applied_index == raft.log.last_index
+            return is_idle and rules.has_successor(facts, raft.leader().successors(), self._state.changed_index)
         if not self._replicas.check_at_once(raft):
             return False
         if rules.is_hand_over_impossible(facts):
@@ -395,6 +433,11 @@ class Deployments:
     def tick(self, raft: Raft) -> None:
         """Take the deployment's next step, replay the log with the old code if needed, and report to the peers."""
         if not self.is_enabled or self._clock.seconds() < self._due_at:
+            return
+        if self._is_undecided and _is_old_cluster(raft):
+            self._is_old_cluster = True
+            self._release(raft)
+            _log.warn(texts.NEEDS_OPT_IN)
             return
         state, active = self._state, self._table.code
         self._table_check.tick(raft, self._server.settings.tick_s)
@@ -420,6 +463,7 @@ class Deployments:
         if rules.is_replay_due(facts):
             self._replays.begin(raft)
         self._exchange(raft, facts)
+        self.has_minority_code = self.has_minority_code and rules.is_in_minority(facts)
         if active is not None:
             self._upgrades.found(rules.level_of(active))
         if self._needs_snapshot and state.is_trusted and not self._server.is_replaying:
@@ -428,7 +472,8 @@ class Deployments:
             if state.changed_index:
                 self._snapshots.take().addErrback(lambda _: None)
         self.on_evaluated(raft, facts)
-        if active and facts.is_current and state.is_trusted and all(each.serves for each in facts.others.values()):
+        is_calm = facts.is_current and state.is_trusted and all(each.serves for each in facts.others.values())
+        if is_calm and (active or not facts.has_digests):
             self._due_at = self._clock.seconds() + IDLE_POLL_S
 
     def _settle_mismatch(self, facts: Facts) -> None:
@@ -479,7 +524,8 @@ class Deployments:
             self.was_compared = False
         elif state.has_inactive_code and not self._server.is_replaying:
             is_live = last.is_live and last.result in (Result.EQUAL, Result.INCOMPARABLE)
-            self.was_compared |= is_live or not state.unconfirmed
+            is_moot = not self._has_digests or rules.lacks_evidence(self._table.code)
+            self.was_compared |= is_live or is_moot or not state.unconfirmed
 
     def _exchange(self, raft: Raft, facts: Facts) -> None:
         """Send the deployment status to peers. As the leader, start the state comparisons and snapshots they need."""
@@ -505,6 +551,20 @@ class Deployments:
         self.changed_past = texts.changed_past(cause, changes, self._verifier.mismatch)
         self._verifier.settle()
         _log.error("{sentence}", sentence=self.changed_past)
+
+
+def _has_past(raft: Raft) -> bool:
+    """Return whether clients may have sent this cluster a command."""
+    return raft.log.base_index > 0 or raft.log.has_commands()
+
+
+def _is_old_cluster(raft: Raft) -> bool:
+    """
+    Return whether a log has commands, but no entry about code is yet to be applied. In a new one, that comes first.
+    """
+    if not (raft.is_restored and _has_past(raft)):
+        return False
+    return not any(isinstance(entry, Activate | NoActiveCode) for _, entry in unapplied(raft))
 
 
 def _is_current(raft: Raft) -> bool:

@@ -93,11 +93,17 @@ class Reporter:
             yield Reason(reason_codes.PAST_CHANGED, self._deployments.changed_past)
         if found := "; ".join(state.extras.table_differences):
             yield Reason(reason_codes.TABLES_DIFFER, texts.tables_differ(found), grace_s=math.inf, private=found)
+        if self._deployments.needs_opt_in:
+            yield Reason(reason_codes.UNPROTECTED, texts.NEEDS_OPT_IN, grace_s=math.inf)
+        if self._deployments.has_minority_code:
+            yield Reason(reason_codes.NO_COMMON_CODE, texts.MINORITY_CODE)
         if raft is None or not self._deployments.is_enabled or self._server.is_replaying or raft.leader_id is None:
             return
         if active is None:
-            others = self._deployments.statuses.others(raft)
-            if odd := [each for each, one in others.items() if one.fingerprint != state.fingerprint]:
+            facts = self._deployments.facts(raft)
+            if not (facts.has_digests or facts.knows_members):
+                yield Reason(reason_codes.UNPROTECTED, texts.never_heard(facts), grace_s=math.inf)
+            if odd := [each for each, one in facts.others.items() if one.fingerprint != state.fingerprint]:
                 yield Reason(reason_codes.CHANGED_CODE, texts.never_alike(odd), grace_s=texts.USUAL_ROLLOUT_S)
         elif reason := self._why_not_serving(self._deployments.facts(raft)):
             yield reason

@@ -21,6 +21,9 @@ commands, and its entries stop the clock, so that no timer fires during the swit
 **If no state can be confirmed**, `OverrideReason` has the cases in which the cluster goes on. Otherwise it waits for an
 operator. It also waits while no code has a majority.
 
+**A plugin without digests** is confirmed only in the second and third way. Its cluster never waits for an operator:
+nothing could prove a replay wrong, and an unprotected plugin would serve, too. See `lacks_evidence`.
+
 Each server sends its deployment status, a `DeploymentStatus`, to the others. Leaders use these messages for their
 decisions. The effect of an entry never depends on them.
 """
@@ -139,6 +142,9 @@ class Facts(Struct, frozen=True, kw_only=True):
     :ivar may_accept: the operator has approved this code with `accept_changed_code`, and no command has come since the
         server started.
     :ivar has_waited: there has been a leader for `wait_s` seconds, but no voter has answered clients.
+    :ivar has_digests: this server's machine can hash its state.
+    :ivar opts_out: this server's plugin wants no protection.
+    :ivar is_unmarked: the plugin is protected only in a new cluster, and this one is new, but its log doesn't say so.
     """
 
     server_id: str
@@ -170,6 +176,9 @@ class Facts(Struct, frozen=True, kw_only=True):
     is_handing_over: bool = False
     may_accept: bool = False
     has_waited: bool = False
+    has_digests: bool = True
+    opts_out: bool = False
+    is_unmarked: bool = False
 
     @property
     def is_trusted(self) -> bool:
@@ -192,6 +201,11 @@ class Facts(Struct, frozen=True, kw_only=True):
     def knows_voters(self) -> bool:
         """Whether this server has caught up and has each running voter's status, as deployment decisions require."""
         return self.is_current and not any(map(self.membership.is_voter, self.unheard))
+
+    @property
+    def knows_members(self) -> bool:
+        """Whether each other member, also a learner, is up and has sent its status."""
+        return all(each in self.others for each in self.membership.members if each != self.server_id)
 
     @property
     def are_all_up(self) -> bool:
@@ -308,6 +322,16 @@ def level_of(active: Activate) -> Level:
     return Level.V0_4 if active.versions is UNSET else Level.V0_5 if active.further is UNSET else Level.V0_6
 
 
+def lacks_evidence(active: Activate | None) -> bool:
+    """Return whether the active code leaves neither digests nor result checksums to compare another state with."""
+    return active is not None and active.lacks_digests is True
+
+
+def can_compare(facts: Facts) -> bool:
+    """Return whether a check can confirm this server's state. If it can't, the server needs a snapshot."""
+    return facts.has_digests and not lacks_evidence(facts.active)
+
+
 def collects_writes(active: Activate | None) -> bool:
     """
     Return whether, during a rollout, the new code buffers its writes to attributes that the old class lacks.
@@ -415,6 +439,8 @@ class OverrideReason(Enum):
     """All members have stopped cleanly, and the unconfirmed entries came later. No client has seen their effect."""
     SAME_SOURCE = auto()
     """The fingerprint is unchanged. But libraries or dependencies differ, or a replay does. Health then warns."""
+    NO_EVIDENCE = auto()
+    """The active code has no digests, and no server can replay with it. Health then warns."""
     ACCEPTED = auto()
     """All else has failed, and the operator has set `accept_changed_code`."""
 
@@ -437,6 +463,8 @@ def override_reason(facts: Facts) -> OverrideReason | None:
         return OverrideReason.UNSERVED
     if is_replay_expected(facts) or any(each.is_confirmed for each in facts.voters.values()):
         return None
+    if lacks_evidence(facts.active):
+        return OverrideReason.NO_EVIDENCE if may_activate else None
     if facts.unconfirmed < Unconfirmed.SOURCE and (not lacks_libraries(facts) or _awaits_no_voter(facts)):
         return OverrideReason.SAME_SOURCE
     return OverrideReason.ACCEPTED if may_activate and facts.may_accept else None
@@ -458,7 +486,7 @@ def _is_unserved(facts: Facts) -> bool:
     if facts.unconfirmed is Unconfirmed.DIGEST:
         # The difference was seen at `unconfirmed_index`, but has begun earlier.
         return False
-    if any(each not in facts.others for each in facts.membership.members if each != facts.server_id):
+    if not facts.knows_members:
         return False
     # A removed server may have served until its removal.
     served = [facts.served_index, facts.membership_index]
@@ -478,7 +506,7 @@ def lacks_libraries(facts: Facts) -> bool:
 
 
 def _awaits_no_voter(facts: Facts) -> bool:
-    return facts.are_all_up or facts.has_waited
+    return facts.are_all_up or facts.has_waited or lacks_evidence(facts.active)
 
 
 def may_replay(facts: Facts) -> bool:
@@ -587,7 +615,11 @@ def _changes(recorded: Hashes, found: dict[str, str]) -> dict[str, str | None]:
 
 
 def majority(facts: Facts) -> list[str]:
-    """Return a quorum of voters with identical code, which the cluster needs to adopt that code; else empty."""
+    """
+    Return a quorum of voters with identical code, which the cluster needs to adopt that code; else empty.
+
+    As the last resort of a plugin without digests, any quorum will do. The leader's code then becomes active.
+    """
     codes = {name: _code_of(facts.active, each) for name, each in facts.staying.items()}
     if not facts.is_leaving:
         codes[facts.server_id] = _code_of(facts.active, facts)
@@ -600,7 +632,14 @@ def majority(facts: Facts) -> list[str]:
     if found or not _awaits_no_voter(facts):
         return found
     # An unattended update may have given each host other libraries.
-    return _quorum_among(facts.membership, {name: code[0] for name, code in codes.items()})
+    found = _quorum_among(facts.membership, {name: code[0] for name, code in codes.items()})
+    return found if found or not lacks_evidence(facts.active) else _quorum_among(facts.membership, dict.fromkeys(codes))
+
+
+def is_in_minority(facts: Facts) -> bool:
+    """Return whether the running voters with this server's fingerprint are no quorum."""
+    alike = [name for name, each in facts.voters.items() if each.fingerprint == facts.fingerprint]
+    return not is_quorum(facts.membership, [facts.server_id, *alike])
 
 
 def has_majority(facts: Facts) -> bool:
@@ -622,6 +661,8 @@ class Step(Enum):
     NOTHING = auto()
     PROTECT = auto()
     """Record the serving code as active: for the first time, or again because more or less of it counts now."""
+    RECORD_NO_CODE = auto()
+    """Append `NoActiveCode`: the plugin has opted out, or the cluster is new and can't be protected yet."""
     ACTIVATE = auto()
     """Activate its code for the entries that follow."""
     CLAIM = auto()
@@ -640,7 +681,7 @@ def next_step(facts: Facts) -> Step:
         return Step.NOTHING
     stage = stage_of(facts)
     if stage is Stage.SERVING:
-        return Step.PROTECT if _may_protect(facts) else Step.NOTHING
+        return _step_while_serving(facts)
     if facts.is_leaving or facts.is_quarantined or facts.is_paused:
         return Step.NOTHING
     if stage is Stage.SWITCHING:
@@ -654,7 +695,21 @@ def next_step(facts: Facts) -> Step:
     return Step.ACTIVATE if has_majority(facts) else Step.SHARE_STATE
 
 
+def _step_while_serving(facts: Facts) -> Step:
+    if facts.opts_out:
+        # Finish the deployment first. Afterwards, nothing would repair the state of a standby.
+        is_due = facts.active and facts.knows_members and all(each.serves for each in facts.others.values())
+    elif _may_protect(facts):
+        return Step.PROTECT
+    else:
+        is_due = facts.is_unmarked
+    return Step.RECORD_NO_CODE if is_due and facts.level >= 7 else Step.NOTHING
+
+
 def _may_protect(facts: Facts) -> bool:
+    if facts.active is None and not facts.has_digests and not (facts.level >= 7 and facts.knows_members):
+        # A member sends its status only if its plugin wants the protection.
+        return False
     if facts.active is None:
         # Wait until all servers have the same code. If each had its own, only one of them could ever serve.
         return facts.level >= 4 and not facts.unheard and all(is_alike(facts, each) for each in facts.others.values())
@@ -755,7 +810,7 @@ def has_host_files(facts: Facts, is_joining: bool, equal_s: float) -> bool:
     :param equal_s: for how many seconds it has computed the same state as its peers despite these files. A file that
         affects the state must never be ignored, or clients would get different results here.
     """
-    if not (differs_only_in_files(facts) and facts.is_current and is_served(facts)):
+    if not (differs_only_in_files(facts) and facts.is_current and is_served(facts) and can_compare(facts)):
         return False
     # If another member has the same files, a new member is part of a rollout.
     is_alone = not any(is_alike(facts, each) for each in facts.others.values())
@@ -821,9 +876,14 @@ def leaving_of(facts: Facts) -> Leaving:
     return Leaving.NOT_YET if can_lead and not _has_verified_replica(facts) else Leaving.SOON
 
 
-def has_successor(facts: Facts, caught_up: Collection[str]) -> bool:
-    """Return whether the last server with the old code may stop: a voter in `caught_up` has the same state by now."""
-    return any(each.is_confirmed and name in caught_up for name, each in facts.staying.items())
+def has_successor(facts: Facts, caught_up: Collection[str], snapshot_index: int = 0) -> bool:
+    """
+    Return whether the last server with the old code may stop: a voter in `caught_up` has the same state by now.
+
+    :param snapshot_index: an entry that this voter's snapshot must include. Its status may be older than that entry.
+    """
+    confirmed = [each for name, each in facts.staying.items() if each.is_confirmed and name in caught_up]
+    return any(each.served_index >= snapshot_index for each in confirmed)
 
 
 def is_hand_over_impossible(facts: Facts) -> bool:
@@ -877,7 +937,7 @@ def request_of(facts: Facts, last: Result, was_compared: bool, needs_snapshot: b
     leader = facts.others.get(facts.leader_id or "")
     is_switch_near = leader is not None and leader.is_leaving and not is_served(facts)
     is_urgent = not facts.has_inactive_code or needs_snapshot or is_switch_near
-    if last is Result.DIFFERS:
+    if last is Result.DIFFERS or not can_compare(facts):
         return SNAPSHOT if is_urgent else ""
     if is_urgent and last in (Result.INCOMPARABLE, Result.FAILED):
         return SNAPSHOT
@@ -911,7 +971,7 @@ def failures_survived(membership: Membership, active: Activate, up: Mapping[str,
 
 
 def _can_serve(membership: Membership, active: Activate, up: Mapping[str, DeploymentStatus]) -> bool:
-    if any(each.serves for each in up.values()):
+    if lacks_evidence(active) or any(each.serves for each in up.values()):
         return True
     codes = {name: _code_of(active, each)[:2] for name, each in up.items()}
     has_code = any(is_active(active, each) for each in up.values()) or _quorum_among(membership, codes)

@@ -43,6 +43,15 @@ MISSING_LIBRARY = (
     "The old code needs a library that isn't installed, so the new code has replayed its commands. Their results were "
     "the same, as far as this server can tell."
 )
+NO_REPLAY = "No server could replay the last commands with the old code, so the new code has applied them."
+NEEDS_OPT_IN = (
+    "A change of this plugin's code can change acknowledged results, since the cluster began before txraft 0.7. Add "
+    "`protected = True` to the plugin's class, or `protected = False` to keep it as it is. See docs/deploy.md#plugins."
+)
+MINORITY_CODE = (
+    "No majority of the voters had the same code, so this server's code has become active. Deploy the same code on all "
+    f"servers. {_PAGE}"
+)
 
 CAUSES = {Unconfirmed.LIBRARIES: OTHER_LIBRARIES, Unconfirmed.FILES: OTHER_FILES}
 """Causes for `changed_past`, by why the state was unconfirmed."""
@@ -74,7 +83,8 @@ def reason_of(facts: Facts, found: Found) -> Reason:
     """Return the message that tells operators why a deployment keeps this server from answering, and what to do."""
     if found.is_proven:
         code = reason_codes.STANDBY_DIFFERS if found.differs else reason_codes.CHANGED_CODE
-        return Reason(code, _standby(found), grace_s=USUAL_ROLLOUT_S)
+        risk = found.why_no_copy if found.why_no_copy and rules.lacks_evidence(facts.active) else ""
+        return Reason(code, _standby(found, risk), grace_s=USUAL_ROLLOUT_S, private=risk)
     voters = facts.voters.values()
     if facts.knows_voters and not facts.is_paused and not any(each.serves for each in voters):
         if reason := _outage(facts, found):
@@ -131,14 +141,15 @@ def _other_libraries(own: Mapping[str, str], others: Mapping[str, str]) -> Itera
             yield f"{name} {own.get(name, 'missing')}{instead}"
 
 
-def _standby(found: Found) -> str:
+def _standby(found: Found, risk: str) -> str:
+    advice = f" Stop the last old server with SIGTERM: its crash could change results, because {risk}." if risk else ""
     differs = (
         f" It computes another state, in {', '.join(found.parts)}. No client sees that: this server takes the active "
         "code's state when the last old server stops."
     )
     return (
         f"This server's code differs from the active code{found.changes}, so another server answers its clients."
-        f"{differs if found.differs else ''} Finish the deployment on the other servers, or undo it here."
+        f"{differs if found.differs else ''} Finish the deployment on the other servers, or undo it here.{advice}"
     )
 
 
@@ -243,6 +254,13 @@ def never_alike(server_ids: Sequence[str]) -> str:
     return (
         f"The code of {', '.join(server_ids)} differs from this server's. Until all members have the same code, "
         f"nothing keeps a deployment from changing acknowledged results. {_PAGE}"
+    )
+
+
+def never_heard(facts: Facts) -> str:
+    return (
+        f"A change of this plugin's code can change acknowledged results until {', '.join(_down(facts))} is up, and "
+        "has txraft 0.7 or later and this code. See docs/deploy.md#plugins."
     )
 
 

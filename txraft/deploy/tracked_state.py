@@ -209,6 +209,10 @@ class TrackedState(State):
         super()._apply_check(at, data)
         if (active := self._comparisons.code) is not before and active is not None:
             self._on_activation(at.index, active)
+        elif active is not before:
+            # Without active code, each server's state counts.
+            self.activations = []
+            self.confirm(at.index)
         if active is not before or ((last := self._comparisons.last) and last.current.at.index == at.index):
             self.checksums.add_checkpoint(at.index)
 

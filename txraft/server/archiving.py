@@ -10,7 +10,7 @@ from twisted.application.service import Service
 from txraft import reason_codes
 from txraft.admin.operations.entries import call_in
 from txraft.deploy.source_archive import archives
-from txraft.deploy.source_archive.collecting import codes_of, collect
+from txraft.deploy.source_archive.collecting import codes_of, collect, wants_protection
 from txraft.deploy.source_archive.late_imports import LateImports
 from txraft.deploy.source_archive.service import SourceArchive
 from txraft.interfaces import IStateMachine
@@ -28,6 +28,7 @@ def around_node(
 
     Both lists are empty if the state machine has no source to archive.
     """
+    node.deployments.is_wanted = wants_protection(plan.plugin, machine)
     if not (codes := codes_of(plan.plugin, machine)):
         return [], []
     manifest, source = collect(plan.plugin, codes, plan.config.machine_options)

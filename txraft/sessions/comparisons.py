@@ -11,7 +11,7 @@ The table also knows which code is active, see `Activate`.
 
 **Log entries** of the kind CHECK are msgpack maps with a field `type`. In a snapshot, the table is a record of the
 session table: the letter "k", 4 bytes length (big-endian), and a msgpack map. It is there from the first check on.
-The active code is another such record, with the letter "f".
+The active code, or `NoActiveCode`, is another such record, with the letter "f".
 """
 
 from __future__ import annotations
@@ -56,7 +56,8 @@ class Report(Struct, frozen=True, tag="report"):
     :ivar directory: the id of the server's data directory.
     :ivar origin: the last entry of the snapshot that the server's state was restored from; 0 if there was none.
     :ivar method: only digests with the same method are compared. See `IComparedMachine.digest_method`.
-    :ivar digests: a hash of each part of the state, by name.
+    :ivar digests: a hash of each part of the state, by name. Beside a `problem`, it is a hash of the snapshot, which
+        raises no alarm.
     :ivar cost_ms: the processor time that the digest took.
     :ivar problem: why there is no digest; empty if there is one.
     :ivar asks_again: the server's present state wasn't there at this check, so it asks for another one.
@@ -108,6 +109,7 @@ class Activate(Struct, frozen=True, tag="activate"):
     :ivar keeps_writes: what the entries since `first_index` have written to new attributes stays there when `versions`
         become active. See `txraft.typed.versions.additions`.
     :ivar level: the feature level that all members have. It is set from release 0.7 on, and only with `further`.
+    :ivar lacks_digests: this code can't hash its state, so nothing can verify a replay. It is set only with `level`.
     """
 
     fingerprint: str
@@ -119,6 +121,7 @@ class Activate(Struct, frozen=True, tag="activate"):
     builds: dict[str, str] | UnsetType = UNSET
     keeps_writes: bool | UnsetType = UNSET
     level: int | UnsetType = UNSET
+    lacks_digests: bool | UnsetType = UNSET
 
     def has_source(self, fingerprint: str, further: Mapping[str, str]) -> bool:
         """Return whether a server or a copy with this fingerprint and these dependencies has this code's source."""
@@ -127,6 +130,19 @@ class Activate(Struct, frozen=True, tag="activate"):
     def has_libraries(self, libraries: Mapping[str, str] | None, builds: Mapping[str, str]) -> bool:
         """Return whether a server with these libraries and builds has this code's."""
         return (self.libraries is UNSET or self.libraries == libraries) and not differing_names(self.builds, builds)
+
+
+class NoActiveCode(Struct, frozen=True, tag="no code"):
+    """
+    An entry after which no code is active, and a plugin's code may become active without `protected = True`.
+
+    It ends the protection of a plugin that says `protected = False`. It also marks a new cluster whose first command
+    can't wait for an `Activate`. All members must run release 0.7.
+
+    :ivar first_index: the next `Activate` covers the entries from here on.
+    """
+
+    first_index: int
 
 
 def differing_names(recorded: Mapping[str, str] | UnsetType, found: Mapping[str, str]) -> list[str]:
@@ -300,12 +316,12 @@ def differing_parts(report: Report, others: Iterable[Report]) -> tuple[str, ...]
     return tuple(sorted(parts))
 
 
-Entry = Check | Report | Rebuild | Activate
+Entry = Check | Report | Rebuild | Activate | NoActiveCode
 
 encode = msgspec.msgpack.encode
 _entries = msgspec.msgpack.Decoder(Entry)
 _records = msgspec.msgpack.Decoder(tuple[bool, Findings])
-_codes = msgspec.msgpack.Decoder(Activate)
+_codes = msgspec.msgpack.Decoder(Activate | NoActiveCode)
 
 
 def decode(data: bytes) -> Entry | None:
@@ -323,11 +339,13 @@ class ComparisonTable:
 
     :ivar is_stale: whether a check could find something new, since the state may have changed after the last one.
     :ivar code: the active code; None if there is none yet. It stays in a restored or recovered cluster.
+    :ivar no_code: the entry that says that no code is active, if that is still so.
     """
 
     def __init__(self) -> None:
         self.is_stale = False
         self.code: Activate | None = None
+        self.no_code: NoActiveCode | None = None
         self._findings: Findings | None = None
 
     @property
@@ -363,14 +381,17 @@ class ComparisonTable:
             findings.add(entry)
         elif isinstance(entry, Rebuild) and findings is not None:
             findings.rebuild(at.index, entry)
-        elif isinstance(entry, Activate):
-            self.code = entry
+        elif isinstance(entry, Activate | NoActiveCode):
+            self._set_code(entry)
+
+    def _set_code(self, entry: Activate | NoActiveCode) -> None:
+        self.code, self.no_code = (entry, None) if isinstance(entry, Activate) else (None, entry)
 
     # -- snapshots
 
     def records(self) -> list[bytes]:
         """Return the table as it is now. Before the first check there is no record, which release 0.2 would refuse."""
-        values = {LETTER: self._findings and (self.is_stale, self._findings), CODE_LETTER: self.code}
+        values = {LETTER: self._findings and (self.is_stale, self._findings), CODE_LETTER: self.code or self.no_code}
         records = {letter: encode(value) for letter, value in values.items() if value is not None}
         return [letter + len(data).to_bytes(_LENGTH_BYTES) + data for letter, data in records.items()]
 
@@ -384,7 +405,7 @@ class ComparisonTable:
         stop = start + int.from_bytes(chunk[at + len(LETTER) : start])
         try:
             if chunk.startswith(CODE_LETTER, at):
-                self.code = _codes.decode(chunk[start:stop])
+                self._set_code(_codes.decode(chunk[start:stop]))
             else:
                 self.is_stale, self._findings = _records.decode(chunk[start:stop])
         except msgspec.DecodeError as error:
@@ -394,5 +415,5 @@ class ComparisonTable:
 
     def become(self, other: ComparisonTable) -> None:
         """Take over a table that was read from a snapshot."""
-        self._findings, self.code = other._findings, other.code
+        self._findings, self.code, self.no_code = other._findings, other.code, other.no_code
         self.is_stale = other.is_stale or other._findings is None

@@ -7,9 +7,12 @@ only reads. Like the fingerprint, they leave out what only a `@migration` needs.
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import hashlib
+import os
 import re
+import stat
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
@@ -30,9 +33,11 @@ from txraft.user_code.fingerprint import (
     with_packages,
 )
 from txraft.user_code.import_trace import DataFile, FileManifest, ImportTrace, TraceRequest, trace_import
+from txraft.user_code.layout import ProjectLayout
 from txraft.user_code.libraries import locate
 from txraft.user_code.loaded import globals_of, import_record_of
 from txraft.user_code.originals import HEAD, original_of
+from txraft.user_code.overlay import mode_of, read_real
 from txraft.user_code.references import SCRIPTS, modules_in, obstacle_of, reference_to
 
 MAX_NAMES = 100
@@ -97,12 +102,19 @@ def source_of(kind: Any) -> Source:
     return gather([(kind, code)])
 
 
-def gather(machines: Sequence[tuple[Any, Code]], options: dict[str, str] | None = None, data_dir: str = "") -> Source:
+def gather(
+    machines: Sequence[tuple[Any, Code]],
+    options: dict[str, str] | None = None,
+    data_dir: str = "",
+    may_import: bool = True,
+) -> Source:
     """
     Read all modules and data files of a state machine, so that they can be archived and compared between servers.
 
     `machines` has a class and the old classes that it migrates from, or one plugin to build with `options`. This fills
     in the dependency hashes of each `Code` that lacks them. It may block while a child process runs a trial import.
+
+    :param may_import: False: only read the source. Files that have changed since the import are then a warning.
     """
     (wanted, newest), root = machines[0], machines[0][1].files[0]
     references = {code.fingerprint: found for kind, code in machines if (found := reference_to(kind))}
@@ -116,9 +128,11 @@ def gather(machines: Sequence[tuple[Any, Code]], options: dict[str, str] | None 
     elif graph.is_plain({code.files[0].name for _, code in machines}):
         trace = ImportTrace(file_manifest=FileManifest())
     else:
-        trace = trace_import(request)
+        trace = trace_import(request) if may_import else _named_files(request)
     graph.add_loaded(trace)
-    stale, overwritten = _compare_with_files(graph.modules.values(), trace, request)
+    stale, overwritten = _compare_with_files(graph.modules.values(), trace, request) if may_import else ("", {})
+    if not may_import:
+        trace.warnings += filter(None, map(staleness.why_stale, graph.modules.values()))
     dependencies, warnings = {}, [*trace.warnings]
     for _, code in machines:
         # A package's `__init__.py` may import the newest class. That doesn't make it a part of an old one.
@@ -135,16 +149,27 @@ def gather(machines: Sequence[tuple[Any, Code]], options: dict[str, str] | None 
     other_modules = {name: each for name, each in trace.modules.items() if name not in graph.modules}
     absent = frozenset(graph.absent - graph.modules.keys())
     warnings += map(staleness.overwritten, overwritten)
-    return Source(
-        graph.modules,
-        other_modules,
-        absent,
-        trace.files,
-        trace.file_manifest,
-        dependencies,
-        trace.failure,
-        stale,
-        warnings,
+    files, manifest = trace.files, trace.file_manifest
+    return Source(graph.modules, other_modules, absent, files, manifest, dependencies, trace.failure, stale, warnings)
+
+
+def _named_files(request: TraceRequest) -> ImportTrace:
+    """
+    Return what an import may use, without running it: the user's packages, and the files that the source names.
+
+    Only a file in a package counts as code, since logs and settings lie elsewhere. A file that fewer users may read
+    than the source may be a secret, so it is left out.
+    """
+    layout = ProjectLayout(request.modules, os.getcwd(), request.data_dir)
+    files, public = [], mode_of(request.modules[0].path) & (stat.S_IRGRP | stat.S_IROTH)
+    for path in layout.named_files(()):
+        if mode_of(path) & public == public and not path.endswith(".py"):
+            readers = frozenset(request.machines if layout.is_in_package(path) else ())
+            with contextlib.suppress(OSError):
+                files.append(DataFile(layout.name_of(path, path), path, read_real(path), readers))
+    modules = {each.name: each for each in layout.other_modules()}
+    return ImportTrace(
+        modules=modules, files=files, file_manifest=FileManifest(os.getcwd(), {}, {}, layout.neighbours())
     )
 
 

@@ -121,6 +121,10 @@ class ProjectLayout:
         # Below / lies the whole host.
         return max((each for each in bases if each != "/" and is_below(path, [each])), key=len, default="")
 
+    def is_in_package(self, path: str) -> bool:
+        """Return whether a file lies in one of the user's packages."""
+        return is_below(path, self._packages)
+
     def is_derived(self, given: str) -> bool:
         """
         Guess whether the user's code built a path from `__file__`: the path is absolute, but isn't hard-coded.
@@ -152,18 +156,17 @@ class ProjectLayout:
         return {directory: names for directory, names in found.items() if names}
 
     def hashes(self, known: Collection[str]) -> dict[str, str]:
-        """
-        Hash the project's files that a command may open, so that a replay can detect a change. Skip those in `known`.
+        """Hash the `named_files`, which a command may open, so that a replay can detect a change."""
+        return {path: hash_of_file(path) or "unreadable" for path in self.named_files(known)}
 
-        A file counts if its name or its suffix occurs in a string in the user's source.
-        """
+    def named_files(self, known: Collection[str]) -> Iterator[str]:
+        """Yield the project's files whose name or suffix occurs in a string in the source. Skip those in `known`."""
 
         def is_named(path: str) -> bool:
             return not self._words.isdisjoint((os.path.basename(path), os.path.splitext(path)[1]))
 
         starts = [*self._folders, *self._packages, *self.roots, *map(os.path.dirname, self.roots)]
-        paths = self._walk(starts, lambda path: is_named(path) and path not in known and bool(self.name_of(path, path)))
-        return {path: hash_of_file(path) or "unreadable" for path in paths}
+        return self._walk(starts, lambda path: is_named(path) and path not in known and bool(self.name_of(path, path)))
 
     def other_modules(self) -> Iterator[Module]:
         """

@@ -58,16 +58,15 @@ class Overlay:
     Writes go to a private directory, and reads look there first. Subclasses record or redirect the reads.
 
     :param scratch: an empty directory, which becomes the private directory.
-    :param shared: directories that are exempt, so writes there change the real files.
     :ivar own: the paths that are redirected to the private directory. A deleted path stays, to hide the real file.
     :ivar written: the paths in `own` that the user's code has written or deleted.
     """
 
-    def __init__(self, scratch: str, shared: Iterable[str] = ()) -> None:
+    def __init__(self, scratch: str) -> None:
         self.own: set[str] = set()
         self.written: set[str] = set()
         self.nowhere = os.path.join(scratch, "nowhere")
-        self._scratch, self._shared = scratch, (scratch, "/dev", "/proc", *shared)
+        self._scratch, self._shared = scratch, [scratch, "/dev", "/proc"]
         self._directories: set[str] = set()
 
     def add(self, path: str, data: bytes) -> None:

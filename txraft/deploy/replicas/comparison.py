@@ -5,6 +5,8 @@ table with the verdict.
 The leader decides when to check. Each member digests its state at the check, and proposes its report. A server that the
 table quarantines refuses its clients and transfers the leadership. It still votes, and still stores entries.
 
+A machine without digests is checked only when an operator asks. Its snapshots are hashed then, and raise no alarm.
+
 A server with an unconfirmed state pauses at the check, and reports its digest only if another server's digest confirms
 it. See `txraft.deploy.replicas.confirmation`. After a restart, a server with the user's code also pauses at the last
 check for which its log has its own digest, and compares the two. A command that reads the environment may give another
@@ -70,6 +72,7 @@ HURRIED_S = 0.5
 
 _UNCONFIRMED = "its code has changed, and nothing has confirmed its state"
 _UNCONFIRMED_LEADER = "the code has changed, and the leader's state is unconfirmed; see `raftctl health`"
+_ONLY_ASKED = f"{NO_DIGEST}, so only `raftctl check` compares"
 _MAX_PROBLEM_CHARACTERS = 300
 
 _log = Logger("txraft.node.replicas.comparison.Replicas")
@@ -282,14 +285,19 @@ class Replicas:
             self._end_reads(self.refusal(raft))
 
     def _digest(self, raft: Raft, index: int) -> None:
-        if self.digester.machine is None:
+        machine = self.digester.machine
+        if machine is None and not self._state.is_trusted:
             self._report = self._new_report(index, problem=NO_DIGEST)
             return
         new_bytes = raft.log.bytes_between(max(self._digested_index, raft.log.base_index) + 1, index + 1)
         if self._digested_index <= raft.log.base_index:
             new_bytes += sum(snapshot.size for snapshot in self._store.kept()[:1])
         self._digested_index = index
-        report = self._new_report(index, method=str(self.digester.machine.digest_method))
+        if machine is None:
+            # Equal states may have different snapshots. The problem keeps their hashes from raising an alarm.
+            report = self._new_report(index, problem=NO_DIGEST)
+        else:
+            report = self._new_report(index, method=str(machine.digest_method))
         self._digesting = self.digester.digest(new_bytes, self.is_rolling(raft))
         self._digesting.addBoth(self._digested, report)
 
@@ -419,7 +427,7 @@ class Replicas:
         raft = leader.raft
         pause_s: float | None = max(HURRIED_S, 2 * _cost_s(findings))
         if now >= self._hurried_until:
-            if self._stale_since is None or now < self._stale_since + DELAY_S:
+            if self.digester.machine is None or self._stale_since is None or now < self._stale_since + DELAY_S:
                 return False
             pause_s = self._pause_s(findings)
         # With active code, check even a cluster of one server. Its digests confirm its replay if it restarts with
@@ -451,8 +459,6 @@ class Replicas:
 
     def _why_no_checks(self, raft: Raft, findings: Findings | None) -> str:
         """Return why the replicas can't be compared, as a text for operators; empty if they can."""
-        if self.digester.machine is None:
-            return NO_DIGEST
         if not raft.membership.members:
             return "this server belongs to no cluster yet"
         if len(raft.membership.members) < 2 and not (findings is not None and findings.alarms):
@@ -624,12 +630,13 @@ class Replicas:
         if raft is None:
             return ComparisonStatus(why_unchecked="this server is not running")
         why, pause_s = self._why_no_checks(raft, findings), self._pause_s(findings)
+        only_asked = _ONLY_ASKED if self.digester.machine is None else ""
         if findings is None:
-            why = why or ("check_percent is 0" if pause_s is None else "no check has been made yet")
+            why = only_asked or why or ("check_percent is 0" if pause_s is None else "no check has been made yet")
             return ComparisonStatus(unchecked=tuple(raft.membership.members), why_unchecked=why)
         stale_s = self._clock.seconds() - self._stale_since if self._stale_since is not None else 0.0
         if not why and stale_s > (0.0 if pause_s is None else DELAY_S + pause_s + PATIENCE_S):
-            why = "the state has changed since the last check"
+            why = only_asked or "the state has changed since the last check"
         is_pending = bool(self._awaited(raft, findings))
         return describe_findings(findings, _members(raft), raft.time_ms, is_pending, why)
 

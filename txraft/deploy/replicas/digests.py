@@ -9,14 +9,14 @@ from __future__ import annotations
 
 import hashlib
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Any
 
 import msgspec
 from twisted.internet.defer import Deferred, fail, succeed
 
 from txraft.errors import ChildFailed
-from txraft.interfaces import IComparedMachine
+from txraft.interfaces import IComparedMachine, ISnapshotImage, IStreamedSnapshot
 from txraft.node.forking import IForker
 from txraft.node.state import State
 from txraft.sessions.idempotency import PART
@@ -58,7 +58,7 @@ class Digester:
     """
     Hashes one server's state, so that it can be compared with the other replicas.
 
-    :ivar machine: the state machine; None if it can't be hashed, since it doesn't provide `IComparedMachine`.
+    :ivar machine: the state machine; None if it doesn't provide `IComparedMachine`. Then its snapshot is hashed.
     :ivar cpu_s: the clock that measures the cost of hashing: this thread's CPU time, so that pauses don't count.
     """
 
@@ -112,7 +112,8 @@ class Digester:
 
     def _compute(self, progress: Callable[[int], None], is_exact: bool) -> Digest:
         began = self.cpu_s()
-        parts = sorted(self._state.run(self.machine.digest, progress).items())
+        digest = self._hash_snapshot if self.machine is None else self.machine.digest
+        parts = sorted(self._state.run(digest, progress).items())
         if (keys := self._state.sessions.idempotency).is_used:
             parts.insert(0, (PART, keys.digest(progress)))
         hashes: dict[str, Any] = {}
@@ -123,6 +124,23 @@ class Digester:
         exact = self._state.run(self._state.extras.exact_digest, progress) if is_exact else b""
         is_partial = additions is not None and additions.fills_fields
         return Digest(digests, int((self.cpu_s() - began) * 1000), is_partial, exact)
+
+    def _hash_snapshot(self, progress: Callable[[int], None]) -> dict[str, bytes]:
+        hashed = hashlib.blake2b()
+        for chunk in chunks_of(self._state.machine):
+            progress(1 + len(chunk) * INLINE_VALUES // INLINE_BYTES)
+            hashed.update(chunk)
+        return {"snapshot": hashed.digest()}
+
+
+def chunks_of(machine: Any) -> Iterable[bytes]:
+    """Return the snapshot of a machine, one chunk at a time if the machine can do that."""
+    chunks: Iterable[bytes]
+    if ISnapshotImage.providedBy(machine):
+        chunks = machine.image()
+    else:
+        chunks = machine.chunks() if IStreamedSnapshot.providedBy(machine) else machine.snapshot()
+    return chunks
 
 
 def _every(values: int, action: Callable[[], None]) -> Callable[[int], None]:

@@ -25,15 +25,17 @@ def describe_findings(
     """
     alarms = findings.alarms_of(members)
     shown = findings.previous if is_pending and findings.previous and not alarms else findings.current
-    reports = [report for report in shown.compared if members.get(report.server_id) in (0, report.directory)]
+    hashed = shown.compared or [report for _, report in sorted(shown.reports.items()) if report.digests]
+    reports = [report for report in hashed if members.get(report.server_id) in (0, report.directory)]
     # The largest group of equal states, unless a majority of the voters has another state.
-    model = shown.majority() or max(reports, key=lambda report: len(shown.like(report)), default=None)
+    model = shown.majority() or max(reports, key=lambda report: sum(map(report.says_same, hashed)), default=None)
     equal = [each.server_id for each in reports if model and each.says_same(model) and each.server_id not in alarms]
     if len(equal) < min(2, len(members)):
         equal = []
     changed = {server_id: parts for server_id, parts in findings.changed.items() if server_id in members}
     unchecked = [server_id for server_id in members if server_id not in (*equal, *alarms)]
     causes = [f"{server_id}: {cause}" for server_id in unchecked if (cause := _cause(server_id, shown, model))]
+    why = _snapshots_differ(reports, shown) or why_outdated or "; ".join(causes)
     agreed = min(findings.agreed.get(server_id, Point()) for server_id in alarms) if alarms else findings.all_agreed
     return ComparisonStatus(
         result=DIFFERS if alarms else NOT_CHECKED if unchecked or why_outdated else EQUAL,
@@ -48,7 +50,17 @@ def describe_findings(
         rebuilding=tuple(server_id for server_id, alarm in alarms.items() if alarm.rebuild_index),
         unchecked=tuple(unchecked),
         parts=tuple(sorted({*chain(*(alarm.parts for alarm in alarms.values()))})),
-        why_unchecked=why_outdated or "; ".join(causes) or ("no other server has reported" if unchecked else ""),
+        why_unchecked=why or ("no other server has reported" if unchecked else ""),
+    )
+
+
+def _snapshots_differ(reports: list[Report], shown: Round) -> str:
+    """Return what it means if a machine without digests has written different snapshots; else empty."""
+    if shown.compared or all(each.says_same(reports[0]) for each in reports):
+        return ""
+    return (
+        f"the snapshots differ at entry {shown.at.index}. Either the replicas have diverged, or `snapshot` writes a "
+        "set or a map in no fixed order. A digest tells which; see docs/replicas.md#a-machine-of-bytes"
     )
 
 
@@ -59,7 +71,7 @@ def _cause(server_id: str, shown: Round, model: Report | None) -> str:
         return "it hasn't reported"
     if not report.problem and model is not None and report.method != model.method:
         return f"it has another version of txraft or of the state machine than {model.server_id}"
-    return report.problem
+    return "" if report.digests else report.problem
 
 
 def differences(comparison: ComparisonStatus) -> Iterator[Reason]:

@@ -18,6 +18,7 @@ import msgspec
 from txraft.config.plugins import plugin_of
 from txraft.core.log import EntryRun
 from txraft.deploy.replay_job import ReplayRequest, first_state, replay, report_on
+from txraft.deploy.replicas.digests import chunks_of
 from txraft.deploy.source_archive import archives, channel
 from txraft.deploy.source_archive.archives import Manifest
 from txraft.deploy.source_archive.channel import Job, Kind
@@ -25,7 +26,7 @@ from txraft.deploy.source_archive.collecting import codes_of
 from txraft.deploy.source_archive.old_files import OldFiles
 from txraft.deploy.source_archive.shadowing import Shadow
 from txraft.errors import ChildFailed, TxraftError
-from txraft.interfaces import ISnapshotImage, IStateMachine, IStreamedSnapshot
+from txraft.interfaces import IStateMachine
 from txraft.machine_extras import extras_of
 from txraft.node.state import State
 from txraft.user_code.fingerprint import fingerprint_of, use_archive
@@ -118,7 +119,13 @@ class _Child:
         shadow.has_stand_ins = job.request is not None and job.request.ignores_libraries
         files.install()
         shadow.install()
-        return self._make(manifest, job.code.fingerprint)
+        machine = self._make(manifest, job.code.fingerprint)
+        # Only txraft's working copy of a database goes into the data directory. A plugin's own writes never do.
+        database: Any = extras_of(machine).txraft_files
+        if database is not None:
+            files.share(self._data_dir)
+            database.keep_in(self._data_dir)
+        return machine
 
     def _unpack(self, fingerprint: str) -> tuple[Manifest, OldFiles, Shadow]:
         """
@@ -137,7 +144,7 @@ class _Child:
         if fingerprint not in manifest.codes:
             raise ChildFailed("it has been replaced by a copy of other code")
         layout = ProjectLayout(modules, os.getcwd(), self._data_dir)
-        files = OldFiles(self._scratch, self._data_dir, layout, manifest.surroundings, self.give_up)
+        files = OldFiles(self._scratch, layout, manifest.surroundings, self.give_up)
         for path, key in ({path: path for path in manifest.data} | {each.path: each.name for each in modules}).items():
             files.add(path, contents[key])
             self._alive()
@@ -159,9 +166,6 @@ class _Child:
                 if engines
                 else "it has another fingerprint on this host now, because its imports lead to other modules"
             )
-        files: Any = extras_of(machine).txraft_files
-        if files is not None:
-            files.keep_in(self._data_dir)
         return machine
 
     def _replay(self, machine: Any, request: ReplayRequest) -> None:
@@ -185,7 +189,7 @@ class _Child:
         self._begin("it wrote the snapshot")
         for chunk in state.sessions.chunks():
             self._send(Kind.SESSIONS, chunk)
-        for chunk in _chunks_of(state.machine):
+        for chunk in chunks_of(state.machine):
             self._send(Kind.CHUNK, chunk)
 
     def _pieces(self) -> Iterator[bytes]:
@@ -236,12 +240,3 @@ class _Child:
             self._send(Kind.FAILED, f"{raised} {why}".encode(errors="replace"))
         finally:
             os._exit(1)
-
-
-def _chunks_of(machine: Any) -> Iterable[bytes]:
-    chunks: Iterable[bytes]
-    if ISnapshotImage.providedBy(machine):
-        chunks = machine.image()
-    else:
-        chunks = machine.chunks() if IStreamedSnapshot.providedBy(machine) else machine.snapshot()
-    return chunks

@@ -9,7 +9,7 @@ from typing import Any
 from txraft.config.keys import Config
 from txraft.deploy.source_archive.archives import FORMAT, Manifest
 from txraft.errors import CannotStart
-from txraft.interfaces import IComparedMachine, IStateMachine
+from txraft.interfaces import IComparedMachine, IStateMachine, IVersionedMachine
 from txraft.typed.model.stores import fingerprinted
 from txraft.typed.plugin import TypedPlugin
 from txraft.typed.state_machine import TypedStateMachine
@@ -22,15 +22,25 @@ from txraft.user_code.references import reference_to
 _sources: dict[object, Source] = {}
 
 
+def wants_protection(plugin: object, machine: IStateMachine) -> bool | None:
+    """Return whether deployments of this plugin's code are to be protected. None: only in a new cluster."""
+    # An older plugin may have an attribute of this name for another purpose.
+    if isinstance(protected := getattr(plugin, "protected", None), bool):
+        return protected
+    if IComparedMachine.providedBy(machine):
+        return True
+    return False if IVersionedMachine.providedBy(machine) else None
+
+
 def codes_of(plugin: object, machine: IStateMachine) -> list[Code]:
     """
     Return the source and source hash of a state machine's class, and of each old class that it migrates from.
 
-    The list is empty if the machine has no source file, or can't hash its state for a comparison between servers.
+    The list is empty if the machine has no source file, or wants no protection.
     """
     if isinstance(plugin, TypedPlugin) and isinstance(machine, TypedStateMachine):
         return [code for _, code in _classes_of(plugin)]
-    code = code_of(type(machine)) if IComparedMachine.providedBy(machine) else None
+    code = code_of(type(machine)) if wants_protection(plugin, machine) is not False else None
     return [code] if code else []
 
 
@@ -48,12 +58,16 @@ def complete_codes(plugin: object, machine: IStateMachine, config: Config) -> No
 
     :raises CannotStart: the source files on the disk differ from the code that this process has imported.
     """
-    codes = codes_of(plugin, machine)
-    if codes and (why := _source_of(plugin, codes, config.machine_options, os.path.abspath(config.data_dir)).stale):
+    codes, data_dir = codes_of(plugin, machine), os.path.abspath(config.data_dir)
+    # A plugin without digests may never have expected a second import, so none happens until its code has changed.
+    may_import = IComparedMachine.providedBy(machine)
+    if codes and (why := _source_of(plugin, codes, config.machine_options, data_dir, may_import).stale):
         raise CannotStart(why)
 
 
-def _source_of(plugin: object, codes: list[Code], options: dict[str, str], data_dir: str = "") -> Source:
+def _source_of(
+    plugin: object, codes: list[Code], options: dict[str, str], data_dir: str = "", may_import: bool = True
+) -> Source:
     """
     Return the modules and data files of a state machine. They are cached, since a deployment may replace the files.
     """
@@ -63,7 +77,7 @@ def _source_of(plugin: object, codes: list[Code], options: dict[str, str], data_
         return _sources[plugin.machine]
     key = type(plugin), codes[0].files, *sorted(options.items())
     if key not in _sources:
-        _sources[key] = gather([(plugin, codes[0])], options, data_dir)
+        _sources[key] = gather([(plugin, codes[0])], options, data_dir, may_import)
     # What a plugin reads may depend on its options.
     codes[0].further.clear()
     codes[0].further.update(_sources[key].dependencies[codes[0].fingerprint].hashes)

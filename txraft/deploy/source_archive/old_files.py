@@ -27,12 +27,11 @@ class OldFiles(Overlay):
     def __init__(
         self,
         scratch: str,
-        data_dir: str,
         layout: ProjectLayout,
         file_manifest: FileManifest | None,
         give_up: Callable[[str], NoReturn],
     ) -> None:
-        super().__init__(scratch, [] if any(is_below(each, [data_dir]) for each in layout.roots) else [data_dir])
+        super().__init__(scratch)
         self._layout, self._give_up, self._today = layout, give_up, os.getcwd()
         self._is_known, self._old = file_manifest is not None, file_manifest or FileManifest()
         self._checked: dict[str, str] = {}
@@ -40,6 +39,11 @@ class OldFiles(Overlay):
         for path, mark in self._old.marks.items():
             if mark != MISSING:
                 self.add_directory(path if mark == DIRECTORY else os.path.dirname(path))
+
+    def share(self, directory: str) -> None:
+        """Let writes reach the real files in a directory, unless the user's code lies there."""
+        if not any(is_below(each, [directory]) for each in self._layout.roots):
+            self._shared.append(directory)
 
     def absolute(self, given: str) -> str:
         """

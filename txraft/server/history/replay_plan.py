@@ -16,7 +16,17 @@ import msgspec
 from txraft.core.log import EntryKind, EntryRun
 from txraft.core.membership import Membership
 from txraft.core.snapshot import SnapshotMeta
-from txraft.sessions.comparisons import CODE_LETTER, Activate, Check, Point, Rebuild, Report, Round, decode
+from txraft.sessions.comparisons import (
+    CODE_LETTER,
+    Activate,
+    Check,
+    NoActiveCode,
+    Point,
+    Rebuild,
+    Report,
+    Round,
+    decode,
+)
 from txraft.sessions.comparisons import LETTER as COMPARISONS
 from txraft.sessions.table import SessionTable
 from txraft.sessions.users import LETTER as USER
@@ -215,6 +225,9 @@ class ReplayPlan:
                 return False
             if isinstance(entry, Activate):
                 self._record_activation(Point(index, run.time_ms), entry)
+            elif isinstance(entry, NoActiveCode) and self._request.code is not None:
+                installed = msgspec.structs.replace(self._request.code, first_index=entry.first_index)
+                self._record_activation(Point(index, run.time_ms), installed)
             elif isinstance(entry, Check):
                 self._end_round()
                 self._round = Round(entry, Point(index, run.time_ms))

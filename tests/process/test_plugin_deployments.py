@@ -1,0 +1,120 @@
+"""Real servers of a plugin without digests get other code."""
+
+import contextlib
+
+import pytest
+
+from tests.support.plugin_rollouts import FRONT_END, PluginCluster, ask, plugin_shop
+from tests.support.processes import DEADLINE_S, wait_until
+from tests.support.rollouts import KEPT, Release, program
+
+pytestmark = pytest.mark.process
+
+
+def release(*arguments, is_embedded=False, **options):
+    if is_embedded:
+        return Release({"app/shop.py": plugin_shop(*arguments, ports=FRONT_END, **options), "app/main.py": program()})
+    return Release({"app/shop.py": plugin_shop(*arguments, **options)})
+
+
+@pytest.fixture
+def start(tmp_path):
+    def start(first, size=1):
+        cluster = PluginCluster(tmp_path, stack, first, size)
+        stack.callback(lambda: print(cluster.logs()))
+        for host in cluster.hosts:
+            host.wait_until_ready()
+        return cluster
+
+    with contextlib.ExitStack() as stack:
+        yield start
+
+
+def test_a_crash_keeps_the_results_and_only_then_a_child_imports_the_plugin(start, tmp_path):
+    # `FileIO` gets past a child's private view of the files, and `open` doesn't.
+    top = f"""
+import io
+io.FileIO({str(tmp_path / "imports")!r}, "a").write(b"i")
+for folder in Path({str(tmp_path)!r}).rglob("kept-source"):
+    open(folder.parent / "own", "a").write("w")
+"""
+    cluster = start(release(top=top))
+    cluster.crash(release(top=top))
+    assert (cluster.outcome(), (tmp_path / "imports").read_text()) == (KEPT, "ii")
+    cluster.crash(release("price = 5"))
+    assert (cluster.outcome(), cluster.order()) == (KEPT, {"5"})
+    assert (tmp_path / "imports").read_text().startswith("iii")
+    assert [path.read_text() for path in tmp_path.rglob("own") if "kept-source" not in path.parts] == ["w"]
+
+
+@pytest.mark.parametrize("is_embedded", [False, True])
+def test_each_server_gives_the_old_results_until_the_switch(start, is_embedded):
+    cluster = start(release(is_embedded=is_embedded, is_ordered=False), 3)
+    for step, host in enumerate(cluster.hosts):
+        for at, each in enumerate(cluster.hosts):
+            position, price = ask(each, name := f"step {step} at {at}")
+            assert (price, ask(each, "book")[-1]) == ("3", [name, "3"])
+            cluster.told[position] = name, price
+        host.stop()
+        host.start(release("price = 5", is_embedded=is_embedded, is_ordered=False))
+        host.wait_until_ready()
+    assert (cluster.outcome(), cluster.order(), cluster.logged_alarms()) == (KEPT, {"5"}, [])
+
+
+def test_raftctl_check_says_whether_the_snapshots_differ(start):
+    cluster = start(release("price = os.getpid()"), 3)
+    assert "Replicas: equal at" in cluster.hosts[0].raftctl("check").stdout
+    cluster.order()
+    checked = cluster.hosts[0].raftctl("check")
+    assert (checked.returncode, "the snapshots differ" in checked.stdout) == (1, True)
+    assert all(host.is_ready() for host in cluster.hosts)
+
+
+def test_a_mended_apply_starts_without_a_setting_or_an_alarm(start):
+    cluster = start(release("price = 3 // (name != 'poison')"))
+    (host,) = cluster.hosts
+    cluster.order()
+    assert isinstance(ask(host, "poison"), str)
+    assert host.process.wait(DEADLINE_S)
+    host.start(release("price = 5 * (name != 'poison')"))
+    assert (cluster.outcome(), cluster.order()) == (KEPT, {"5"})
+
+
+def test_without_its_archive_a_server_goes_on_with_a_warning(start):
+    cluster = start(release())
+    (host,) = cluster.hosts
+    cluster.order()
+    host.kill()
+    host.lose_kept_source()
+    host.start(release("price = 5"))
+    assert (cluster.outcome().alarms, cluster.order()) == ({"past_changed"}, {"5"})
+
+
+def test_a_file_beside_the_module_is_kept_but_is_no_code_and_a_secret_is_neither(start, tmp_path):
+    first = release("price = PRICE", "PRICE, KEY = int(open('price.txt').read()), 'shop.key'")
+    cluster = start(first.changed({"app/price.txt": "3"}))
+    (host,) = cluster.hosts
+    (host.directory / "app" / "shop.key").touch(0o600)
+    cluster.crash(first.edited().changed({"app/price.txt": "5"}))
+    assert (cluster.outcome(), cluster.order()) == (KEPT, {"5"})
+    assert "price.txt" not in host.output
+    archives = [path.read_bytes() for path in tmp_path.rglob("kept-source/*.zip")]
+    assert {(b"/price.txt" in each, b"/shop.key" in each) for each in archives} == {(True, False)}
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"members": "protected = False"},
+        {"members": "implementer(IVersionedMachine)(Book); Book.version_in_force, Book.upgrade = 1, None"},
+    ],
+    ids=["opted out", "versioned"],
+)
+def test_some_plugins_manage_their_own_upgrades(start, tmp_path, options):
+    top = "from txraft.interfaces import IVersionedMachine"
+    cluster = start(release(top=top, **options))
+    cluster.crash(release("price = 5", top, **options))
+    wait_until(cluster.hosts[0].is_ready, "the server is back")
+    assert {price for _, price in cluster.book_of(cluster.hosts[0])} == {"5"}
+    assert not [*tmp_path.rglob("kept-source")]
+    assert "protected" not in cluster.logs()
