@@ -23,7 +23,7 @@ RULES = {
     "util": "",
     "errors": "",
     "reason_codes": "",
-    "user_code": "errors util.breakpoints",
+    "user_code": "errors util.breakpoints util.patches",
     "machine_extras": "core.levels user_code",
     "core": "",
     "compat": "core seams",
@@ -64,7 +64,7 @@ RULES = {
     "typed.model.hooks typed.model.parts typed.values.encoding typed.values.records",
     "kv": "compat.moved errors frontend interfaces net.addresses net.tcp reason_codes sessions.users",
     "kv.store": "errors interfaces machine_extras sessions.users",
-    "config": "config_values core.machine_id errors frontend interfaces net.addresses typed util",
+    "config": "config_values core.machine_id errors frontend interfaces net.addresses typed user_code.libraries util",
     "config.disk": "config.keys core.machine_id errors storage",
     "admin": "__version__ compat config config_values core deploy errors frontend interfaces kv.options "
     "monitoring net node "

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import math
 import os
@@ -99,10 +100,11 @@ class Server:
     hosts: Sequence[tuple[str, str]] = ()
 
 
-def make_server(plan: Plan, reactor: Any, max_wait_s: float = 0.0) -> Server:
+def make_server(plan: Plan, reactor: Any, max_wait_s: float = 0.0, machine: IStateMachine | None = None) -> Server:
     """
     Return the server that `plan` describes. It may block the reactor for `max_wait_s` for each write to its disk.
 
+    :param machine: the result of `build_machine`, if the caller has it already.
     :raises CannotStart: a key of the state machine is wrong, or a file with secrets. The message names the line.
     """
     config, plugin, plain, history = plan.config, plan.plugin, PlainPorts(plan.config), make_history(plan.config)
@@ -110,8 +112,9 @@ def make_server(plan: Plan, reactor: Any, max_wait_s: float = 0.0) -> Server:
     def warnings() -> list[str]:
         return [*(tls or plain).warnings(), *renewal.warnings()]
 
-    try:
-        machine = _build(plan)
+    machine = build_machine(plan) if machine is None else machine
+    read_code(plan, machine)
+    with _located_errors(config):
         skipped = _check_new_version(plan, machine)
         plain.check(_rpc_key(config), config.rpc_bind_ip, config.rpc_port)
         tls = make_tls(config, reactor)
@@ -123,11 +126,6 @@ def make_server(plan: Plan, reactor: Any, max_wait_s: float = 0.0) -> Server:
         operations = make_operations(plan, node, transport, tls, warnings, reactor)
         http_port, http = make_http(config, operations, reactor, secure_http, plain)
         manholes = make_manholes(config, operations, reactor)
-    except ConfigError as error:
-        raise CannotStart(str(config.located(error))) from None
-    except ValueError as error:
-        # Such as a path with a null character.
-        raise CannotStart(f"{config.file}: {error}") from None
     renewal = Renewal(reactor, config, reload_effects(transport, http, tls))
     # They stop in the reverse order: first the connections of clients, then the node, then the ports.
     services = (
@@ -174,14 +172,32 @@ def _node_services(
     return [*before, service, earlier, *after]
 
 
-def _build(plan: Plan) -> IStateMachine:
-    """Return the machine, after `complete_codes`. Only a server with a user's machine imports that."""
-    machine: IStateMachine = plan.plugin.build(plan.config.machine_options)
+@contextlib.contextmanager
+def _located_errors(config: Config) -> Iterator[None]:
+    """Turn an error of the configuration into `CannotStart`, with its line."""
+    try:
+        yield
+    except ConfigError as error:
+        raise CannotStart(str(config.located(error))) from None
+    except ValueError as error:
+        # Such as a path with a null character.
+        raise CannotStart(f"{config.file}: {error}") from None
+
+
+def build_machine(plan: Plan) -> IStateMachine:
+    """:raises CannotStart: a key of the state machine is wrong."""
+    with _located_errors(plan.config):
+        machine: IStateMachine = plan.plugin.build(plan.config.machine_options)
+    return machine
+
+
+def read_code(plan: Plan, machine: IStateMachine) -> None:
+    """Run `complete_codes` for a user's machine. Any thread may call this. Only the first call waits for a child."""
     if extras_of(machine).code or code_of(type(machine)):
         from txraft.deploy.source_archive.collecting import complete_codes
 
-        complete_codes(plan.plugin, machine, plan.config)
-    return machine
+        with _located_errors(plan.config):
+            complete_codes(plan.plugin, machine, plan.config)
 
 
 def _check_new_version(plan: Plan, machine: IStateMachine) -> list[str]:

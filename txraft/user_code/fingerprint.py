@@ -24,7 +24,6 @@ import os
 import sys
 import threading
 import typing
-import warnings
 from collections.abc import Iterable, Iterator, Sequence
 from importlib.machinery import ModuleSpec, PathFinder
 from typing import Any
@@ -33,6 +32,7 @@ import attrs
 
 from txraft.user_code.libraries import builds_of, directory_of, locate, owner_of, release_of, versions_of
 from txraft.user_code.ownership import PYTHON_DIRECTORY
+from txraft.util.patches import without_warnings
 
 SUBMODULE = "_txraft_submodule"
 """
@@ -447,7 +447,7 @@ class _ArchivedProject(_Project):
 def _tree_of(source: bytes) -> ast.Module | None:
     """Parse a module. Return None if it isn't valid source, such as a C extension or a file for a newer Python."""
     try:
-        with warnings.catch_warnings(action="ignore"):
+        with without_warnings():
             return parse(source)
     except (SyntaxError, ValueError):
         return None

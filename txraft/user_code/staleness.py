@@ -14,13 +14,13 @@ import dis
 import hashlib
 import os
 import types
-import warnings
 from collections.abc import Iterable, Iterator
 from importlib.machinery import SourceFileLoader
 from typing import Any
 
 from txraft.user_code.fingerprint import Module, hash_of_source
 from txraft.user_code.loaded import STARTED_NS, globals_of, import_record_of
+from txraft.util.patches import without_warnings
 
 _SCALARS = (bool, int, float, complex, str, bytes, decimal.Decimal, dt.date, dt.timedelta)
 _MAX_DEPTH = 8
@@ -37,7 +37,7 @@ def why_stale(module: Module) -> str:
         return replaced(module.path)
     # Other loaders, such as pytest's, change the code on purpose.
     if type(loader := space.get("__loader__")) is SourceFileLoader and os.path.exists(space.get("__cached__") or ""):
-        with contextlib.suppress(Exception), warnings.catch_warnings(action="ignore"):
+        with contextlib.suppress(Exception), without_warnings():
             fresh = loader.source_to_code(loader.get_data(loader.path), loader.path)
             if (cached := loader.get_code(loader.name)) != fresh and _text_of(cached) != _text_of(fresh):
                 return (

@@ -79,8 +79,9 @@ def _source_of(
     if key not in _sources:
         _sources[key] = gather([(plugin, codes[0])], options, data_dir, may_import)
     # What a plugin reads may depend on its options.
-    codes[0].further.clear()
-    codes[0].further.update(_sources[key].dependencies[codes[0].fingerprint].hashes)
+    if codes[0].further != (hashes := _sources[key].dependencies[codes[0].fingerprint].hashes):
+        codes[0].further.clear()
+        codes[0].further.update(hashes)
     return _sources[key]
 
 
