@@ -191,18 +191,18 @@ def test_a_new_cluster_with_mixed_code_is_protected_once_all_have_the_same():
 def test_the_release_that_opts_out_is_the_last_protected_one():
     world = with_a_past().with_other_hosts()
     world.protected = False
-    world.stop("s1")
-    for name in ("s2", "s3"):
-        world.sell(7500)
-        world.deploy(name, plain_capped)
+    for name, code in zip(world.ids, [plain_tight, plain_capped, plain_capped], strict=True):
+        world.sell(5000)
+        world.deploy(name, code)
     world.run(2)
-    world.start("s1", plain_capped)
+    world.sell(5000)
+    world.deploy("s1", plain_capped)
     world.wait(lambda: not any(map(world.active, world.ids)))
-    assert world.totals() == [20020] * 3
+    assert world.totals() == [21020] * 3
     world.deploy("s1", plain_tight)
-    assert (world.sell(5000, "s1"), world.reasons("s1")) == (20120, {})
+    assert (world.sell(5000, "s1"), world.reasons("s1")) == (21120, {})
     crash_into(world, plain_capped)
-    assert world.sell(1) == 21021
+    assert world.sell(1) == 22021
 
 
 # -- raftctl check
