@@ -214,12 +214,13 @@ class TestCommands:
         assert prompt.wait("#1 is done:").endswith("\ntxraft> memb")
         assert "s2      voter" in prompt.type(b"ers\r\n")
 
-    def test_a_follower_names_the_leader(self, tmp_path, prompt, cluster):
+    def test_a_follower_names_a_leader_that_takes_no_requests_from_it(self, tmp_path, prompt, cluster):
         prompt.ask("add_server s2")
         prompt.wait("#1 is done:")
         other = Telnet(tmp_path, cluster, "s2")
         other.log_in()
-        refusal = other.ask("remove_server s2")
+        other.ask("remove_server s2")
+        refusal = other.wait("#1 failed:")
         assert "the leader is s1" in refusal and "Log in to the leader's manhole" in refusal
         assert "raftctl" not in refusal, "the leader has no admin port"
 

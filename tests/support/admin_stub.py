@@ -93,10 +93,12 @@ class SimulatedServers:
         self.clock = cluster.clock
         self.lose_answer_of = ""
         self._stubs: dict[str, StubTreq] = {}
+        self.admins: dict[str, Admin] = {}
         for node in cluster.running():
             address = f"{node.settings.server_id}:29998"
             node.advertise(admin_address=address)
-            self._stubs[address] = StubTreq(Admin(cluster, node, names=(node.settings.server_id,)).resource)
+            admin = self.admins[node.settings.server_id] = Admin(cluster, node, names=(node.settings.server_id,))
+            self._stubs[address] = StubTreq(admin.resource)
 
     def request(self, method: str, url: str, **options: Any) -> Deferred[Any]:
         """See `treq.request`."""

@@ -16,7 +16,7 @@ from twisted.internet.testing import StringTransport
 from zope.interface import alsoProvides
 
 from txraft.admin.http import FILE_TYPE
-from txraft.admin.http.api import ROUTES, document
+from txraft.admin.http.api import ROUTES, document, run_relayed
 from txraft.admin.http.gate import Gate
 from txraft.admin.http.service import AdminResource, AdminSite
 from txraft.admin.operations.operations import Operations
@@ -102,6 +102,8 @@ class Admin:
             monitor_token,
         )
         self.resource = AdminResource(self.operations, gate, cluster.clock, bandwidth)
+        self.operations.relay.token = lambda: gate.token
+        self.operations.relay.serve(lambda request: run_relayed(self.operations, request), has_certificates=False)
         self.site = AdminSite(self.resource, cluster.clock)
         self.site.startFactory()
 

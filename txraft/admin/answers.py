@@ -128,6 +128,7 @@ class Progress(TypedDict):
     catching_up: list[CatchingUp]
     snapshots: list[TransferStatus]  # Those that this server is sending.
     hand_over_to: str | None  # The next leader, during a transfer of the leadership.
+    unlinked: NotRequired[Annotated[dict[str, str], about("why there is no link to a new server, by its id")]]
     showing: NotRequired[Annotated[Showing, about("items of the state, while they are written for /v1/state")]]
 
 

@@ -7,6 +7,7 @@ Each kind of exception has an error code for programs, an HTTP status, raftcore'
 from __future__ import annotations
 
 from enum import StrEnum
+from typing import Any
 
 import attrs
 
@@ -48,6 +49,18 @@ class CallUnknown(errors.OutcomeUnknown):
         super().__init__(getattr(cause, "index", 0), str(cause))
         if isinstance(cause, errors.OutcomeUnknown):
             self.args = cause.args
+
+
+class NoLeaderToMove(errors.NotLeader):
+    """No server leads, so none can store a new address. That doesn't pass by itself if a majority has moved."""
+
+
+class Reported(TxraftError):
+    """Another server has answered with this `problem`."""
+
+    def __init__(self, problem: Problem) -> None:
+        super().__init__(problem.message)
+        self.problem = problem
 
 
 class NotShown(TxraftError):
@@ -151,6 +164,11 @@ _NOTHING_DONE = "Nothing was done."
 
 NO_LEADER = "Nothing was done. Ask another server, or try again soon. If no server leads, `why` shows the reason."
 """The advice for `NotLeader` if no leader is known."""
+
+_MAJORITY_MOVED = (
+    "Nothing was done. A move needs a majority at its known addresses, so start those servers. If most servers have "
+    'new addresses, use `raftctl recover`: see "Most servers have new addresses" in docs/lost-servers.md.'
+)
 
 _MAY_HAVE_RUN = "The command may have run, or may still run, but only once. Look at the state before you repeat it."
 
@@ -285,6 +303,8 @@ class Problem:
 
 def problem_of(error: BaseException) -> Problem:
     """Return the problem to report for `error`."""
+    if isinstance(error, Reported):
+        return error.problem
     kinds = KINDS | CLIENT_KINDS
     kind = next(kinds[of] for of in type(error).__mro__ if of in kinds)
     is_ours = isinstance(error, TxraftError)
@@ -293,7 +313,7 @@ def problem_of(error: BaseException) -> Problem:
     if kind is KINDS[errors.NotLeader] and isinstance(error, errors.NotLeader):
         facts["leader_admin_address"] = error.admin_address or None
         if error.leader_id is None:
-            kind = attrs.evolve(kind, advice=NO_LEADER)
+            kind = attrs.evolve(kind, advice=_MAJORITY_MOVED if isinstance(error, NoLeaderToMove) else NO_LEADER)
     elif isinstance(error, errors.Quarantined):
         facts |= {"leader_id": error.leader_id, "leader_admin_address": error.admin_address or None}
     elif isinstance(error, Raised) and not error.may_have_changed:
@@ -301,3 +321,12 @@ def problem_of(error: BaseException) -> Problem:
     elif isinstance(error, CallUnknown):
         kind = attrs.evolve(kind, advice=_MAY_HAVE_RUN)
     return Problem(kind, message, facts)
+
+
+def read_problem(status: int, error: dict[str, Any]) -> Problem:
+    """Return the problem that a server has reported with this HTTP status."""
+    # A newer server may have codes that we don't know.
+    unknown = Kind(error["code"], status, "ERROR", "")
+    kind = attrs.evolve(KINDS_BY_CODE.get(error["code"], unknown), advice=str(error.get("advice", "")))
+    facts = {name: value for name, value in error.items() if name not in ("code", "message", "advice")}
+    return Problem(kind, str(error.get("message", "")), facts)

@@ -283,7 +283,11 @@ def plan(found: Answer) -> list[str]:
 def progress(found: Answer) -> str:
     """Return the progress of a pending change in one line. Empty if no server is catching up or taking over."""
     snapshots = {transfer["server_id"]: transfer for transfer in found["snapshots"]}
-    parts = [_catching_up(server, snapshots.get(server["server_id"])) for server in found["catching_up"]]
+    unlinked = found.get("unlinked", {})
+    linked = [server for server in found["catching_up"] if server["server_id"] not in unlinked]
+    parts = [_catching_up(server, snapshots.get(server["server_id"])) for server in linked]
+    if unlinked:
+        parts += [*(printable(f"{server_id}: {why}") for server_id, why in unlinked.items()), "`cancel` gives up"]
     if found["hand_over_to"]:
         parts.append(f"handing over to {printable(found['hand_over_to'])}")
     return "; ".join(parts)

@@ -93,7 +93,8 @@ def first_membership(membership: Membership, change: Change) -> Membership | Non
     if is_same and addresses == membership.addresses:
         return None
     if membership.is_changing:
-        raise ChangeUnderWay("another membership change is in progress; wait for it or see `raftctl why`")
+        advice = "wait for it or see `raftctl why`" + (", or end it with `cancel`" if membership.next_voters else "")
+        raise ChangeUnderWay(f"another membership change is in progress; {advice}")
     if is_same:
         return dataclasses.replace(membership, addresses=addresses)
     if not voters:

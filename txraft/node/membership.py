@@ -121,6 +121,8 @@ class PendingChanges:
         if link == CONNECTING:
             # Something took the connection and said nothing, such as another port of a server.
             link = "no txraft server answers there; is this its rpc_port?"
+        elif link == "connected" and leader.raft.membership.address(own_id := leader.raft.server_id) != own_id:
+            link = f"a new server answers at the leader's old address, {own_id}; let a server lead that hasn't moved"
         return failure if link == "connected" else f"{failure} ({link})"
 
     def transfer(

@@ -1,4 +1,4 @@
-"""`raftctl bootstrap`, `add`, `remove`, `replace`, `move` and `transfer`: choose the members or the leader."""
+"""`raftctl bootstrap`, `add`, `remove`, `replace`, `move`, `cancel` and `transfer`: choose members or leader."""
 
 from __future__ import annotations
 
@@ -85,6 +85,14 @@ def add_move_arguments(parser: argparse.ArgumentParser) -> None:
     _add_common(parser)
 
 
+def add_cancel_arguments(parser: argparse.ArgumentParser) -> None:
+    parser.description = (
+        "Give up the change whose new servers are still catching up, as after a mistyped address. The members stay as "
+        "they were. Once the new servers have caught up, it is too late."
+    )
+    connection.add_arguments(parser)
+
+
 def add_transfer_arguments(parser: argparse.ArgumentParser) -> None:
     parser.description = (
         "Transfer the leadership to another voter, and wait until it leads. Writes wait meanwhile, instead of "
@@ -136,6 +144,10 @@ def replace(options: argparse.Namespace) -> int:
 
 def move(options: argparse.Namespace) -> int:
     return _run(options, lambda client: client.move(options.servers), move=options.servers)
+
+
+def cancel(options: argparse.Namespace) -> int:
+    return connection.run(options, lambda client, screen: change(client, screen, client.cancel()))
 
 
 def transfer(options: argparse.Namespace) -> int:

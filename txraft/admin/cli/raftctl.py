@@ -29,6 +29,7 @@ COMMANDS = {
     "remove": ("txraft.admin.cli.membership", "remove servers from the cluster"),
     "replace": ("txraft.admin.cli.membership", "replace servers by new ones"),
     "move": ("txraft.admin.cli.membership", "tell the cluster a server's new address"),
+    "cancel": ("txraft.admin.cli.membership", "give up adding servers that are catching up"),
     "transfer": ("txraft.admin.cli.membership", "make another server the leader"),
     "check": ("txraft.admin.cli.replicas", "compare the states of all servers now"),
     "rebuild": ("txraft.admin.cli.replicas", "replace a server's state that differs"),

@@ -8,6 +8,7 @@ for that, and `asking` sends each single request.
 from __future__ import annotations
 
 import contextlib
+import functools
 import math
 import secrets
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
@@ -26,6 +27,7 @@ from txraft.admin.client.failover import (
     is_of_one_server,
     may_pass,
 )
+from txraft.admin.http import RELAYED
 from txraft.admin.problems import BadAnswer, BadRequest, CallUnknown, Interrupted, NoAnswer, Silence, Unreachable
 from txraft.compat.moved import also_has_names_of
 from txraft.compat.renamed import also_takes
@@ -41,6 +43,14 @@ PAUSE_S = 0.25
 POLL_S = 0.5
 """Seconds between two requests for the progress of a change."""
 
+PROBE_S = 1.0
+"""If the leader's admin port is silent for this many seconds, the request goes through a follower."""
+
+REMEMBER_S = 30.0
+"""Seconds for which the client doesn't wait again for an admin port that was silent."""
+
+_RELAY = "relay=true"
+
 # Release 0.3 had both modules in one.
 also_has_names_of(__name__, "txraft.admin.client.asking")
 
@@ -49,8 +59,9 @@ class AdminClient:
     """
     A client for one cluster.
 
-    `status` and `why` ask the first server that answers. Changes go to the leader, which any server names. All
-    Deferreds fail with `ErrorResponse`, `Unreachable`, `NoAnswer` or `BadAnswer`.
+    `status` and `why` ask the first server that answers. Changes go to the leader, which any server names. If its
+    admin port is out of reach, they go through that server. All Deferreds fail with `ErrorResponse`, `Unreachable`,
+    `NoAnswer` or `BadAnswer`.
     """
 
     def __init__(
@@ -76,6 +87,10 @@ class AdminClient:
         """Admin ports of the members. Empty until a change takes long enough to ask for them."""
         self._cluster: Answer = {}
         """The `cluster_id` in the answers about locks. Empty before the first one."""
+        self._silent_at: dict[tuple[str, float], float] = {}
+        """When `_leads_to` has last waited in vain, by admin port and timeout."""
+        self._unverified: dict[str, tuple[Answer, str]] = {}
+        """For each of `_members_seen` that has yet to be used: its member, and the admin port that has listed it."""
         self._timeout_s = timeout_s
         self._show_progress = show_progress
         self._note = note
@@ -144,6 +159,7 @@ class AdminClient:
             if not (stop := best["lacks_before"]):
                 break
             with contextlib.suppress(TxraftError):
+                await self._verify(server)
                 page = await send(server, last=stop - 1)
                 # A member that is far behind hasn't come to the gap.
                 if page["lacks_before"] < stop <= page["commit_index"] + 1:
@@ -169,6 +185,10 @@ class AdminClient:
     def move(self, servers: Mapping[str, str]) -> Deferred[Answer]:
         """Tell the cluster new addresses of members. `servers` has the new address by server id."""
         return Deferred.fromCoroutine(self._at_leader("/v1/members/move", {"servers": dict(servers)}))
+
+    def cancel(self) -> Deferred[Answer]:
+        """Give up the change whose new servers are still catching up. Fires with the members."""
+        return Deferred.fromCoroutine(self._at_leader("/v1/members/cancel", {}))
 
     def bootstrap(self) -> Deferred[Answer]:
         """Let the first server begin a new cluster without the missing ones. Fires with the members."""
@@ -293,7 +313,9 @@ class AdminClient:
         async def send(server: str) -> Answer:
             nonlocal give_up_at
             try:
-                return await self._held_open(server, path, body, download, show)
+                return await self._or_relayed(
+                    server, path, lambda to: self._held_open(server, to, body, download, show)
+                )
             except TxraftError as error:
                 if is_once and isinstance(error, NoAnswer | BadAnswer):
                     raise CallUnknown(error) from None
@@ -349,8 +371,9 @@ class AdminClient:
         async def send(server: str) -> Answer:
             # Other clusters refuse a request that names ours. The second one to the same server accepts any cluster.
             cluster = {} if server in failover.failures else before
+            post = functools.partial(self._asker.ask, server, "POST", body=body | cluster, timeout_s=attempt_s)
             try:
-                return await self._asker.ask(server, "POST", path, body | cluster, attempt_s)
+                return await self._or_relayed(server, path, post, attempt_s=attempt_s)
             except ErrorResponse as error:
                 if cluster and error.code == "not_found" and server in self._servers:
                     # If no member answers, the cluster at the user's address may be a restored or recovered one.
@@ -397,7 +420,7 @@ class AdminClient:
             return
         first = self.last_asked
         index = (await self._at_leader("/v1/read_index", {}))["index"]
-        leader, self.last_asked = self.last_asked, await self._admin_port_of(server)
+        leader, self.last_asked = self.last_asked, await self._admin_port_of(await self._find(server))
         if leader not in (first, self.last_asked):
             # The last note said that the leader is asked. Correct that.
             self._note(f"{self.last_asked} makes the backup, with everything up to entry {index:,}.")
@@ -420,7 +443,7 @@ class AdminClient:
         asked = self.last_asked
         # The leader comes first. It can add a digest to the log, which the others then have, too.
         for member in sorted(members, key=lambda each: not each["is_leader"]):
-            address = asked if member["link"] == "this server" else read_address(member["admin_address"])
+            address = await self._port_of(member, asked)
             while True:
                 show(answer := await self._prepare_backup(address, body) | {"server_id": member["server_id"]})
                 if answer["state"] != "running":
@@ -445,7 +468,10 @@ class AdminClient:
             return {"state": "refused", "problem": "it runs a release before 0.6" if is_old else problem.message}
 
     async def _snapshot(self, server: str | None) -> Answer:
-        return await self._held_open(await self._admin_port_of(server), "/v1/snapshot", {})
+        member = await self._find(server)
+        if await self._needs_relay(member, self.last_asked):
+            return await self._held_open(self.last_asked, f"/v1/snapshot?{_RELAY}", {})
+        return await self._held_open(await self._admin_port_of(member), "/v1/snapshot", {})
 
     def purge(self, server: str | None = None) -> Deferred[list[Answer]]:
         """
@@ -473,7 +499,7 @@ class AdminClient:
         result = {"server_id": member["server_id"], "last_index": None, "bytes": None, "set_aside": [], "problem": ""}
         if member["link"] not in ("connected", "this server"):
             return result | {"problem": "it is down, or cut off from the others"}
-        address = asked if member["link"] == "this server" else read_address(member["admin_address"])
+        address = await self._port_of(member, asked)
         if address is None:
             return result | {"problem": "its admin port is closed to this host; purge it there, or set http_bind_ip"}
         try:
@@ -486,12 +512,19 @@ class AdminClient:
 
     # -- choose the server
 
-    async def _admin_port_of(self, server: str | None) -> str:
+    async def _admin_port_of(self, member: Answer) -> str:
+        address = await self._port_of(member, self.last_asked)
+        if address is None:
+            why = f"is out of reach at {member['admin_address']}" if member["admin_address"] else "is not known"
+            raise BadRequest(f"the admin port of {member['server_id']} {why}; name it with --server")
+        return address
+
+    async def _find(self, server: str | None) -> Answer:
         """
-        Return the admin port of a member. For None, wait for a leader and return its port.
+        Return a member. For None, wait for a leader and return that.
 
         :raises NotLeader: no leader was elected in time.
-        :raises BadRequest: `server` isn't a member, or its admin port isn't known.
+        :raises BadRequest: `server` isn't a member.
         """
         for attempt in range(ATTEMPTS):
             if attempt:
@@ -500,16 +533,14 @@ class AdminClient:
             leader = next((member for member in members if member["is_leader"]), None)
             wanted = leader if server is None else _member(members, server, leader)
             if wanted is not None:
-                address = self.last_asked if wanted["link"] == "this server" else read_address(wanted["admin_address"])
-                if address is None:
-                    raise BadRequest(f"the admin port of {wanted['server_id']} is not known; name it with --server")
-                return address
+                return wanted
         raise NotLeader(None)
 
     async def _ask(self, failover: AnyServer | TheLeader, send: Callable[[str], Awaitable[Answer]]) -> Answer:
         """Send a request to one server after another, until one answers or `failover` gives up."""
         while True:
             try:
+                await self._verify(failover.server)
                 return await send(failover.server)
             except TxraftError as error:
                 must_pause = failover.go_on(error)
@@ -520,7 +551,10 @@ class AdminClient:
         return self._asker.ask(server, "GET", path, timeout_s=self._timeout_s)
 
     async def _anywhere(self, path: str) -> Answer:
-        return await self._each_once(lambda server: self._get(server, path), gives_no_results)
+        def send(server: str) -> Awaitable[Answer]:
+            return self._or_relayed(server, path, functools.partial(self._get, server))
+
+        return await self._each_once(send, gives_no_results)
 
     async def _each_once(
         self, send: Callable[[str], Awaitable[Answer]], may_repeat: Callable[[TxraftError], bool]
@@ -546,8 +580,14 @@ class AdminClient:
 
     async def _members(self) -> Answer:
         answer = await self._anywhere("/v1/members")
-        leaders = [member["admin_address"] for member in answer["members"] if member["is_leader"]]
-        address = read_address(leaders[0]) if leaders else None
+        leader = next((member for member in answer["members"] if member["is_leader"]), None)
+        if leader is not None and await self._needs_relay(leader, self.last_asked):
+            try:
+                return await self._get(self.last_asked, f"/v1/members?{_RELAY}")
+            except TxraftError as error:
+                self._note(f"The leader does not answer ({error}). Showing what {self.last_asked} knows.")
+                return answer
+        address = read_address(leader["admin_address"]) if leader else None
         if address is None or address == self.last_asked:
             return answer
         try:
@@ -562,7 +602,90 @@ class AdminClient:
     async def _at_leader(self, path: str, body: Answer, download: Download | None = None) -> Answer:
         """Send a request to the leader. Repeat it until the outcome is known, or the download has begun."""
         failover = TheLeader(self.last_asked, self._known, self._note)
-        return await self._ask(failover, lambda server: self._held_open(server, path, body, download))
+
+        def send(to: str) -> Awaitable[Answer]:
+            failover.is_relayed = to != path
+            return self._held_open(failover.server, to, body, download)
+
+        return await self._ask(failover, lambda server: self._or_relayed(server, path, send, failover.is_nothing_done))
+
+    async def _or_relayed(
+        self,
+        server: str,
+        path: str,
+        send: Callable[[str], Awaitable[Answer]],
+        may_relay: bool = True,
+        attempt_s: float = 0,
+    ) -> Answer:
+        """
+        Send a request. If `server` refers to a leader that is out of reach, let it pass the request on.
+
+        :param send: gets the path with its parameters.
+        :param attempt_s: replaces `timeout_s`.
+        """
+        try:
+            return await send(path)
+        except ErrorResponse as refusal:
+            may_relay &= path.partition("?")[0] in {*RELAYED, "/v1/backup"}
+            if await self._may_follow(server, refusal, PROBE_S if may_relay else self._timeout_s) or not may_relay:
+                raise
+        try:
+            return await send(f"{path}{'&' if '?' in path else '?'}{_RELAY}")
+        except ErrorResponse as refusal:
+            # A leader of release 0.6 takes no such request, and its admin port may only be slow.
+            await self._may_follow(server, refusal, attempt_s or self._timeout_s)
+            raise
+
+    async def _may_follow(self, server: str, refusal: ErrorResponse, timeout_s: float) -> bool:
+        """Return False if a refusal names a leader that is out of reach. Delete its address then, so none uses it."""
+        facts = refusal.problem.facts
+        leader_id, address = facts.get("leader_id"), facts.get("leader_admin_address")
+        if leader_id is None or await self._leads_to(leader_id, address, server, timeout_s):
+            return True
+        facts["leader_admin_address"] = None
+        return False
+
+    async def _needs_relay(self, member: Answer, asked: str) -> bool:
+        """Return whether a member that `asked` has listed is the leader, and out of reach."""
+        is_other_leader = member["is_leader"] and member.get("link") != "this server"
+        return is_other_leader and not await self._leads_to(
+            member["server_id"], member["admin_address"], asked, PROBE_S
+        )
+
+    async def _leads_to(self, server_id: object, advertised: object, asked: str, timeout_s: float) -> bool:
+        """
+        Return whether a member answers at the address that `asked` has named. Before 0.7, that is just believed.
+
+        Behind `ssh -L`, the address may lead nowhere, or even to another cluster. This question changes nothing there.
+        """
+        cluster_id, address = self._asker._cluster_ids.get(asked), read_address(advertised)
+        if not cluster_id:
+            return True
+        began = self._asker.clock.seconds()
+        if address is None or began < self._silent_at.get((address, timeout_s), -math.inf) + REMEMBER_S:
+            return False
+        try:
+            status = await self._asker.ask(address, "GET", "/v1/status", timeout_s=timeout_s)
+        except TxraftError:
+            if self._asker.clock.seconds() >= began + PROBE_S:
+                self._silent_at[address, timeout_s] = self._asker.clock.seconds()
+            return False
+        return (status.get("cluster_id"), status.get("server_id")) == (cluster_id, server_id)
+
+    async def _verify(self, server: str) -> None:
+        """:raises Unreachable: a member has advertised this admin port, but doesn't answer there."""
+        if server in self._unverified:
+            member, asked = self._unverified[server]
+            if not await self._leads_to(member.get("server_id"), server, asked, self._timeout_s):
+                raise Unreachable(server, f"{member['server_id']} doesn't answer there")
+            self._unverified.pop(server, None)
+
+    async def _port_of(self, member: Answer, asked: str) -> str | None:
+        """Return the admin port of a member that `asked` has listed, or None if that is out of reach."""
+        if member["link"] == "this server":
+            return asked
+        is_reached = await self._leads_to(member["server_id"], member["admin_address"], asked, self._timeout_s)
+        return read_address(member["admin_address"]) if is_reached else None
 
     def _known(self) -> list[str]:
         """Return the servers that the caller named, then the members that these have named."""
@@ -584,7 +707,7 @@ class AdminClient:
         answer = self._asker.ask(server, "POST", path, body, download=download)
         # A download has its own progress bar.
         show = show or (self._show_progress if download is None else lambda progress: None)
-        watching = Deferred.fromCoroutine(self._watch(server, show, download))
+        watching = Deferred.fromCoroutine(self._watch(server, show, download, path.endswith(_RELAY) and not download))
         is_silent = False
 
         def give_up(_: object) -> None:
@@ -608,17 +731,20 @@ class AdminClient:
         """Ask while the server still answers. If it dies, the others know what became of a change."""
         if not self._members_seen:
             answer = await self._get(server, "/v1/members")
-            addresses = [read_address(member["admin_address"]) for member in answer["members"]]
-            self._members_seen = [address for address in addresses if address is not None]
+            members = {address: each for each in answer["members"] if (address := read_address(each["admin_address"]))}
+            self._members_seen = [*members]
+            self._unverified = {each: (members[each], server) for each in members.keys() - {server, *self._servers}}
 
-    async def _watch(self, server: str, show: Callable[[Answer], None], download: Download | None) -> None:
+    async def _watch(
+        self, server: str, show: Callable[[Answer], None], download: Download | None, is_relayed: bool
+    ) -> None:
         """Show the progress of a change on `server`. Return when the server stops answering."""
         while True:
             await deferLater(self._asker.clock, POLL_S)
             received = download and download.received
             try:
                 await self._learn_members(server)
-                show(await self._get(server, "/v1/progress"))
+                show(await self._get(server, f"/v1/progress?{_RELAY}" if is_relayed else "/v1/progress"))
             except ErrorResponse:
                 continue
             except TxraftError:

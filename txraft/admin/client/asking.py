@@ -25,17 +25,16 @@ from twisted.web.client import URI, RequestGenerationFailed, RequestTransmission
 from twisted.web.iweb import IAgentEndpointFactory
 from zope.interface import implementer
 
-from txraft.admin.http import FILE_TYPE
+from txraft.admin.http import CLUSTER_HEADER, FILE_TYPE
 from txraft.admin.problems import (
-    KINDS_BY_CODE,
     BadAnswer,
     Interrupted,
-    Kind,
     NoAnswer,
     Problem,
     Silence,
     Unreachable,
     problem_of,
+    read_problem,
 )
 from txraft.compat.renamed import also_takes
 from txraft.errors import TxraftError
@@ -127,6 +126,8 @@ class Asker:
         """
         self.clock = clock
         self._http = http
+        self._cluster_ids: dict[str, str] = {}
+        """For `AdminClient`: what each admin port has last said in `CLUSTER_HEADER`."""
         self._headers = {"Accept": "application/json"} | ({"Authorization": f"Bearer {token}"} if token else {})
 
     @also_takes(saving="download")
@@ -167,6 +168,7 @@ class Asker:
             reactor=self.clock,
             **({} if body is None else {"json": body}),
         )
+        self._cluster_ids[server] = response.headers.getRawHeaders(CLUSTER_HEADER, [""])[0]
         if download is not None and response.code == 200:
             await _save(server, response, download)
             return {}
@@ -312,18 +314,10 @@ def read_answer(server: str, status: int, body: bytes) -> Answer:
         raise BadAnswer(server, f"HTTP status {status} without JSON") from None
     error = answer.get("error") if isinstance(answer, dict) else None
     if isinstance(error, dict) and isinstance(error.get("code"), str):
-        raise ErrorResponse(_read_problem(status, error))
+        raise ErrorResponse(read_problem(status, error))
     if status != 200 or not isinstance(answer, dict):
         raise BadAnswer(server, f"HTTP status {status}")
     return answer
-
-
-def _read_problem(status: int, error: Answer) -> Problem:
-    # A newer server may have codes that we don't know.
-    unknown = Kind(error["code"], status, "ERROR", "")
-    kind = attrs.evolve(KINDS_BY_CODE.get(error["code"], unknown), advice=str(error.get("advice", "")))
-    facts = {name: value for name, value in error.items() if name not in ("code", "message", "advice")}
-    return Problem(kind, str(error.get("message", "")), facts)
 
 
 def _innermost(error: BaseException) -> BaseException:

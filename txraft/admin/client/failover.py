@@ -110,11 +110,18 @@ class TheLeader:
     def __init__(self, first: str, known: Known, note: Callable[[str], None]) -> None:
         """:param note: called with a sentence when another server is asked."""
         self.server, self._known, self._note = first, known, note
+        self.is_relayed = False
+        """Set by the client: whether the last attempt went through a follower. If that may have run, none follows."""
         self._asked: list[str] = []
         self._silent: set[str] = set()
         """The servers that haven't answered since any server did."""
         self._unknown: TxraftError | None = None
         """The last failure after which the change may have taken effect."""
+
+    @property
+    def is_nothing_done(self) -> bool:
+        """Whether it is certain that no attempt has taken effect."""
+        return self._unknown is None
 
     def go_on(self, error: TxraftError) -> bool:
         """See `AnyServer.go_on`."""
@@ -123,6 +130,8 @@ class TheLeader:
                 error.is_repeated = self._unknown is not None
             raise error
         if isinstance(error, NoAnswer) or _code_of(error) == "outcome_unknown":
+            if self.is_relayed:
+                raise error
             self._unknown = error
         self._asked.append(self.server)
         self._silent = set() if isinstance(error, ErrorResponse) else self._silent | {self.server}

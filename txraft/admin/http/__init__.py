@@ -2,3 +2,23 @@
 
 FILE_TYPE = "application/octet-stream"
 """The content type of a backup."""
+
+CLUSTER_HEADER = "Txraft-Cluster"
+"""Has the cluster's id in responses of the API, from release 0.7 on. Such a server also takes `relay=true`."""
+
+FREQUENT = ("/v1/backup/prepare", "/v1/locks/acquire", "/v1/locks/renew", "/v1/log/search", "/v1/methods", "/v1/watch")
+"""These are logged only if they fail. Each holder of a lock, each waiter and each watch asks every few seconds."""
+
+RELAYED_READS = {
+    *("/v1/members", "/v1/members/plan", "/v1/progress", "/v1/read_index", "/v1/users"),
+    *("/v1/methods", "/v1/watch", "/v1/sql", "/v1/sql/tables"),
+    *("/v1/jobs", "/v1/jobs/failed", "/v1/jobs/waiting", "/v1/jobs/running"),
+}
+RELAYED = RELAYED_READS | {
+    *("/v1/members/add", "/v1/members/remove", "/v1/members/replace", "/v1/members/move", "/v1/members/cancel"),
+    *("/v1/transfer", "/v1/snapshot", "/v1/check", "/v1/rebuild", "/v1/migrate"),
+    *("/v1/users/add", "/v1/users/change", "/v1/users/remove"),
+    *("/v1/call", "/v1/sql/write", "/v1/jobs/put", "/v1/jobs/cancel", "/v1/jobs/retry", "/v1/jobs/drop"),
+    *("/v1/locks/acquire", "/v1/locks/renew", "/v1/locks/release", "/v1/locks/once", "/v1/locks/finish"),
+}
+"""All that a leader runs for another member. Only a server that gives no results needs it for the machine's data."""

@@ -7,6 +7,7 @@ and what the OpenAPI document says.
 
 from __future__ import annotations
 
+import contextlib
 import json
 import re
 from collections.abc import Callable
@@ -15,32 +16,39 @@ from typing import Any, is_typeddict
 import attrs
 import msgspec
 from twisted.internet.defer import Deferred, maybeDeferred
+from twisted.logger import Logger
 from twisted.python.failure import Failure
 from twisted.web.http import Request
 
 from txraft.admin import answers
-from txraft.admin.http import FILE_TYPE, schema
+from txraft.admin.http import CLUSTER_HEADER, FILE_TYPE, FREQUENT, RELAYED, RELAYED_READS, schema
 from txraft.admin.http.endpoints import (
     MAX_BODY_BYTES,
     AnyResponse,
     Endpoint,
     FileResponse,
     Response,
+    checked,
+    client_of,
     is_monitor,
     json_problem,
     json_response,
     properties_of,
     read_json,
     read_query,
+    take_flag,
 )
 from txraft.admin.operations.operations import Operations, as_answer
-from txraft.admin.problems import KINDS_BY_CODE
-from txraft.errors import Stopped
+from txraft.admin.operations.relay import RelayedRequest
+from txraft.admin.problems import KINDS_BY_CODE, CallUnknown, Forbidden, NotFound
+from txraft.errors import Refusal, Stopped
 from txraft.monitoring.health import ClusterHealth
 from txraft.node.reason import hide, private_in_failure
 from txraft.node.snapshots.keeper import HeldSnapshot
 
 Handle = Callable[[Operations, dict[str, Any]], Any]
+
+_log = Logger()
 
 
 @attrs.frozen
@@ -183,6 +191,14 @@ ROUTES = (
         answers.Changed,
         lambda ops, body: ops.change(move=body["servers"]),
         schema.Move,
+    ),
+    Route(
+        "/v1/members/cancel",
+        "cancel",
+        "Give up the change whose new servers are still catching up. Only the leader can do this.",
+        answers.Changed,
+        lambda ops, _: ops.cancel(),
+        schema.Fields,
     ),
     Route(
         "/v1/members/plan",
@@ -487,6 +503,8 @@ ROUTES = (
     ),
 )
 
+_ROUTES_BY_PATH = {route.path: route for route in ROUTES}
+
 
 def api_endpoints(operations: Operations) -> list[Endpoint]:
     """Return the endpoints of the API, which execute requests on `operations`."""
@@ -499,14 +517,21 @@ def _endpoint(route: Route, operations: Operations) -> Endpoint:
     max_bytes = MAX_BODY_BYTES + rows_bytes
 
     def handle(request: Request) -> Deferred[AnyResponse]:
+        request.setHeader(CLUSTER_HEADER, operations.node.identity.cluster_id)
+        may_relay = route.path in RELAYED or route.name == "backup"
+        is_relayed = may_relay and take_flag(request, "relay")
         values = read_query(request, route.parameters)
         if route.body is not None:
             values |= read_json(request, route.body, max_bytes)
-        if not is_monitor(request):
-            return maybeDeferred(route.handle, operations, values).addCallback(route.respond)
-        answer = maybeDeferred(route.handle, operations.for_monitoring(), values)
-        return answer.addCallbacks(route.respond, hide_failure)
+        if not is_relayed:
+            return _run(operations, route, values, is_monitor(request)).addCallback(route.respond)
+        relayed = RelayedRequest(route.path, values, client_of(request), is_monitor(request))
+        return Deferred.fromCoroutine(at_leader(operations, relayed)).addCallback(route.respond)
 
+    return Endpoint(route.method, route.path, handle, json_problem, max_body_bytes=max_bytes)
+
+
+def _run(operations: Operations, route: Route, values: dict[str, Any], for_monitor: bool) -> Deferred[Any]:
     def hide_failure(failure: Failure) -> Failure:
         # A server that has stopped by itself refuses requests with the text of its failure.
         private = private_in_failure(operations.node.failure)
@@ -514,7 +539,50 @@ def _endpoint(route: Route, operations: Operations) -> Endpoint:
             raise Stopped(hide(failure.getErrorMessage(), private))
         return failure
 
-    return Endpoint(route.method, route.path, handle, json_problem, max_body_bytes=max_bytes)
+    if not for_monitor:
+        return maybeDeferred(route.handle, operations, values)
+    return maybeDeferred(route.handle, operations.for_monitoring(), values).addErrback(hide_failure)
+
+
+async def at_leader(operations: Operations, request: RelayedRequest) -> Any:
+    """Run a request on the leader, at most once. If no other server is known to lead, this one answers."""
+    route, values, relay = _ROUTES_BY_PATH[request.path], request.values, operations.relay
+    leader_id = relay.tunnels.other_leader_id
+    if leader_id is None:
+        return await _run(operations, route, values, request.is_monitor)
+    if route.name == "backup":
+        # The file comes from this server, and stays off the members' links.
+        found = await at_leader(operations, RelayedRequest("/v1/read_index", {}, request.caller))
+        return await operations.backup(**{"at_least": found["index"]} | values)
+    try:
+        answer = await relay.ask(leader_id, request)
+    except CallUnknown:
+        if route.path in RELAYED_READS:
+            raise relay.refusal(leader_id) from None
+        if route.name in ("add", "remove", "replace", "move"):
+            # The change itself may have closed the link, as when it removes the leader.
+            with contextlib.suppress(Refusal):
+                return await operations.confirm(
+                    **{"learners" if values.get("learner") else route.name: values["servers"]}
+                )
+        raise
+    links = {leader_id: "connected", operations.node.settings.server_id: "this server"}
+    for member in answer.get("members", ()):
+        member["link"] = links.get(member["server_id"], member["link"])
+    return answer
+
+
+def run_relayed(operations: Operations, request: RelayedRequest) -> Deferred[Any]:
+    """Run a request that another member has passed on, with the rights of its caller."""
+    if request.path not in RELAYED:
+        raise NotFound(f"the leader doesn't run {request.path[:80]!r} for another server; ask it directly")
+    route = _ROUTES_BY_PATH[request.path]
+    values = checked(request.values, route.body or route.parameters)
+    if request.is_monitor and (route.method == "POST" or values.get("payloads")):
+        raise Forbidden("the token is for monitoring only; use the one in admin_token_file")
+    if route.method == "POST" and route.path not in FREQUENT:
+        _log.info("{caller} asks for {path}", caller=request.caller, path=route.path)
+    return _run(operations, route, values, request.is_monitor)
 
 
 DOCUMENT_PATH = "/v1/openapi.json"
@@ -525,7 +593,7 @@ Operates one server of a txraft cluster.
 An error has a `code` for programs, a `message` that says what went wrong, and an `advice` that says what to do next.
 
 Only the leader can change the cluster. Another server does nothing and answers 421 `not_leader`. Send the request again
-to `leader_admin_address`, unless that is null.
+to `leader_admin_address`, unless that is null. Or add `?relay=true`, and the server passes the request to the leader.
 
 If the server has an `admin_token_file`, every request needs the header `Authorization: Bearer TOKEN`, or an operator's
 certificate. In a browser, type any user name, and the token as the password. The token in `monitor_token_file` is

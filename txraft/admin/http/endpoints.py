@@ -19,7 +19,9 @@ import msgspec
 from twisted.internet.defer import Deferred
 from twisted.web.http import Request
 
+from txraft.admin.connections import peer_name
 from txraft.admin.problems import BadRequest, Forbidden, Problem, TooLarge
+from txraft.net.tcp import certificate_of
 from txraft.seams import ISnapshotReader
 from txraft.util.duplicates import DuplicateName, require_unique_names
 
@@ -88,6 +90,18 @@ class Endpoint:
 # -- reading requests
 
 
+def client_of(request: Request) -> str:
+    """Return a client's address for the log, with the name in its certificate if there is one."""
+    address = peer_name(request.getClientAddress())
+    certificate = certificate_of(request.channel.transport)
+    if certificate is None:
+        return address
+    # Imported only here, because a server without TLS may lack the packages.
+    from txraft.net.certificates import owner_in
+
+    return f"{owner_in(certificate)} at {address}"
+
+
 def is_monitor(request: Request) -> bool:
     """Return whether the client has only the token for monitoring, so that it may see no users' data."""
     return getattr(request, "is_monitor", False)
@@ -112,6 +126,15 @@ def read_query(request: Request, fields: type[msgspec.Struct]) -> dict[str, Any]
         if values[name] and parameters[name].get("x-returns-data") and is_monitor(request):
             raise Forbidden(f"{name}: the token is for monitoring only; use the one in admin_token_file")
     return values
+
+
+def take_flag(request: Request, name: str) -> bool:
+    """Return a query parameter that is true or false, and hide it from `read_query`."""
+    values = (request.args or {}).pop(name.encode(), [b"false"])
+    flag = _convert(_decode({name.encode(): values})[name], "boolean")
+    if not isinstance(flag, bool):
+        raise BadRequest(_mismatch(name, flag, {"type": "boolean"}))
+    return flag
 
 
 def _convert(text: str, json_type: str) -> object:

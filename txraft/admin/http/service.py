@@ -28,8 +28,8 @@ from twisted.web.server import NOT_DONE_YET, Site
 from twisted.web.server import Request as SiteRequest
 from zope.interface import implementer
 
-from txraft.admin.connections import Connections, PortService, peer_name
-from txraft.admin.http import FILE_TYPE
+from txraft.admin.connections import Connections, PortService
+from txraft.admin.http import FILE_TYPE, FREQUENT
 from txraft.admin.http.api import api_endpoints, document_endpoint
 from txraft.admin.http.endpoints import (
     MAX_BODY_BYTES,
@@ -38,6 +38,7 @@ from txraft.admin.http.endpoints import (
     Endpoint,
     FileResponse,
     Response,
+    client_of,
     json_problem,
     text_problem,
     write,
@@ -52,7 +53,7 @@ from txraft.admin.operations.watching import CALLER
 from txraft.admin.problems import MethodNotAllowed, NotFound, problem_of
 from txraft.net.addresses import parse_address
 from txraft.net.http_heads import asks_to_close, split_target
-from txraft.net.tcp import Pace, certificate_of
+from txraft.net.tcp import Pace
 from txraft.util.presence import Presence
 
 MAX_CONNECTIONS = 200
@@ -66,9 +67,6 @@ PIECE_BYTES = 1 << 18
 
 STALL_S = 60
 """The server cuts a download if the client reads nothing for this long, because the file can't be deleted meanwhile."""
-
-_FREQUENT = ("/v1/backup/prepare", "/v1/locks/acquire", "/v1/locks/renew", "/v1/log/search", "/v1/methods", "/v1/watch")
-"""These are logged only if they fail. Each holder of a lock, each waiter and each watch asks every few seconds."""
 
 _log = Logger()
 
@@ -189,7 +187,7 @@ class AdminResource(Resource):
     async def _serve(self, request: Request) -> None:
         disconnected: list[Failure] = []
         request.notifyFinish().addErrback(disconnected.append)
-        client, connection = _client_of(request), request.channel.transport
+        client, connection = client_of(request), request.channel.transport
         CALLER.set(lambda: Presence.GONE if disconnected else getattr(connection, "presence", Presence.WAITING))
         try:
             response: Any = await maybeDeferred(self._handle, request)
@@ -199,7 +197,7 @@ class AdminResource(Resource):
             # Without parameters, because they may be private data.
             path = request.path.decode("latin-1")[:80]
             code = response.code if isinstance(response, Response) else 200
-            if code != 200 or path not in _FREQUENT:
+            if code != 200 or path not in FREQUENT:
                 _log.info("{client} asked for {path}: {code}", client=client, path=path, code=code)
         # If the client has disconnected, its request has still been carried out. Only the response is dropped.
         if isinstance(response, FileResponse):
@@ -292,18 +290,6 @@ class MetricsResource(AdminResource):
 
     def _check(self, request: Request, is_open: bool) -> None:
         pass
-
-
-def _client_of(request: Request) -> str:
-    """Return a client's address for the log, with the name in its certificate if there is one."""
-    address = peer_name(request.getClientAddress())
-    certificate = certificate_of(request.channel.transport)
-    if certificate is None:
-        return address
-    # Imported only here, because a server without TLS may lack the packages.
-    from txraft.net.certificates import owner_in
-
-    return f"{owner_in(certificate)} at {address}"
 
 
 class _Request(SiteRequest):

@@ -18,14 +18,16 @@ from typing import Any
 import attrs
 from twisted.internet.defer import Deferred, maybeDeferred
 from twisted.internet.interfaces import IReactorTime
-from twisted.internet.task import LoopingCall
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 
 from txraft.admin import tables
+from txraft.admin.http.api import at_leader
 from txraft.admin.operations.operations import Answer, Operations
+from txraft.admin.operations.relay import RelayedRequest
 from txraft.admin.problems import BadRequest, problem_of
-from txraft.errors import NotLeader
+from txraft.errors import NotLeader, TxraftError
+from txraft.util.clock import RepeatedCall
 
 MAX_LINE_CHARACTERS = 1000
 
@@ -174,15 +176,20 @@ def _command(usage: str, summary: str, *details: str) -> Callable[[Callable[...,
     return register
 
 
-_LEADER_ONLY = "Only the leader can do this.\nYou can leave out a server's port if it is the same as this server's."
+_ANY_SERVER = "This works on any member.\nYou can leave out a server's port if it is the same as the leader's."
 _TAKES_TIME = "You get the prompt back at once. The result appears when there is one."
 
 
 @attrs.frozen
 class Commands:
-    """The commands of one server, for all its users."""
+    """The commands of one server. `caller` names their user in the leader's log."""
 
     operations: Operations
+    caller: str = ""
+
+    def at_leader(self, path: str, **values: object) -> Deferred[Answer]:
+        """Run a route of the admin API on the leader, which may be this server. No admin port is involved."""
+        return Deferred.fromCoroutine(at_leader(self.operations, RelayedRequest(path, values, self.caller)))
 
     def names(self) -> list[str]:
         """Return the names of all commands, in the order of the help, and then raftctl's names for them."""
@@ -220,6 +227,10 @@ class Commands:
             f"raftctl's names work, too: {', '.join(_RAFTCTL_NAMES)}.",
         ]
 
+    @_command("health()", "say if the cluster is healthy, and what to do")
+    def _health(self) -> Lines:
+        return tables.verdict(self.operations.cluster_health()["verdict"])
+
     @_command("status()", "show what this server is doing")
     def _status(self) -> Lines:
         return tables.status(self.operations.status())
@@ -244,44 +255,48 @@ class Commands:
         'add_server("host:port", ...)',
         "add voters",
         "New servers get a vote when they have caught up.",
-        _LEADER_ONLY,
+        _ANY_SERVER,
         _TAKES_TIME,
     )
     def _add(self, *servers: str) -> Deferred[Lines]:
-        return self.operations.change(add=servers).addCallback(_show_members)
+        return self.at_leader("/v1/members/add", servers=servers, learner=False).addCallback(_show_members)
 
     @_command(
         'add_learner("host:port", ...)',
         "add learners",
         "Learners receive the log, but have no vote.",
-        _LEADER_ONLY,
+        _ANY_SERVER,
         _TAKES_TIME,
     )
     def _add_learner(self, *servers: str) -> Deferred[Lines]:
-        return self.operations.change(learners=servers).addCallback(_show_members)
+        return self.at_leader("/v1/members/add", servers=servers, learner=True).addCallback(_show_members)
 
-    @_command('remove_server("host:port", ...)', "remove servers", _LEADER_ONLY)
+    @_command('remove_server("host:port", ...)', "remove servers", _ANY_SERVER)
     def _remove(self, *servers: str) -> Deferred[Lines]:
-        return self.operations.change(remove=servers).addCallback(_show_members)
+        return self.at_leader("/v1/members/remove", servers=servers).addCallback(_show_members)
 
     @_command(
         'replace_server("old:port", "new:port")',
         "replace a server with a new one, in one change",
         "The old server may be dead.",
-        _LEADER_ONLY,
+        _ANY_SERVER,
         _TAKES_TIME,
     )
     def _replace(self, old: str, new: str) -> Deferred[Lines]:
-        return self.operations.change(replace={old: new}).addCallback(_show_members)
+        return self.at_leader("/v1/members/replace", servers={old: new}).addCallback(_show_members)
 
     @_command(
         'move_server("host:port", "new:port")',
         "tell the cluster a server's new address",
         "The server keeps its name, its role and its data.",
-        _LEADER_ONLY,
+        _ANY_SERVER,
     )
     def _move(self, server: str, address: str) -> Deferred[Lines]:
-        return self.operations.change(move={server: address}).addCallback(_show_members)
+        return self.at_leader("/v1/members/move", servers={server: address}).addCallback(_show_members)
+
+    @_command("cancel()", "give up a change whose new servers are still catching up", "The members stay as they were.")
+    def _cancel(self) -> Deferred[Lines]:
+        return self.at_leader("/v1/members/cancel").addCallback(_show_members)
 
     @_command(
         "snapshot()",
@@ -292,9 +307,9 @@ class Commands:
     def _snapshot(self) -> Deferred[Lines]:
         return self.operations.snapshot().addCallback(tables.snapshot)
 
-    @_command('transfer("host:port")', "transfer the leadership to another voter", _LEADER_ONLY, _TAKES_TIME)
+    @_command('transfer("host:port")', "transfer the leadership to another voter", _ANY_SERVER, _TAKES_TIME)
     def _transfer(self, server: str) -> Deferred[Lines]:
-        return self.operations.transfer(server).addCallback(_show_members)
+        return self.at_leader("/v1/transfer", server=server).addCallback(_show_members)
 
 
 def _show_members(answer: Answer) -> Lines:
@@ -333,12 +348,11 @@ class CommandRunner:
     def __init__(self, user: User, commands: Commands, clock: IReactorTime, show: Callable[[str], None]) -> None:
         """:param show: shows a line to the user. It may be called at any time, for progress."""
         self.user = user
-        self.commands = commands
+        self.commands = attrs.evolve(commands, caller=f"{user.name}, by {user.way} from {user.peer}")
         self._show = show
         self._running = 0
         self._last_progress = ""
-        self._progress_timer = LoopingCall(self._show_progress)
-        self._progress_timer.clock = clock
+        self._progress_timer = RepeatedCall(clock, self._ask_progress)
 
     def run_line(self, line: str) -> Outcome | Deferred[Outcome]:
         """Run the command in `line`; see `run`. A blank line succeeds and shows nothing."""
@@ -419,9 +433,14 @@ class CommandRunner:
             self._last_progress = ""
         return outcome
 
-    def _show_progress(self) -> None:
-        line = tables.progress(self.commands.operations.progress())
-        if line and line != self._last_progress:
+    def _ask_progress(self) -> None:
+        # If the leader is gone, the running command reports that.
+        progress = self.commands.at_leader("/v1/progress")
+        progress.addCallbacks(self._show_progress, lambda failure: failure.trap(TxraftError))
+
+    def _show_progress(self, progress: Answer) -> None:
+        line = tables.progress(progress)
+        if line and line != self._last_progress and self._progress_timer.running:
             self._last_progress = line
             self._show(line)
 

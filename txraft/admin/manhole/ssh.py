@@ -404,6 +404,11 @@ class UserAuth(userauth.SSHUserAuthServer):
     _log = _QUIET
     _logger = Logger()
 
+    def serviceStarted(self) -> None:
+        # Conch's default is the global reactor, which doesn't run under asyncio.
+        self.clock = self.transport.factory.clock
+        super().serviceStarted()
+
     def _cbFinishedAuth(self, result: Any) -> None:
         super()._cbFinishedAuth(result)
         user, peer = result[1].name, peer_name(self.transport.transport.getPeer())

@@ -21,7 +21,7 @@ MAX_CONTROL_SEQUENCE_BYTES = 32
 
 QUIT = ("quit", "exit", "quit()", "exit()")
 
-_CTRL_C, _CTRL_D, _CTRL_U = b"\x03", b"\x04", b"\x15"
+_CTRL_A, _CTRL_C, _CTRL_D, _CTRL_E, _CTRL_U = b"\x01", b"\x03", b"\x04", b"\x05", b"\x15"
 
 
 class Screen(insults.ServerProtocol):
@@ -55,6 +55,7 @@ class BoundedTerminal(HistoricRecvLine):
     def connectionMade(self) -> None:
         super().connectionMade()
         self.keyHandlers |= {b"\x08": self.handle_BACKSPACE, _CTRL_U: self.handle_CTRL_U, _CTRL_D: self.handle_CTRL_D}
+        self.keyHandlers |= {_CTRL_A: self.handle_HOME, _CTRL_E: self.handle_END}
 
     def connectionLost(self, reason: object) -> None:
         self.is_lost = True

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, NoReturn, Protocol
 
 import attrs
 from twisted.internet.defer import Deferred, gatherResults, maybeDeferred, succeed
+from twisted.internet.task import deferLater
 from twisted.python.failure import Failure
 
 from txraft.admin import answers
@@ -23,9 +24,11 @@ from txraft.admin.operations.coordination import Coordination
 from txraft.admin.operations.entries import call_in, without_secrets
 from txraft.admin.operations.log_search import LogSearch
 from txraft.admin.operations.method_counts import MethodCounts
+from txraft.admin.operations.relay import Relay
 from txraft.admin.operations.sql import Sql
 from txraft.admin.operations.watching import for_caller
-from txraft.admin.problems import BadRequest
+from txraft.admin.problems import BadRequest, NoLeaderToMove
+from txraft.compat.sentences import diagnose_link
 from txraft.core.change import Change
 from txraft.core.leader import Leader
 from txraft.core.levels import Level
@@ -33,7 +36,7 @@ from txraft.core.log import EntryKind
 from txraft.core.membership import Membership
 from txraft.core.raft import Raft
 from txraft.deploy.replicas.status import alarm_of
-from txraft.errors import ChangeRefused, CommandRefused, SnapshotRefused, Stopped, StorageError, UserRefused
+from txraft.errors import ChangeRefused, CommandRefused, NotLeader, SnapshotRefused, Stopped, StorageError, UserRefused
 from txraft.frontend import Host
 from txraft.monitoring.health import ClusterHealth, Health
 from txraft.monitoring.monitor import History
@@ -44,7 +47,7 @@ from txraft.node.diagnosis.status import LINKED
 from txraft.node.dry_run import ChangePlan, Constitution, already_so
 from txraft.node.forking import IForker
 from txraft.node.snapshots.keeper import HeldSnapshot
-from txraft.seams import REFUSED, Snapshot
+from txraft.seams import REFUSED, LinkState, Snapshot
 from txraft.sessions.passwords import PasswordHash, check_user
 from txraft.sessions.users import DEFAULT, ChangeKind, User, UserChange
 from txraft.storage.history import Reach
@@ -60,6 +63,9 @@ MAX_PAGE = 1000
 
 MAX_PAYLOAD_BYTES = 4096
 """The most bytes that are shown of one entry."""
+
+REDIAL_S = 1.5
+"""Within this time, a server has tried again to reach a peer that had no link."""
 
 
 def as_answer(fields: Mapping[str, object]) -> Answer:
@@ -145,6 +151,7 @@ class Operations:
         self.sql = sql_of(host, node)
         self.log_search = LogSearch(node, forker)
         self.method_counts = MethodCounts(node.machine)
+        self.relay = Relay(node)
         self._warnings = warnings
         self._refused_names = refused_names
         self._read_command = read_command
@@ -243,6 +250,9 @@ class Operations:
             snapshots=[transfer for transfer in status.snapshots.transfers if transfer.direction == "to"],
             hand_over_to=status.transfer_to,
         )
+        for server_id, link in self._unlinked(server.server_id for server in status.catching_up).items():
+            why = link if self._is_refused(server_id) else f"nobody answers there ({link})"
+            progress.setdefault("unlinked", {})[server_id] = why
         if showing := self.application.progress():
             progress["showing"] = showing
         return as_answer(progress)
@@ -304,8 +314,23 @@ class Operations:
         :param move: new addresses by member. Members keep their role and data.
         :param dry_run: change nothing, and fire with `answers.Plan`.
         """
-        change = maybeDeferred(self._read_change, add, remove, learners, replace or {}, move or {})
-        return change.addCallback(self._plan if dry_run else self._change)
+        change = maybeDeferred(self._read_change, add, remove, learners, replace, move)
+        return change.addCallback(lambda read: Deferred.fromCoroutine(self._change(read, dry_run)))
+
+    async def confirm(self, **parts: Any) -> Answer:
+        """Answer like `change` if the members are as asked, but change nothing. Else raise a `Refusal`."""
+        await self.node.read_many(())
+        raft = self._raft()
+        committed = raft.memberships.at(raft.commit_index)
+        change = self._read_change(**parts)
+        asked = [*change.voters, *change.learners, *change.removed, *change.addresses]
+        if committed.is_changing or len(already_so(committed, change)) < len(asked):
+            raise ChangeRefused("the change is not complete")
+        return self._changed([])
+
+    def cancel(self) -> Deferred[Answer]:
+        """Give up the change whose new servers are still catching up. Fires and fails like `change`."""
+        return self.node.cancel_catch_up().addCallback(lambda _: self._changed(["The change was cancelled."]))
 
     def transfer(self, server_id: str) -> Deferred[Answer]:
         """Make another voter the leader. Fires like `change` once it leads. Fails like `transfer_leadership`."""
@@ -481,19 +506,48 @@ class Operations:
         )
         return as_answer(taken)
 
-    def _change(self, change: Change) -> Deferred[Answer]:
-        raft = self.node.raft
-        notes = already_so(raft.membership, change) if raft is not None else []
-        return Deferred.fromCoroutine(self._change_if_accepted(change)).addCallback(lambda _: self._changed(notes))
-
-    async def _change_if_accepted(self, change: Change) -> None:
-        """Ask the new servers first. One that refuses this server could never catch up, and its reason helps."""
-        plan: ChangePlan = await self.node.change_membership(change, dry_run=True)
+    async def _change(self, change: Change, dry_run: bool) -> Answer:
+        try:
+            plan: ChangePlan = await self.node.change_membership(change, dry_run=True)
+        except NotLeader as error:
+            if change.addresses and error.leader_id is None and self.members():
+                raise NoLeaderToMove(None) from None
+            raise
+        absent = await self._absent_among_added(change, plan.before)
+        refusal = next((why for server_id, why in absent.items() if self._is_refused(server_id)), "")
+        notes = [*plan.already_so, *(f"{why}." for why in absent.values() if why != refusal)]
+        if dry_run:
+            return await self._probe_new_servers(attrs.evolve(plan, refusal=plan.refusal or refusal, already_so=notes))
+        if refusal:
+            raise ChangeRefused(refusal)
+        # Ask the new servers first. One that refuses this server could never catch up, and its reason helps.
         for server_id, address in plan.unproven.items():
             found = await self._probe(server_id, address)
             if found.startswith(REFUSED):
                 raise ChangeRefused(f"{server_id} can't be added: {found}")
         await self.node.change_membership(change)
+        return self._changed(notes)
+
+    async def _absent_among_added(self, change: Change, now: Constitution) -> dict[str, str]:
+        """Return a sentence for each server that has its wanted role already, but no link. Adding repairs nothing."""
+        members = sorted(({*change.voters} & {*now.voters}) | ({*change.learners} & {*now.learners}))
+        if self._unlinked(members):
+            # The operator may just have started it with an empty disk.
+            await deferLater(self.node.inspector.server.clock, REDIAL_S)
+        return {
+            server_id: f"{server_id} is a member, but has no link to the leader ({link}). If its disk was wiped, first "
+            f"run `remove {server_id}`, and then add it again"
+            for server_id, link in self._unlinked(members).items()
+        }
+
+    def _unlinked(self, server_ids: Iterable[str]) -> dict[str, str]:
+        """Return why there is no link, for each of these servers that has none."""
+        peers = (server_id for server_id in server_ids if server_id != self.node.settings.server_id)
+        link_status = self.node.inspector.server.transport.link_status
+        return {server_id: link for server_id in peers if (link := link_status(server_id)) not in LINKED}
+
+    def _is_refused(self, server_id: str) -> bool:
+        return diagnose_link(self.node.inspector.server.transport, server_id).state is LinkState.REFUSED
 
     def _transfer(self, server_id: str) -> Deferred[Answer]:
         notes = [f"{server_id} is already the leader."] if self.node.status().leader_id == server_id else []
@@ -503,9 +557,6 @@ class Operations:
     def _changed(self, notes: list[str]) -> Answer:
         status = self.node.status()
         return as_answer(answers.Changed(leader_id=status.leader_id, members=self.members_in(status), notes=notes))
-
-    def _plan(self, change: Change) -> Deferred[Answer]:
-        return self.node.change_membership(change, dry_run=True).addCallback(self._probe_new_servers)
 
     def _probe_new_servers(self, plan: ChangePlan) -> Deferred[Answer]:
         def answer(found: list[str]) -> Answer:
@@ -542,18 +593,18 @@ class Operations:
 
     def _read_change(
         self,
-        add: Iterable[str],
-        remove: Iterable[str],
-        learners: Iterable[str],
-        replace: Mapping[str, str],
-        move: Mapping[str, str],
+        add: Iterable[str] = (),
+        remove: Iterable[str] = (),
+        learners: Iterable[str] = (),
+        replace: Mapping[str, str] | None = None,
+        move: Mapping[str, str] | None = None,
     ) -> Change:
         voters, removed, learning = ([self.server_id(text) for text in texts] for texts in (add, remove, learners))
-        for old_text, new_text in replace.items():
+        for old_text, new_text in (replace or {}).items():
             old, new = self.server_id(old_text), self.server_id(new_text)
             (learning if self._place_of(old, new) == "learner" else voters).append(new)
             removed.append(old)
-        moved = {self.server_id(server): self.server_id(address) for server, address in move.items()}
+        moved = {self.server_id(server): self.server_id(address) for server, address in (move or {}).items()}
         return Change(tuple(voters), tuple(learning), tuple(removed), moved)
 
     def _place_of(self, old: str, new: str) -> str:

@@ -198,6 +198,8 @@ def _no_leader(raft: Raft, transport: ITransport) -> str:
             f"Other servers send their answers to {raft.membership.address(raft.server_id)}. If this server has moved, "
             "run `raftctl move`."
         )
+    if spare_voters(raft.membership, (each for each in unanswered if _link(transport, each))) < 0:
+        parts.append("If most servers have new addresses, see `raftctl recover` in docs/lost-servers.md.")
     return " ".join(parts)
 
 
