@@ -21,6 +21,7 @@ from twisted.internet.threads import deferToThreadPool
 from txraft import reason_codes
 from txraft.admin.operations.application import CHILD_SILENCE_S
 from txraft.admin.operations.operations import Operations
+from txraft.admin.operations.relay import RelayedRequest
 from txraft.admin.private_files import read_private, read_token
 from txraft.config import report
 from txraft.config.disk import make_store
@@ -125,6 +126,7 @@ def make_server(plan: Plan, reactor: Any, max_wait_s: float = 0.0, machine: ISta
         front_end, front_end_key, listens_on = make_front_end(plugin, node, machine, config, reactor, plain)
         operations = make_operations(plan, node, transport, tls, warnings, reactor)
         http_port, http = make_http(config, operations, reactor, secure_http, plain)
+        serve_relay(config, operations, http)
         manholes = make_manholes(config, operations, reactor)
     renewal = Renewal(reactor, config, reload_effects(transport, http, tls))
     # They stop in the reverse order: first the connections of clients, then the node, then the ports.
@@ -421,6 +423,22 @@ def make_http(
     gate = Gate(names, operations.is_member, token, _monitor_token(config))
     port = ReservedPort(reactor, config.http_bind_ip, config.http_server_port, secure)
     return port, AdminService(reactor, operations, gate, port, config.admin_address, config.snapshot_bandwidth)
+
+
+def serve_relay(config: Config, operations: Operations, http: AdminService | None) -> None:
+    """Let this server run the operators' requests that other members pass on, also if its admin HTTP is off."""
+
+    def execute(request: RelayedRequest) -> Deferred[Any]:
+        from txraft.admin.http.api import run_relayed
+
+        return run_relayed(operations, request)
+
+    if http is not None:
+        operations.relay.token = lambda: http.resource.gate.token
+    elif config.admin_token_file is not None:
+        # Read on demand: without the admin HTTP, a server starts even if this file is missing.
+        operations.relay.token = functools.partial(read_token, config.admin_token_file)
+    operations.relay.serve(execute, has_certificates=config.tls_dir is not None and not config.accept_no_tls)
 
 
 def make_metrics(config: Config, operations: Operations, reactor: Any) -> list[Service]:
