@@ -97,7 +97,7 @@ class PluginTests(SynchronousTestCase):
             self.assertIn("add the line `plugin = Plugin()` to its file", self.problem(wanted))
 
     def test_an_error_says_why_a_module_cannot_be_imported(self) -> None:
-        why = f"there is no module no in {os.getcwd()}, and none is installed"
+        why = f"there is no module no in {os.getcwd()}, and none is installed; run this command in its directory"
         self.assertEqual(self.problem("no.such:thing"), f"state_machine=no.such:thing can't be imported: {why}")
         self.assertIn("can't be imported: AttributeError", self.problem("txraft.errors:Nothing"))
 

@@ -6,7 +6,7 @@ import os
 import pkgutil
 import sys
 import typing
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from importlib import import_module
 from operator import attrgetter
 from typing import Any
@@ -21,6 +21,7 @@ from txraft.config_values import Key, Kind
 from txraft.core.machine_id import machine_id
 from txraft.errors import CommandRefused, ConfigError
 from txraft.interfaces import IStateMachine, IStateMachinePlugin, ITextPlugin
+from txraft.user_code.libraries import locate
 
 
 @implementer(IStateMachinePlugin)
@@ -43,28 +44,33 @@ class NamedMachine:
         return self.load().service(node, machine, options)
 
 
-def installed_state_machines() -> list[IStateMachinePlugin]:
-    """Return all state-machine plugins that Twisted finds, also in ./twisted/plugins, sorted by name."""
-    here = os.path.join(os.getcwd(), "twisted", "plugins")
-    # Last in the path, so that nothing there can replace an installed plugin's file.
-    if os.path.isdir(here) and here not in map(os.path.abspath, twisted.plugins.__path__):
-        twisted.plugins.__path__.append(here)
-        _import_from_here()
+def installed_state_machines(directories: Sequence[str] = ()) -> list[IStateMachinePlugin]:
+    """Return all plugins that Twisted finds, also below the current directory and these ones, sorted by name."""
+    for directory in (os.getcwd(), *directories):
+        plugins = os.path.join(directory, "twisted", "plugins")
+        # Last in the path, so that nothing there can replace an installed plugin's file.
+        if os.path.isdir(plugins) and plugins not in map(os.path.abspath, twisted.plugins.__path__):
+            twisted.plugins.__path__.append(plugins)
+            _import_from(directory)
     return sorted(getPlugins(IStateMachinePlugin), key=lambda plugin: (plugin.name, _origin(plugin)))
 
 
-def find_state_machine(wanted: str) -> IStateMachinePlugin:
+def find_state_machine(wanted: str, directories: Sequence[str] = ()) -> IStateMachinePlugin:
     """
     Return the plugin that `wanted` names.
 
     :param wanted: the name of an installed plugin, or `package.module:attribute`. Such a module needs no installation
         if it is in the current directory.
+    :param directories: where else to look, in this order. Each joins `sys.path` only while the machine is missing,
+        since it could change what the machine imports. `raftctl` passes none, because it may run as root.
     :raises ConfigError: no plugin has this name, or several have it, or the module can't be imported.
     """
     if ":" in wanted:
-        return _import_state_machine(wanted)
-    installed = installed_state_machines()
-    matching = [plugin for plugin in installed if plugin.name == wanted]
+        return _import_state_machine(wanted, directories)
+    for directory in dict.fromkeys([os.getcwd(), *directories]):
+        installed = installed_state_machines([directory])
+        if matching := [plugin for plugin in installed if plugin.name == wanted]:
+            break
     # A user's plugin may have had the name before txraft took it.
     matching = [plugin for plugin in matching if not isinstance(plugin, NamedMachine)] or matching
     if len(matching) > 1:
@@ -151,11 +157,11 @@ def command_from_text(plugin: IStateMachinePlugin, options: dict[str, str], text
     return command
 
 
-def _import_from_here() -> None:
+def _import_from(directory: str) -> None:
     # Scripts such as twistd don't import from the current directory. Last in the path, so that nothing there can
     # replace another module.
-    if not {"", os.getcwd()} & {*sys.path}:
-        sys.path.append(os.getcwd())
+    if directory not in (each or os.getcwd() for each in sys.path):
+        sys.path.append(directory)
 
 
 def _instantiate(plugin_class: type) -> str:
@@ -186,14 +192,19 @@ def _explain_plugin_files(wanted: str) -> None:
         raise ConfigError(f"state_machine={wanted} is not installed, perhaps because {broken[0]}")
 
 
-def _import_state_machine(wanted: str) -> IStateMachinePlugin:
+def _import_state_machine(wanted: str, directories: Sequence[str] = ()) -> IStateMachinePlugin:
     module, _, attribute = wanted.partition(":")
-    _import_from_here()
+    searched = [*dict.fromkeys([os.getcwd(), *directories])]
+    for directory in searched:
+        _import_from(directory)
+        # Python takes any directory for a package without an origin, such as `bank` in `--config bank/raft.conf`.
+        if getattr(locate(module), "origin", None):
+            break
     try:
         plugin = attrgetter(attribute)(import_module(module))
     except Exception as error:
         # The module may raise anything while it is imported.
-        why = _why_a_file(error, module, attribute) or _why_not_imported(error, module)
+        why = _why_a_file(error, module, attribute) or _why_not_imported(error, module, searched)
         raise ConfigError(f"state_machine={wanted} can't be imported: {why}") from error
     return plugin_of(plugin, f"state_machine={wanted}")
 
@@ -209,10 +220,11 @@ def _why_a_file(error: Exception, module: str, attribute: str) -> str:
     return f"name the module, and not its file: {os.path.basename(path)}:{attribute}, with its directory in PYTHONPATH"
 
 
-def _why_not_imported(error: Exception, module: str) -> str:
+def _why_not_imported(error: Exception, module: str, searched: Sequence[str]) -> str:
     package = module.partition(".")[0]
     if isinstance(error, ModuleNotFoundError) and error.name == package:
-        return f"there is no module {package} in {os.getcwd()}, and none is installed"
+        places = " or ".join(searched)
+        return f"there is no module {package} in {places}, and none is installed; run this command in its directory"
     return f"{type(error).__name__}: {error}"
 
 

@@ -32,16 +32,22 @@ class Plan:
         return [*report.warnings(self.config), *(self.plugin.doubts() if isinstance(self.plugin, Plugin) else ())]
 
 
-def make_plan(path: str | None, overrides: Sequence[str] = (), plugin: IStateMachinePlugin | None = None) -> Plan:
+def make_plan(
+    path: str | None,
+    overrides: Sequence[str] = (),
+    plugin: IStateMachinePlugin | None = None,
+    directories: Sequence[str] = (),
+) -> Plan:
     """
     Read and check the configuration. For `path` and `overrides`, see `load_config`.
 
     :param plugin: the state machine; None for the one that the configuration names.
+    :param directories: see `find_state_machine`.
     :raises CannotStart: the configuration has errors. The message has one line for each.
     :raises LateAddress: the only errors are names of this server that have no address.
     """
     # Without the cache, Twisted would log a broken plugin several times.
-    find = functools.cache(lambda wanted: plugin or find_state_machine(wanted))
+    find = functools.cache(lambda wanted: plugin or find_state_machine(wanted, directories))
 
     def keys(wanted: str) -> Mapping[str, Key] | None:
         return declared_keys(find(wanted))

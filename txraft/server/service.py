@@ -125,6 +125,7 @@ class ServerProcess(ServerService):
         super().__init__(node, parts, self._end_process)
         self._reactor = reactor
         self._join_process = join_process
+        self._is_bound = False
         self.handles_breakpoints = False
 
     def setServiceParent(self, parent: Any) -> None:
@@ -137,9 +138,13 @@ class ServerProcess(ServerService):
     def privilegedStartService(self) -> None:
         """Bind the ports."""
         self._try(super().privilegedStartService)
+        self._is_bound = True
 
     def startService(self) -> None:
         """Start all parts. Tell systemd when the ports accept clients."""
+        if not self._is_bound:
+            # `twist` skips this step.
+            self.privilegedStartService()
         if self.handles_breakpoints:
             # Only now, since this imports pdb.
             from txraft.server.process.debugger import Breakpoints

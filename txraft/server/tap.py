@@ -1,5 +1,5 @@
 """
-`twistd raftcore`: its options, and what a server does in a process of its own.
+`twistd raftcore` and `twist raftcore`: the options, and what a server does in a process of its own.
 
 `makeService` has no side effects, because `twistd` may fork after it to run as a daemon. For the same reason, this
 module doesn't import the reactor at the top. Nor does it import the server there, so that `--help` is quick.
@@ -12,7 +12,7 @@ import functools
 import math
 import os
 import sys
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import TYPE_CHECKING, Any
 
 from twisted import copyright
@@ -25,9 +25,8 @@ from twisted.python.components import Componentized
 
 from txraft import __version__
 from txraft.compat.abbreviations import spelled_out
-from txraft.config import report
+from txraft.config import embedded, report
 from txraft.config.disk import require_own_data
-from txraft.config.embedded import machine_overrides
 from txraft.config.keys import Config
 from txraft.config.plugins import find_state_machine, installed_state_machines
 from txraft.config.reading import load_config
@@ -37,7 +36,7 @@ from txraft.errors import CannotStart, ConfigError
 from txraft.net.open_files import raise_open_files_limit
 from txraft.server import late_addresses
 from txraft.server.process import logs
-from txraft.server.process.signals import Reload, handle_signals, open_log
+from txraft.server.process.signals import LogFile, Reload, handle_signals, open_log
 from txraft.server.process.supervision import remove_stale_pid_file
 from txraft.server.process.user_logging import adopt_logging
 from txraft.storage.writer import MAX_WAIT_S
@@ -91,14 +90,14 @@ class Options(usage.Options):
 
     def postOptions(self) -> None:
         """Read the configuration. For options that only print something, print it and exit."""
+        self["config"] = self["config"] or default_file()
         if self["list-state-machines"]:
-            for plugin in installed_state_machines():
+            for plugin in installed_state_machines(self._code_directories()):
                 print(f"{plugin.name:16} {plugin.description}")
             sys.exit(0)
         if self.parent is not None:
             adopt_logging()
-        self["config"] = self["config"] or default_file()
-        self.overrides += machine_overrides(self["config"], self.overrides)
+        self.overrides += embedded.machine_overrides(self["config"], self.overrides)
         with _or_exit():
             self.plan = self._make_plan()
         if self["list-keys"]:
@@ -107,15 +106,22 @@ class Options(usage.Options):
         if self["check-config"]:
             print("\n".join(check(self.plan)))
             sys.exit(0)
-        if self.parent is not None and self.parent["pidfile"]:
+        if self.parent is not None and self.parent.get("pidfile"):
             remove_stale_pid_file(self.parent["pidfile"])
 
     def _make_plan(self) -> Plan:
         from txraft.server.plan import make_plan
 
-        if self["check-config"] or self["list-keys"]:
-            return make_plan(self["config"], self.overrides)
-        return self.waiting.until(lambda: make_plan(self["config"], self.overrides))
+        make = functools.partial(make_plan, self["config"], self.overrides, directories=self._code_directories())
+        return make() if self["check-config"] or self["list-keys"] else self.waiting.until(make)
+
+    def _code_directories(self) -> list[str]:
+        """Return where else the state machine may lie: in `twistd --rundir`, or beside the configuration file."""
+        found = [self.parent.get("rundir", ".")] if self.parent is not None and not self.parent.get("chroot") else []
+        # Root may check the file in a data directory, into which the server's user can write.
+        if self["config"] and os.path.basename(self["config"]) != embedded.FILE:
+            found.append(os.path.dirname(self["config"]))
+        return [os.path.abspath(each) for each in found]
 
 
 def _tell(sentence: str) -> None:
@@ -199,25 +205,44 @@ def config_reader(options: Options, reactor: Any) -> Callable[[], Deferred[Confi
 
 def join_process(
     reactor: Any,
-    twistd: Mapping[str, Any] | None,
+    runner: dict[str, Any] | None,
     config: Config,
     reload: Callable[[], object],
     application: Componentized,
 ) -> None:
     """
-    Open the log file for `twistd`, handle the signals of operators, and raise the limit of open files.
+    Set up the log, handle the signals of operators, and raise the limit of open files.
 
-    :param twistd: the options of `twistd`, or None if another program runs this server.
+    :param runner: the options of `twistd` or `twist`. Another program that runs this server keeps its own log.
     :raises SystemExit: the log file can't be opened.
     """
+    log_file = None
+    if runner is not None and "syslog" in runner:
+        log_file = _log_under_twistd(runner, config, application)
+    elif runner is not None and "fileLogObserverFactory" in runner:
+        log_file = _log_under_twist(runner, config)
+    handle_signals(reactor, log_file, reload)
+    raise_open_files_limit()
+
+
+def _log_under_twistd(twistd: dict[str, Any], config: Config, application: Componentized) -> LogFile | None:
+    """Give `twistd` an observer, to which it prefers its option `--logger`. Return the file to reopen at a signal."""
     try:
-        log_file = open_log(twistd) if twistd is not None else None
+        log_file = open_log(twistd)
     except OSError as error:
         raise SystemExit(logs.for_stderr(f"can't log to {error.filename}: {error.strerror}")) from None
     if log_file is not None:
         application.setComponent(ILogObserver, log_file.observer(config.log_format, config.server_id))
-    elif twistd is not None and not twistd["syslog"]:
-        # twistd prefers its option --logger to this.
+    elif twistd["syslog"]:
+        application.setComponent(ILogObserver, logs.syslog_observer(twistd["prefix"]))
+    else:
         application.setComponent(ILogObserver, logs.observer(sys.stdout, config.log_format, config.server_id))
-    handle_signals(reactor, log_file, reload)
-    raise_open_files_limit()
+    return log_file
+
+
+def _log_under_twist(twist: dict[str, Any], config: Config) -> LogFile | None:
+    """Do the same for `twist`. It keeps its file and its level, and its own JSON unless `log_format` is set."""
+    file = twist["logFile"] = twist["logFile"] or sys.stdout
+    if "log_format" in config.places or twist["logFormat"] == "text":
+        twist["fileLogObserverFactory"] = lambda file: logs.observer(file, config.log_format, config.server_id)
+    return None if file in (sys.stdout, sys.stderr) else LogFile(os.path.abspath(file.name), file=file)

@@ -12,6 +12,7 @@ from typing import IO, Any
 from twisted.logger import (
     FileLogObserver,
     ILogObserver,
+    LegacyLogObserverWrapper,
     LogEvent,
     LogLevel,
     formatEvent,
@@ -24,7 +25,7 @@ from txraft.util.tracebacks import traceback_of
 
 _NOISE = re.compile(
     r".* starting on \S+|\((TCP|TLS|UNIX) Port .* Closed\)|(Starting|Stopping) factory .*|twistd .* starting up\."
-    r"|reactor class: .*|Main loop terminated\."
+    r"|reactor class: .*|Starting reactor\.\.\.|Main loop terminated\."
     # The server's user seldom owns the installation. Twisted finds the same plugins without its cache.
     r"|Unable to write to plugin cache .*"
 )
@@ -54,6 +55,20 @@ def observer(file: IO[Any], log_format: str, server_id: str) -> ILogObserver:
     return FileLogObserver(file, line)
 
 
+def syslog_observer(prefix: str) -> ILogObserver:
+    """Return the observer for `twistd --syslog`. Twisted's own knows only two severities: information and alert."""
+    from twisted.python.syslog import SyslogObserver
+
+    syslog = SyslogObserver(prefix)
+
+    def emit(event: LogEvent) -> None:
+        if not _is_noise(event):
+            priority = _PRIORITIES[event.get("log_level", LogLevel.info).name]
+            syslog.emit({"syslogPriority": priority, **event, "message": [_escaped(_text(event))]})
+
+    return LegacyLogObserverWrapper(emit)  # type: ignore[arg-type]
+
+
 def for_stderr(text: str, level: Any = LogLevel.error) -> str:
     """Return what to print on stderr while the log isn't open yet."""
     return _with_priority(text, level).removesuffix("\n") if _is_journal(sys.stderr) else text
@@ -79,11 +94,17 @@ def _with_priority(text: str, level: Any) -> str:
 
 
 def _text_lines(event: LogEvent) -> str:
-    text = "\n".join(filter(None, _message_and_traceback(event)))
     head = {name: event[name] for name in ("log_time", "log_system", "log_namespace", "log_level") if name in event}
-    marked = MARK + text if text and _is_replayed(event) else text
-    lines = formatEventAsClassicLogText(head | {"log_format": "{text}", "text": marked})
-    return _CONTROLS.sub(lambda found: ascii(found[0])[1:-1], lines or "")
+    return _escaped(formatEventAsClassicLogText(head | {"log_format": "{text}", "text": _text(event)}) or "")
+
+
+def _text(event: LogEvent) -> str:
+    text = "\n".join(filter(None, _message_and_traceback(event)))
+    return MARK + text if text and _is_replayed(event) else text
+
+
+def _escaped(text: str) -> str:
+    return _CONTROLS.sub(lambda found: ascii(found[0])[1:-1], text)
 
 
 def _message_and_traceback(event: LogEvent) -> tuple[str, str]:

@@ -17,7 +17,7 @@ import threading
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from types import FrameType
-from typing import Any
+from typing import IO, Any
 
 import attrs
 from twisted.internet.defer import Deferred
@@ -44,13 +44,14 @@ class LogFile:
     `copytruncate` leaves a hole in the file. And if it can't open the new file, it has closed the old one already.
 
     :param owner: uid and gid of a new file; -1 for those of this process.
+    :param file: the file at `path`, if `twist` has opened it already.
     :raises OSError: the file can't be opened.
     """
 
-    def __init__(self, path: str, owner: tuple[int, int] = (-1, -1)) -> None:
+    def __init__(self, path: str, owner: tuple[int, int] = (-1, -1), file: IO[Any] | None = None) -> None:
         self.path = path
         is_new = not os.path.exists(path)
-        self._file = open(path, "ab", buffering=0)  # noqa: SIM115  # open as long as the process
+        self._file = file or open(path, "ab", buffering=0)  # noqa: SIM115  # open as long as the process
         if is_new:
             os.fchown(self._file.fileno(), *owner)
 
