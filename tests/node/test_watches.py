@@ -17,7 +17,7 @@ class Server:
 
     def __init__(self, query_s: float = 0.0) -> None:
         self.clock = Clock()
-        self.state = 0
+        self.state, self.diversion = 0, None
         self.query_s = query_s
         self.asked: list[bytes] = []
         self.raft = self.live = SimpleNamespace(applied_index=0)

@@ -5,14 +5,21 @@ from __future__ import annotations
 import json
 import math
 import re
+import sys
+from collections import defaultdict
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from datetime import UTC, datetime
+from decimal import Decimal
 from functools import cache
 from typing import Any, NamedTuple
 
 import msgspec
+from google.protobuf.duration_pb2 import Duration
+from twisted.python.failure import Failure
 
 from txraft import Machine, command, query
+from txraft.deploy.result_codec import CannotTravel, decode_result, encode_result
 from txraft.errors import ProtocolError
 from txraft.formats.framing import frame
 from txraft.kv.server.parser import BrokenStream, Request, RequestSplitter, split_inline
@@ -201,6 +208,20 @@ def _frame_seeds() -> list[bytes]:
     return [put, encode_call(shop.get, ("a",), {}), hello, queries, b"\x91\x91\x91\x01"]
 
 
+def check_results(data: bytes) -> None:
+    """A plugin's result is decoded or refused, and no module is imported for it."""
+    count = len(sys.modules)
+    with suppress(CannotTravel):
+        decode_result(data)
+    assert len(sys.modules) == count
+
+
+def _result_seeds() -> list[bytes]:
+    values = [{(1, 1 << 70): {b"a"}}, _Item("a", [1.5]), OSError(2, "x"), re.I | re.S, Kind.READ, Duration(seconds=1)]
+    values += [datetime(2020, 1, 2, tzinfo=UTC), Decimal("1.5"), defaultdict(list), Failure(ProtocolError("x"))]
+    return [*map(encode_result, values)]
+
+
 _FILLED = b"sadd s a b\nhset h a 1\nzadd z 1 a 2 b\nset k 1 ex 5\n"
 _ARGUMENTS = (b"k 1", b"s s s", b"h a 1", b"z 0 -1")
 
@@ -218,5 +239,6 @@ TARGETS = {
         us_per_byte=10,
     ),
     "cjson": Target(check_cjson, [b'{"a":[1,-2.5e3,true,null],"b":"\\u00e9\\n\x7f"}', b"[[[]]]"], us_per_byte=10),
+    "results": Target(check_results, _result_seeds()),
     "frames": Target(check_frames, _frame_seeds()),
 }

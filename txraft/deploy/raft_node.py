@@ -2,9 +2,19 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from functools import partial
+
+from twisted.internet.defer import Deferred
+
+from txraft.core.raft import Raft
+from txraft.deploy.plugin_relay import PluginRelay
 from txraft.deploy.protection import Protection
 from txraft.deploy.replay_job import ISourceArchive
+from txraft.deploy.rules import Facts
 from txraft.deploy.tracked_state import TrackedState
+from txraft.errors import Refusal
+from txraft.machine_extras import MachineExtras
 from txraft.node.cluster_identity import ClusterIdentity
 from txraft.node.forking import IForker
 from txraft.node.node import Node
@@ -19,6 +29,7 @@ class RaftNode(Node):
     """
 
     _state: TrackedState
+    _relay: PluginRelay | None = None
 
     def _make_state(self) -> TrackedState:
         return TrackedState(self.machine, self.sessions, code_of(type(self.machine)))
@@ -26,7 +37,7 @@ class RaftNode(Node):
     def _make_extension(self, forker: IForker | None) -> Protection:
         self._protection = made = Protection(
             self._server, self._state, self._store, self.snapshots, self.upgrades, self._proposals, forker,
-            self.propose_check_entry, self.end_reads,
+            self.propose_check_entry, self._stop_answering,
         )  # fmt: skip
         # These attributes keep the names that earlier releases gave them.
         self.replicas, self.deployments, self.migrations = made.replicas, made.deployments, made.migrations
@@ -35,7 +46,42 @@ class RaftNode(Node):
         self.belonging: ClusterIdentity | None = None
         return made
 
+    def _wire(self) -> None:
+        super()._wire()
+        state = self._state
+        if state.extras.running_class is None and not isinstance(self.machine, MachineExtras):
+            self._relay = PluginRelay(
+                self._server, state, self.deployments, self._intake, self._proposals, self._reads, self.watches,
+                self.query,
+            )  # fmt: skip
+            self._diversions = (self._relay,)
+            self.deployments.on_evaluated = partial(self._on_evaluated, self._relay, self.deployments.on_evaluated)
+
+    @staticmethod
+    def _on_evaluated(relay: PluginRelay, announce: Callable[[Raft, Facts], None], raft: Raft, facts: Facts) -> None:
+        relay.reconsider(raft)
+        announce(raft, facts)
+
+    def _stop_answering(self, refusal: Refusal) -> None:
+        """Keep this server's state from answering pending reads and watches. On standby, a plugin's go on elsewhere."""
+        if self._relay is not None and self._server.refuses_clients:
+            self._relay.enter_standby(refusal)
+        else:
+            self.end_reads(refusal)
+
+    def leave(self) -> Deferred[None]:
+        return super().leave().addCallback(self._answer_held_calls)
+
+    def _answer_held_calls(self, _: None) -> Deferred[None] | None:
+        """Let the calls that have waited for the switch get their results, before the plugin's ports close."""
+        if self._relay is None or not self._relay.is_busy or self.tunnels.other_leader_id is None:
+            return None
+        # The relay answers in order.
+        return self._within_timeout(self.read_many(()))
+
     def startService(self) -> None:
         self._protection.replays.archive = self.kept_code
         super().startService()
         self.belonging = self._cluster_identity
+        if self._relay is not None and self.raft is not None:
+            self._relay.start(self.raft)

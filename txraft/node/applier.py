@@ -10,6 +10,7 @@ from txraft.core.log import EntryKind, EntryRun
 from txraft.core.raft import Raft
 from txraft.errors import DatabaseFailed, WrongVersion
 from txraft.node.diagnosis.replay_watch import ReplayWatch
+from txraft.node.extension import Diversion
 from txraft.node.requests.pending import Proposals
 from txraft.node.state import State
 from txraft.util.replay import replay
@@ -61,7 +62,7 @@ class Applier:
         measured, self.command_count, self._busy_s = (self.command_count, self._busy_s), 0, 0.0
         return measured
 
-    def apply_until(self, raft: Raft, index: int, deadline: float) -> None:
+    def apply_until(self, raft: Raft, index: int, deadline: float, diversion: Diversion | None = None) -> None:
         """
         Apply entries up to `index`, and stop at `deadline`, but apply at least one run.
 
@@ -92,6 +93,8 @@ class Applier:
                     self._adapt(len(results), seconds)
                     self._proposals.meters.applying.add(seconds)
                 raft.applied(run.last_index)
+                if diversion is not None:
+                    diversion.on_results(run.first_index, results)
                 must_stop = self._on_applied(raft, run)
                 # Call this even without results: another leader's entry may have replaced one that a proposal waits
                 # for.

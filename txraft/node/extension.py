@@ -1,18 +1,20 @@
-"""The one interface through which a `Node` calls the layer above it. It isn't public."""
+"""The interfaces through which a `Node` calls the layer above it. They aren't public."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from typing import Protocol
 
 from twisted.internet.defer import Deferred, succeed
 
 from txraft.core.change import Change
-from txraft.core.log import EntryRun
+from txraft.core.log import EntryKind, EntryRun
 from txraft.core.raft import Raft
 from txraft.core.snapshot import SnapshotMeta
 from txraft.errors import Quarantined, Refusal, Stopped
 from txraft.node.diagnosis.machine_status import ComparisonStatus, MemberCode
 from txraft.node.reason import Check, Reason
+from txraft.node.requests.pending import Waiter
 from txraft.seams import Snapshot
 
 
@@ -118,3 +120,29 @@ class Extension:
 
     def close(self) -> None:
         """Called before the network and the disk are closed."""
+
+
+class Diversion(Protocol):
+    """
+    Answers clients in place of this server's state, while it is `LocalServer.diversion`.
+
+    The node calls the last three methods at all times, like those of `Extension`.
+    """
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether a stopping server has calls left to answer."""
+
+    def submit(self, kind: EntryKind | None, items: Sequence[bytes], is_many: bool, waiter: Waiter) -> None:
+        """Take entries of this kind, or queries if it is None. Raise a `Refusal`, or call `waiter` later."""
+
+    def on_results(self, first_index: int, results: Sequence[object]) -> None:
+        """Called after each run of entries, with this server's own results."""
+
+    def tick(self, raft: Raft) -> None: ...
+
+    def receive(self, sender: str, payload: bytes) -> bool: ...
+
+    def end(self, stopped: Stopped) -> None: ...
+
+    def close(self) -> None: ...

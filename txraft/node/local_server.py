@@ -14,7 +14,7 @@ from txraft.core.leader import Leader
 from txraft.core.levels import Level
 from txraft.core.raft import Raft
 from txraft.errors import CommandTooLarge, FatalError, NotLeader, Stopped
-from txraft.node.extension import Extension
+from txraft.node.extension import Diversion, Extension
 from txraft.node.settings import TICKS_PER_HEARTBEAT, NodeSettings
 from txraft.seams import Addresses, Identity, ITransport
 
@@ -46,6 +46,7 @@ class LocalServer:
     :ivar refuses_clients: whether this server must give its clients no results for now. It still votes.
     :ivar must_not_lead: whether this server's state may be wrong, so that it should leave the leadership to another.
     :ivar holds_commands: whether this server, as a leader, must append no command yet.
+    :ivar diversion: takes all proposals and reads of clients for now; None if the node handles them.
     :ivar may_owe_floor: whether it must first raise the counters of a restored state. See `txraft.node.token_floor`.
     :ivar found_level: the state shows that the cluster uses this level. See `txraft.node.upgrades`.
     :ivar was_busy_at: when the last slow command has ended here.
@@ -64,6 +65,7 @@ class LocalServer:
         self._flush, self.fail_with = flush, fail_with
         self.identity = Identity("", settings.server_id, 0)
         self.extension = Extension()
+        self.diversion: Diversion | None = None
         self.addresses = Addresses()
         self.raft: Raft | None = None
         self.live: Raft | None = None

@@ -55,7 +55,7 @@ from txraft.node.diagnosis.log_lines import LogLines
 from txraft.node.diagnosis.status import Inspector, NodeStatus
 from txraft.node.diagnosis.why import timing_of
 from txraft.node.dry_run import ChangePlan, plan_change
-from txraft.node.extension import Extension
+from txraft.node.extension import Diversion, Extension
 from txraft.node.forking import IForker
 from txraft.node.leadership import Succession
 from txraft.node.links import Links, contacts_key
@@ -124,6 +124,7 @@ class Node(Service):
     _is_beginning_write = _is_written = False
     _apply_index = 0
     _tick_call: IDelayedCall | None = None
+    _diversions: Sequence[Diversion] = ()
 
     logins: Any = None
     on_failing: Callable[[FatalError], None] | None = None
@@ -353,7 +354,8 @@ class Node(Service):
         raft = self.raft
         if raft is None or self._server.phase is not Phase.RUNNING:
             return self._server.stopped()
-        return self._extension.refusal(raft) if self._server.is_quarantined or self._server.refuses_clients else None
+        is_refusing = self._server.diversion is None if self._server.refuses_clients else self._server.is_quarantined
+        return self._extension.refusal(raft) if is_refusing else None
 
     # -- reads
 
@@ -627,6 +629,7 @@ class Node(Service):
             lambda: self._forwarder.end(why, stopped),
             lambda: self._proposals.end(why, kept_index=0),
             lambda: self.end_reads(stopped),
+            *(partial(each.end, stopped) for each in self._diversions),
             lambda: self._extension.end(stopped),
             lambda: self._changes.end(why, stopped),
             lambda: self._cluster_identity.end(stopped) if self._cluster_identity else None,
@@ -641,6 +644,8 @@ class Node(Service):
             if self._tick_call is not None and self._tick_call.active():
                 self._tick_call.cancel()
             self._extension.close()
+            for diversion in self._diversions:
+                diversion.close()
             stopped = self.snapshots.stop().addCallback(lambda _: self._transport.stop())
             self._closed = stopped.addCallback(lambda _: self._store.close())
         return self._within_timeout(self._closed).addCallback(lambda _: self._restore_clock())
@@ -686,7 +691,7 @@ class Node(Service):
     def _receive_for_node(self, raft: Raft, sender: str, message: ClientMessage) -> None:
         if isinstance(message, Report):
             parts = self.tunnels, self.typed_tunnels, self._round_trips, self._extension, self.operator_tunnels
-            if not any(part.receive(sender, message.payload) for part in parts):
+            if not any(part.receive(sender, message.payload) for part in (*parts, *self._diversions)):
                 self.on_report(sender, message.payload)
         else:
             self._forwarder.receive(raft, sender, message)
@@ -722,6 +727,8 @@ class Node(Service):
             self.succession.tick(raft)
             self.stale_reads.tick(raft)
             self._round_trips.tick(raft)
+            if self._server.diversion is not None:
+                self._server.diversion.tick(raft)
         except Exception as error:
             self.fail_with(error)
         # Most ticks of a follower need no flush. It flushes at the leader's next message, or when it campaigns.
@@ -761,8 +768,12 @@ class Node(Service):
         except Exception as error:
             self.fail_with(error)
             return
-        if self._server.phase is Phase.DRAINING and not (self._has_requests or self.tunnels.is_needed()):
+        if self._server.phase is Phase.DRAINING and not self._must_drain:
             self._mark_drained()
+
+    @property
+    def _must_drain(self) -> bool:
+        return self._has_requests or self.tunnels.is_needed() or any(each.is_busy for each in self._diversions)
 
     def _carry_out(self, raft: Raft) -> None:
         ready = self._advance(raft)
@@ -862,7 +873,7 @@ class Node(Service):
         began = seconds()
         deadline = began + self.settings.apply_slice_ms / 1000
         if raft.applied_index < self._apply_index and not (reads.confirmed and reads.holds_state):
-            self.applier.apply_until(raft, self._apply_index, deadline)
+            self.applier.apply_until(raft, self._apply_index, deadline, self._server.diversion)
             if self.applier.is_paused:
                 self._server.after_commands(raft, began)
         if reads.confirmed:

@@ -3,7 +3,7 @@ Admission of requests: whether this server accepts a request, and when the core 
 
 Each proposal goes through `Intake.submit`, and each read through `Intake.submit_read`. These only check the limits and
 queue ("gather") the request. The next flush gives the core all gathered requests, so that they share one message and
-one sync.
+one sync. While the server has a `Diversion`, that gets the requests instead.
 """
 
 from __future__ import annotations
@@ -53,6 +53,11 @@ class Intake:
 
     # -- proposals
 
+    @property
+    def has_unappended(self) -> bool:
+        """Whether proposals were accepted, but have no place in a leader's log yet."""
+        return bool(self._proposals.gathered_count or self._forwarder.outbox)
+
     def submit(
         self,
         entries: Sequence[bytes],
@@ -72,6 +77,11 @@ class Intake:
         # end the quarantine.
         is_of_client = kind is not _CHECK
         try:
+            if is_of_client and (diversion := self._server.diversion) is not None:
+                self._server.running_raft(longest)
+                caller = waiter.deferred if isinstance(waiter, Many) else waiter
+                diversion.submit(kind, entries, caller is not waiter, caller)
+                return
             self.reserve(size, longest, len(entries), forward, is_of_client)
         except Refusal:
             self._proposals.meters.refused += len(entries) if is_of_client else 0
@@ -102,6 +112,8 @@ class Intake:
 
     def _repeat(self, entries: list[bytes], deadline: float, failure: Failure) -> Any:
         def again() -> Deferred[Any]:
+            if self._server.diversion is not None:
+                return self.propose_many(entries, EntryKind.SESSION, 0, forward=True)
             # Don't use `submit`, which counts refusals. The client's request was accepted, and this is only a retry.
             self.reserve(sum(map(len, entries)), 0, len(entries), forward=True)
             return self._proposals.gather_many(entries, EntryKind.SESSION)
@@ -211,6 +223,9 @@ class Intake:
         limit = self._server.settings.max_pending_reads
         try:
             raft = self._server.running_raft(longest)
+            if needs_state and (diversion := self._server.diversion) is not None:
+                diversion.submit(None, requests, is_many, waiter)
+                return
             if needs_state and (self._server.is_quarantined or self._server.refuses_clients):
                 raise self._server.extension.refusal(raft)
             if not isinstance(raft.role, Leader) and (type(waiter) is OnlyHere or raft.is_outside):

@@ -315,6 +315,11 @@ class Proposals:
         """
         self._appended.append(_Appended(first_index, term, batch.waiters, batch.began, self.meters, batch.deadline))
 
+    @property
+    def answered_index(self) -> int:
+        """The last entry of the proposal that is getting its result. Only its waiter's callback may ask."""
+        return self._appended[0].next_index - 1
+
     def is_awaited(self, index: int) -> bool:
         """Return whether a client of this server waits for the entry at `index`, which is being applied."""
         for appended in self._appended:
@@ -550,11 +555,21 @@ class Reads:
 
     def refuse_all(self, error: Exception) -> None:
         """Fail every read."""
+        for read in self.take_all():
+            self._meters.reads_refused += len(read.requests)
+            tell(read.waiter.errback, error)
+
+    def take_all(self) -> list[_Read]:
+        """Remove and return every read. The caller must answer them."""
         batches = [_ReadBatch(deque(self.new)), *self._asked.values(), *(batch for _, batch in self.confirmed)]
         self.new, self._asked = [], {}
         self.confirmed.clear()
+        reads = [read for batch in batches for read in batch.reads]
+        self.count -= sum(len(read.requests) for read in reads)
         for batch in batches:
-            self._refuse(batch, error)
+            # In place, as in `_refuse`.
+            batch.reads.clear()
+        return reads
 
     def _refuse(self, batch: _ReadBatch, error: Exception) -> None:
         reads = list(batch.reads)

@@ -131,7 +131,7 @@ class StaleReads:
             raise Stopped("this server is not a member of a cluster")
         if not raft.is_restored or self._receiver.is_restoring:
             raise Stopped("this server restores its state from a snapshot")
-        if not self._server.can_serve or self._age.current_at_ms == _NEVER:
+        if not self._server.can_serve or self._server.refuses_clients or self._age.current_at_ms == _NEVER:
             raise Stopped("this server has yet to catch up with a leader")
         if (age_ms := self._age_ms) > max_age_ms:
             raise Stopped(
@@ -167,10 +167,11 @@ class StaleReads:
 
     def _deliver(self, request: bytes, max_age_ms: int, waiter: Waiter) -> None:
         raft = self._server.raft
-        if raft is not None and max_age_ms < self._age_ms <= 1000 * raft.liveness.longest_timeout_s():
-            # `max_age_ms` is so small that even a healthy server misses it, so the other servers may refuse, too. The
-            # client would try them in turn until its timeout, and delay all its other calls. Do an ordinary read
-            # instead, which meets any bound.
+        # If `max_age_ms` is so small that even a healthy server misses it, the other servers may refuse, too. The
+        # client would try them in turn until its timeout, and delay all its other calls.
+        is_too_strict = raft is not None and max_age_ms < self._age_ms <= 1000 * raft.liveness.longest_timeout_s()
+        if is_too_strict or (self._server.refuses_clients and self._server.diversion is not None):
+            # An ordinary read meets any bound.
             try:
                 self._submit_read(request, waiter)
             except Refusal as refusal:

@@ -216,6 +216,16 @@ class Tunnels:
         raft = self._server.live
         return None if raft is None or raft.leader_id == raft.server_id else raft.leader_id
 
+    @property
+    def owes_replies(self) -> bool:
+        """Whether messages wait to be sent in a tunnel that another member has opened."""
+        return any(each.outgoing_bytes and not each.is_closed for each in self._accepted.values())
+
+    def close(self) -> None:
+        """Close all tunnels."""
+        for tunnel in [*self._opened.values(), *self._accepted.values()]:
+            tunnel.close()
+
     def is_too_old(self, peer_id: str) -> bool:
         """Return whether a member is known to run a release without these tunnels."""
         known = self._server.transport.identities().get(peer_id)

@@ -7,6 +7,7 @@ there are. Under load, a watch may skip intermediate answers, but never the last
 
 A slow query runs in a child, for all its watches at once; see `txraft.node.requests.slow_queries`. Then that query
 isn't run for a while, even if its clients ask again. So the number of forks doesn't grow with the number of writes.
+While the server has a `Diversion`, each query is treated like that, but goes there instead of to a child.
 
 A server that has lost the leader would watch an old state. So it regularly asks the leader for the read index, as for
 any read. If it gets no answer, it ends all watches, and the clients go to another server.
@@ -24,6 +25,7 @@ from twisted.internet.defer import Deferred
 from twisted.internet.interfaces import IDelayedCall
 from twisted.python.failure import Failure
 
+from txraft.errors import Refusal
 from txraft.machine_extras import Unfinished
 from txraft.node.local_server import LocalServer
 from txraft.node.requests.pending import answer_of
@@ -34,7 +36,7 @@ SLICE_S = 0.002
 """About how long this server evaluates queries in one turn."""
 REST = 4
 """The pause after a slice, or after the run of a slow query, is this many times as long as that work took."""
-MIN_SLOW_REST_S = 1.0
+MIN_SLOW_REST_S, DIVERTED_REST_S = 1.0, 0.02
 
 CONFIRM_S = 2.0
 """How often this server confirms with the leader that its state is current."""
@@ -131,6 +133,9 @@ class Watches:
         """
         raft = self._server.live
         assert raft is not None
+        if index is None and self._server.diversion is not None:
+            # The caller's answer came from another server, and may be older than this server's state.
+            index = 0
         waiter: Deferred[Any] = Deferred(partial(self._forget, request))
         self._add(waiter, _Watch(request, is_news, raft.applied_index if index is None else index, raft.applied_index))
         if self._confirmation is None and not self._is_confirming:
@@ -176,11 +181,14 @@ class Watches:
         waiter, watch = next(iter(self.waiting.items()))
         if watch.request in self._slow:
             self._add(waiter, self.waiting.pop(waiter))
+        elif (diversion := self._server.diversion) is not None:
+            done = self._begin_slow(waiter, watch.request, applied_index)
+            try:
+                diversion.submit(None, (watch.request,), False, done)
+            except Refusal as refusal:
+                done.errback(refusal)
         elif type(answer := answer_of(self._query, watch.request)) is Unfinished:
-            slow = self._slow[watch.request] = _Slow({waiter: self.waiting.pop(waiter)})
-            done: Deferred[Any] = Deferred()
-            with_presence(done, lambda: Presence.WAITING if slow.watches else Presence.GONE)
-            done.addBoth(self._finished, watch.request, slow, applied_index)
+            done = self._begin_slow(waiter, watch.request, applied_index)
             self._slow_queries.finish(answer, (watch.request,), False, done)
         elif not self._has_ended(waiter, watch, answer):
             watch.index = applied_index
@@ -200,6 +208,13 @@ class Watches:
 
     # -- slow queries
 
+    def _begin_slow(self, waiter: Deferred[Any], request: bytes, applied_index: int) -> Deferred[Any]:
+        """Set a watch aside, and return the Deferred that takes the answer to its query."""
+        slow = self._slow[request] = _Slow({waiter: self.waiting.pop(waiter)})
+        done: Deferred[Any] = Deferred()
+        with_presence(done, lambda: Presence.WAITING if slow.watches else Presence.GONE)
+        return done.addBoth(self._finished, request, slow, applied_index)
+
     def _finished(self, outcome: object, request: bytes, slow: _Slow, first_index: int) -> None:
         if self._slow.get(request) is not slow:
             return
@@ -213,7 +228,8 @@ class Watches:
                 watch.index = index
 
     def _rest(self, request: bytes, seconds: float) -> None:
-        self._slow[request].rest = self._clock.callLater(max(MIN_SLOW_REST_S, REST * seconds), self._wake, request)
+        rest_s = max(MIN_SLOW_REST_S, REST * seconds) if self._server.diversion is None else DIVERTED_REST_S
+        self._slow[request].rest = self._clock.callLater(rest_s, self._wake, request)
 
     def _wake(self, request: bytes) -> None:
         for waiter, watch in self._slow.pop(request).watches.items():

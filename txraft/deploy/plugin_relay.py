@@ -1,0 +1,472 @@
+"""
+A standby passes its plugin's calls to the leader, so that clients get the results of the active code.
+
+The ports of typed machines do that themselves. A plugin's service knows nothing of standby, so the node's intake
+diverts its calls to `PluginRelay`. They form one queue, and each goes through these steps:
+
+1. It waits until a leader serves. If this server serves first, the call goes back to the intake.
+2. It travels through a tunnel, at most once. The leader submits it like a call of its own (`_Responder`).
+3. It fires with the leader's result, once this server has applied the same entries.
+
+A server that can't serve *declines* a call, and all later ones in that tunnel. The standby sends them again, in order,
+when it has all replies of that tunnel. It never repeats a command that has no reply.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Sequence
+from itertools import count
+from typing import Any
+
+import attrs
+import msgspec
+from twisted.logger import Logger
+
+from txraft.core.log import ENTRY_OVERHEAD_BYTES, EntryKind
+from txraft.core.raft import Raft
+from txraft.deploy.deployments import Deployments
+from txraft.deploy.result_codec import CannotTravel, decode_result, encode_result
+from txraft.deploy.tracked_state import TrackedState
+from txraft.errors import NotLeader, OutcomeUnknown, Overloaded, Refusal, Stopped
+from txraft.node.local_server import LocalServer, Phase
+from txraft.node.requests.intake import Intake
+from txraft.node.requests.pending import Many, OnlyHere, Proposals, Reads, Separate, Waiter, answer_of, tell
+from txraft.node.requests.tunnels import FULL_BYTES, PLUGIN_FRAME, Tunnel, Tunnels
+from txraft.node.requests.watches import Watches
+
+MAX_REPLY_BYTES = 4 * FULL_BYTES
+"""How many bytes of results may wait for one standby, on either side of its tunnel."""
+
+_log = Logger()
+
+
+class _Request(msgspec.Struct, array_like=True):
+    """:ivar kind: that of the entries in `items`; None if they are queries."""
+
+    id: int
+    kind: EntryKind | None
+    items: Sequence[bytes]
+
+
+class _Reply(msgspec.Struct, array_like=True):
+    """
+    :ivar index: the entry of the last command, or the last entry that the queries have seen. 0 without `results`.
+    :ivar results: each encoded result, or why it can't travel. None: the request was declined, or has an `error`.
+    """
+
+    id: int
+    index: int = 0
+    results: list[bytes | tuple[str]] | None = None
+    error: bytes = b""
+
+    @property
+    def is_declined(self) -> bool:
+        return self.results is None and not self.error
+
+
+@attrs.define(eq=False)
+class _Call:
+    """:ivar after_index: the applied index when the call was sent. Its entries come later."""
+
+    request: _Request
+    is_many: bool
+    waiter: Waiter
+    deadline: float
+    size: int
+    after_index: int = 0
+    reply: _Reply | None = None
+    reply_bytes: int = 0
+
+    @property
+    def is_read(self) -> bool:
+        return self.request.kind is None
+
+
+class PluginRelay:
+    """The `Diversion` of a server with a plugin. It also answers the calls of other servers."""
+
+    def __init__(
+        self,
+        server: LocalServer,
+        state: TrackedState,
+        deployments: Deployments,
+        intake: Intake,
+        proposals: Proposals,
+        reads: Reads,
+        watches: Watches,
+        query: Callable[[bytes], object],
+    ) -> None:
+        self._server, self._clock, self._state, self._deployments = server, server.clock, state, deployments
+        self._intake, self._proposals, self._reads, self._query = intake, proposals, reads, query
+        self._watches = watches
+        self._tunnels = Tunnels(server, PLUGIN_FRAME)
+        self._tunnels.accept = lambda tunnel: _Responder(server, intake, proposals, tunnel)
+        self.receive = self._tunnels.receive
+        self._tunnel: Tunnel | None = None
+        self._declined, self._sent, self._waiting = deque[_Call](), deque[_Call](), deque[_Call]()
+        """The three parts of the queue, from the oldest call to the newest."""
+        self._unanswered: dict[int, _Call] = {}
+        self._own_results: deque[tuple[int, Sequence[object]]] = deque()
+        """The first index and the results of each run that this server has applied while calls were in the tunnel."""
+        self._ids, self._warned = count(), set[str]()
+        self._bytes = self._reply_bytes = self._read_count = self._replay_index = 0
+        self._led_at = self._open_at = 0.0
+        self._is_armed = False
+
+    @property
+    def is_busy(self) -> bool:
+        return bool(self._declined or self._sent or self._waiting) or self._tunnels.owes_replies
+
+    # -- when to divert
+
+    def start(self, raft: Raft) -> None:
+        """Hold calls during the replay, since only the replay shows whether this server's code is the active one."""
+        if self._deployments.is_enabled and self._server.is_replaying:
+            self._replay_index, self._server.diversion = raft.log.last_index, self
+
+    def enter_standby(self, refusal: Refusal) -> None:
+        """Divert new calls, and take over the pending reads, which this server's state must no longer answer."""
+        self._server.diversion = self
+        for read in self._reads.take_all():
+            if isinstance(read.waiter, _Answer):
+                read.waiter.errback(refusal)
+            else:
+                self._enqueue(None, read.requests, read.is_many, read.waiter)
+
+    def _needs_leader(self, raft: Raft) -> bool:
+        """Return whether the results must come from the leader. If not, the intake answers or refuses the calls."""
+        server = self._server
+        if raft.is_outside or self._tunnels.is_too_old(raft.leader_id or ""):
+            return False
+        # The switch doesn't wait for learners. So it may come between a learner's command and its result.
+        is_learner = not raft.membership.is_voter(raft.server_id) and raft.leader_id != raft.server_id
+        may_miss_switch = is_learner and not server.is_quarantined and self._deployments.is_rolling(raft)
+        return server.refuses_clients or may_miss_switch
+
+    def reconsider(self, raft: Raft) -> None:
+        """Divert calls if that has become necessary or possible, such as under a new leader. Call this regularly."""
+        if self._needs_leader(raft):
+            self._server.diversion = self
+
+    # -- the queue
+
+    def submit(self, kind: EntryKind | None, items: Sequence[bytes], is_many: bool, waiter: Waiter) -> None:
+        settings, raft = self._server.settings, self._server.running_raft(0)
+        if type(waiter) is OnlyHere and raft.leader_id != raft.server_id:
+            raise self._refusal(raft)
+        if kind is None and self._read_count and self._read_count + len(items) > settings.max_pending_reads:
+            raise Overloaded("max_pending_reads", settings.max_pending_reads)
+        if self._bytes and self._bytes + sum(map(len, items)) > settings.max_uncommitted_bytes:
+            raise Overloaded("max_uncommitted_bytes", settings.max_uncommitted_bytes)
+        self._enqueue(kind, items, is_many, waiter)
+
+    def _enqueue(self, kind: EntryKind | None, items: Sequence[bytes], is_many: bool, waiter: Waiter) -> None:
+        size = sum(map(len, items)) + max(1, len(items)) * ENTRY_OVERHEAD_BYTES
+        request = _Request(next(self._ids), kind, tuple(items))
+        self._waiting.append(_Call(request, is_many, waiter, self._server.forward_deadline(), size))
+        self._bytes += size
+        self._read_count += len(items) if kind is None else 0
+        self._arm()
+
+    def _pop(self, calls: deque[_Call]) -> _Call:
+        call = calls.popleft()
+        self._unanswered.pop(call.request.id, None)
+        self._bytes -= call.size
+        self._reply_bytes -= call.reply_bytes
+        self._read_count -= len(call.request.items) if call.is_read else 0
+        return call
+
+    def _refusal(self, raft: Raft) -> Refusal:
+        return self._deployments.refusal(raft) if self._server.refuses_clients else self._server.not_leader(raft)
+
+    def _fail(self, call: _Call, error: Exception) -> None:
+        if call.is_read:
+            self._proposals.meters.reads_refused += len(call.request.items)
+        else:
+            self._proposals.meters.proposals_failed(error, len(call.request.items))
+        tell(call.waiter.errback, error)
+
+    def _give_up(self, call: _Call, refusal: Refusal, why: str) -> None:
+        """Fail a call that was sent. It gets `refusal` only if it can't have changed anything."""
+        has_no_effect = call.is_read or (call.reply is not None and call.reply.is_declined)
+        self._fail(call, refusal if has_no_effect else OutcomeUnknown(0, why))
+
+    def end(self, stopped: Stopped) -> None:
+        for calls in (self._declined, self._waiting):
+            while calls:
+                self._fail(self._pop(calls), stopped)
+        while self._sent:
+            self._give_up(self._pop(self._sent), stopped, str(stopped))
+
+    def close(self) -> None:
+        self._tunnels.close()
+
+    def _arm(self) -> None:
+        if not self._is_armed and self._server.live is not None:
+            self._is_armed = True
+            self._clock.callLater(0, self._armed_work)
+
+    def _armed_work(self) -> None:
+        self._is_armed = False
+        if self._server.live is not None and self._server.diversion is not None:
+            self.tick(self._server.live)
+
+    def tick(self, raft: Raft) -> None:
+        server, now = self._server, self._server.request_time(raft)
+        if not server.is_replaying or (raft.is_restored and raft.applied_index >= self._replay_index):
+            self._replay_index = 0
+        self._finish_sent(raft, now)
+        self._check_tunnel(raft)
+        if self._needs_leader(raft):
+            self._send(raft)
+        elif not self._sent and (raft.is_outside or not self._replay_index):
+            self._release(raft)
+        if self._replay_index and raft.leader_id == raft.server_id and not server.refuses_clients:
+            # A leader's own calls outlast its replay.
+            return
+        is_hopeless = server.phase is not Phase.RUNNING and self._tunnels.other_leader_id is None
+        while self._waiting and (is_hopeless or self._waiting[0].deadline <= now):
+            self._fail(self._pop(self._waiting), self._refusal(raft))
+        if server.phase is Phase.DRAINING and not self.is_busy:
+            server.arm_flush()
+
+    def _release(self, raft: Raft) -> None:
+        """End the diversion, and give the waiting calls back to the intake."""
+        self._server.diversion, refused = None, []
+        if self._server.refuses_clients:
+            refused.append((self._watches.end, self._refusal(raft)))
+        if self._tunnel is not None:
+            self._tunnel.close()
+        while self._waiting:
+            call = self._pop(self._waiting)
+            try:
+                _submit(self._intake, call.request, call.is_many, call.waiter)
+            except Refusal as refusal:
+                refused.append((call.waiter.errback, refusal))
+        # Only now, since an errback may submit a call, which must not overtake the others.
+        for errback, error in refused:
+            tell(errback, error)
+
+    # -- the tunnel
+
+    def _check_tunnel(self, raft: Raft) -> None:
+        """Close a tunnel whose peer has declined or no longer leads, once that peer has replied or has had its time."""
+        tunnel, now = self._tunnel, self._clock.seconds()
+        if tunnel is None:
+            return
+        if tunnel.peer_id == raft.leader_id:
+            self._led_at = now
+        elif not self._sent or now > self._led_at + 4 * raft.liveness.longest_timeout_s():
+            tunnel.close()
+        if not self._sent and (self._declined or tunnel.is_closed):
+            tunnel.close()
+            self._tunnel, self._open_at = None, now + self._server.settings.tick_s
+            self._waiting.extendleft(reversed(self._declined))
+            self._declined.clear()
+
+    def _send(self, raft: Raft) -> None:
+        leader_id = self._deployments.refusal(raft).leader_id if self._waiting else None
+        if leader_id is None or self._declined or self._server.transport.link_status(leader_id) != "connected":
+            return
+        # Commands from before the diversion come first.
+        if self._tunnel is None and self._clock.seconds() >= self._open_at and not self._intake.has_unappended:
+            self._tunnel = self._tunnels.open(leader_id)
+            self._tunnel.on_message, self._tunnel.on_closed = self._on_reply, self._arm
+        tunnel = self._tunnel
+        while self._waiting and tunnel is not None and tunnel.peer_id == leader_id and tunnel.has_space:
+            if type(self._waiting[0].waiter) is OnlyHere:
+                self._fail(self._pop(self._waiting), self._refusal(raft))
+                continue
+            call = self._waiting.popleft()
+            call.after_index, call.reply = raft.applied_index, None
+            self._sent.append(call)
+            self._unanswered[call.request.id] = call
+            tunnel.send(msgspec.msgpack.encode(call.request))
+
+    def _on_reply(self, message: bytes) -> None:
+        reply = msgspec.msgpack.decode(message, type=_Reply)
+        if self._reply_bytes >= MAX_REPLY_BYTES and self._tunnel is not None:
+            self._tunnel.close()
+        elif (call := self._unanswered.pop(reply.id, None)) is not None:
+            call.reply, call.reply_bytes = reply, len(message) if reply.results else 0
+            self._reply_bytes += call.reply_bytes
+            self._arm()
+
+    # -- results
+
+    def on_results(self, first_index: int, results: Sequence[object]) -> None:
+        if self._sent:
+            self._own_results.append((first_index, results))
+            self._arm()
+
+    def _finish_sent(self, raft: Raft, now: float) -> None:
+        """Fire the oldest calls, as far as their outcomes are known."""
+        sent, own = self._sent, self._own_results
+        while sent:
+            call, reply = sent[0], sent[0].reply
+            is_lost = reply is None and (self._tunnel is None or self._tunnel.is_closed)
+            if (is_lost and call.is_read) or (reply is not None and reply.is_declined):
+                self._declined.append(sent.popleft())
+                continue
+            # A stopping server with inactive code applies no more entries.
+            is_due = reply is not None and (reply.index <= raft.applied_index or self._deployments.holds_state)
+            if not (is_due or is_lost or call.deadline <= now):
+                break
+            self._pop(sent)
+            if not call.is_read and not all(each.is_read for each in self._declined):
+                # This command may have run, so it is too late to repeat earlier ones.
+                while self._declined:
+                    self._fail(self._pop(self._declined), self._refusal(raft))
+            if reply is not None and is_due:
+                self._deliver(raft, call, reply)
+            else:
+                self._give_up(call, self._refusal(raft), "this server is on standby, and got no result in time")
+        while own and (not sent or own[0][0] + len(own[0][1]) <= sent[0].after_index):
+            own.popleft()
+
+    def _deliver(self, raft: Raft, call: _Call, reply: _Reply) -> None:
+        try:
+            outcome: Any = decode_result(reply.error) if reply.error else self._results(raft, call, reply)
+        except CannotTravel as error:
+            self._give_up(call, self._refusal(raft), f"the leader's result can't reach this standby: {error}")
+            return
+        if reply.error:
+            self._fail(call, outcome)
+            return
+        meters = self._proposals.meters
+        waited_s = self._server.forward_deadline() - call.deadline
+        (meters.reads if call.is_read else meters.applied).add(waited_s, len(outcome))
+        if call.is_many:
+            tell(call.waiter.callback, outcome)
+        else:
+            has_raised = call.is_read and isinstance(outcome[0], Exception)
+            tell(call.waiter.errback if has_raised else call.waiter.callback, outcome[0])
+
+    def _results(self, raft: Raft, call: _Call, reply: _Reply) -> list[object]:
+        """
+        Return the leader's results. This server's own replace those that can't travel, and those of failed queries.
+
+        :raises CannotTravel: neither server's result is available.
+        """
+        state, items, results = self._state, call.request.items, [*map(_decoded, reply.results or ())]
+        # With the active code, an unconfirmed state is the outcome of a wrong replay.
+        is_fit = (state.has_inactive_code or state.is_trusted) and not self._server.is_quarantined
+        has_own = is_fit and raft.is_restored and reply.index <= raft.applied_index
+        for number, result in enumerate(results):
+            if isinstance(result, CannotTravel) and not has_own:
+                raise result
+            if isinstance(result, CannotTravel) and not call.is_read:
+                results[number] = self._own_result(reply.index - len(items) + 1 + number, result)
+                self._warn(result)
+            elif isinstance(result, Exception) and call.is_read and has_own:
+                results[number] = own = answer_of(self._query, items[number])
+                if not isinstance(own, Exception):
+                    self._warn(result)
+                    if len(items) > 1 and not isinstance(call.waiter, Separate):
+                        # All answers of `read_many` come from one state.
+                        return [answer_of(self._query, item) for item in items]
+        return results
+
+    def _own_result(self, index: int, error: CannotTravel) -> object:
+        """:raises CannotTravel: a snapshot has skipped this entry."""
+        for first_index, results in self._own_results:
+            if 0 <= index - first_index < len(results):
+                return results[index - first_index]
+        raise error
+
+    def _warn(self, error: Exception) -> None:
+        is_raised = not isinstance(error, CannotTravel)
+        why = f"query has raised {type(error).__name__}" if is_raised else f"result can't travel: {error}"
+        if why not in self._warned:
+            self._warned.add(why)
+            _log.warn(
+                "this standby gives a client its own result, which the active code may contradict, since the leader's "
+                "{why}; see docs/deploy.md#plugins",
+                why=why,
+            )
+
+
+def _decoded(result: bytes | tuple[str]) -> object:
+    """Return one of `_Reply.results`. A `CannotTravel` takes the place of a missing one."""
+    try:
+        return decode_result(result) if isinstance(result, bytes) else CannotTravel(*result)
+    except CannotTravel as error:
+        return error
+
+
+def _submit(intake: Intake, request: _Request, is_many: bool, waiter: Waiter) -> None:
+    """:raises Refusal: nothing was done. The caller's server has already checked `max_command_bytes`."""
+    items = request.items
+    if request.kind is None:
+        intake.submit_read(items, 0, is_many, waiter)
+    else:
+        whole = Many(len(items), waiter) if is_many else waiter
+        intake.submit(items, request.kind, sum(map(len, items)), 0, whole, type(waiter) is not OnlyHere)
+
+
+# -- on the leader
+
+
+@attrs.define(eq=False)
+class _Responder:
+    """Answers the calls in one standby's tunnel. It still does after a transfer of the leadership, as any follower."""
+
+    server: LocalServer
+    intake: Intake
+    proposals: Proposals
+    tunnel: Tunnel
+    has_declined: bool = False
+
+    def __attrs_post_init__(self) -> None:
+        self.tunnel.on_message = self._on_request
+
+    def _on_request(self, message: bytes) -> None:
+        request = msgspec.msgpack.decode(message, type=_Request)
+        if request.kind is not None and not (request.items and request.kind in (EntryKind.COMMAND, EntryKind.SESSION)):
+            self.tunnel.close()
+        elif self.has_declined or self.server.diversion is not None or not self.tunnel.has_space:
+            self.reply(_Reply(request.id))
+        else:
+            answer = _Answer(self, request.id, request.kind is None)
+            try:
+                _submit(self.intake, request, True, answer)
+            except Refusal as refusal:
+                answer.errback(refusal)
+
+    def reply(self, reply: _Reply) -> None:
+        self.has_declined |= reply.is_declined
+        self.tunnel.send(msgspec.msgpack.encode(reply))
+
+
+@attrs.define(eq=False)
+class _Answer:
+    """The waiter for one call of a standby. It encodes the results at once, before a later command can change them."""
+
+    responder: _Responder
+    id: int
+    is_read: bool
+
+    def callback(self, results: list[object]) -> None:
+        responder, raft = self.responder, self.responder.server.raft
+        assert raft is not None
+        if self.is_read and not responder.tunnel.has_space:
+            responder.reply(_Reply(self.id))
+            return
+        encoded: list[bytes | tuple[str]] = []
+        space = MAX_REPLY_BYTES - responder.tunnel.outgoing_bytes
+        for result in results:
+            if space <= 0 and not self.is_read:
+                self.errback(OutcomeUnknown(0, "too many large results are on their way to this standby"))
+                return
+            try:
+                encoded.append(encode_result(result) if space > 0 else ("the answers together are too large",))
+            except CannotTravel as error:
+                encoded.append((str(error),))
+            space -= len(encoded[-1])
+        index = raft.applied_index if self.is_read else responder.proposals.answered_index
+        responder.reply(_Reply(self.id, index, encoded))
+
+    def errback(self, error: Exception) -> None:
+        is_declined = isinstance(error, NotLeader | Stopped)
+        self.responder.reply(_Reply(self.id, error=b"" if is_declined else encode_result(error)))

@@ -1,0 +1,391 @@
+"""
+Encodes a plugin's results with their exact types, so that a standby can give its clients the leader's.
+
+`pickle` would let the sender call any function. This decoder only looks up classes that are already imported, creates
+instances without their constructors, and fills in the attributes. So it imports nothing, and runs none of the user's
+code. An object that occurs twice arrives as two copies.
+
+The format is MessagePack. None, booleans, numbers, texts and bytes stand for themselves. Any other value is an array
+that begins with its kind. A class is written as `module:name`.
+
+    ["object", class, content, attributes]    content: what its built-in base holds, such as the items of a tuple
+    ["constant", class, name]                 an instance that callers compare by identity, such as a sentinel
+    ["enum", class, name]    ["flag", class, names, unnamed bits]    ["type", name]    ["unset"]    ["failure", error]
+    ["protobuf", full name, bytes]
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import os
+import sys
+import zoneinfo
+from collections import Counter, OrderedDict, defaultdict, deque
+from collections.abc import Callable, Collection
+from contextlib import suppress
+from datetime import date, datetime, time, timedelta, timezone
+from decimal import Decimal
+from enum import Enum, Flag
+from functools import cache, reduce
+from inspect import getattr_static
+from operator import attrgetter, length_hint, or_
+from pathlib import PosixPath, PurePosixPath
+from types import BuiltinFunctionType, FunctionType, MemberDescriptorType, SimpleNamespace
+from typing import Any
+
+import attrs
+import msgspec
+from google.protobuf import descriptor_pool, message_factory
+from google.protobuf.message import Message
+from twisted.python.failure import Failure
+
+MAX_BYTES, MAX_DEPTH, MAX_OBJECTS = 16 << 20, 64, 100_000
+"""The limits of one result. Numbers, texts and bytes don't count as objects, since they take little time."""
+
+_MAX_EQUAL_HASHES = 256
+_PLAIN = {type(None), bool, int, float, str, bytes}
+_FACTORIES = {kind.__name__: kind for kind in (int, float, str, bytes, tuple, list, dict, set, frozenset)}
+_RECORD_MODULES = {"builtins", "collections", "fractions", "ipaddress", "types", "uuid", "urllib.parse"}
+_UNSET = dataclasses.MISSING
+_DAY, _TIME = ("year", "month", "day"), ("hour", "minute", "second", "microsecond", "tzinfo", "fold")
+
+
+class CannotTravel(ValueError):
+    """A result can't be sent to another server, or can't be rebuilt there. The message has none of its data."""
+
+
+def encode_result(result: object) -> bytes:
+    """:raises CannotTravel: a part of the result has an unsupported type, or the result exceeds a limit."""
+    data: bytes = _attempt(lambda: msgspec.msgpack.encode(_Codec().encode(result, 0)))
+    _require_size(len(data))
+    return data
+
+
+def decode_result(data: bytes) -> object:
+    """:raises CannotTravel: the data is damaged, or a class is missing here, or has fields that the data lacks."""
+    _require_size(len(data))
+    return _attempt(lambda: _Codec().decode(msgspec.msgpack.decode(data), 0, is_key=False))
+
+
+def _require_size(size: int) -> None:
+    if size > MAX_BYTES:
+        raise CannotTravel(f"it takes more than {MAX_BYTES >> 20} MiB")
+
+
+def _attempt(convert: Callable[[], Any]) -> Any:
+    try:
+        return convert()
+    except CannotTravel:
+        raise
+    except Exception as error:
+        raise CannotTravel(f"its conversion has raised {type(error).__name__}") from error
+
+
+# -- built-in types
+
+
+def _new(base: Any, kind: type, *arguments: Any) -> Any:
+    made = base.__new__(kind, *arguments)
+    if base.__init__ is not object.__init__:
+        base.__init__(made, *arguments)
+    return made
+
+
+def _new_empty(base: Any, kind: type, items: list[Any]) -> Any:
+    if items:
+        raise CannotTravel(f"{kind.__qualname__} has another base class at the sender")
+    return _new(base, kind)
+
+
+def _new_dict(base: Any, kind: type, items: list[Any]) -> Any:
+    made, half = _new(base, kind), len(items) // 2
+    for key, item in zip(items[:half], items[half:], strict=True):
+        base.__setitem__(made, key, item)
+    return made
+
+
+def _new_zone(base: Any, kind: type, items: list[Any]) -> Any:
+    # For any other zone, `ZoneInfo` would import the package tzdata.
+    if not any(os.path.isfile(os.path.join(path, items[0])) for path in zoneinfo.TZPATH):
+        raise CannotTravel("the system lacks its time zone")
+    return base(items[0])
+
+
+def _from_arguments(base: Any, kind: type, items: list[Any]) -> Any:
+    return _new(base, kind, *items)
+
+
+def _with_fold(base: Any, kind: type, items: list[Any]) -> Any:
+    return base.__new__(kind, *items[:-1], fold=items[-1])
+
+
+def _from_bytes(convert: Callable[[bytes], object]) -> Callable[..., Any]:
+    return lambda base, kind, items: _new(base, kind, convert(b"".join(items)))
+
+
+_BASES: dict[type, tuple[Callable[[Any], Collection[Any]], Callable[[Any, type, list[Any]], Any]]] = {
+    **dict.fromkeys((object, SimpleNamespace), (lambda value: (), _new_empty)),
+    **dict.fromkeys((tuple, list, set, frozenset), (list, _new)),
+    **dict.fromkeys((dict, OrderedDict, defaultdict), (lambda value: [*value, *value.values()], _new_dict)),
+    **dict.fromkeys((bytes, bytearray), (lambda value: [bytes(memoryview(value))], _from_bytes(bytes))),
+    **dict.fromkeys((PosixPath, PurePosixPath), (lambda value: [os.fsencode(value)], _from_bytes(os.fsdecode))),
+    int: (
+        lambda value: [value.to_bytes(value.bit_length() // 8 + 1, signed=True)],
+        _from_bytes(lambda data: int.from_bytes(data, signed=True)),
+    ),
+    str: (
+        lambda value: [value.encode(errors="surrogatepass")],
+        _from_bytes(lambda data: data.decode(errors="surrogatepass")),
+    ),
+    Decimal: (lambda value: [Decimal.__str__(value).encode()], _from_bytes(bytes.decode)),
+    deque: (lambda value: [*value, value.maxlen], lambda base, kind, items: _new(base, kind, items[:-1], items[-1])),
+    float: (lambda value: [value.real], _from_arguments),
+    complex: (attrgetter("real", "imag"), _from_arguments),
+    range: (attrgetter("start", "stop", "step"), _from_arguments),
+    date: (attrgetter(*_DAY), _from_arguments),
+    time: (attrgetter(*_TIME), _with_fold),
+    datetime: (attrgetter(*_DAY, *_TIME), _with_fold),
+    timedelta: (attrgetter("days", "seconds", "microseconds"), _from_arguments),
+    timezone: (lambda value: value.__getinitargs__(), _from_arguments),
+    zoneinfo.ZoneInfo: (lambda value: [value.key], _new_zone),
+}
+"""For each built-in type: how to get a value's content, and how to make the value or a subclass from that."""
+
+_OF_NUMBERS = {float, complex, range, date, time, datetime, timedelta}
+"""Their constructors would call methods of other arguments, such as `__index__`."""
+
+
+# -- classes
+
+
+def _find(name: str) -> Any:
+    """Return what `module:name` stands for, or None. A module's `__getattr__` isn't asked, since it may import."""
+    module, _, path = name.partition(":")
+    return reduce(lambda owner, part: getattr_static(owner, part, None), path.split("."), sys.modules.get(module))
+
+
+def _is_native(kind: type) -> bool:
+    """Return whether a class is written in C. It may then have a state that its attributes don't show."""
+    is_immutable = kind.__flags__ & (1 << 8)
+    return bool(is_immutable) or isinstance(vars(kind).get("__new__"), BuiltinFunctionType)
+
+
+def _is_standard(module: str) -> bool:
+    """Return whether a module is one of Python's own. A user's module may have the same name, such as `queue`."""
+    if module.partition(".")[0] not in sys.stdlib_module_names:
+        return False
+    return str(_find(f"{module}:__file__") or os.__file__).startswith(os.path.dirname(os.__file__))
+
+
+def _is_users(method: object) -> bool:
+    """Return whether a method is neither Python's own, nor generated as for a dataclass."""
+    if not isinstance(method, FunctionType):
+        return False
+    return not (method.__code__.co_filename.startswith("<") or _is_standard(method.__module__))
+
+
+def _declared_fields(kind: Any) -> dict[str, Any]:
+    """Return the fields of a record with their defaults, which may be factories or `_UNSET`."""
+    if dataclasses.is_dataclass(kind):
+        return {
+            each.name: each.default if each.default_factory is _UNSET else attrs.Factory(each.default_factory)
+            for each in dataclasses.fields(kind)
+        }
+    if attrs.has(kind):
+        return {each.name: each.default if each.converter is None else _UNSET for each in attrs.fields(kind)}
+    if issubclass(kind, msgspec.Struct):
+        defaults = dict(zip(kind.__struct_fields__[::-1], kind.__struct_defaults__[::-1], strict=False))
+        return {name: defaults.get(name, _UNSET) for name in kind.__struct_fields__}
+    if issubclass(kind, tuple):
+        return dict.fromkeys(getattr(kind, "_fields", ()), _UNSET) | getattr(kind, "_field_defaults", {})
+    return dict.fromkeys(getattr_static(kind, "__pydantic_fields__", ()), _UNSET)
+
+
+class _Class:
+    """
+    How to take the instances of one class apart, and how to make new ones.
+
+    :ivar base: the built-in type that it derives from.
+    :ivar constants: the names of its module's instances by `id`, if instances are compared by identity.
+    """
+
+    def __init__(self, name: str) -> None:
+        self.name, self.kind = name, _find(name)
+        kind = self.kind
+        if not issubclass(type(kind), type):
+            raise CannotTravel(f"{name} is not a class at the top level of an imported module")
+        self.base: Any = next(each for each in kind.__mro__ if each in _BASES or _is_native(each))
+        self.is_error, self.is_struct = issubclass(kind, BaseException), issubclass(kind, msgspec.Struct)
+        self.may_be_key = not any(map(_is_users, (kind.__hash__, kind.__eq__, kind.__getattribute__)))
+        self.slots = {
+            field: slot
+            for each in kind.__mro__[::-1]
+            if self.is_error or each is defaultdict or each not in self.base.__mro__
+            for field, slot in vars(each).items()
+            if type(slot) is MemberDescriptorType and field != "__suppress_context__" and each is not AttributeError
+        }
+        self.fields = dict.fromkeys(self.slots, _UNSET) | _declared_fields(kind)
+        owners = {f"{kind.__module__}:": sys.modules[kind.__module__], f"{name}.": kind}
+        self.constants = {
+            id(value): prefix + field
+            for prefix, owner in (owners.items() if kind.__eq__ is object.__eq__ else ())
+            for field, value in vars(owner).items()
+            if type(value) is kind
+        }
+        self._problem = self._find_problem()
+
+    def _find_problem(self) -> str:
+        kind, module = self.kind, self.kind.__module__
+        for hook in ("__del__", "__post_init__") if self.is_struct else ("__del__",):
+            if getattr_static(kind, hook, None) is not None:
+                return f"{self.name} has the method {hook}"
+        is_record = self.base in _BASES and (kind is self.base or module in _RECORD_MODULES or not _is_standard(module))
+        is_data = self.is_error or self.is_struct or (is_record and kind is not object and not issubclass(kind, Enum))
+        return "" if is_data else f"{self.name} is not plain data"
+
+    def split(self, value: Any) -> tuple[Collection[Any], dict[str, Any]]:
+        """Return the content and the attributes of an instance."""
+        if self._problem:
+            raise CannotTravel(self._problem)
+        fields = {name: getattr(value, name, _UNSET) for name in self.fields}
+        attributes = (vars(value) if self.kind.__dictoffset__ else {}) | fields
+        if "_attrs_cached_hash" in attributes:
+            # Hashes differ between processes.
+            attributes["_attrs_cached_hash"] = None
+        if self.is_struct or (self.base is tuple and fields):
+            return (), attributes
+        return value.args if self.is_error else _BASES[self.base][0](value), attributes
+
+    def join(self, content: list[Any], attributes: dict[str, Any]) -> Any:
+        """Return a new instance. A field that the sender's class lacks gets its default."""
+        if self._problem:
+            raise CannotTravel(self._problem)
+        attributes |= {name: self._default(name) for name in self.fields if name not in attributes}
+        if self.is_struct:
+            made = self.kind(**{name: attributes.pop(name) for name in self.fields})
+        elif self.is_error:
+            made = self.base.__new__(self.kind)
+            BaseException.__init__(made, *content)
+        elif self.base is tuple and self.fields:
+            made = tuple.__new__(self.kind, map(attributes.pop, self.fields))
+        elif self.base in _OF_NUMBERS and not {*map(type, content)} <= {*_PLAIN, timezone, zoneinfo.ZoneInfo}:
+            raise CannotTravel(f"{self.name} has a part of a custom class")
+        else:
+            made = _BASES[self.base][1](self.base, self.kind, content)
+        for name, value in attributes.items():
+            if value is not _UNSET:
+                self._set(made, name, value)
+        return made
+
+    def _set(self, made: Any, name: str, value: object) -> None:
+        if (slot := self.slots.get(name)) is None:
+            if self.kind.__dictoffset__:
+                object.__getattribute__(made, "__dict__")[name] = value
+        # An `OSError` reads None for a missing file name, but would print one that was set to None.
+        elif value is not None or not _is_native(slot.__objclass__):
+            slot.__set__(made, value)
+
+    def _default(self, name: str) -> object:
+        default = self.fields[name]
+        if type(default).__name__ == "Factory":
+            default = default.factory() if default.factory in _FACTORIES.values() else _UNSET
+        if default is _UNSET or default is attrs.NOTHING or default is msgspec.NODEFAULT:
+            raise CannotTravel(f"{self.name} has the new field {name}, which has no constant default")
+        return default
+
+
+# -- values
+
+
+class _Codec:
+    """Converts one result, within the limits."""
+
+    def __init__(self) -> None:
+        self._objects = self._bytes = 0
+        self._class = cache(_Class)
+
+    def _count(self, depth: int) -> None:
+        self._objects += 1
+        if depth > MAX_DEPTH:
+            raise CannotTravel(f"it contains itself, or has more than {MAX_DEPTH} levels")
+        if self._objects > MAX_OBJECTS:
+            raise CannotTravel(f"it has more than {MAX_OBJECTS:,} objects")
+
+    def _raw(self, plain: object) -> msgspec.Raw | None:
+        """Encode plain values. Return None if MessagePack can't: an integer is huge, or a text isn't valid Unicode."""
+        # Check the size first, since a short list can hold the same long text many times.
+        items = plain if isinstance(plain, list | tuple) else [plain]
+        self._bytes += len(items) + sum(map(length_hint, items))
+        _require_size(self._bytes)
+        with suppress(OverflowError, UnicodeEncodeError):
+            return msgspec.Raw(msgspec.msgpack.encode(plain))
+        return None
+
+    def encode(self, value: Any, depth: int) -> object:
+        kind = type(value)
+        if kind in _PLAIN and (raw := self._raw(value)):
+            return raw
+        self._count(depth)
+        if value is _UNSET:
+            return ["unset"]
+        if kind is type and value in _FACTORIES.values():
+            return ["type", value.__name__]
+        if kind is Failure:
+            return ["failure", self.encode(value.value, depth + 1)]
+        if isinstance(value, Message):
+            return ["protobuf", value.DESCRIPTOR.full_name, self._raw(value.SerializePartialToString())]
+        of = self._class(f"{kind.__module__}:{kind.__qualname__}")
+        if of.kind is not kind:
+            raise CannotTravel(f"{of.name} is the name of two classes")
+        if isinstance(value, Flag):
+            return ["flag", of.name, [each.name for each in value], value.value - sum(each.value for each in value)]
+        if isinstance(value, Enum):
+            return ["enum", of.name, value._name_]
+        if id(value) in of.constants:
+            return ["constant", of.name, of.constants[id(value)]]
+        content, attributes = of.split(value)
+        flat = self._raw(content) if {*map(type, content)} <= _PLAIN else None
+        items = flat or [self.encode(item, depth + 1) for item in content]
+        return ["object", of.name, items, {name: self.encode(item, depth + 1) for name, item in attributes.items()}]
+
+    def decode(self, data: Any, depth: int, is_key: bool) -> Any:
+        """:param is_key: whether the value is going to be hashed, as a part of a set or of a dict's key."""
+        if type(data) in _PLAIN:
+            return data
+        self._count(depth)
+        match data:
+            case ["unset"]:
+                return _UNSET
+            case ["type", name]:
+                return _FACTORIES[name]
+            case ["failure", error] if isinstance(error := self.decode(error, depth + 1, is_key), BaseException):
+                return Failure(error)
+            case ["protobuf", str(name), bytes(content)]:
+                descriptor = descriptor_pool.Default().FindMessageTypeByName(name)
+                return message_factory.GetMessageClass(descriptor).FromString(content)
+        of = self._class(data[1])
+        if is_key and not of.may_be_key:
+            raise CannotTravel(f"{of.name} is in a set or a key, and has its own __hash__ or __eq__")
+        match data:
+            case ["object", _, list(content), dict(attributes)]:
+                attributes = {name: self.decode(item, depth + 1, is_key) for name, item in attributes.items()}
+                return of.join(self._decode_content(of.base, content, depth + 1, is_key), attributes)
+            case ["enum", _, name] if name in of.kind.__members__:
+                return of.kind.__members__[name]
+            case ["flag", _, list(names), int(bits)] if {*names} <= of.kind.__members__.keys():
+                bits = reduce(or_, (of.kind.__members__[name]._value_ for name in names), bits)
+                known = of.kind._value2member_map_
+                return known[bits] if bits in known else vars(Flag)["_missing_"].__func__(of.kind, bits)
+            case ["constant", _, name] if type(constant := _find(name)) is of.kind:
+                return constant
+        raise CannotTravel(f"{of.name} lacks one of the sender's members")
+
+    def _decode_content(self, base: type, content: list[Any], depth: int, is_key: bool) -> list[Any]:
+        if {*map(type, content)} <= _PLAIN:
+            return content
+        key_count = len(content) if base in (set, frozenset) else len(content) // 2 if issubclass(base, dict) else 0
+        items = [self.decode(item, depth, is_key or number < key_count) for number, item in enumerate(content)]
+        # Keys with equal hashes take quadratic time.
+        if key_count > _MAX_EQUAL_HASHES and max(Counter(map(hash, items[:key_count])).values()) > _MAX_EQUAL_HASHES:
+            raise CannotTravel("too many of its keys have the same hash")
+        return items
