@@ -6,10 +6,10 @@ import io
 from typing import Any
 
 import pytest
-from twisted.internet.defer import Deferred, fail, succeed
+from twisted.internet.defer import CancelledError, Deferred, fail, succeed
 from twisted.internet.error import ConnectionRefusedError
 
-from tests.support.admin_stub import SimulatedServers
+from tests.support.admin_stub import SimulatedServers, StubServers, refusal
 from tests.support.config import parse
 from tests.support.http import Admin
 from tests.support.manhole import Telnet, log_texts
@@ -19,7 +19,7 @@ from txraft.admin.cli.screen import Screen
 from txraft.admin.http import RELAYED
 from txraft.admin.http.api import ROUTES
 from txraft.admin.operations.relay import RelayedRequest
-from txraft.admin.problems import problem_of
+from txraft.admin.problems import NotFound, problem_of
 from txraft.errors import Quarantined
 from txraft.node.requests.tunnels import OPERATOR_FRAME, Tunnel
 from txraft.server.assembly import serve_relay
@@ -172,10 +172,12 @@ def test_another_cluster_at_the_advertised_addresses_gets_no_change(servers):
     assert servers.raftctl("add s4")[0] == servers.raftctl("snapshot")[0] == 0
     purged = servers.result(AdminClient(Asker(servers, servers.clock), ["s2:29998"]).purge())
     assert [each["server_id"] for each in purged if not each["problem"]] == ["s2"]
+    servers.wait(1)
     # A slow attempt teaches raftctl the addresses of all members.
     servers.cluster.node("s1").operator_tunnels.receive = lambda sender, payload: payload.startswith(OPERATOR_FRAME)
-    servers.begin("remove s3")
+    removing = servers.begin("remove s3")
     servers.wait(8)
+    removing.addErrback(lambda failure: failure.trap(CancelledError)).cancel()
     assert {each.partition("/")[0] for each in servers.posts} == {"s2:29998"}
 
 
@@ -183,6 +185,14 @@ def test_a_leader_of_0_6_is_named_with_the_reason(servers):
     servers.cluster.node("s2").operator_tunnels.is_too_old = lambda peer_id: True
     status, output = servers.raftctl("remove s3", seconds=6)
     assert status == 1 and "s1, which runs a release before 0.7, and must be asked directly" in output
+
+
+def test_cancel_explains_a_server_of_0_6():
+    old = StubServers()
+    old.handlers["a:1"] = lambda path, body: refusal(NotFound(f"unknown path {path!r}"))
+    failures = []
+    AdminClient(Asker(old, old.clock), ["a:1"]).cancel().addErrback(failures.append)
+    assert "a:1 runs a release before 0.7" in failures[0].getErrorMessage()
 
 
 def test_a_request_waits_for_the_next_leader_if_it_was_not_sent(servers):

@@ -100,7 +100,7 @@ def test_a_failed_change_is_exit_status_1_and_changes_nothing(cluster: Cluster, 
     given_up = cluster.reconfigure("-a", f"127.0.0.1:{free_ports(1)[0]}", at=a)
     assert given_up.returncode == 1
     assert "could not catch up" in given_up.stderr
-    assert "is catching up: round 1 of" in given_up.stderr
+    assert "nobody answers there" in given_up.stderr
     assert cluster.voters(a) == ids(a)
     assert "Healthy: nothing is pending." in succeeded(cluster.raftctl("why", at=a))
     piped = f"{shlex.join(RAFTCTL)} status --server {cluster.admin(a)} | true"
@@ -113,7 +113,7 @@ def test_an_interrupted_change_may_still_happen(cluster: Cluster, tmp_path: path
     command = [*RAFTCTL, "add", f"127.0.0.1:{free_ports(1)[0]}", "--server", cluster.admin(a)]
     output = tmp_path / "output"
     with started(command, tmp_path) as raftctl:
-        wait_until(lambda: "catching up" in output.read_text(), "it waits")
+        wait_until(lambda: "nobody answers there" in output.read_text(), "it waits")
         raftctl.send_signal(signal.SIGINT)
         assert raftctl.wait(30) == 1
     assert output.read_text().splitlines()[1:] == [

@@ -94,8 +94,9 @@ def test_a_telnet_session_changes_the_cluster(tmp_path: pathlib.Path) -> None:
         client.send(f"transfer {second.server_id}")
         client.expect("#2 is done:")
         client.expect("txraft> ")
-        client.send(f"remove_server {second.server_id}")
-        assert f"the leader is {second.server_id}" in client.expect("Nothing was done")
+        client.send(f"transfer {first.server_id}")
+        client.expect("#3 is done:")
+        assert f"through {first.server_id} asks for /v1/transfer" in second.output
         client.send("quit")
         client.expect_end()
         client.close()

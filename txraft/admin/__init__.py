@@ -5,6 +5,9 @@ Each operation is written once. `operations` has the server's side for the admin
 has the requests of `raftctl lock` and `jobs put`, which either a server runs behind its admin port, or raftctl runs as
 a client. Those of `lock` are idempotent, so they need no session.
 
+A follower passes requests to the leader with `operations.relay`. The manhole and `raftctl` both name them by their
+routes, and `http.RELAYED` lists those that the leader runs.
+
 Each answer of the admin API is one type in `answers`. The code builds the answer from that type, and the OpenAPI
 document describes it from there, so the two can't differ.
 """

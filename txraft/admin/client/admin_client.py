@@ -188,7 +188,17 @@ class AdminClient:
 
     def cancel(self) -> Deferred[Answer]:
         """Give up the change whose new servers are still catching up. Fires with the members."""
-        return Deferred.fromCoroutine(self._at_leader("/v1/members/cancel", {}))
+        return Deferred.fromCoroutine(self._cancel())
+
+    async def _cancel(self) -> Answer:
+        try:
+            return await self._at_leader("/v1/members/cancel", {})
+        except ErrorResponse as error:
+            if error.code != "not_found":
+                raise
+        raise BadRequest(
+            f"{self.last_asked} runs a release before 0.7, which can't cancel; stop the new servers instead"
+        )
 
     def bootstrap(self) -> Deferred[Answer]:
         """Let the first server begin a new cluster without the missing ones. Fires with the members."""
