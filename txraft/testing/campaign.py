@@ -82,6 +82,7 @@ def run_seeds(
     jobs: int,
     on_progress: Callable[[Totals], None] = lambda totals: None,
     stop_at: Callable[[], bool] = lambda: False,
+    warnings: dict[str, str] | None = None,
 ) -> tuple[Totals, list[Failure]]:
     """
     Run simulations in parallel processes. Return the totals and the failures.
@@ -89,6 +90,7 @@ def run_seeds(
     :param jobs: number of processes.
     :param on_progress: called with the totals after each run.
     :param stop_at: called after each run. True ends the campaign early.
+    :param warnings: collects `Report.warnings` of all runs.
     """
     totals, failures = Totals(), list[Failure]()
     for outcome in _outcomes(runs, jobs):
@@ -98,6 +100,8 @@ def run_seeds(
             failures.append(outcome)
         else:
             totals.add(*outcome)
+            if warnings is not None:
+                warnings.update(outcome[0].warnings)
         on_progress(totals)
         if stop_at():
             break

@@ -104,14 +104,17 @@ def run(
     deadline = time.monotonic() + 60 * options.minutes if options.minutes else None
     if options.machine and deadline is None and options.seeds is None:
         deadline = time.monotonic() + MACHINE_S
-    progress = _Progress(limit, sys.stderr.isatty())
+    progress, warnings = _Progress(limit, sys.stderr.isatty()), dict[str, str]()
     totals, failures = run_seeds(
         (Options.expand(seed, options.profile, options.machine, machine_options) for seed in seeds),
         max(1, options.jobs),
         progress.show,
         lambda: deadline is not None and time.monotonic() >= deadline,
+        warnings,
     )
     progress.end()
+    for warning in warnings.values():
+        print_line(f"warning: {warning}")
     for line in _table(totals, more_rows(totals)):
         print_line(line)
     _tell_failures(failures, options.scripts, print_line)

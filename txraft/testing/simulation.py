@@ -90,7 +90,7 @@ class Options:
     :ivar timing: index in `TIMINGS`.
     :ivar limits: index in `LIMITS`.
     :ivar machine: as `state_machine=` in raft.conf. Empty for the built-in registers.
-    :ivar is_strict: whether the run fails if `Report.warnings` has any.
+    :ivar is_strict: whether the run fails if a command changes the state and then raises.
     """
 
     seed: int
@@ -136,7 +136,8 @@ class Report:
     :ivar reached: the situations that occurred, by their rows in docs/pitfalls.md, and the counters of an `Observer`.
     :ivar digest: hash of all messages and faults. The same options and schedule always give the same digest.
     :ivar is_undecided: whether the linearizability check gave up on the clients' history.
-    :ivar warnings: a message for each command that has changed the state and then raised, by its method's name.
+    :ivar warnings: a message for each command that has changed the state and then raised, by its method's name. A
+        plugin's results that can't travel get one, too, which never fails a run.
     """
 
     options: Options
@@ -275,6 +276,8 @@ class Simulation:
         report = self._report(is_undecided=not is_excused and not self.workload.check_history())
         if report.warnings and self.options.is_strict:
             raise MachineBroken(next(iter(report.warnings.values())))
+        if isinstance(self.workload, MachineWorkload):
+            report.warnings.update(self.workload.stuck_results)
         return report
 
     def _run(self) -> None:

@@ -16,6 +16,7 @@ import random
 import signal
 import subprocess
 import sys
+from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
@@ -157,6 +158,28 @@ def check_restore(make: Callable[[], Any], chronicle: Chronicle, rng: random.Ran
             difference = first_difference(machine, [questions])
             require_none(difference and attrs.evolve(difference, position=position), chronicle, name)
             require_none(first_difference(machine, steps[at + 1 :]), chronicle, name)
+        _check_replaces(make(), giver, steps)
+
+
+def _check_replaces(young: Any, used: Any, steps: Sequence[Step]) -> None:
+    """
+    Restore the state after the first command on a used machine, much as the switch of a deployment does.
+
+    A snapshot from a random index seldom shows a `restore` that merges: by then, the state mostly has all its keys.
+    """
+    first = next((at for at, step in enumerate(steps) if at and isinstance(step.what, bytes)), None)
+    if first is None:
+        return
+    first_difference(young, steps[: first + 1])
+    expected, name = take_snapshot(young), "a used replica (it must replace the state, and not merge)"
+    try:
+        used.restore([*expected])
+        found = take_snapshot(used)
+    except Exception as error:
+        raise MachineBroken(f"restore() raised: {type(error).__name__}: {cut(str(error))}, on {name}") from error
+    # The same bytes in another order may be the same set.
+    if Counter(b"".join(found)) != Counter(b"".join(expected)):
+        require_restored("restore()", name, expected, found)
 
 
 def _restore(machine: Any, snapshot: Sequence[bytes], expected: Chunks, name: str, is_prepared: bool) -> None:

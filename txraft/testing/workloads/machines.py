@@ -16,8 +16,11 @@ from zope.interface.verify import verifyObject
 
 from txraft.config.plugins import find_state_machine, id_of
 from txraft.core.levels import Level
+from txraft.deploy.result_codec import CannotTravel, decode_result, encode_result
+from txraft.deploy.source_archive.collecting import wants_protection
 from txraft.errors import ConfigError
 from txraft.interfaces import ILeveledMachine, ISimulatedPlugin
+from txraft.machine_extras import MachineExtras
 from txraft.node import RaftNode
 from txraft.testing.checks.invariants import require
 from txraft.testing.checks.replays import check_in_other_processes, check_restore
@@ -71,6 +74,7 @@ class MachineWorkload:
     answered before the request began.
 
     :ivar kept_changes: after `check_history`, see `find_kept_changes`.
+    :ivar stuck_results: a warning for each reason why a standby couldn't pass on a result of a plugin.
     """
 
     def __init__(self, machine: str, options: Mapping[str, str], seed: int) -> None:
@@ -81,12 +85,15 @@ class MachineWorkload:
         """
         self.outcomes = Outcomes()
         self.kept_changes: dict[str, str] = {}
+        self.stuck_results: dict[str, str] = {}
         # Every other run applies commands one at a time, so that an error names the right one.
         self.chronicle = Chronicle(splits=seed % 2 == 1)
         self._reference = machine
         self._options = dict(options)
         self._plugin = find_simulated(machine, options)
         self.machine_id = id_of(self._plugin)
+        built = self._build()
+        self._is_relayed = not isinstance(built, MachineExtras) and wants_protection(self._plugin, built) is not False
         self._seed = seed
         self._starts: Counter[str] = Counter()
         self._proposed: Counter[bytes] = Counter()
@@ -116,6 +123,8 @@ class MachineWorkload:
 
         def answered(answer: Answered) -> bool:
             self.outcomes.answered()
+            if self._is_relayed and not (kind == "query" and isinstance(answer.value, Exception)):
+                self._try_to_relay(kind, answer.value)
             # Queries may see the same state, but each command makes a new one.
             if answer.index < before + (kind == "command"):
                 self._stale.append((kind, number, answer.index, before))
@@ -127,6 +136,15 @@ class MachineWorkload:
             return False
 
         return outcome.addCallbacks(answered, failed)
+
+    def _try_to_relay(self, kind: str, result: object) -> None:
+        try:
+            decode_result(encode_result(result))
+        except CannotTravel as error:
+            self.stuck_results[str(error)] = (
+                f"the result of a {kind} can't travel between servers: {error}. During a rollout, a standby would give "
+                "the new code's result instead of the active code's. Return plain data; see docs/deploy.md#plugins"
+            )
 
     def _send(self, node: RaftNode, kind: str, rng: random.Random) -> Deferred[Any]:
         if kind == "query":
