@@ -79,6 +79,15 @@ def look_up(host: str) -> list[str]:
         return []
 
 
+def wildcard_for(host: str) -> str | None:
+    """Return `::` for a name that has only IPv6 addresses, None for an unknown one, else `0.0.0.0`. This can block."""
+    found = look_up(host)
+    reachable = [address for address in found if not is_loopback(address)] or found
+    if not reachable:
+        return None
+    return "::" if all(":" in address for address in reachable) else "0.0.0.0"
+
+
 def hidden_loopback(host: str) -> str | None:
     """
     Return the loopback address that a host name means here, unless the name says so itself. This can block.

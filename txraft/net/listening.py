@@ -57,10 +57,12 @@ class ReservedPort(Service):
 
     def _bind(self) -> socket.socket:
         # Ports for clients read an address as Twisted's `listenTCP` does, which is what plugins expect: a name means
-        # IPv4, and `::` takes IPv4, too, if the system does so by default. The other ports listen on one family only.
+        # IPv4 if it has such an address, and `::` takes IPv4, too, if the system does so by default. The other ports
+        # listen on one family only.
         is_for_clients = self._peers is Peers.CLIENTS
-        wanted = socket.AF_INET if is_for_clients and ":" not in self._host else socket.AF_UNSPEC
-        family, *_, address = socket.getaddrinfo(self._host or "0.0.0.0", self._port, wanted, socket.SOCK_STREAM)[0]
+        found = socket.getaddrinfo(self._host or "0.0.0.0", self._port, socket.AF_UNSPEC, socket.SOCK_STREAM)
+        preferred = [each for each in found if is_for_clients and each[0] == socket.AF_INET]
+        family, *_, address = (preferred or found)[0]
         bound = socket.socket(family)
         try:
             bound.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
