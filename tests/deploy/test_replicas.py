@@ -191,11 +191,11 @@ def test_no_check_is_appended_while_a_member_has_an_earlier_release():
     assert isinstance(check(cluster), CheckRefused)
 
 
-def test_a_machine_without_a_digest_is_not_checked():
+def test_a_machine_without_a_digest_is_checked_only_on_request():
     cluster = Cluster()
     cluster.start()
     write(cluster)
-    assert "IComparedMachine" in str(check(cluster))
+    assert check(cluster).result == "equal"
     assert shown(cluster).result == "not checked"
 
 
