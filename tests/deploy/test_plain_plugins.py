@@ -191,12 +191,12 @@ def test_a_new_cluster_with_mixed_code_is_protected_once_all_have_the_same():
 def test_the_release_that_opts_out_is_the_last_protected_one():
     world = with_a_past().with_other_hosts()
     world.protected = False
-    for name, code in zip(world.ids, [plain_tight, plain_capped, plain_capped], strict=True):
+    for name, code in zip(world.ids, [plain_capped, plain_capped, plain_tight], strict=True):
         world.sell(5000)
         world.deploy(name, code)
     world.run(2)
     world.sell(5000)
-    world.deploy("s1", plain_capped)
+    world.deploy("s3", plain_capped)
     world.wait(lambda: not any(map(world.active, world.ids)))
     assert world.totals() == [21020] * 3
     world.deploy("s1", plain_tight)

@@ -195,8 +195,9 @@ def test_a_machine_without_a_digest_is_checked_only_on_request():
     cluster = Cluster()
     cluster.start()
     write(cluster)
+    cluster.run(2 * DELAY_S)
+    assert (shown(cluster).result, "IComparedMachine" in shown(cluster).why_unchecked) == ("not checked", True)
     assert check(cluster).result == "equal"
-    assert shown(cluster).result == "not checked"
 
 
 def test_a_digest_that_raises_is_no_difference():
