@@ -99,8 +99,13 @@ class ReplayWatch:
 
     def close(self) -> None:
         """Remove the file. Call this when the replay is over."""
+        self.stop()
+        with suppress(OSError):
+            os.unlink(self._path)
+
+    def stop(self) -> None:
+        """Close the file, and keep it for the next start. Call this if the server stops during the replay."""
         with suppress(OSError):
             if self._descriptor is not None:
                 os.close(self._descriptor)
-            os.unlink(self._path)
         self._descriptor = None
