@@ -42,6 +42,9 @@ class ProbingLink(Link):
     def hello_received(self, hello: Hello) -> None:
         # Judge the server as if it were a peer already.
         refusal = refusal_in(hello) or refusal_of(hello, self._registry.us, (self._server_id,), {})
+        if hello.server_id == self._server_id == self._registry.us.server_id:
+            # A leader that moves has met itself, and every server refuses its own id.
+            refusal = None
         self._found = refusal or wrong_server(hello, self._server_id) or REACHABLE
         self.close("the probe is complete")
 
