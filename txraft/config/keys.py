@@ -89,16 +89,23 @@ class Config:
     servers: tuple[str, ...] = key(
         ADDRESS_LIST,
         None,
-        "The servers of the cluster. Write the same list on each of them, and leave it there. They bootstrap a new "
-        "cluster when all of them have answered, are empty, and have the same list. Any other empty server waits for "
-        "`raftctl add`. A server with data ignores this key and cluster_name. An address without a port has this "
-        "server's rpc_port.",
+        "All members of the cluster. Write the same list on each of them, and update it when they change. They "
+        "bootstrap a new cluster when all of them have answered, are empty, and have the same list. Any other empty "
+        "server waits until it is added. A server with data ignores this key. An address without a "
+        "port has this server's rpc_port.",
     )
     cluster_name: str = key(
         NAME,
         "txraft",
-        "Name of a new cluster. Servers bootstrap a cluster together only if they have the same one. It has no effect "
-        "on a server that you add to a running cluster. `raftctl recover` asks you to type this name.",
+        "Name of a new cluster. Servers bootstrap a cluster together only if they have the same one. With auto_join, a "
+        "new server needs the leader's. `raftctl recover` asks you to type this name.",
+    )
+    auto_join: bool = key(
+        YES_NO,
+        "no",
+        "yes: a new or wiped server asks the listed servers to join their cluster, and becomes a voter without a "
+        "command. The new server and the leader both need this key, and tls_dir unless they use loopback addresses. "
+        "Leave it off on a learner.",
     )
     server_catch_up_rounds: int = key(
         whole(1, 1000),

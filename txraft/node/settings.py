@@ -56,6 +56,8 @@ class NodeSettings:
     check_percent: int = 2
     accept_changed_code: str | None = None
     leader_priority: int = DEFAULT_PRIORITY
+    auto_join: bool = False
+    cluster_name: str = "txraft"
 
     @property
     def tick_s(self) -> float:
