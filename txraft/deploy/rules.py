@@ -698,7 +698,8 @@ def next_step(facts: Facts) -> Step:
 def _step_while_serving(facts: Facts) -> Step:
     if facts.opts_out:
         # Finish the deployment first. Afterwards, nothing would repair the state of a standby.
-        is_due = facts.active and facts.knows_members and all(each.serves for each in facts.others.values())
+        all_serve = all(each.serves and is_active(facts.active, each) for each in facts.others.values())
+        is_due = facts.active is not None and facts.knows_members and all_serve
     elif _may_protect(facts):
         return Step.PROTECT
     else:
