@@ -146,6 +146,39 @@ def test_servers_on_one_machine_share_no_port_and_no_data():
     assert one.data_dir != two.data_dir
 
 
+def test_a_later_server_that_joins_by_itself_lists_all_members(capsys):
+    main(["init", "10.0.0.1", "10.0.0.2", "--auto-join"])
+    edit("10.0.0.1", "servers=10.0.0.1, 10.0.0.2")
+    assert main(["init", "10.0.0.3"]) == main(["init", "10.0.0.4"]) == 0
+    assert checked("10.0.0.1/raft.conf").auto_join and settings("10.0.0.4")["auto_join"] == "yes"
+    assert checked("10.0.0.4/raft.conf").servers == tuple(f"10.0.0.{number}:29922" for number in (1, 2, 3, 4))
+    assert "raftctl add" not in capsys.readouterr().out
+
+
+def test_a_later_server_never_lists_only_itself():
+    main(["init", "10.0.0.1", "--auto-join"])
+    edit("10.0.0.1", without=["servers"])
+    assert main(["init", "10.0.0.4"]) == 0
+    assert checked("10.0.0.4/raft.conf").founders == ()
+
+
+@pytest.mark.parametrize("line", ["servers=a:b", "rpc_port=x", "auto_join=perhaps"])
+def test_a_wrong_line_of_another_server_is_named_before_anything_is_written(line, capsys):
+    main(["init", "10.0.0.1", "--auto-join"])
+    edit("10.0.0.1", line)
+    assert main(["init", "10.0.0.4"]) == 1
+    assert "10.0.0.1/raft.conf" in capsys.readouterr().err and not pathlib.Path("10.0.0.4").exists()
+
+
+def test_each_server_listens_in_the_address_family_of_its_name(monkeypatch, capsys):
+    names = {"six": ["fd00::1"], "own": ["127.0.1.1", "fd00::2"], "both": ["fd00::3", "10.0.0.3"], "unknown": []}
+    monkeypatch.setattr("txraft.net.addresses.look_up", names.get)
+    assert main(["init", "six", "both"]) == main(["init", "own", "unknown"]) == 0
+    found = {name: {settings(name)[key] for key in ("rpc_bind_ip", "http_bind_ip", "kv_interface")} for name in names}
+    assert found == {"six": {"::"}, "own": {"::"}, "both": {"0.0.0.0"}, "unknown": {"0.0.0.0"}}
+    assert "Can't resolve unknown here" in capsys.readouterr().out
+
+
 def target(*arguments):
     return target_of(parse(["status", *arguments]))
 

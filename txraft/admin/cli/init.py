@@ -9,7 +9,7 @@ import shlex
 from collections.abc import Callable, Sequence
 
 from txraft.admin.cli import certs
-from txraft.admin.cli.init_settings import Others, bind_ip_of
+from txraft.admin.cli.init_settings import Others, bind_ip_of, unknown_names
 from txraft.admin.cli.mistakes import WrongUsage, checking_argument, writing_files
 from txraft.config.keys import KEYS
 from txraft.config.sources import DEFAULT_FILE, from_file, plain_name
@@ -23,14 +23,15 @@ Address = tuple[str, int]
 
 _HEADER = "# Written by raftctl init. `python -m txraft.config.reference` explains every key.\n"
 _COMMON_KEYS = ("state_machine", "data_dir", "cluster_name")
+_INSTALLER = pathlib.Path(__file__).with_name("install.sh")
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.description = (
         "Without SERVER, write a raft.conf for one server on this host. Otherwise, write a directory for each "
-        "server, with its raft.conf and its certificate, and certificates for an operator and a client. Run the "
-        "command again in the same place for a server that you will add: it gets the settings of the others. Existing "
-        "files stay unchanged."
+        "server, with its raft.conf, its certificate and an install script, and certificates for an operator and a "
+        "client. Run the command again in the same place for a server that you will add: it gets the settings of the "
+        "others. Existing files stay unchanged."
     )
     parser.epilog = "Example: raftctl init 10.0.0.1 10.0.0.2 10.0.0.3"
     parser.add_argument(
@@ -45,6 +46,11 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         parser.add_argument(
             option, dest=key, metavar=metavar, type=_value_of(key), help=f"{what} (default: {KEYS[key].default})"
         )
+    parser.add_argument(
+        "--auto-join",
+        action="store_true",
+        help="let a new or wiped server become a voter by itself (default: it waits for `raftctl add`)",
+    )
     parser.add_argument(
         "--metrics-port",
         metavar="PORT",
@@ -111,26 +117,34 @@ def _write_cluster(options: argparse.Namespace, servers: Sequence[Address]) -> l
             f"{DEFAULT_FILE}, or begin anew in an empty directory"
         )
     known = _files_in(home)
-    notes = [*Others(known).notes()]
+    others = Others(known)
+    notes = [*others.notes(), *unknown_names([host for host, _ in new])]
     _complete(options, min(known, default=None))
+    options.auto_join |= others.all_join()
     operator, client = _certificates_of(options)
     operators = [] if operator.exists() or (known and not options.operator) else [operator.name]
     clients = [] if client.exists() or (known and not options.client) else [client.name]
+    given_ids = [format_address(*server) for server in servers]
     new_ids = [format_address(*server) for server in new]
+    # A further server needs a list only to ask for its addition. If it listed no old server, it could bootstrap.
+    contacts = [*others.listed()] if options.auto_join else []
+    members = [*dict.fromkeys([*contacts, *given_ids])] if contacts or not known else []
     made = certs.write_certificates(str(home / "certs"), new_ids, clients, operators=operators)
     for server, certificate in zip(new, made, strict=False):
         _copy_files(pathlib.Path(certificate), directories[server] / "tls")
     for server in new:
-        text = _server_text(options, server, () if known else servers, home)
+        if not os.path.lexists(installer := directories[server] / _INSTALLER.name):
+            certs.write_file(str(installer), _INSTALLER.read_text("utf-8"), 0o777)
+        text = _server_text(options, server, members, home)
         certs.write_file(str(directories[server] / DEFAULT_FILE), text, 0o666)
     first = parse_address(servers[0][0], int(KEYS["http_server_port"].default or 0))
-    ids = " ".join(new_ids)
+    joining = "join it if its servers have auto_join=yes" if contacts else f"wait for `raftctl add {' '.join(new_ids)}`"
     return [
-        *(f"Wrote {directories[server]}/, with {DEFAULT_FILE} and tls/." for server in new),
+        *(f"Wrote {directories[server]}/, with {DEFAULT_FILE}, tls/ and {_INSTALLER.name}." for server in new),
         *notes,
-        "Copy each directory to its host, and run `twistd -n raftcore` in it.",
-        f"There already is a cluster here, so they wait for `raftctl add {ids}`. To correct the first members of "
-        "a cluster that has never started, begin anew in an empty directory."
+        f"Copy each directory to its host. Run {_INSTALLER.name} there as root, or just `twistd -n raftcore` in it.",
+        f"There already is a cluster here, so they {joining}. Then list them in servers= on all hosts. To correct the "
+        "first members of a cluster that has never started, begin anew in an empty directory."
         if known
         else f"Then look at the cluster: raftctl health --server {format_address(*first)} --tls-dir {operator}",
         *([f"Copy {client}/ to the programs that use the cluster. It is their tls_dir."] if clients else []),
@@ -171,11 +185,11 @@ def _name_of(server: Address) -> str:
     return host if str(port) == KEYS["rpc_port"].default else f"{host}_{port}"
 
 
-def _server_text(options: argparse.Namespace, server: Address, members: Sequence[Address], home: pathlib.Path) -> str:
+def _server_text(options: argparse.Namespace, server: Address, members: Sequence[str], home: pathlib.Path) -> str:
     """
     Return the raft.conf of a server.
 
-    :param members: the first members of a new cluster. Empty for a server that will be added.
+    :param members: for `servers`. Empty for a server that waits for `raftctl add`.
     """
     host, port = server
     bind_ip, others = bind_ip_of(host), Others(_files_in(home))
@@ -184,6 +198,8 @@ def _server_text(options: argparse.Namespace, server: Address, members: Sequence
     ports = {key: str((KEYS | OPTIONS)[key].default) for key in needed}
     if options.metrics_port:
         others.shared["metrics_port"] = options.metrics_port
+    if options.auto_join:
+        others.shared.pop("auto_join", None)
     settings = others.settings_for(host, port, ports)
 
     def line(key: str, default: str = "") -> list[str]:
@@ -192,8 +208,8 @@ def _server_text(options: argparse.Namespace, server: Address, members: Sequence
 
     lines = [_HEADER]
     if members:
-        lines += ["# The first members. The line is the same on all hosts, and may stay as it is for ever."]
-        lines += [f"servers={','.join(format_address(*member) for member in members)}", ""]
+        lines += ["# All members. When they change, update this line on every host. That needs no restart."]
+        lines += [f"servers={','.join(members)}", ""]
     lines += ["# This server, as the others reach it.", f"interface={host}", f"rpc_port={port}"]
     if bind_ip != host:
         lines += ["# Listen on all addresses, because a host's own name often means 127.0.1.1."]
@@ -222,8 +238,9 @@ def _common_lines(options: argparse.Namespace, metrics_port: str | None, place: 
     is_shared = place and options.data_dir.startswith(("/", "~", "$"))
     data_dir = f"{options.data_dir}-{place + 1}" if is_shared else options.data_dir
     metrics = f"\n# Where Prometheus connects.\nmetrics_port={metrics_port}\n" if metrics_port else ""
+    joining = "\n# A new or wiped server becomes a voter by itself.\nauto_join=yes\n" if options.auto_join else ""
     return (
-        f"{metrics}"
+        f"{metrics}{joining}"
         f"\n# A relative path starts at the directory of this file.\ndata_dir={shlex.quote(data_dir)}\n"
         "\n# What the cluster replicates: kv, the key-value store; coordinator, for locks and jobs; or module:Class.\n"
         f"state_machine={options.state_machine}\n"

@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
+import functools
 import pathlib
 from collections.abc import Iterator, Sequence
 
 from txraft.config.keys import KEYS
 from txraft.config.sources import from_file, plain_name
-from txraft.config_values import PATH, TEXT, unwrap
+from txraft.config_values import ADDRESS_LIST, PATH, TEXT, YES_NO, unwrap
+from txraft.errors import ConfigError
 from txraft.kv.options import OPTIONS
-from txraft.net.addresses import is_ip_address
+from txraft.net.addresses import format_address, is_ip_address, parse_address, wildcard_for
 from txraft.util.text import decode
 
 _KNOWN = KEYS | OPTIONS
@@ -27,10 +29,18 @@ _IN_DATA_DIR = ("log_file", "core_map_file", "snapshot_dir")
 _OWN_ADDRESS = "\0"
 """Stands for the address on which each server listens by default, which is no difference between them."""
 
+_wildcard_for = functools.cache(wildcard_for)
+
 
 def bind_ip_of(host: str) -> str:
     """Return the address on which the server with this `interface` listens."""
-    return host if is_ip_address(host) else "0.0.0.0"
+    return host if is_ip_address(host) else _wildcard_for(host) or "0.0.0.0"
+
+
+def unknown_names(hosts: Sequence[str]) -> Iterator[str]:
+    """Yield a line for the user if `bind_ip_of` has to guess for any of these hosts."""
+    if names := sorted({host for host in hosts if not is_ip_address(host) and not _wildcard_for(host)}):
+        yield f"Can't resolve {', '.join(names)} here. For a host with only IPv6, change 0.0.0.0 to :: in its file."
 
 
 class Others:
@@ -72,6 +82,23 @@ class Others:
             else:
                 found.update(values)
         return found
+
+    def listed(self) -> Iterator[str]:
+        """Yield the servers that the files have in `servers`."""
+        for path, file in zip(self._paths, self._files, strict=True):
+            try:
+                port = int(_plain(file.get("rpc_port", "")) or KEYS["rpc_port"].default or 0)
+                for text in ADDRESS_LIST.parse(unwrap(file["servers"], ADDRESS_LIST)) if file.get("servers") else ():
+                    yield format_address(*parse_address(text, port))
+            except ValueError as error:
+                raise ConfigError(f"correct servers or rpc_port: {error}", str(path)) from None
+
+    def all_join(self) -> bool:
+        """Return whether there are other servers, and all have `auto_join` on."""
+        try:
+            return bool(YES_NO.parse(_plain(self.shared.get("auto_join") or "no")))
+        except ValueError as error:
+            raise ConfigError(f"auto_join={self.shared['auto_join']} {error}", str(self._paths[0])) from None
 
     def all_lack(self, key: str) -> bool:
         """Return whether there are other servers, and none has this key."""

@@ -1,0 +1,41 @@
+#!/bin/sh
+# Installs the server of this directory on Debian 12 or newer, and starts it. It replaces nothing that is installed.
+# Run it as root, with a checkout of txraft beside this directory, or name the checkout: sh install.sh /src/txraft
+set -eu
+umask 022
+fail() { echo "install.sh: $*" >&2; exit 1; }
+checkout=$(realpath -m "${1:-$(dirname "$0")/../txraft}")
+cd "$(dirname "$0")"
+
+[ "$(id -u)" = 0 ] || fail "run this as root"
+[ -d "$checkout/examples/deploy" ] || fail "$checkout is not a checkout of txraft; name one as the argument"
+if [ -e /etc/txraft ] && LC_ALL=C diff -rq -x __pycache__ . /etc/txraft | grep -v '^Only in /etc/txraft'; then
+    fail "/etc/txraft differs from $PWD, and stays unchanged. To change the installed server, edit its files there"
+fi
+
+if [ ! -e /opt/txraft/bin/raftctl ]; then
+    python3 -c 'import ensurepip' 2>/dev/null || { apt-get update; apt-get install -y python3-venv; }
+    python3 -m venv /opt/txraft
+    /opt/txraft/bin/pip install "${checkout}[sql,tls]"
+fi
+[ -e /usr/local/bin/raftctl ] || ln -s /opt/txraft/bin/raftctl /usr/local/bin/
+/opt/txraft/bin/twistd raftcore --config raft.conf --check-config
+
+# The server's user may read its configuration, and write only its data.
+id txraft >/dev/null 2>&1 || useradd --system --home-dir /var/lib/txraft txraft
+if [ ! -e /etc/txraft ]; then
+    copy=$(mktemp -d /etc/txraft.XXXXXX)
+    cp -RL . "$copy"
+    chgrp -R txraft "$copy"
+    chmod -R g=rX,o= "$copy"
+    mv "$copy" /etc/txraft
+fi
+cd /etc/txraft
+data_dir=$(runuser -u txraft -- /opt/txraft/bin/python -c 'from txraft.config.reading import load_config
+print(load_config("raft.conf", machine_name=lambda name: None).data_dir)')
+[ -e "$data_dir" ] || install -d -o txraft -g txraft -m 700 "$data_dir"
+
+for unit in txraft.service txraft-backup.service txraft-backup.timer; do
+    [ -e "/etc/systemd/system/$unit" ] || cp "$checkout/examples/deploy/$unit" /etc/systemd/system/
+done
+systemctl enable --now txraft txraft-backup.timer
