@@ -9,7 +9,8 @@ from twisted.internet.defer import Deferred
 from twisted.logger import capturedLogs, formatEvent
 from zope.interface import implementer
 
-from tests.support.tills import first
+from tests.support.simulated_plugins import PluginWorld
+from tests.support.tills import first, plain_capped
 from txraft.core.change import Change
 from txraft.deploy import plugin_relay
 from txraft.deploy.rules import Unconfirmed
@@ -17,7 +18,7 @@ from txraft.errors import CommandTooLarge, FatalError, OutcomeUnknown, Overloade
 from txraft.frontend import Host
 from txraft.interfaces import IStateMachine
 from txraft.node import RaftNode
-from txraft.node.requests.tunnels import Tunnels
+from txraft.node.requests.tunnels import Tunnel, Tunnels
 from txraft.testing.checks.machine_truth import Witness
 from txraft.testing.world.cluster import Cluster
 from txraft.typed.model.stores import fingerprinted
@@ -328,10 +329,42 @@ def test_under_a_leader_without_such_tunnels_the_standby_refuses_at_once(monkeyp
     world = Rollout()
     node = world.standby()
     watch = Host(node, world.cluster.clock).watch(b"", bool)
-    world.wait(lambda: node.watches.waiting and not node._relay.is_busy)
+    world.wait(lambda: [each for each in node.watches.waiting.values() if each.index == node.raft.applied_index])
     monkeypatch.setattr(Tunnels, "is_too_old", lambda self, peer_id: True)
     world.wait(node.why_not_serving)
     world.write(world.leader)
     assert type(world.outcome(watch)) is Quarantined
     with pytest.raises(Quarantined):
         node.submit(b"a", Deferred())
+
+
+@pytest.mark.parametrize("size", [1, 3])
+def test_calls_wait_while_a_child_replays_with_the_old_code(size):
+    world, results = PluginWorld(size=size), []
+    world.sell(5000)
+    world.kill(*world.ids)
+    for name in world.ids:
+        world.start(name, plain_capped)
+    for number, name in enumerate(world.ids, 100):
+        world.node(name).propose(b"[%d, 5000]" % number).addBoth(results.append)
+    world.wait(lambda: len(results) == size)
+    assert {*results} == {*[6000, 7000, 8000][:size]}
+
+
+def test_no_call_fails_while_the_standby_takes_the_leaders_snapshots():
+    world = Rollout(has_digests=False, snapshot_log_bytes=2000, log_keep_entries=5)
+    node = world.standby()
+    origin = node._state.origin
+    world.keep_writing(world.a)
+    world.wait(lambda: node._state.origin > origin)
+    world.check()
+
+
+def test_large_answers_wait_for_space_in_the_tunnel(monkeypatch):
+    world = Rollout()
+    node, send, sizes = world.standby(), Tunnel.send, []
+    monkeypatch.setattr("txraft.node.requests.tunnels.FULL_BYTES", 2500)
+    monkeypatch.setattr(Journal, "query", lambda self, request: bytes(1000))
+    monkeypatch.setattr(Tunnel, "send", lambda self, message: (send(self, message), sizes.append(self.outgoing_bytes)))
+    assert [*map(world.outcome, [node.read(b"") for _ in range(10)])] == [bytes(1000)] * 10
+    assert max(sizes) < 4000

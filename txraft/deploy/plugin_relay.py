@@ -233,7 +233,8 @@ class PluginRelay:
 
     def _release(self, raft: Raft) -> None:
         """End the diversion, and give the waiting calls back to the intake."""
-        self._server.diversion, refused = None, []
+        self._server.diversion = None
+        refused: list[tuple[Callable[[Exception], None], Refusal]] = []
         if self._server.refuses_clients:
             refused.append((self._watches.end, self._refusal(raft)))
         if self._tunnel is not None:

@@ -50,11 +50,10 @@ class RaftNode(Node):
         super()._wire()
         state = self._state
         if state.extras.running_class is None and not isinstance(self.machine, MachineExtras):
-            self._relay = PluginRelay(
+            self._diversion = self._relay = PluginRelay(
                 self._server, state, self.deployments, self._intake, self._proposals, self._reads, self.watches,
                 self.query,
             )  # fmt: skip
-            self._diversions = (self._relay,)
             self.deployments.on_evaluated = partial(self._on_evaluated, self._relay, self.deployments.on_evaluated)
 
     @staticmethod

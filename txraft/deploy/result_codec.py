@@ -22,7 +22,6 @@ import sys
 import zoneinfo
 from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Callable, Collection
-from contextlib import suppress
 from datetime import date, datetime, time, timedelta, timezone
 from decimal import Decimal
 from enum import Enum, Flag
@@ -39,8 +38,11 @@ from google.protobuf import descriptor_pool, message_factory
 from google.protobuf.message import Message
 from twisted.python.failure import Failure
 
-MAX_BYTES, MAX_DEPTH, MAX_OBJECTS = 16 << 20, 64, 100_000
-"""The limits of one result. Numbers, texts and bytes don't count as objects, since they take little time."""
+MAX_BYTES, MAX_DEPTH, MAX_OBJECTS = 16 << 20, 64, 20_000
+"""
+The limits of one result. The leader sends no heartbeat while it encodes, so that must take less than an election
+timeout. A collection that has only numbers, texts and bytes is quick, and counts as one object.
+"""
 
 _MAX_EQUAL_HASHES = 256
 _PLAIN = {type(None), bool, int, float, str, bytes}
@@ -311,19 +313,21 @@ class _Codec:
         if self._objects > MAX_OBJECTS:
             raise CannotTravel(f"it has more than {MAX_OBJECTS:,} objects")
 
-    def _raw(self, plain: object) -> msgspec.Raw | None:
-        """Encode plain values. Return None if MessagePack can't: an integer is huge, or a text isn't valid Unicode."""
+    def _raw(self, plain: object, items: Collection[object]) -> msgspec.Raw | None:
+        """Encode `plain`, which consists of `items`, at once. Return None unless MessagePack has all of them."""
+        if not {*map(type, items)} <= _PLAIN:
+            return None
         # Check the size first, since a short list can hold the same long text many times.
-        items = plain if isinstance(plain, list | tuple) else [plain]
         self._bytes += len(items) + sum(map(length_hint, items))
         _require_size(self._bytes)
-        with suppress(OverflowError, UnicodeEncodeError):
+        try:
             return msgspec.Raw(msgspec.msgpack.encode(plain))
-        return None
+        except (OverflowError, UnicodeEncodeError):
+            return None
 
     def encode(self, value: Any, depth: int) -> object:
         kind = type(value)
-        if kind in _PLAIN and (raw := self._raw(value)):
+        if kind in _PLAIN and (raw := self._raw(value, [value])):
             return raw
         self._count(depth)
         if value is _UNSET:
@@ -333,7 +337,7 @@ class _Codec:
         if kind is Failure:
             return ["failure", self.encode(value.value, depth + 1)]
         if isinstance(value, Message):
-            return ["protobuf", value.DESCRIPTOR.full_name, self._raw(value.SerializePartialToString())]
+            return ["protobuf", value.DESCRIPTOR.full_name, self.encode(value.SerializePartialToString(), depth)]
         of = self._class(f"{kind.__module__}:{kind.__qualname__}")
         if of.kind is not kind:
             raise CannotTravel(f"{of.name} is the name of two classes")
@@ -344,9 +348,16 @@ class _Codec:
         if id(value) in of.constants:
             return ["constant", of.name, of.constants[id(value)]]
         content, attributes = of.split(value)
-        flat = self._raw(content) if {*map(type, content)} <= _PLAIN else None
-        items = flat or [self.encode(item, depth + 1) for item in content]
+        items = content and (self._raw(content, content) or self._encode_each(content, depth + 1))
+        if attributes and (raw := self._raw(attributes, attributes.values())):
+            return ["object", of.name, items, raw]
         return ["object", of.name, items, {name: self.encode(item, depth + 1) for name, item in attributes.items()}]
+
+    def _encode_each(self, content: Collection[object], depth: int) -> list[object]:
+        # Beside other objects, plain values take time, too.
+        if len(content) > 2 * MAX_OBJECTS:
+            raise CannotTravel(f"it has more than {MAX_OBJECTS:,} objects")
+        return [self.encode(item, depth) for item in content]
 
     def decode(self, data: Any, depth: int, is_key: bool) -> Any:
         """:param is_key: whether the value is going to be hashed, as a part of a set or of a dict's key."""
@@ -360,9 +371,9 @@ class _Codec:
                 return _FACTORIES[name]
             case ["failure", error] if isinstance(error := self.decode(error, depth + 1, is_key), BaseException):
                 return Failure(error)
-            case ["protobuf", str(name), bytes(content)]:
+            case ["protobuf", str(name), bytes(message)]:
                 descriptor = descriptor_pool.Default().FindMessageTypeByName(name)
-                return message_factory.GetMessageClass(descriptor).FromString(content)
+                return message_factory.GetMessageClass(descriptor).FromString(message)
         of = self._class(data[1])
         if is_key and not of.may_be_key:
             raise CannotTravel(f"{of.name} is in a set or a key, and has its own __hash__ or __eq__")

@@ -124,7 +124,7 @@ class Node(Service):
     _is_beginning_write = _is_written = False
     _apply_index = 0
     _tick_call: IDelayedCall | None = None
-    _diversions: Sequence[Diversion] = ()
+    _diversion: Diversion | None = None
 
     logins: Any = None
     on_failing: Callable[[FatalError], None] | None = None
@@ -629,7 +629,7 @@ class Node(Service):
             lambda: self._forwarder.end(why, stopped),
             lambda: self._proposals.end(why, kept_index=0),
             lambda: self.end_reads(stopped),
-            *(partial(each.end, stopped) for each in self._diversions),
+            lambda: self._diversion.end(stopped) if self._diversion else None,
             lambda: self._extension.end(stopped),
             lambda: self._changes.end(why, stopped),
             lambda: self._cluster_identity.end(stopped) if self._cluster_identity else None,
@@ -644,8 +644,8 @@ class Node(Service):
             if self._tick_call is not None and self._tick_call.active():
                 self._tick_call.cancel()
             self._extension.close()
-            for diversion in self._diversions:
-                diversion.close()
+            if self._diversion is not None:
+                self._diversion.close()
             stopped = self.snapshots.stop().addCallback(lambda _: self._transport.stop())
             self._closed = stopped.addCallback(lambda _: self._store.close())
         return self._within_timeout(self._closed).addCallback(lambda _: self._restore_clock())
@@ -690,8 +690,10 @@ class Node(Service):
 
     def _receive_for_node(self, raft: Raft, sender: str, message: ClientMessage) -> None:
         if isinstance(message, Report):
+            if self._diversion is not None and self._diversion.receive(sender, message.payload):
+                return
             parts = self.tunnels, self.typed_tunnels, self._round_trips, self._extension, self.operator_tunnels
-            if not any(part.receive(sender, message.payload) for part in (*parts, *self._diversions)):
+            if not any(part.receive(sender, message.payload) for part in parts):
                 self.on_report(sender, message.payload)
         else:
             self._forwarder.receive(raft, sender, message)
@@ -773,7 +775,7 @@ class Node(Service):
 
     @property
     def _must_drain(self) -> bool:
-        return self._has_requests or self.tunnels.is_needed() or any(each.is_busy for each in self._diversions)
+        return self._has_requests or self.tunnels.is_needed() or bool(self._diversion and self._diversion.is_busy)
 
     def _carry_out(self, raft: Raft) -> None:
         ready = self._advance(raft)
