@@ -108,13 +108,52 @@ def test_the_program_keeps_its_signal_handlers_logging_and_files(tmp_path: pathl
                 assert await server.call(Bank.deposit, "ann", 1) == attempt + 1
                 with pytest.raises(RuntimeError, match="StopIteration"):
                     await server.call(Bank.deposit, "ann", -1)
-            # The first run opens files that stay, such as those of Twisted's installed reactor.
+            # Twisted reserves a descriptor in the first run.
             after.append(of_the_program())
             assert len(asyncio.all_tasks()) == 1
 
     after: list[object] = []
     asyncio.run(main())
     assert after[1] == after[2]
+
+
+@pytest.mark.parametrize("kind", ["asyncio", "twisted"])
+def test_servers_leave_the_interpreter_as_they_found_it(tmp_path: pathlib.Path, kind: str) -> None:
+    paths = map(str, configure(tmp_path) + configure(tmp_path))
+    done = run([sys.executable, "-m", "tests.support.guest_program", kind, *paths], tmp_path)
+    assert done.returncode == 0, done.stderr
+
+
+WAITING = """
+import asyncio, os, time, txraft
+
+class Slow(txraft.Machine):
+    @txraft.query
+    def answer(self) -> int:
+        return 42
+
+if os.environ.setdefault("PROGRAM", str(os.getpid())) != str(os.getpid()):
+    # This is the server's child. Only the program's loop lets it go on.
+    while "go" not in os.listdir():
+        time.sleep(0.01)
+
+async def release():
+    while not any(open(f"/proc/self/task/{each}/children").read() for each in os.listdir("/proc/self/task")):
+        await asyncio.sleep(0.01)
+    os.mkdir("go")
+
+async def main():
+    released = asyncio.create_task(release())
+    async with txraft.serve("raft.conf", Slow):
+        print(released.done())
+"""
+
+
+def test_the_loop_runs_while_a_child_imports_the_class(tmp_path: pathlib.Path) -> None:
+    [path] = configure(tmp_path)
+    (path.parent / "slow.py").write_text(WAITING)
+    done = run([sys.executable, "-c", "import asyncio, slow; asyncio.run(slow.main())"], path.parent)
+    assert (done.stdout, done.stderr) == ("True\n", "")
 
 
 def test_a_failed_server_ends_its_calls_and_leaves_the_program_alone(tmp_path: pathlib.Path) -> None:

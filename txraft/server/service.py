@@ -32,6 +32,7 @@ from txraft.server.process.signals import StopSignals
 from txraft.server.process.supervision import notify
 from txraft.server.process.user_logging import mark_replays
 from txraft.util.clock import Periodic
+from txraft.util.patches import nothing_to_undo
 
 log = Logger()
 
@@ -80,6 +81,7 @@ class ServerService(MultiService):
         self._node = node
         self._on_failure = on_failure
         self._hangs = HangWatch(node, node._clock)
+        self._stop_marking = nothing_to_undo
         for part in parts:
             part.setServiceParent(self)
 
@@ -90,6 +92,8 @@ class ServerService(MultiService):
         :raises CannotStart: a part can't start. Those before it have started.
         """
         super().startService()
+        if self._node.applier.watch is not None:
+            self._stop_marking = mark_replays()
         self._hangs.start()
         self._node.when_failed().addCallback(self._failed)
 
@@ -100,6 +104,9 @@ class ServerService(MultiService):
 
     def _stopped(self, outcome: Any) -> Any:
         self._hangs.stop()
+        self._stop_marking()
+        if self._node.applier.watch is not None:
+            self._node.applier.watch.stop()
         return outcome
 
     def _failed(self, error: FatalError) -> None:
@@ -308,7 +315,6 @@ class DeathWatch(Service):
         raft = self._node.live_raft()
         if raft is not None and raft.applied_index < raft.log.last_index:
             self._node.applier.watch = ReplayWatch(self._data_dir, raft.log.last_index, raft.log.last_term)
-            mark_replays()
 
 
 class FileCheck(Periodic):

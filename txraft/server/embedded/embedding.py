@@ -2,7 +2,7 @@
 A server inside of your own program: `serve` for asyncio, and `RaftService` for Twisted.
 
 A failure of the server doesn't end the program. The server leaves the program's event loop, signal handlers and garbage
-collector alone. It logs to Python's `logging`, unless the program has set up Twisted's.
+collector alone. It logs to Python's `logging`, unless the program has set up Twisted's. A stop undoes its patches.
 """
 
 from __future__ import annotations
@@ -35,15 +35,17 @@ from txraft.interfaces import IStateMachinePlugin
 from txraft.net.addresses import format_address
 from txraft.node import RaftNode
 from txraft.server import late_addresses
-from txraft.server.assembly import Server, make_server, with_collector
+from txraft.server.assembly import Server, build_machine, make_server, read_code, with_collector
 from txraft.server.embedded import processes
+from txraft.server.embedded.conch_import import import_conch
 from txraft.server.embedded.direct import OwnPort
-from txraft.server.embedded.loop_reactor import LoopReactor
+from txraft.server.embedded.loop_reactor import LoopReactor, beside_loop
 from txraft.server.embedded.stdlib_log import forward_log
 from txraft.server.plan import Plan, make_plan
 from txraft.server.service import FrontEnd, ServerService
 from txraft.typed.model.machine import Machine
 from txraft.typed.plugin import TypedPlugin
+from txraft.util.patches import nothing_to_undo
 
 R = TypeVar("R")
 Path = str | os.PathLike[str]
@@ -110,6 +112,7 @@ class RaftService(Service):
         # After a failure: the timer that ends the pending calls, and the function that it calls.
         self._failover: tuple[IDelayedCall, Callable[[], None]] | None = None
         self._stopped: Deferred[Any] = succeed(None)
+        self._stop_logging = nothing_to_undo
         self._why_stopped = "this server hasn't been started"
 
     def startService(self) -> None:
@@ -123,11 +126,15 @@ class RaftService(Service):
         """
         self._prepare()
         waiting = _waiting(may_wait=not getattr(self._reactor, "running", True))
-        plan = waiting.until(self._plan)
-        made = make_server(plan, self._reactor)
-        waiting.until(partial(late_addresses.require_addresses, made.hosts))
-        self._start_server(plan, made)
-        self._start_client(plan)
+        try:
+            plan = waiting.until(self._plan)
+            made = make_server(plan, self._reactor)
+            waiting.until(partial(late_addresses.require_addresses, made.hosts))
+            self._start_server(plan, made)
+            self._start_client(plan)
+        except BaseException:
+            self._stop("this server couldn't start")
+            raise
         super().startService()
 
     def _prepare(self) -> None:
@@ -138,15 +145,18 @@ class RaftService(Service):
 
             self._reactor = reactor
         self._pid = os.getpid()
-        forward_log()
+        self._stop_logging = forward_log()
 
     def _plan(self) -> Plan:
         try:
             plugin = plugin_of(self._machine, repr(self._machine))
-            return make_plan(self._path, self._overrides, plugin)
+            plan = make_plan(self._path, self._overrides, plugin)
         except (ConfigError, CannotStart) as error:
             kind = type(error) if isinstance(error, CannotStart) else CannotStart
             raise kind(str(error).replace("--set ", "the argument ")) from None
+        if plan.config.manhole_port is not None or plan.config.manhole_ssh_port is not None:
+            import_conch()
+        return plan
 
     def _start_server(self, plan: Plan, made: Server) -> None:
         self.node = made.node
@@ -221,7 +231,7 @@ class RaftService(Service):
         self._why_stopped, self._client = why, None
         self._end_failover()
         self._failover = self._reactor.callLater(FAILOVER_S, self._end_failover), partial(client.close, why)
-        self._stop_server()
+        self._stop(why)
 
     def _end_failover(self) -> None:
         failover, self._failover = self._failover, None
@@ -233,10 +243,12 @@ class RaftService(Service):
 
     def _stop(self, why: str) -> None:
         """Stop everything, unless that has already begun."""
+        stop_logging = self._stop_logging
         if self._server is not None or self._client is not None:
             self._why_stopped = why
             client, self._client = self._client, None
             self._stop_server(None if client is None else partial(client.close, why))
+        DeferredList([self._stopped]).addCallback(lambda _: stop_logging())
 
     def _stop_server(self, end_calls: Callable[[], object] | None = None) -> None:
         server, self._server, self._own_port = self._server, None, None
@@ -395,7 +407,10 @@ class AsyncServer:
         """Start the server, and return None. Or return the process id of another worker that runs it."""
         deadline = None
         while True:
-            made = make_server(plan, self._reactor)
+            machine = build_machine(plan)
+            # A child imports the machine's module, which takes a second with a library such as FastAPI.
+            await beside_loop(partial(read_code, plan, machine))
+            made = make_server(plan, self._reactor, machine=machine)
             await waiting.until_async(partial(late_addresses.require_addresses, made.hosts), self._repeat)
             deadline = deadline or self._reactor.seconds() + LOCKING_S
             try:

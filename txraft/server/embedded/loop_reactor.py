@@ -6,14 +6,24 @@ import asyncio
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
-from typing import Any
+from typing import Any, TypeVar
 
 import msgspec
 from twisted.internet.asyncioreactor import AsyncioSelectorReactor
 from twisted.internet.base import DelayedCall, ReactorBase
 from twisted.logger import Logger
 
+R = TypeVar("R")
+
 _log = Logger()
+
+
+def beside_loop(function: Callable[[], R]) -> asyncio.Future[R]:
+    """Call a function in a new thread. The loop's own executor won't do, since the program may use all its threads."""
+    executor = ThreadPoolExecutor(1)
+    outcome = asyncio.get_running_loop().run_in_executor(executor, function)
+    executor.shutdown(wait=False)
+    return outcome
 
 
 class _Next(msgspec.Struct):
@@ -127,9 +137,5 @@ class LoopReactor(AsyncioSelectorReactor):
         for call in self.getDelayedCalls():
             call.cancel()
         self.disconnectAll()
-        # Stop the pool from another thread: a host name lookup may still run, and must not block the loop. The loop's
-        # own executor won't do, since the program may use all its threads.
-        executor = ThreadPoolExecutor(1)
-        stopping = asyncio.get_running_loop().run_in_executor(executor, self.getThreadPool().stop)
-        executor.shutdown(wait=False)
-        await asyncio.wait([stopping])
+        # Stop the pool from another thread: a host name lookup may still run, and must not block the loop.
+        await asyncio.wait([beside_loop(self.getThreadPool().stop)])

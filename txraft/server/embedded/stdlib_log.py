@@ -3,16 +3,22 @@
 from __future__ import annotations
 
 import logging
+from collections.abc import Iterator
 from typing import Any
 
 from twisted.logger import LogEvent, formatEvent, globalLogBeginner, globalLogPublisher
 
+from txraft.util.patches import SharedPatch
+
 _LEVELS = {"debug": logging.DEBUG, "info": logging.INFO, "warn": logging.WARNING, "error": logging.ERROR}
 
 
-def forward_log() -> None:
-    """Begin to pass events on. The names of the loggers begin with `txraft`. A second call changes nothing."""
+@SharedPatch
+def forward_log() -> Iterator[None]:
+    """Pass events on. The names of the loggers begin with `txraft`."""
     globalLogPublisher.addObserver(_forward)  # type: ignore[arg-type]
+    yield
+    globalLogPublisher.removeObserver(_forward)  # type: ignore[arg-type]
 
 
 def _forward(event: LogEvent) -> None:

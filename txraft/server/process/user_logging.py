@@ -11,11 +11,13 @@ import atexit
 import functools
 import logging
 import sys
+from collections.abc import Iterator
 from typing import Any
 
 from twisted.logger import Logger, LoggingFile, LogLevel, globalLogBeginner
 
 from txraft.util.log_levels import enable_extra_records
+from txraft.util.patches import SharedPatch
 from txraft.util.replay import replay
 from txraft.util.tracebacks import traceback_of
 
@@ -53,8 +55,8 @@ def _keep_levels_of_streams() -> None:
     logging.StreamHandler.emit = emit  # type: ignore[method-assign]
 
 
-@functools.cache
-def mark_replays() -> None:
+@SharedPatch
+def mark_replays() -> Iterator[None]:
     """Give each record of a replay the attribute `txraft_replay`, by which the program's own handlers can filter."""
     make = logging.getLogRecordFactory()
 
@@ -65,6 +67,10 @@ def mark_replays() -> None:
         return record
 
     logging.setLogRecordFactory(make_marked)
+    yield
+    # A factory that the program has set since then stays. It may call ours, which does nothing without a server.
+    if logging.getLogRecordFactory() is make_marked:
+        logging.setLogRecordFactory(make)
 
 
 class _ToTwisted(logging.Handler):
