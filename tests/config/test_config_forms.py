@@ -279,6 +279,12 @@ def test_debians_address_for_the_own_name_is_explained(hosts):
     assert parse("interface=n1\nservers=n1,n2\nrpc_bind_ip=0.0.0.0").warnings == ()
 
 
+def test_listening_only_on_ipv4_gets_a_warning_if_the_own_name_has_only_ipv6(hosts):
+    hosts |= {"n1": "fd00::1"}
+    assert "change 0.0.0.0 to ::" in parse("interface=n1\nrpc_bind_ip=0.0.0.0").warnings[0]
+    assert parse("interface=n1\nrpc_bind_ip=::").warnings == ()
+
+
 def test_an_own_name_that_is_not_in_dns_is_an_error_of_its_own(hosts):
     with pytest.raises(ExceptionGroup) as caught:
         parse("interface=n1")

@@ -31,6 +31,7 @@ from txraft.net.addresses import (
     is_wildcard,
     look_up,
     parse_address,
+    wildcard_for,
 )
 from txraft.util.text import decode
 
@@ -493,6 +494,8 @@ class _Reading:
             is_first_start = not _has_started(values["core_map_file"])
             self._check_servers(values["servers"], values["server_id"], is_first_start)
             self._check_own_name(values["rpc_bind_ip"], values["servers"], is_first_start)
+            if values["rpc_bind_ip"] == "0.0.0.0" and wildcard_for(host) == "::":
+                self.warn(f"{host} has only an IPv6 address; change 0.0.0.0 to :: in each key", "rpc_bind_ip")
 
     def _check_servers(self, servers: Sequence[str], server_id: str, is_first_start: bool) -> None:
         # Of two names of one server, only one would ever answer.
