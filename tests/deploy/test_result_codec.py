@@ -54,8 +54,15 @@ class Row(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class CheckedRow(msgspec.Struct):
+    key: object = None
+
     def __post_init__(self):
         CALLS.append("post_init")
+
+
+class RegisteredRow(CheckedRow):
+    def __init_subclass__(cls):
+        CALLS.append("init_subclass")
 
 
 class Model(pydantic.BaseModel):
@@ -126,7 +133,7 @@ VALUES = [
     *(Slotted(), Plain([1]), Level.HIGH, Right.READ | Right.WRITE, Right(0), Bits(9), Duration(seconds=3)),
     *(Taken("a", owner="b"), OSError(2, "gone"), OSError(2, "gone", "f"), OSError("x"), StopIteration(1)),
     *(Overloaded("key", 3), UnicodeDecodeError("utf-8", b"\xff", 0, 1, "bad"), json.JSONDecodeError("bad", "{", 1)),
-    *(AttributeError("x", obj=threading.Lock()), msgspec.DecodeError("bad")),
+    *(AttributeError("x", obj=threading.Lock()), msgspec.DecodeError("bad"), CheckedRow(), CheckedRow([1])),
 ]
 
 
@@ -177,7 +184,7 @@ def doubled():
         (type("Plain", (), {}), "two classes"),
         (Closing, "__del__"),
         (lambda: {Lease(Hashed())}, "__hash__"),
-        (CheckedRow, "__post_init__"),
+        (RegisteredRow, "__init_subclass__"),
         (lambda: {number * sys.hash_info.modulus for number in range(300)}, "same hash"),
     ],
 )

@@ -16,7 +16,6 @@ that begins with its kind. A class is written as `module:name`.
 
 from __future__ import annotations
 
-import dataclasses
 import os
 import sys
 import zoneinfo
@@ -32,11 +31,12 @@ from pathlib import PosixPath, PurePosixPath
 from types import BuiltinFunctionType, FunctionType, MemberDescriptorType, SimpleNamespace
 from typing import Any
 
-import attrs
 import msgspec
 from google.protobuf import descriptor_pool, message_factory
 from google.protobuf.message import Message
 from twisted.python.failure import Failure
+
+from txraft.typed.values.records import Field, Record, fields_of, post_init_of
 
 MAX_BYTES, MAX_DEPTH, MAX_OBJECTS = 16 << 20, 64, 20_000
 """
@@ -48,7 +48,8 @@ _MAX_EQUAL_HASHES = 256
 _PLAIN = {type(None), bool, int, float, str, bytes}
 _FACTORIES = {kind.__name__: kind for kind in (int, float, str, bytes, tuple, list, dict, set, frozenset)}
 _RECORD_MODULES = {"builtins", "collections", "fractions", "ipaddress", "types", "uuid", "urllib.parse"}
-_UNSET = dataclasses.MISSING
+_UNSET = object()
+_record_of = cache(Record)
 _DAY, _TIME = ("year", "month", "day"), ("hour", "minute", "second", "microsecond", "tzinfo", "fold")
 
 
@@ -187,17 +188,9 @@ def _is_users(method: object) -> bool:
 
 
 def _declared_fields(kind: Any) -> dict[str, Any]:
-    """Return the fields of a record with their defaults, which may be factories or `_UNSET`."""
-    if dataclasses.is_dataclass(kind):
-        return {
-            each.name: each.default if each.default_factory is _UNSET else attrs.Factory(each.default_factory)
-            for each in dataclasses.fields(kind)
-        }
-    if attrs.has(kind):
-        return {each.name: each.default if each.converter is None else _UNSET for each in attrs.fields(kind)}
-    if issubclass(kind, msgspec.Struct):
-        defaults = dict(zip(kind.__struct_fields__[::-1], kind.__struct_defaults__[::-1], strict=False))
-        return {name: defaults.get(name, _UNSET) for name in kind.__struct_fields__}
+    """Return the fields of a record. Each has its `Field`, its default, or `_UNSET`."""
+    if fields := fields_of(kind):
+        return {each.name: each for each in fields}
     if issubclass(kind, tuple):
         return dict.fromkeys(getattr(kind, "_fields", ()), _UNSET) | getattr(kind, "_field_defaults", {})
     return dict.fromkeys(getattr_static(kind, "__pydantic_fields__", ()), _UNSET)
@@ -238,9 +231,11 @@ class _Class:
 
     def _find_problem(self) -> str:
         kind, module = self.kind, self.kind.__module__
-        for hook in ("__del__", "__post_init__") if self.is_struct else ("__del__",):
-            if getattr_static(kind, hook, None) is not None:
-                return f"{self.name} has the method {hook}"
+        if getattr_static(kind, "__del__", None) is not None:
+            return f"{self.name} has the method __del__"
+        # `Record` gets around a struct's last step of construction with a subclass.
+        if self.is_struct and post_init_of(kind) and not isinstance(kind.__init_subclass__, BuiltinFunctionType):
+            return f"{self.name} has the method __init_subclass__"
         is_record = self.base in _BASES and (kind is self.base or module in _RECORD_MODULES or not _is_standard(module))
         is_data = self.is_error or self.is_struct or (is_record and kind is not object and not issubclass(kind, Enum))
         return "" if is_data else f"{self.name} is not plain data"
@@ -264,7 +259,7 @@ class _Class:
             raise CannotTravel(self._problem)
         attributes |= {name: self._default(name) for name in self.fields if name not in attributes}
         if self.is_struct:
-            made = self.kind(**{name: attributes.pop(name) for name in self.fields})
+            [made] = _record_of(self.kind).make(1)
         elif self.is_error:
             made = self.base.__new__(self.kind)
             BaseException.__init__(made, *content)
@@ -289,9 +284,10 @@ class _Class:
 
     def _default(self, name: str) -> object:
         default = self.fields[name]
-        if type(default).__name__ == "Factory":
-            default = default.factory() if default.factory in _FACTORIES.values() else _UNSET
-        if default is _UNSET or default is attrs.NOTHING or default is msgspec.NODEFAULT:
+        if isinstance(default, Field):
+            is_constant = default.has_default and default.factory in (None, *_FACTORIES.values())
+            default = default.default_for() if is_constant and not default.converter else _UNSET
+        if default is _UNSET:
             raise CannotTravel(f"{self.name} has the new field {name}, which has no constant default")
         return default
 
