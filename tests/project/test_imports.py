@@ -39,6 +39,7 @@ RULES = {
     "net.tcp": "net.addresses",
     "node": "__version__ compat core errors interfaces machine_extras reason_codes seams sessions util",
     "deploy": "compat core errors interfaces machine_extras node reason_codes seams sessions user_code util",
+    "deploy.result_codec": "typed.values.records",
     "node.child_output": "",
     "node.forking": "errors node.child_output util.breakpoints",
     "monitoring": "__version__ compat core deploy interfaces machine_extras reason_codes seams node util",
