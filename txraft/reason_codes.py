@@ -81,6 +81,9 @@ TIMER_FAILED = _code(
 # -- disks and snapshots
 
 DISK_FULL = _code("disk_full")
+RECENTLY_REPLACED = _code(
+    "recently_replaced", "Restart no other server until you know why. Check that data_dir is on a lasting volume."
+)
 LOG_FULL = _code("log_full", "Find out why snapshots are slow or fail, or raise snapshot_log_limit.")
 SNAPSHOT_FAILED = _code("snapshot_failed", "Correct the cause. The server tries again by itself.")
 SNAPSHOT_NOT_RECEIVED = _code("snapshot_not_received", "Correct the cause. The leader tries again by itself.")
@@ -115,6 +118,7 @@ CHECK_FAILED = _code("check_failed")
 MISSING_FOUNDERS = _code("missing_founders", is_passing=True)
 RESTORED_ALONE = _code("restored_alone")
 NOT_A_MEMBER = _code("not_a_member", is_only_own=True, is_passing=True)
+CANNOT_JOIN = _code("cannot_join", is_only_own=True)
 OTHER_DATA_DIRECTORY = _code("other_data_directory")
 NOT_RUNNING = _code("not_running")
 FAILED = _code("failed")

@@ -427,6 +427,9 @@ CONNECTING = "connecting"
 REFUSED = "refused by the peer: "
 """Begins the status of a link, and the result of `PeerTransport.probe`, if the other server refuses the handshake."""
 
+PREDATES_JOINING = "it runs a release before 0.7, which lacks auto_join"
+"""Why such a server has no answer to a request to join. It isn't public."""
+
 
 class LinkState(Enum):
     """What the text of `ITransport.link_status` tells people, for txraft's own code. It isn't public."""

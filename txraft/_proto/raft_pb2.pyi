@@ -19,6 +19,7 @@ class ConnectionRole(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     __slots__ = ()
     MESSAGES: _ClassVar[ConnectionRole]
     SNAPSHOT: _ClassVar[ConnectionRole]
+    JOIN: _ClassVar[ConnectionRole]
 
 class RefusalReason(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     __slots__ = ()
@@ -43,6 +44,7 @@ SESSION: EntryKind
 CHECK: EntryKind
 MESSAGES: ConnectionRole
 SNAPSHOT: ConnectionRole
+JOIN: ConnectionRole
 UNKNOWN: RefusalReason
 LEADER: RefusalReason
 VOTED: RefusalReason
@@ -72,7 +74,7 @@ class EntryRun(_message.Message):
     def __init__(self, first_index: _Optional[int] = ..., term: _Optional[int] = ..., kind: _Optional[_Union[EntryKind, str]] = ..., time_ms: _Optional[int] = ..., data: _Optional[_Iterable[bytes]] = ..., elapsed_ms: _Optional[int] = ...) -> None: ...
 
 class Hello(_message.Message):
-    __slots__ = ("protocol_version", "cluster_id", "server_id", "receiver_id", "incarnation", "client_address", "admin_address", "refusal", "role", "lost_data", "confirms", "machine", "takes_requests", "heartbeat_ms", "election_ms", "start", "start_term", "start_index", "is_outdated", "knows_users", "level", "version", "wish", "receiver_incarnation")
+    __slots__ = ("protocol_version", "cluster_id", "server_id", "receiver_id", "incarnation", "client_address", "admin_address", "refusal", "role", "lost_data", "confirms", "machine", "takes_requests", "heartbeat_ms", "election_ms", "start", "start_term", "start_index", "is_outdated", "knows_users", "level", "version", "wish", "receiver_incarnation", "join")
     PROTOCOL_VERSION_FIELD_NUMBER: _ClassVar[int]
     CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
     SERVER_ID_FIELD_NUMBER: _ClassVar[int]
@@ -97,6 +99,7 @@ class Hello(_message.Message):
     VERSION_FIELD_NUMBER: _ClassVar[int]
     WISH_FIELD_NUMBER: _ClassVar[int]
     RECEIVER_INCARNATION_FIELD_NUMBER: _ClassVar[int]
+    JOIN_FIELD_NUMBER: _ClassVar[int]
     protocol_version: int
     cluster_id: str
     server_id: str
@@ -121,7 +124,8 @@ class Hello(_message.Message):
     version: str
     wish: str
     receiver_incarnation: int
-    def __init__(self, protocol_version: _Optional[int] = ..., cluster_id: _Optional[str] = ..., server_id: _Optional[str] = ..., receiver_id: _Optional[str] = ..., incarnation: _Optional[int] = ..., client_address: _Optional[str] = ..., admin_address: _Optional[str] = ..., refusal: _Optional[str] = ..., role: _Optional[_Union[ConnectionRole, str]] = ..., lost_data: bool = ..., confirms: bool = ..., machine: _Optional[str] = ..., takes_requests: bool = ..., heartbeat_ms: _Optional[int] = ..., election_ms: _Optional[int] = ..., start: _Optional[int] = ..., start_term: _Optional[int] = ..., start_index: _Optional[int] = ..., is_outdated: bool = ..., knows_users: bool = ..., level: _Optional[int] = ..., version: _Optional[str] = ..., wish: _Optional[str] = ..., receiver_incarnation: _Optional[int] = ...) -> None: ...
+    join: bytes
+    def __init__(self, protocol_version: _Optional[int] = ..., cluster_id: _Optional[str] = ..., server_id: _Optional[str] = ..., receiver_id: _Optional[str] = ..., incarnation: _Optional[int] = ..., client_address: _Optional[str] = ..., admin_address: _Optional[str] = ..., refusal: _Optional[str] = ..., role: _Optional[_Union[ConnectionRole, str]] = ..., lost_data: bool = ..., confirms: bool = ..., machine: _Optional[str] = ..., takes_requests: bool = ..., heartbeat_ms: _Optional[int] = ..., election_ms: _Optional[int] = ..., start: _Optional[int] = ..., start_term: _Optional[int] = ..., start_index: _Optional[int] = ..., is_outdated: bool = ..., knows_users: bool = ..., level: _Optional[int] = ..., version: _Optional[str] = ..., wish: _Optional[str] = ..., receiver_incarnation: _Optional[int] = ..., join: _Optional[bytes] = ...) -> None: ...
 
 class Envelope(_message.Message):
     __slots__ = ("group", "pre_vote", "pre_vote_response", "request_vote", "request_vote_response", "append_entries", "append_entries_response", "timeout_now", "propose", "proposed", "read_index", "read_index_response", "report")
@@ -412,17 +416,19 @@ class LogRecord(_message.Message):
     def __init__(self, runs: _Optional[_Iterable[bytes]] = ..., commit_index: _Optional[int] = ...) -> None: ...
 
 class State(_message.Message):
-    __slots__ = ("term", "voted_for", "cluster_id", "server_id", "incarnation", "machine")
+    __slots__ = ("term", "voted_for", "cluster_id", "server_id", "incarnation", "machine", "join_mark")
     TERM_FIELD_NUMBER: _ClassVar[int]
     VOTED_FOR_FIELD_NUMBER: _ClassVar[int]
     CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
     SERVER_ID_FIELD_NUMBER: _ClassVar[int]
     INCARNATION_FIELD_NUMBER: _ClassVar[int]
     MACHINE_FIELD_NUMBER: _ClassVar[int]
+    JOIN_MARK_FIELD_NUMBER: _ClassVar[int]
     term: int
     voted_for: str
     cluster_id: str
     server_id: str
     incarnation: int
     machine: str
-    def __init__(self, term: _Optional[int] = ..., voted_for: _Optional[str] = ..., cluster_id: _Optional[str] = ..., server_id: _Optional[str] = ..., incarnation: _Optional[int] = ..., machine: _Optional[str] = ...) -> None: ...
+    join_mark: bytes
+    def __init__(self, term: _Optional[int] = ..., voted_for: _Optional[str] = ..., cluster_id: _Optional[str] = ..., server_id: _Optional[str] = ..., incarnation: _Optional[int] = ..., machine: _Optional[str] = ..., join_mark: _Optional[bytes] = ...) -> None: ...

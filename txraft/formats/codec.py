@@ -74,6 +74,7 @@ class ConnectionRole(IntEnum):
 
     MESSAGES = 0
     SNAPSHOT = 1
+    JOIN = 2
 
 
 @attrs.frozen(cache_hash=True)
@@ -104,6 +105,7 @@ class Hello:
     version: str = ""
     wish: str = ""
     receiver_incarnation: int = 0
+    join: bytes = b""
 
 
 @attrs.frozen
@@ -461,9 +463,10 @@ def decode_record(payload: Payload) -> tuple[list[EntryRun], int]:
     return [decode_run(data) for data in parsed.runs], parsed.commit_index
 
 
-def encode_state(identity: Identity, hard_state: HardState) -> bytes:
+def encode_state(identity: Identity, hard_state: HardState, join_mark: bytes = b"") -> bytes:
     """Return the content of the state file (`core_map_file` in raft.conf)."""
     return raft_pb2.State(
+        join_mark=join_mark,
         term=hard_state.term,
         voted_for=hard_state.voted_for or "",
         cluster_id=identity.cluster_id,
@@ -471,6 +474,11 @@ def encode_state(identity: Identity, hard_state: HardState) -> bytes:
         incarnation=identity.incarnation,
         machine=identity.machine,
     ).SerializeToString()
+
+
+def decode_join_mark(payload: Payload) -> bytes:
+    """Return the `join_mark` that `encode_state` got."""
+    return _parse(raft_pb2.State, payload).join_mark
 
 
 def decode_state(payload: Payload) -> tuple[Identity, HardState]:

@@ -42,6 +42,7 @@ class Acceptor(Factory):
     :param when_connected: called with a server's id after its handshake.
     :param when_disconnected: called with a server's id when its connection for messages is closed.
     :param arriving: called with a server's id after each read that has left one of its messages unfinished.
+    :param reply: see `Exchanges.reply`.
     """
 
     noisy = False
@@ -55,6 +56,7 @@ class Acceptor(Factory):
     _when_connected: Callable[[str], None]
     _when_disconnected: Callable[[str], None]
     arriving: Callable[[str], None] = lambda server_id: None
+    _reply: Callable[[Link, Hello], bytes] = attrs.field(default=lambda link, hello: b"", kw_only=True)
     _open: dict[AcceptedLink, None] = attrs.Factory(dict)
     _pending: dict[AcceptedLink, None] = attrs.Factory(dict)
     _links: dict[str, AcceptedLink] = attrs.Factory(dict)
@@ -106,6 +108,11 @@ class Acceptor(Factory):
     def answer(self, link: AcceptedLink, hello: Hello) -> None:
         """Answer a peer's hello: accept the connection, or refuse and close it."""
         del self._pending[link]
+        if hello.role == ConnectionRole.JOIN:
+            link.transport.write(self._reply(link, hello))
+            link.is_premature = True
+            link.close("it has asked a question of auto_join")
+            return
         refusal = self._registry.refusal_of(hello) or self._copy_refusal(link, hello)
         if refusal is None and hello.role not in {*ConnectionRole}:
             refusal = f"unknown connection role {hello.role}: install the same release of txraft on both servers"

@@ -26,6 +26,7 @@ from txraft.core.messages import ClientMessage, Message
 from txraft.net.accepting import Acceptor, ReceiveMessages
 from txraft.net.connections import CONNECTED, HAS_JOINED, NOT_A_MEMBER, LinkLogger
 from txraft.net.dialling import Outgoing, Peer
+from txraft.net.exchanges import Exchanges
 from txraft.net.handshake import MAX_STRANGERS, Registry
 from txraft.net.probing import REACHABLE, probe
 from txraft.net.snapshot_links import AcceptSnapshot, SnapshotTransfer
@@ -89,6 +90,9 @@ class PeerTransport:
     _arriving: Callable[[str], None] = attrs.field(default=lambda server_id: None, init=False)
     _port_closed: Callable[[str], None] = attrs.field(default=lambda server_id: None, init=False)
 
+    def __attrs_post_init__(self) -> None:
+        self.exchanges = Exchanges(self._reactor, self._client_endpoint, self._registry)
+
     def watch_links(self, arriving: Callable[[str], None], port_closed: Callable[[str], None]) -> None:
         """Report `Raft.arriving` and `Raft.port_closed`, with the peer's id. Call this before `start`."""
         self._arriving, self._port_closed = arriving, port_closed
@@ -114,6 +118,7 @@ class PeerTransport:
             when_connected=self._dial_back,
             when_disconnected=self._disconnected,
             arriving=self._on_arriving,
+            reply=self.exchanges.reply,
         )
         self._port = listen_now(self._listen_endpoint, acceptor)
         self._acceptor = acceptor
@@ -248,7 +253,7 @@ class PeerTransport:
 
     def stop(self) -> Deferred[None]:
         self._logger.is_silent = True
-        pending: list[Deferred[Any]] = []
+        pending: list[Deferred[Any]] = self.exchanges.stop()
         if self._port is not None:
             pending.append(maybeDeferred(self._port.stopListening))
         if self._acceptor is not None:

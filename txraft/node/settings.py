@@ -58,6 +58,8 @@ class NodeSettings:
     leader_priority: int = DEFAULT_PRIORITY
     auto_join: bool = False
     cluster_name: str = "txraft"
+    servers: tuple[str, ...] = ()
+    """The servers that this one asks with `auto_join`. Empty: those of `bootstrap`."""
 
     @property
     def tick_s(self) -> float:

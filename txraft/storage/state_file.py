@@ -55,12 +55,13 @@ def _pack(payload: bytes) -> bytes:
 
 
 class StateFile:
-    """One state file."""
+    """One state file. Reading sets `join_mark`, and each write stores it."""
 
     def __init__(self, files: IFileSystem, syncs: Syncs, path: str) -> None:
         self._files = files
         self._syncs = syncs
         self.path = path
+        self.join_mark = b""
         self._temporary_path = path + ".tmp"
         self._reserve_path = path + ".reserve"
 
@@ -104,6 +105,7 @@ class StateFile:
         if version != _VERSION:
             raise other_format(self.path, version, _VERSION)
         try:
+            self.join_mark = codec.decode_join_mark(payload)
             return codec.decode_state(payload)
         except ProtocolError as error:
             raise self._damaged(_HEADER_BYTES, str(error)) from None
@@ -117,7 +119,7 @@ class StateFile:
 
         :raises NoSpace: the disk is full, and so is the reserve. The file has the old content. Try again later.
         """
-        data = _pack(codec.encode_state(identity, hard_state))
+        data = _pack(codec.encode_state(identity, hard_state, self.join_mark))
         try:
             self._replace(data)
         except NoSpace:

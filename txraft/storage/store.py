@@ -350,6 +350,16 @@ class LogStore:
 
         return self._on_writer(store)
 
+    @property
+    def join_mark(self) -> bytes:
+        """What `auto_join` has stored in this data directory; empty if it has stored nothing."""
+        return self._state_file.join_mark
+
+    def set_join_mark(self, mark: bytes) -> Deferred[None]:
+        """Store the mark beside the cluster's id, and fail like `join`."""
+        self._state_file.join_mark = mark
+        return self.join(self._identity.cluster_id)
+
     def bar(self, reason: str) -> Deferred[None]:
         return self._writer.run(set_bar, self._files, self._syncs, self._data_dir, reason)
 

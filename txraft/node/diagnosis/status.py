@@ -14,6 +14,7 @@ from txraft.errors import HistoryDiffers
 from txraft.node.cluster_identity import ClusterIdentity
 from txraft.node.diagnosis import why
 from txraft.node.diagnosis.machine_status import ComparisonStatus, MachineStatus, MemberCode
+from txraft.node.joining import Joining
 from txraft.node.local_server import LocalServer, Phase
 from txraft.node.reason import Check, Reason, hide, private_in_failure
 from txraft.node.snapshots.keeper import SnapshotKeeper, SnapshotsStatus
@@ -145,6 +146,7 @@ class Inspector:
     snapshots: SnapshotKeeper
     upgrades: Upgrades
     cluster_identity: ClusterIdentity | None = None
+    joining: Joining | None = None
     checks: list[Check] = attrs.field(factory=list)
 
     def inspect(self) -> tuple[NodeStatus, list[Reason]]:
@@ -233,6 +235,8 @@ class Inspector:
             found.append(self.cluster_identity.reason())
         else:
             found += why.cluster_problems(server, raft, self.upgrades.missing(raft))
+        if server.settings.auto_join and self.joining is not None:
+            found = self.joining.explain(found)
         return [*found, *why.delays(server, raft), *self._checked()]
 
     def _checked(self) -> list[Reason]:

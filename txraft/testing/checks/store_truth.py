@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any
+from typing import Any, cast
 
 import attrs
 from twisted.internet.defer import Deferred
@@ -18,6 +18,7 @@ from txraft.formats import codec
 from txraft.seams import ILogStore, IPurgeableStore, Recovered, Snapshot
 from txraft.storage import segment as layout
 from txraft.storage.segment import SegmentHeader
+from txraft.storage.store import LogStore
 from txraft.testing.checks.compaction import Forgetting
 from txraft.testing.checks.invariants import broken
 from txraft.testing.checks.machine_truth import Record
@@ -90,6 +91,13 @@ class TrueStore(proxyForInterface(ILogStore, "_store")):  # type: ignore[misc]
         self._record_membership(meta)
         self._released_index = meta.last_index
         return self._store.reset(meta)
+
+    @property
+    def join_mark(self) -> bytes:
+        return cast(LogStore, self._store).join_mark
+
+    def set_join_mark(self, mark: bytes) -> Deferred[None]:
+        return cast(LogStore, self._store).set_join_mark(mark)
 
     def cut(self) -> Deferred[int]:
         return IPurgeableStore(self._store).cut()

@@ -197,7 +197,7 @@ class Cluster:
             server_id=server.server_id,
             bootstrap=self.listed(server.server_id),
             cluster_id=server.cluster_id,
-            **self._settings,
+            **{"servers": server.listed or self.founders, **self._settings},
         )
 
     def listed(self, server_id: str) -> tuple[str, ...]:

@@ -23,9 +23,11 @@ from txraft.core.messages import ANSWERS, CLIENT_MESSAGES, ClientMessage, Messag
 from txraft.errors import ProtocolError, Stopped
 from txraft.formats.codec import decode_hello, decode_message, encode_hello, encode_message
 from txraft.formats.framing import Splitter
+from txraft.net.connections import HANDSHAKE_S
 from txraft.net.handshake import MAX_HELLO_BYTES, Registry
 from txraft.seams import (
     CONNECTING,
+    PREDATES_JOINING,
     REFUSED,
     Addresses,
     Identity,
@@ -279,6 +281,34 @@ class Network:
         transport.arrive(sender, payload)
 
 
+class _Exchanges:
+    """See `txraft.net.exchanges`. Each exchange has a connection of its own, so it is never repeated."""
+
+    def __init__(self, network: Network, transport: SimulatedTransport) -> None:
+        self._network, self._transport = network, transport
+        self.answer: Callable[[str, bytes], bytes] = lambda sender, question: b""
+
+    def ask(self, server_id: str, address: str, question: bytes) -> Deferred[bytes | str]:
+        network, own = self._network, self._transport
+        outcome: Deferred[bytes | str] = Deferred()
+
+        def end(after_s: float, said: bytes | str) -> None:
+            network.clock.callLater(after_s, own.when_awake, lambda: outcome.called or outcome.callback(said))
+
+        def arrive() -> None:
+            other = network.other_end(own.server_id, server_id)
+            if other is None or not network._reaches(address, server_id):
+                end(0, "cannot connect")
+            elif other.is_old:
+                end(0, PREDATES_JOINING)
+            else:
+                other.when_awake(lambda: end(network.delay(), other.exchanges.answer(own.server_id, question)))
+
+        network.clock.callLater(network.delay(), arrive)
+        end(HANDSHAKE_S, "no handshake in time")
+        return outcome
+
+
 @implementer(ITransport)
 class SimulatedTransport:
     """One server process's end of a `Network`. `on_send` is called with every message before it is sent."""
@@ -291,6 +321,7 @@ class SimulatedTransport:
         self._network = network
         self.when_awake = when_awake
         self._registry = Registry()
+        self.exchanges = _Exchanges(network, self)
         self._refusals: dict[SimulatedTransport, str] = {}
         self._met: set[SimulatedTransport] = set()
         self._receive: Receive = lambda sender, messages: None

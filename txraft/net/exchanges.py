@@ -1,0 +1,105 @@
+"""
+One question and its answer between servers that aren't peers, for `auto_join`.
+
+Both travel in the `Hello`s of a connection of their own. These name no cluster, and the `Registry` learns nothing.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from twisted.internet.defer import Deferred
+from twisted.internet.interfaces import IStreamClientEndpoint
+
+from txraft.core.levels import CURRENT
+from txraft.formats.codec import PROTOCOL_VERSION, ConnectionRole, Hello, encode_hello
+from txraft.formats.framing import frame
+from txraft.net.addresses import is_loopback, parse_address
+from txraft.net.connections import Link, cannot_connect, dial
+from txraft.net.handshake import MAX_SERVER_ID, Registry, quoted, refusal_in, wrong_server
+from txraft.net.tcp import certificate_of, describe_address
+from txraft.seams import PREDATES_JOINING
+
+
+def distrust(server_id: str, source: str, has_certificate: bool) -> str | None:
+    """Return why a peer at the IP address `source` may not speak as `server_id`. `Link` has checked a certificate."""
+    try:
+        host, _ = parse_address(server_id, None)
+    except ValueError:
+        return f"auto_join needs a server_id that is host:port, not {quoted(server_id)}"
+    if has_certificate or (is_loopback(source) and is_loopback(host)):
+        return None
+    return "without TLS, auto_join works only between loopback addresses: set tls_dir, or run `raftctl add`"
+
+
+def _distrust_on(link: Link, hello: Hello) -> str | None:
+    source, _ = describe_address(link.transport.getPeer())
+    return distrust(hello.server_id, source, certificate_of(link.transport) is not None)
+
+
+def _hello(sender_id: str, receiver_id: str, **fields: Any) -> bytes:
+    receiver_id = receiver_id[:MAX_SERVER_ID]
+    hello = Hello(PROTOCOL_VERSION, "", sender_id, receiver_id, 0, role=ConnectionRole.JOIN, level=CURRENT, **fields)
+    return frame(encode_hello(hello))
+
+
+class Exchanges:
+    """:ivar answer: called with the id and the question of a trusted peer. Returns the answer."""
+
+    def __init__(self, reactor: Any, endpoint: Callable[[str], IStreamClientEndpoint], registry: Registry) -> None:
+        self._reactor, self._endpoint, self._registry = reactor, endpoint, registry
+        self.answer: Callable[[str, bytes], bytes] = lambda sender, question: b""
+        self._attempts: dict[_AskingLink, Deferred[Any]] = {}
+
+    def ask(self, server_id: str, address: str, question: bytes) -> Deferred[bytes | str]:
+        """Return a Deferred of a server's answer, or of a string that says why there is none. It never fails."""
+        link = _AskingLink(self._reactor, server_id, _hello(self._registry.us.server_id, server_id, join=question))
+
+        def forget(outcome: bytes | str) -> bytes | str:
+            del self._attempts[link]
+            return outcome
+
+        attempt = self._attempts[link] = dial(self._reactor, lambda: self._endpoint(address), lambda: link)
+        attempt.addErrback(lambda failure: link.ended(cannot_connect(failure)))
+        return link.outcome.addCallback(forget)
+
+    def reply(self, link: Link, hello: Hello) -> bytes:
+        """Return the frame that answers or refuses a peer's question."""
+        own_id, refusal = self._registry.us.server_id, _distrust_on(link, hello)
+        if refusal is None and hello.receiver_id != own_id:
+            refusal = f"{quoted(own_id)} has this address: write that id in `servers`"
+        if refusal is not None:
+            return _hello("", hello.server_id, refusal=refusal)
+        return _hello(own_id, hello.server_id, join=self.answer(hello.server_id, hello.join))
+
+    def stop(self) -> list[Deferred[None]]:
+        """End all exchanges. Return a Deferred for each connection that has yet to close."""
+        for attempt in [*self._attempts.values()]:
+            attempt.cancel()
+        links = [*self._attempts]
+        for link in links:
+            link.cut("this server is stopping")
+        return [link.closed for link in links]
+
+
+class _AskingLink(Link):
+    def __init__(self, reactor: Any, server_id: str, first_frame: bytes) -> None:
+        super().__init__(reactor)
+        self._server_id, self._first_frame = server_id, first_frame
+        self._answer = b""
+        self.outcome: Deferred[bytes | str] = Deferred()
+
+    def opened(self) -> None:
+        self.transport.write(self._first_frame)
+
+    def hello_received(self, hello: Hello) -> None:
+        refusal = refusal_in(hello) or wrong_server(hello, self._server_id) or _distrust_on(self, hello)
+        if refusal is None:
+            self._answer = hello.join
+        # The refusals of earlier releases state no level.
+        self.close((refusal or "its answer is empty") if hello.level else PREDATES_JOINING)
+
+    def ended(self, reason: str) -> None:
+        if not self.outcome.called:
+            self.outcome.callback(self._answer or reason)

@@ -1,0 +1,199 @@
+"""
+The decisions of `auto_join`, as pure functions. `txraft.node.joining` gathers their facts, and acts.
+
+An empty server asks the listed ones once a second, and they name their leader. The leader probes the applicant at its
+id. When it has met the same data directory there for `STEADY_S`, it does what an operator would do: `add`, and before
+that `remove` if the id is a voter's. So the old majority commits each step, and no rule of Raft depends on this module.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Iterable, Mapping
+from math import inf
+
+import attrs
+import msgspec
+
+from txraft.core.change import Change, newcomers
+from txraft.core.machine_id import is_other_machine, machine_name
+from txraft.core.membership import Membership
+from txraft.core.raft import Raft
+from txraft.node.settings import NodeSettings
+
+STEADY_S = 10.0
+"""An applicant must answer for this long, and a data directory that it replaces must be silent for this long."""
+
+MAX_GAP_S = 4.0
+"""After this time without a successful probe, `STEADY_S` begins again."""
+
+MAX_BACK_OFF_S = 300.0
+
+DEGRADED_MS = 600_000
+"""Health warns for this long after a replacement. That stops a rollout which would wipe one server after the other."""
+
+
+class Mark(msgspec.Struct, frozen=True):
+    """
+    What a data directory that began empty stores about joining.
+
+    :ivar replaces: the id of the data directory that the cluster had for this server; 0 if it had none.
+    :ivar ended_ms: the time of day at which it stopped asking.
+    """
+
+    is_asking: bool = True
+    replaces: int = 0
+    ended_ms: int = 0
+
+
+class Request(msgspec.Struct, frozen=True, tag=True):
+    """
+    What an applicant sends to the listed servers, and answers to a `Probe`.
+
+    :ivar cluster: the `digest` of the cluster that it wants to join; empty while it has chosen none.
+    :ivar replaces: see `Mark`.
+    :ivar added_index: see `added_index`.
+    """
+
+    incarnation: int
+    cluster_name: str
+    machine: str
+    cluster: str = ""
+    replaces: int = 0
+    added_index: int = 0
+
+
+class Answer(msgspec.Struct, frozen=True, tag=True):
+    """
+    :ivar cluster: the `digest` of the sender's cluster; empty if it has none.
+    :ivar leader: the leader's id and address, if the sender knows them.
+    :ivar obstacle: why the sender doesn't add the applicant.
+    :ivar is_final: the applicant must never ask again.
+    """
+
+    cluster: str = ""
+    leader: tuple[str, str] | None = None
+    obstacle: str = ""
+    replaces: int = 0
+    is_final: bool = False
+
+
+class Probe(msgspec.Struct, frozen=True, tag=True):
+    """The leader asks which `Request` the server at an applicant's id has now."""
+
+
+@attrs.define
+class Applicant:
+    """What a leader knows of one data directory that asks. Probes have met it from `met_since` to `met_at`."""
+
+    server_id: str
+    request: Request
+    asked_at: float = 0.0
+    met_since: float = inf
+    met_at: float = -inf
+    retry_at: float = -inf
+    back_off_s: float = 0.0
+    probe_failure: str = ""
+    change_failure: str = ""
+
+
+def digest(cluster_id: str) -> str:
+    """Return a value that tells clusters apart. The id itself would get a non-member through the handshake."""
+    return cluster_id and hashlib.blake2b(cluster_id.encode(), digest_size=8).hexdigest()
+
+
+def was_named(raft: Raft, server_id: str, incarnation: int) -> bool:
+    """Return whether a committed membership has named this data directory, as far as the log reaches back."""
+    known = raft.memberships.since(0)
+    committed = known[: len(known) - len(raft.memberships.since(raft.commit_index)) + 1]
+    return any(each.incarnation(server_id) == incarnation for each in committed)
+
+
+# -- the applicant
+
+
+def added_index(raft: Raft) -> int:
+    """Return the index of this server's newest membership if that adds it, else 0. It may have become a voter since."""
+    is_named = raft.membership.incarnation(raft.server_id) == raft.incarnation
+    return raft.memberships.current_index if is_named or raft.server_id in newcomers(raft.membership) else 0
+
+
+def choose(own_cluster: str, answers: Mapping[str, Answer]) -> tuple[str, str]:
+    """Return the digest of the cluster to ask, and what keeps this server from joining. Each may be empty."""
+    clusters = {answer.cluster: server_id for server_id, answer in sorted(answers.items()) if answer.cluster}
+    if own_cluster:
+        clusters.setdefault(own_cluster, "this server's data directory")
+    if len(clusters) > 1:
+        return "", f"{' and '.join(clusters.values())} belong to different clusters; stop or wipe the wrong one"
+    leaders = {sender: answer for sender, answer in answers.items() if answer.leader and answer.leader[0] == sender}
+    obstacles = [f"{sender}: {each.obstacle}" for sender, each in sorted((leaders or answers).items()) if each.obstacle]
+    if not leaders:
+        obstacles.insert(0, "it finds no leader through `servers`")
+    return next(iter(clusters), ""), "; ".join(obstacles)
+
+
+# -- the leader
+
+
+def refusal(raft: Raft, settings: NodeSettings, machine: str, server_id: str, request: Request) -> str:
+    """Return why a leader with these settings and this state machine refuses an applicant; empty if it doesn't."""
+    membership = raft.membership
+    if not settings.auto_join:
+        return "the leader has auto_join=no; set the key there, or run `raftctl add`"
+    if request.cluster_name != settings.cluster_name:
+        return f"the leader's cluster_name isn't {request.cluster_name!r}; correct that key, or `servers`"
+    if is_other_machine(request.machine, machine):
+        return f"the leader's state_machine isn't {machine_name(request.machine)!r}; correct that key, or `servers`"
+    if server_id in membership.learners or membership.address(server_id) != server_id:
+        return f"{server_id} is a learner or has moved; run `raftctl remove` and `raftctl add`"
+    if membership.address(raft.server_id) != raft.server_id:
+        return "the leader has moved, and a new server would answer at its old address; transfer the leadership"
+    return ""
+
+
+def may_be_removed(raft: Raft, server_id: str, request: Request) -> bool:
+    """Return whether entries that the log has dropped may have made an applicant a voter, and have removed it."""
+    # After a restart, the membership at the log's beginning may be unknown.
+    known_from = raft.memberships.index_at(0) or raft.log.base_index
+    return server_id not in raft.membership.members and 0 < request.added_index < known_from
+
+
+def back_off_s(last_s: float) -> float:
+    """Return how long an applicant waits after a failed change. `last_s` is its previous wait, or 0."""
+    return min(2 * last_s or STEADY_S / 2, MAX_BACK_OFF_S)
+
+
+def next_change(
+    membership: Membership, applicants: Iterable[Applicant], silent_s: Mapping[str, float], now: float
+) -> Change | None:
+    """Return the change to begin now, if any. `silent_s` says for how long the leader hasn't heard each member."""
+    if membership.is_changing:
+        return None
+    steady = [
+        each for each in applicants if now - each.met_at <= MAX_GAP_S and each.met_at - each.met_since >= STEADY_S
+    ]
+    ready = {each.server_id: each.request for each in steady if now >= each.retry_at}
+    new = sorted(ready.keys() - {*membership.members})
+    # A cluster of two needs both servers, so it would fail more often than a single one.
+    count = 2 if len(membership.voters) == 1 else 1
+    if len(new) >= count:
+        return Change(voters=tuple(new[:count]))
+    for server_id, request in sorted(ready.items()):
+        is_replaced = server_id in membership.voters and 0 != request.replaces == membership.incarnation(server_id)
+        if is_replaced and silent_s.get(server_id, 0) >= STEADY_S:
+            return Change(removed=(server_id,))
+    return None
+
+
+def why_waiting(membership: Membership, applicant: Applicant, silent_s: Mapping[str, float]) -> str:
+    """Return why `next_change` passes over an applicant; empty if that is only a matter of time."""
+    if membership.is_changing:
+        return ""
+    failure = applicant.probe_failure or applicant.change_failure
+    if failure or applicant.met_at < applicant.met_since + STEADY_S:
+        return failure
+    if len(membership.voters) == 1:
+        return "a single voter adds servers only two at once; start another one, or run `raftctl add`"
+    if silent_s.get(applicant.server_id, inf) < MAX_GAP_S:
+        return f"another server still answers as {applicant.server_id}; stop one of the two"
+    return ""

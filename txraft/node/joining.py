@@ -1,0 +1,271 @@
+"""`auto_join`: a new or wiped server asks to join, and the leader adds it. `txraft.node.join_rules` decides."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from math import inf
+from typing import Any
+
+import msgspec
+from msgspec.structs import replace
+from twisted.internet.defer import Deferred
+from twisted.logger import Logger
+from twisted.python.failure import Failure
+
+from txraft import reason_codes
+from txraft.core.change import Change
+from txraft.core.leader import Leader
+from txraft.core.membership import Membership
+from txraft.core.raft import Raft
+from txraft.node import join_rules as rules
+from txraft.node.join_rules import Answer, Applicant, Mark, Probe, Request
+from txraft.node.local_server import LocalServer, Phase
+from txraft.node.reason import Reason
+from txraft.seams import PREDATES_JOINING
+
+ASK_S = 1.0
+
+USUAL_OBSTACLE_S = 2.0
+"""An obstacle is reported after this time. An election is over sooner."""
+
+FORGET_S = 60.0
+MAX_APPLICANTS = 64
+MAX_OBSTACLE = 500
+
+_OUTSIDE = reason_codes.NOT_A_MEMBER, reason_codes.OTHER_DATA_DIRECTORY
+
+_log = Logger()
+
+_Said = Request | Answer | Probe
+
+
+def _decode(payload: bytes | str) -> _Said:
+    """Return what a peer has said. A string is the transport's reason why it has said nothing."""
+    if isinstance(payload, str):
+        return Answer(obstacle=payload)
+    try:
+        said: _Said = msgspec.json.decode(payload, type=_Said)
+    except (ValueError, RecursionError, msgspec.DecodeError):
+        return Answer(obstacle="its answer can't be read; install the same release of txraft")
+    return said
+
+
+class Joining:
+    """
+    Both sides of `auto_join` on one server. With the key off, it only tells applicants who leads.
+
+    :param store: keeps the `Mark`. With a program's own store or transport, the server doesn't ask.
+    :param change: see `Node.change_membership`.
+    :ivar has_work: whether `tick` must be called.
+    """
+
+    def __init__(
+        self, server: LocalServer, store: Any, wall_ms: Callable[[], int], change: Callable[[Change], Deferred[Any]]
+    ) -> None:
+        self._server, self._store, self._wall_ms, self._change = server, store, wall_ms, change
+        self._settings, self._clock = server.settings, server.clock
+        self._exchanges: Any = getattr(server.transport, "exchanges", None)
+        self._pending: set[tuple[str, type]] = set()
+        self.has_work = False
+        # As an applicant.
+        self._mark = Mark(is_asking=False)
+        self._answers: dict[str, Answer] = {}
+        self._asked_at = self._unhindered_at = -inf
+        self._obstacle = ""
+        # As a leader. The keys are pairs of a server's id and its data directory.
+        self._applicants: dict[tuple[str, int], Applicant] = {}
+        self._dismissed: set[tuple[str, int]] = set()
+        self._replaced_ms: dict[str, int] = {}
+        self._own_change: Change | None = None
+
+    def start(self, raft: Raft) -> None:
+        """Read the mark, or give one to an empty data directory."""
+        if self._exchanges is None or not hasattr(self._store, "join_mark"):
+            if self._settings.auto_join:
+                _log.warn("auto_join has no effect with a program's own transport or log store; use `raftctl add`")
+            return
+        self._exchanges.answer, self._unhindered_at = self._answer, self._clock.seconds()
+        if self._store.join_mark:
+            self._mark = msgspec.json.decode(self._store.join_mark, type=Mark)
+        elif self._settings.auto_join and not self._server.identity.cluster_id and raft.log.last_index == 0:
+            self._set_mark(Mark())
+        # Also with the key off, a mark must end when an operator adds this server.
+        self.has_work = self._settings.auto_join or self._mark.is_asking
+
+    def tick(self, raft: Raft) -> None:
+        """Ask again if that is due. As a leader, begin the next change."""
+        if self._mark.is_asking and rules.was_named(raft, raft.server_id, raft.incarnation):
+            self._stop_asking()
+        if self._is_asking and self._clock.seconds() >= self._asked_at + ASK_S:
+            self._ask(raft)
+        if not isinstance(raft.role, Leader):
+            self._applicants.clear()
+        elif self._applicants:
+            self._lead(raft)
+
+    def explain(self, reasons: list[Reason]) -> list[Reason]:
+        """Return a server's reasons with those of joining, which replace the advice to run `raftctl add`."""
+        if self._is_asking:
+            others = [reason for reason in reasons if reason.code not in _OUTSIDE]
+            if self._obstacle:
+                sentence = f"This server can't join a cluster: {self._obstacle}."
+                return [Reason(reason_codes.CANNOT_JOIN, sentence, is_out=True), *others]
+            if others != reasons:
+                sentence = f"This server asks to join a cluster. That takes {rules.STEADY_S:g} s, plus its catch-up."
+                return [Reason(reason_codes.NOT_A_MEMBER, sentence, is_out=True), *others]
+        now_ms = self._wall_ms()
+        own = {self._settings.server_id: self._mark.ended_ms or now_ms} if self._mark.replaces else {}
+        recent = [name for name, at_ms in (self._replaced_ms | own).items() if abs(now_ms - at_ms) < rules.DEGRADED_MS]
+        lost = "has lost its data directory, and auto_join has replaced it in the last ten minutes."
+        return [*reasons, *(Reason(reason_codes.RECENTLY_REPLACED, f"{name} {lost}", name) for name in recent)]
+
+    def _send(self, server_id: str, address: str, said: _Said, then: Callable[[str, _Said], None]) -> None:
+        """Begin an exchange, unless the last one with that server is pending."""
+        key = server_id, type(said)
+
+        def answered(payload: bytes | str) -> None:
+            self._pending.remove(key)
+            if self._server.phase is Phase.RUNNING:
+                then(server_id, _decode(payload))
+
+        if key not in self._pending:
+            self._pending.add(key)
+            asked = self._exchanges.ask(server_id, address, msgspec.json.encode(said))
+            asked.addCallback(answered).addErrback(self._server.on_failure)
+
+    def _answer(self, sender: str, payload: bytes) -> bytes:
+        raft, said = self._server.live, _decode(payload)
+        if raft is not None and isinstance(said, Request) and said.incarnation > 0:
+            return msgspec.json.encode(self._answer_request(raft, sender, said))
+        if raft is not None and isinstance(said, Probe) and self._is_asking:
+            return msgspec.json.encode(self._request(raft))
+        return msgspec.json.encode(Answer())
+
+    # -- as an applicant
+
+    @property
+    def _is_asking(self) -> bool:
+        return self._mark.is_asking and self._settings.auto_join and self._server.phase is Phase.RUNNING
+
+    def _set_mark(self, mark: Mark) -> None:
+        self._mark = mark
+        self._store.set_join_mark(msgspec.json.encode(mark)).addErrback(self._server.on_failure)
+
+    def _stop_asking(self) -> None:
+        self._set_mark(replace(self._mark, is_asking=False, ended_ms=self._wall_ms()))
+
+    def _choose(self) -> tuple[str, str]:
+        return rules.choose(rules.digest(self._server.identity.cluster_id), self._answers)
+
+    def _request(self, raft: Raft) -> Request:
+        name, machine = self._settings.cluster_name, self._server.identity.machine
+        return Request(raft.incarnation, name, machine, self._choose()[0], self._mark.replaces, rules.added_index(raft))
+
+    def _ask(self, raft: Raft) -> None:
+        self._asked_at = self._clock.seconds()
+        addresses = {server_id: server_id for server_id in self._settings.servers or self._settings.bootstrap}
+        addresses.update(answer.leader for answer in self._answers.values() if answer.leader)
+        addresses.pop(raft.server_id, None)
+        self._answers = {sender: answer for sender, answer in self._answers.items() if sender in addresses}
+        self._update_obstacle(raft)
+        for server_id, address in sorted(addresses.items()):
+            self._send(server_id, address, self._request(raft), self._answered)
+
+    def _update_obstacle(self, raft: Raft) -> None:
+        is_founder = raft.expects_cluster or rules.added_index(raft) == 1
+        obstacle = "" if is_founder or raft.hears_leader() else self._choose()[1]
+        if not obstacle:
+            self._obstacle, self._unhindered_at = "", self._asked_at
+        elif obstacle != self._obstacle and self._asked_at >= self._unhindered_at + USUAL_OBSTACLE_S:
+            self._obstacle = obstacle
+            _log.warn("this server can't join a cluster: {obstacle}", obstacle=obstacle)
+
+    def _answered(self, sender: str, answer: _Said) -> None:
+        if not isinstance(answer, Answer) or not self._mark.is_asking:
+            return
+        if answer.obstacle == PREDATES_JOINING and (met := self._server.transport.identities().get(sender)):
+            # An earlier release shows its cluster only when it dials a member.
+            answer = replace(answer, cluster=rules.digest(met.cluster_id))
+        self._answers[sender] = answer
+        if answer.is_final:
+            _log.info("this server no longer asks to join: {why}", why=answer.obstacle)
+            self._stop_asking()
+        elif answer.replaces not in (0, self._mark.replaces):
+            self._set_mark(replace(self._mark, replaces=answer.replaces))
+
+    # -- as a member
+
+    def dismiss(self, membership: Membership, change: Change) -> Membership:
+        """Never add the applicants that an operator has removed or cancelled. This is a callback of that change."""
+        if change is not self._own_change:
+            self._dismissed.update(key for key in self._applicants if key[0] in change.removed)
+        return membership
+
+    def _answer_request(self, raft: Raft, sender: str, request: Request) -> Answer:
+        us, leader_id, key = self._server.identity, raft.leader_id, (sender, request.incarnation)
+        leader = (leader_id, raft.membership.address(leader_id)) if leader_id else None
+        answer = Answer(rules.digest(us.cluster_id), leader)
+        if key in self._dismissed:
+            return replace(answer, is_final=True, obstacle="an operator has cancelled or removed it")
+        if rules.was_named(raft, *key):
+            return replace(answer, is_final=True, obstacle="the cluster has made it a member before")
+        if not isinstance(raft.role, Leader):
+            return answer
+        refusal = rules.refusal(raft, self._settings, us.machine, sender, request)
+        if refusal or request.cluster != answer.cluster:
+            self._applicants.pop(key, None)
+            return replace(answer, obstacle=refusal[:MAX_OBSTACLE])
+        if key not in self._applicants and rules.may_be_removed(raft, sender, request):
+            return replace(answer, obstacle="it may have been removed while it was away; run `raftctl add`")
+        if key not in self._applicants and len(self._applicants) >= MAX_APPLICANTS:
+            return replace(answer, obstacle=f"{MAX_APPLICANTS} other servers are waiting")
+        applicant = self._applicants.setdefault(key, Applicant(sender, request))
+        applicant.asked_at = self._clock.seconds()
+        self._send(sender, sender, Probe(), self._probed)
+        named = raft.membership.incarnation(sender)
+        obstacle = rules.why_waiting(raft.membership, applicant, self._silent_s(raft))
+        return replace(answer, obstacle=obstacle[:MAX_OBSTACLE], replaces=0 if named == request.incarnation else named)
+
+    def _applicants_at(self, server_ids: Iterable[str]) -> list[Applicant]:
+        return [each for each in self._applicants.values() if each.server_id in server_ids]
+
+    def _probed(self, server_id: str, said: _Said) -> None:
+        now = self._clock.seconds()
+        for applicant in self._applicants_at([server_id]):
+            asked = applicant.request
+            if isinstance(said, Request) and (said.incarnation, said.cluster) == (asked.incarnation, asked.cluster):
+                if now - applicant.met_at > rules.MAX_GAP_S:
+                    applicant.met_since = now
+                applicant.request, applicant.met_at, applicant.probe_failure = said, now, ""
+            else:
+                why = (isinstance(said, Answer) and said.obstacle) or "another server answers there"
+                applicant.met_at, applicant.probe_failure = -inf, f"the leader doesn't reach it at {server_id}: {why}"
+
+    def _silent_s(self, raft: Raft) -> dict[str, float]:
+        return {name: each.silence.ticks * self._settings.tick_s for name, each in raft.leader().progress.items()}
+
+    def _lead(self, raft: Raft) -> None:
+        now = self._clock.seconds()
+        for key, applicant in [*self._applicants.items()]:
+            if key in self._dismissed or rules.was_named(raft, *key) or now > applicant.asked_at + FORGET_S:
+                del self._applicants[key]
+        # An operator's `cancel` or `remove` dismisses an applicant only when its entry is committed.
+        if self._own_change is not None or raft.commit_index < raft.memberships.current_index:
+            return
+        change = rules.next_change(raft.membership, self._applicants.values(), self._silent_s(raft), now)
+        if change is not None:
+            verb = "adds" if change.voters else "removes the lost data directory of"
+            _log.info("auto_join {verb} {names}", verb=verb, names=", ".join(change.voters + change.removed))
+            self._own_change = change
+            self._change(change).addBoth(self._changed, change)
+
+    def _changed(self, outcome: Membership | Failure, change: Change) -> None:
+        self._own_change = None
+        if not isinstance(outcome, Failure):
+            self._replaced_ms.update(dict.fromkeys(change.removed, self._wall_ms()))
+            return
+        _log.warn("a change of auto_join has failed: {why}", why=outcome.getErrorMessage())
+        for applicant in self._applicants_at(change.voters + change.removed):
+            applicant.back_off_s = rules.back_off_s(applicant.back_off_s)
+            applicant.retry_at = self._clock.seconds() + applicant.back_off_s
+            applicant.change_failure = f"the leader tries again later, since {outcome.getErrorMessage()}"
