@@ -38,11 +38,13 @@ class Mark(msgspec.Struct, frozen=True):
     What a data directory that began empty stores about joining.
 
     :ivar replaces: the id of the data directory that the cluster had for this server; 0 if it had none.
+    :ivar added_index: the highest `added_index` so far. A snapshot may replace that entry.
     :ivar ended_ms: the time of day at which it stopped asking.
     """
 
     is_asking: bool = True
     replaces: int = 0
+    added_index: int = 0
     ended_ms: int = 0
 
 
@@ -51,8 +53,7 @@ class Request(msgspec.Struct, frozen=True, tag=True):
     What an applicant sends to the listed servers, and answers to a `Probe`.
 
     :ivar cluster: the `digest` of the cluster that it wants to join; empty while it has chosen none.
-    :ivar replaces: see `Mark`.
-    :ivar added_index: see `added_index`.
+    :ivar replaces: see `Mark`, also for `added_index`.
     """
 
     incarnation: int

@@ -96,6 +96,8 @@ class Joining:
         """Ask again if that is due. As a leader, begin the next change."""
         if self._mark.is_asking and rules.was_named(raft, raft.server_id, raft.incarnation):
             self._stop_asking()
+        elif self._mark.is_asking and (index := rules.added_index(raft)) > self._mark.added_index:
+            self._set_mark(replace(self._mark, added_index=index))
         if self._is_asking and self._clock.seconds() >= self._asked_at + ASK_S:
             self._ask(raft)
         if not isinstance(raft.role, Leader):
@@ -103,7 +105,7 @@ class Joining:
         elif self._applicants:
             self._lead(raft)
 
-    def explain(self, reasons: list[Reason]) -> list[Reason]:
+    def explain(self, raft: Raft, reasons: list[Reason]) -> list[Reason]:
         """Return a server's reasons with those of joining, which replace the advice to run `raftctl add`."""
         if self._is_asking:
             others = [reason for reason in reasons if reason.code not in _OUTSIDE]
@@ -114,7 +116,8 @@ class Joining:
                 sentence = f"This server asks to join a cluster. That takes {rules.STEADY_S:g} s, plus its catch-up."
                 return [Reason(reason_codes.NOT_A_MEMBER, sentence, is_out=True), *others]
         now_ms = self._wall_ms()
-        own = {self._settings.server_id: self._mark.ended_ms or now_ms} if self._mark.replaces else {}
+        has_replaced = self._mark.replaces and raft.membership.incarnation(raft.server_id) == raft.incarnation
+        own = {raft.server_id: self._mark.ended_ms or now_ms} if has_replaced else {}
         recent = [name for name, at_ms in (self._replaced_ms | own).items() if abs(now_ms - at_ms) < rules.DEGRADED_MS]
         lost = "has lost its data directory, and auto_join has replaced it in the last ten minutes."
         return [*reasons, *(Reason(reason_codes.RECENTLY_REPLACED, f"{name} {lost}", name) for name in recent)]
@@ -159,7 +162,7 @@ class Joining:
 
     def _request(self, raft: Raft) -> Request:
         name, machine = self._settings.cluster_name, self._server.identity.machine
-        return Request(raft.incarnation, name, machine, self._choose()[0], self._mark.replaces, rules.added_index(raft))
+        return Request(raft.incarnation, name, machine, self._choose()[0], self._mark.replaces, self._mark.added_index)
 
     def _ask(self, raft: Raft) -> None:
         self._asked_at = self._clock.seconds()

@@ -30,7 +30,7 @@ from twisted.python.failure import Failure
 
 from txraft.compat.defaults import LogStoreDefaults, TransportDefaults, with_defaults
 from txraft.compat.moved import also_has_names_of
-from txraft.core.change import Change
+from txraft.core.change import Change, newcomers
 from txraft.core.errors import InvalidMessage, TwoHistories
 from txraft.core.leader import Leader
 from txraft.core.levels import Level
@@ -57,6 +57,7 @@ from txraft.node.diagnosis.why import timing_of
 from txraft.node.dry_run import ChangePlan, plan_change
 from txraft.node.extension import Diversion, Extension
 from txraft.node.forking import IForker
+from txraft.node.joining import Joining
 from txraft.node.leadership import Succession
 from txraft.node.links import Links, contacts_key
 from txraft.node.local_server import LocalServer, Phase
@@ -173,6 +174,7 @@ class Node(Service):
             self.succession,
         )  # fmt: skip
         self.read_each = self._intake.read_each
+        self._joining = self.inspector.joining = Joining(server, log_store, wall_ms, self.change_membership)
         self._wire()
         self._drained: Deferred[None] = Deferred()
         self._closed: Deferred[None] | None = None
@@ -426,7 +428,7 @@ class Node(Service):
         if dry_run:
             return succeed(plan_change(leader, change))
         self._begin_change(leader.raft)
-        return self._changes.change(leader, change)
+        return self._changes.change(leader, change).addCallback(self._joining.dismiss, change)
 
     def cancel_catch_up(self) -> Deferred[Membership]:
         """Give up the change whose new servers are still catching up. Fires and fails like `change_membership`."""
@@ -435,7 +437,8 @@ class Node(Service):
         except Refusal as refusal:
             return fail(refusal)
         self._begin_change(leader.raft)
-        return self._changes.cancel(leader)
+        undone = Change(removed=newcomers(leader.raft.membership))
+        return self._changes.cancel(leader).addCallback(self._joining.dismiss, undone)
 
     def bootstrap(self) -> Deferred[Membership]:
         """
@@ -557,6 +560,7 @@ class Node(Service):
         self._cluster_identity = self.inspector.cluster_identity = cluster_identity
         Service.startService(self)
         self._server.enter(Phase.RUNNING)
+        self._joining.start(raft)
         self._extension.start(raft, recovered.served_index)
         self.snapshots.start(recovered.snapshot)
         self._tick_due = self._clock.seconds()
@@ -729,6 +733,8 @@ class Node(Service):
             self.succession.tick(raft)
             self.stale_reads.tick(raft)
             self._round_trips.tick(raft)
+            if self._joining.has_work:
+                self._joining.tick(raft)
             if self._server.diversion is not None:
                 self._server.diversion.tick(raft)
         except Exception as error:

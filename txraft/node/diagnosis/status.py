@@ -236,7 +236,7 @@ class Inspector:
         else:
             found += why.cluster_problems(server, raft, self.upgrades.missing(raft))
         if server.settings.auto_join and self.joining is not None:
-            found = self.joining.explain(found)
+            found = self.joining.explain(raft, found)
         return [*found, *why.delays(server, raft), *self._checked()]
 
     def _checked(self) -> list[Reason]:
