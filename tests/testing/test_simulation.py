@@ -41,7 +41,7 @@ def test_a_seed_gives_the_same_run_in_every_process():
 
 
 def test_different_seeds_give_different_runs():
-    assert run_seed(2).digest != run_seed(2 + len(PROFILES)).digest
+    assert run_seed(2).digest != run_seed(3, Options.expand(2).profile).digest
 
 
 @pytest.mark.long

@@ -32,6 +32,7 @@ from txraft.node import node as node_module
 from txraft.testing.checks.bootstrap import SecondCluster, check_bootstrap, require_noticed
 from txraft.testing.checks.endings import Endings
 from txraft.testing.checks.invariants import require
+from txraft.testing.checks.joins import Joins
 from txraft.testing.checks.open_requests import OpenRequests
 from txraft.testing.checks.replicas import MachineBroken
 from txraft.testing.checks.time_truth import TrueTime
@@ -119,7 +120,7 @@ class Options:
             profile=profile,
             size=rng.choice(PROFILES[profile].servers),
             ending=rng.choice(("safety", "liveness", "liveness", "liveness", "agreement")),
-            timing=rng.choices(range(len(TIMINGS)), (6, 2, 2))[0],
+            timing=rng.choices(range(len(TIMINGS)), (0, 0, 1) if PROFILES[profile].has_auto_join else (6, 2, 2))[0],
             limits=rng.randrange(len(LIMITS)),
             spares=rng.choice(PROFILES[profile].spares),
             machine=machine,
@@ -240,6 +241,7 @@ class Simulation:
             self.cluster, self.workload, rng, self._election_s, self._ask, self.faults.restart_failed
         )
         self._rng = rng
+        self._joins = Joins(self.cluster)
         self._open = OpenRequests(self.cluster)
         self._digest = hashlib.blake2b(digest_size=16)
         self.cluster.network.trace = self._trace
@@ -292,6 +294,8 @@ class Simulation:
             touched = () if action.kind == "client" else None
             self.faults.restart_failed()
             self._open.check()
+            if profile.has_auto_join:
+                self._joins.check()
             self._trace(str(action).encode())
             if action.kind == "client":
                 if (node := self._asked_node(action.words[0])) is not None:
@@ -308,6 +312,9 @@ class Simulation:
         if self.options.ending == "agreement" or any(action.kind in KINDS for action in self.schedule):
             # A cluster refuses an earlier release once it has been without one.
             self.faults.upgrade()
+        if profile.has_auto_join:
+            self.faults.upgrade()
+            self.faults.counts["all joined"] += self._endings.join(self._joins)
         ending = self.options.ending
         if ending != "safety" and not self._endings.repair():
             self.faults.counts["lost for good"] += 1
@@ -372,8 +379,11 @@ class Simulation:
         self.faults.counts[kind] += 1
         if kind == "renew":
             self._renew(where, *words)
-            return
-        self._ask_operator(kind, where, words, lambda _: None)
+        elif kind == "remove":
+            self._joins.excuse(words[0])
+            self._ask_operator("change", where, ("-" + words[0],), lambda _: self._joins.excuse(words[0]))
+        else:
+            self._ask_operator(kind, where, words, lambda _: None)
 
     def _renew(self, where: str, server_id: str) -> None:
         """Remove a server, give it an empty disk, and add it again with the same id."""

@@ -24,6 +24,7 @@ from txraft.node.leadership import PERIOD_S
 from txraft.node.snapshots.taking import RETRY_S as SNAPSHOT_RETRY_S
 from txraft.seams import Snapshot
 from txraft.testing.checks.invariants import broken, require
+from txraft.testing.checks.joins import Joins
 from txraft.testing.checks.snapshot_truth import DIRECTORY
 from txraft.testing.faults.schedule import DISKS, NETWORKS
 from txraft.testing.workloads.workload import PROBES, Workload
@@ -104,14 +105,28 @@ class Endings:
         self._leave_connected(cluster.ids)
         for _ in range(REPAIR_WITHIN):
             wiped, leader = cluster.wiped_members(), cluster.leader()
-            intact = [each for each in cluster.ids if each not in wiped and not self._has_lost_its_log(each)]
-            if not wiped or not cluster.is_quorum(intact):
+            if not wiped or not self._has_intact_quorum():
                 self._is_supervised = False
                 return not wiped
             if leader is not None:
                 leader.change_membership(Change(removed=tuple(wiped))).addErrback(lambda _: None)
             cluster.run(self._election_s)
         raise InvariantBroken(f"servers that had lost their disks were not removed in time: {cluster.wiped_members()}")
+
+    def _has_intact_quorum(self) -> bool:
+        cluster, wiped = self._cluster, self._cluster.wiped_members()
+        return cluster.is_quorum(
+            [each for each in cluster.ids if each not in wiped and not self._has_lost_its_log(each)]
+        )
+
+    def join(self, joins: Joins) -> bool:
+        """End all faults, and let `auto_join` repair the cluster. Return False if its majority is lost for good."""
+        self._leave_connected(self._cluster.ids)
+        self._cluster.run(self._leader_within_s)
+        if is_intact := self._cluster.has_committed and self._has_intact_quorum():
+            joins.require_voters()
+        self._is_supervised = False
+        return is_intact
 
     def safety(self) -> None:
         """Check nothing more: the faults continue to the end."""

@@ -67,6 +67,11 @@ class Profile:
         """Whether disks go back to older copies. Only servers with checksums notice all that follows from it."""
         return "copy-disks" in self.weights
 
+    @property
+    def has_auto_join(self) -> bool:
+        """Whether empty servers join by themselves. Such a run is long, so it has the slowest timing."""
+        return "auto_join" in self.limits
+
 
 SESSION_LIMITS = {"max_sessions": 4, "max_session_answers": 3}
 """Fewer sessions than clients, so that some sessions are evicted, and few kept answers."""
@@ -113,6 +118,18 @@ PROFILES = {
         faults_per_s=6.0,
         weights="lose-disk=2 edit-servers=2 change=6 renew=4 bounce=6 halt=1 crash=1 start=3 blip=4 isolate=1 heal=3 "
         "disk=1 snapshot=1",
+    ),
+    # New and wiped servers join by themselves. Operators only remove servers.
+    "auto-join": Profile(
+        seconds=70.0,
+        servers=(1, 3, 3, 5),
+        spares=(2,),
+        requests_per_s=2.0,
+        limits={"auto_join": True},
+        faults_per_s=0.5,
+        ambushes=(("new-membership", "cut"), ("new-membership", "kill")),
+        weights="lose-disk=2 remove=2 ambush=2 bounce=3 halt=3 crash=1 start=8 isolate=2 blip=2 heal=8 transfer=1 "
+        "snapshot=3 network=1",
     ),
     # Leaders add servers that may not even run, and lead long enough to notice.
     "newcomers": Profile(
@@ -268,9 +285,11 @@ PROFILES = {
 
 
 ALL = "all"
-"""Stands for all profiles: each seed uses the next one."""
+"""Stands for all profiles but `auto-join`: each seed uses the next one."""
 
 
 def profile_of(seed: int, profile: str = ALL) -> str:
     """Return the name of the profile that a seed uses."""
-    return sorted(PROFILES)[seed % len(PROFILES)] if profile == ALL else profile
+    # A further name here would give each seed another run than in earlier releases.
+    names = sorted(name for name, each in PROFILES.items() if not each.has_auto_join)
+    return names[seed % len(names)] if profile == ALL else profile

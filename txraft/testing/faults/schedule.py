@@ -147,7 +147,7 @@ def _draw_words(rng: random.Random, profile: Profile, kind: str, target: str, id
             return (target, str(int(10 ** rng.uniform(1.3, 4.3))))
         case "change":
             return (_draw_asked(rng), *_draw_change(rng, ids))
-        case "transfer" | "renew":
+        case "transfer" | "renew" | "remove":
             return (_draw_asked(rng), rng.choice(ids))
         case "edit-servers":
             listed = ids if rng.random() < 0.6 else sorted(rng.sample(ids, rng.randint(1, len(ids))))

@@ -17,7 +17,7 @@ from txraft.node import RaftNode
 from txraft.testing.checks.invariants import require
 from txraft.testing.workloads.workload import Outcomes
 
-KINDS = ("change", "transfer", "renew")
+KINDS = ("change", "transfer", "renew", "remove")
 """The kinds of requests, as in a schedule."""
 
 
