@@ -6,7 +6,6 @@ from typing import Any
 
 from twisted.internet.defer import Deferred, gatherResults, maybeDeferred
 from twisted.internet.interfaces import IListeningPort
-from twisted.internet.task import LoopingCall
 
 from txraft import reason_codes
 from txraft.frontend.connection import VANISHED_S, ConnectionFactory
@@ -14,6 +13,7 @@ from txraft.net.listening import ReservedPort
 from txraft.net.open_files import Peers
 from txraft.net.tcp import listen_now
 from txraft.node.reason import Reason
+from txraft.util.clock import RepeatedCall
 
 
 class Port(ReservedPort):
@@ -32,8 +32,7 @@ class Port(ReservedPort):
         self.address = address
         self.key = key
         self.listening: IListeningPort | None = None
-        self._look_for_vanished = LoopingCall(factory.drop_vanished)
-        self._look_for_vanished.clock = factory.host.reactor
+        self._look_for_vanished = RepeatedCall(factory.host.reactor, factory.drop_vanished)
         factory.host.add_check(self._reasons)
 
     def _reasons(self) -> list[Reason]:
