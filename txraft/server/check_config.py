@@ -10,7 +10,7 @@ from txraft.deploy.texts import changes
 from txraft.errors import ConfigError, StorageError, WrongVersion
 from txraft.interfaces import IStateMachine
 from txraft.server.plan import Plan
-from txraft.sessions.comparisons import Activate, decode
+from txraft.sessions.comparisons import Activate, Point
 from txraft.sessions.table import SessionTable
 from txraft.storage.peeking import Peeked, peek
 from txraft.storage.stopped import Paths, ReadOnlyFiles
@@ -76,12 +76,11 @@ def _notes_on_version(machine: Any, active: int) -> Iterator[str]:
 
 def _active_code(data: Peeked) -> Activate | None:
     """:raises ValueError: the sessions in the snapshot can't be read."""
-    entries = [decode(entry) for _, entry in data.entries(EntryKind.CHECK)]
-    if activations := [entry for entry in entries if isinstance(entry, Activate)]:
-        return activations[-1]
     sessions = SessionTable()
     for chunk in data.sessions:
         sessions.add(chunk)
+    for index, entry in data.entries(EntryKind.CHECK):
+        sessions.comparisons.apply(Point(index), entry)
     return sessions.comparisons.code
 
 
