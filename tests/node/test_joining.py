@@ -103,7 +103,9 @@ def answer(cluster, sender, payload):
 
 
 def request(cluster, incarnation=7):
-    return msgspec.json.encode(Request(incarnation, "txraft", "", rules.digest(cluster.node("s1").identity.cluster_id)))
+    return msgspec.json.encode(
+        Request(incarnation, "txraft", "", rules.cluster_digest(cluster.node("s1").identity.cluster_id))
+    )
 
 
 # -- new servers
@@ -151,8 +153,8 @@ def test_another_cluster_name_is_refused_without_the_clusters_id():
 
 def test_another_state_machine_is_refused_but_not_another_version():
     node = begun().node("s1")
-    assert "state_machine" in rules.refusal(node.raft, node.settings, "bank", "s4", Request(7, "txraft", "kv"))
-    assert not rules.refusal(node.raft, node.settings, "bank", "s4", Request(7, "txraft", "bank/2"))
+    assert "state_machine" in rules.why_refused(node.raft, node.settings, "bank", "s4", Request(7, "txraft", "kv"))
+    assert not rules.why_refused(node.raft, node.settings, "bank", "s4", Request(7, "txraft", "bank/2"))
 
 
 def test_a_server_that_reaches_nobody_never_bootstraps():
@@ -187,7 +189,7 @@ def test_an_earlier_release_that_has_dialled_counts_as_a_cluster():
 
 
 def test_a_catch_up_goes_on_only_in_its_own_cluster():
-    assert rules.choose("old", {"s1": Answer("restored", ("s1", "s1"))})[0] == ""
+    assert rules.choose_cluster("old", {"s1": Answer("restored", ("s1", "s1"))})[0] == ""
 
 
 def test_a_server_must_answer_at_its_id():
@@ -305,6 +307,7 @@ def test_a_removed_server_stays_out(keys):
     forget_the_past(cluster)
     cluster.start("s4")
     assert stays(cluster)
+    assert "has removed this server" in says(cluster, "s4", "not_a_member")
 
 
 @pytest.mark.parametrize("is_compacted", [False, True])

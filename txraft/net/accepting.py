@@ -110,8 +110,8 @@ class Acceptor(Factory):
         del self._pending[link]
         if hello.role == ConnectionRole.JOIN:
             link.transport.write(self._reply(link, hello))
-            link.is_premature = True
-            link.close("it has asked a question of auto_join")
+            link.has_replied = True
+            link.close("the exchange is complete")
             return
         refusal = self._registry.refusal_of(hello) or self._copy_refusal(link, hello)
         if refusal is None and hello.role not in {*ConnectionRole}:
@@ -227,6 +227,7 @@ class AcceptedLink(Link):
         self.name = ""
         self.host = ""
         self.where = ""
+        self.has_replied = False
         self._reception: SnapshotReception | None = None
         self._held_bytes = 0
         self._confirmation: IDelayedCall | None = None
@@ -251,8 +252,8 @@ class AcceptedLink(Link):
 
     @property
     def is_complete(self) -> bool:
-        """Whether this connection has delivered its snapshot, so that its end needs no log line."""
-        return self._reception is not None and self._reception.is_complete
+        """Whether this connection has delivered its snapshot or its reply, so that its end needs no log line."""
+        return self.has_replied or (self._reception is not None and self._reception.is_complete)
 
     def frames_received(self, frames: list[bytes]) -> None:
         assert self.hello is not None

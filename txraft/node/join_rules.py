@@ -52,7 +52,7 @@ class Request(msgspec.Struct, frozen=True, tag=True):
     """
     What an applicant sends to the listed servers, and answers to a `Probe`.
 
-    :ivar cluster: the `digest` of the cluster that it wants to join; empty while it has chosen none.
+    :ivar cluster: the `cluster_digest` of the cluster that it wants to join; empty while it has chosen none.
     :ivar replaces: see `Mark`, also for `added_index`.
     """
 
@@ -66,7 +66,7 @@ class Request(msgspec.Struct, frozen=True, tag=True):
 
 class Answer(msgspec.Struct, frozen=True, tag=True):
     """
-    :ivar cluster: the `digest` of the sender's cluster; empty if it has none.
+    :ivar cluster: the `cluster_digest` of the sender's cluster; empty if it has none.
     :ivar leader: the leader's id and address, if the sender knows them.
     :ivar obstacle: why the sender doesn't add the applicant.
     :ivar is_final: the applicant must never ask again.
@@ -98,7 +98,7 @@ class Applicant:
     change_failure: str = ""
 
 
-def digest(cluster_id: str) -> str:
+def cluster_digest(cluster_id: str) -> str:
     """Return a value that tells clusters apart. The id itself would get a non-member through the handshake."""
     return cluster_id and hashlib.blake2b(cluster_id.encode(), digest_size=8).hexdigest()
 
@@ -119,7 +119,7 @@ def added_index(raft: Raft) -> int:
     return raft.memberships.current_index if is_named or raft.server_id in newcomers(raft.membership) else 0
 
 
-def choose(own_cluster: str, answers: Mapping[str, Answer]) -> tuple[str, str]:
+def choose_cluster(own_cluster: str, answers: Mapping[str, Answer]) -> tuple[str, str]:
     """Return the digest of the cluster to ask, and what keeps this server from joining. Each may be empty."""
     clusters = {answer.cluster: server_id for server_id, answer in sorted(answers.items()) if answer.cluster}
     if own_cluster:
@@ -136,7 +136,7 @@ def choose(own_cluster: str, answers: Mapping[str, Answer]) -> tuple[str, str]:
 # -- the leader
 
 
-def refusal(raft: Raft, settings: NodeSettings, machine: str, server_id: str, request: Request) -> str:
+def why_refused(raft: Raft, settings: NodeSettings, machine: str, server_id: str, request: Request) -> str:
     """Return why a leader with these settings and this state machine refuses an applicant; empty if it doesn't."""
     membership = raft.membership
     if not settings.auto_join:

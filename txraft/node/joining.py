@@ -158,7 +158,7 @@ class Joining:
         self._set_mark(replace(self._mark, is_asking=False, ended_ms=self._wall_ms()))
 
     def _choose(self) -> tuple[str, str]:
-        return rules.choose(rules.digest(self._server.identity.cluster_id), self._answers)
+        return rules.choose_cluster(rules.cluster_digest(self._server.identity.cluster_id), self._answers)
 
     def _request(self, raft: Raft) -> Request:
         name, machine = self._settings.cluster_name, self._server.identity.machine
@@ -188,7 +188,7 @@ class Joining:
             return
         if answer.obstacle == PREDATES_JOINING and (met := self._server.transport.identities().get(sender)):
             # An earlier release shows its cluster only when it dials a member.
-            answer = replace(answer, cluster=rules.digest(met.cluster_id))
+            answer = replace(answer, cluster=rules.cluster_digest(met.cluster_id))
         self._answers[sender] = answer
         if answer.is_final:
             _log.info("this server no longer asks to join: {why}", why=answer.obstacle)
@@ -207,14 +207,14 @@ class Joining:
     def _answer_request(self, raft: Raft, sender: str, request: Request) -> Answer:
         us, leader_id, key = self._server.identity, raft.leader_id, (sender, request.incarnation)
         leader = (leader_id, raft.membership.address(leader_id)) if leader_id else None
-        answer = Answer(rules.digest(us.cluster_id), leader)
+        answer = Answer(rules.cluster_digest(us.cluster_id), leader)
         if key in self._dismissed:
             return replace(answer, is_final=True, obstacle="an operator has cancelled or removed it")
         if rules.was_named(raft, *key):
             return replace(answer, is_final=True, obstacle="the cluster has made it a member before")
         if not isinstance(raft.role, Leader):
             return answer
-        refusal = rules.refusal(raft, self._settings, us.machine, sender, request)
+        refusal = rules.why_refused(raft, self._settings, us.machine, sender, request)
         if refusal or request.cluster != answer.cluster:
             self._applicants.pop(key, None)
             return replace(answer, obstacle=refusal[:MAX_OBSTACLE])

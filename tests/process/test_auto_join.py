@@ -1,0 +1,87 @@
+"""Real servers join by themselves. `pytest -s` shows how long they need."""
+
+import contextlib
+import re
+import shutil
+import time
+
+import pytest
+
+from tests.support.processes import RAFTCTL, TWISTD, free_ports, run, started, wait_until
+from tests.support.releases import check_out, server_command
+
+pytestmark = pytest.mark.long
+
+
+class Servers:
+    """Five servers, of which `servers=` lists the first three."""
+
+    def __init__(self, path, stack):
+        self.path, self.stack, self.processes = path, stack, {}
+        self.ids = [f"127.0.0.1:{port}" for port in free_ports(5)]
+
+    def start(self, number, *lines, command=(*TWISTD, "-n", "--pidfile=", "raftcore", "-c", "raft.conf")):
+        home, port = self.path / str(number), self.ids[number].partition(":")[2]
+        home.mkdir(exist_ok=True)
+        ports = "rpc_port={}\nkv_port={}\nhttp_server_port={}".format(port, *free_ports(2))
+        tls = [f"tls_dir={each}" for each in self.path.glob(f"certs/*{port}")]
+        (home / "raft.conf").write_text("\n".join([f"servers={','.join(self.ids[:3])}", ports, *tls, *lines, ""]))
+        self.processes[number] = self.stack.enter_context(started(command, home))
+
+    def wipe(self, number):
+        self.processes[number].kill()
+        self.processes[number].wait()
+        shutil.rmtree(self.path / str(number))
+
+    def raftctl(self, number, *words):
+        return run([*RAFTCTL, *words, "--config", "raft.conf"], self.path / str(number)).stdout
+
+    def logs(self, number, pattern):
+        wait_until(lambda: re.search(pattern, (self.path / str(number) / "output").read_text()), pattern)
+
+    def join(self, number, verdict):
+        began = time.monotonic()
+        self.start(number, "auto_join=yes")
+        self.logs(number, verdict)
+        print(f"{time.monotonic() - began:.1f} s until {verdict!r}")
+
+
+@pytest.fixture
+def servers(tmp_path):
+    with contextlib.ExitStack() as stack:
+        yield Servers(tmp_path, stack)
+
+
+@pytest.mark.parametrize("has_tls", [True, pytest.param(False, marks=pytest.mark.soak)])
+def test_a_new_and_a_wiped_server_become_voters(servers, has_tls):
+    if has_tls:
+        run([*RAFTCTL, "certs", *servers.ids], servers.path).check_returncode()
+        assert [*servers.path.glob(f"certs/*{servers.ids[0][-5:]}")]
+    for number in range(3):
+        servers.start(number, "auto_join=yes")
+    servers.logs(0, "all 3 voters are up")
+    servers.start(4, "auto_join=yes", "cluster_name=staging")
+    servers.join(3, "all 4 voters are up")
+    servers.wipe(0)
+    servers.join(0, "Degraded: .* has lost its data directory")
+    assert "auto_join has replaced it" in servers.raftctl(1, "health")
+    servers.logs(4, "can't join a cluster: .* cluster_name isn't 'staging'")
+    assert "cluster_name isn't 'staging'" in servers.raftctl(4, "health")
+
+
+@pytest.mark.soak
+def test_a_server_joins_beside_release_0_6_once_this_release_leads(servers, tmp_path_factory):
+    old = server_command(check_out("0.6", tmp_path_factory.mktemp("old")))
+    timeouts = "min_election_timeout=1000", "max_election_timeout=2000"
+    servers.start(0, "auto_join=yes", *timeouts)
+    for number in 1, 2:
+        servers.start(number, *timeouts, command=old)
+    servers.logs(0, "all 3 voters are up")
+    servers.raftctl(0, "transfer", servers.ids[1])
+    servers.start(3, "auto_join=yes")
+    servers.logs(3, "can't join a cluster: .* before 0.7")
+    servers.raftctl(0, "transfer", servers.ids[0])
+    servers.logs(3, "all 4 voters are up")
+    servers.wipe(2)
+    servers.join(2, "Degraded: .* has lost its data directory")
+    servers.logs(1, "auto_join has replaced it")
