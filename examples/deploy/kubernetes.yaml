@@ -1,18 +1,20 @@
-# Three encrypted servers. It needs cert-manager, and the image in a registry that your cluster can reach.
+# Three encrypted servers. It needs three nodes, cert-manager, and the image in a registry that they can reach.
 #
 #   kubectl apply -f kubernetes.yaml
 #   kubectl exec txraft-0 -- raftctl health
 #
 # After a change, such as a new tag of the image, apply the file again, and run `python3 rollout.py`.
 #
-# The certificate has the name of the namespace. For another one than `default`, such as `shop`:
+# The certificate has the name of the namespace. For another one than `default`, such as `shop`, change
+# the file, and add `-n shop` to each command:
 #
-#   sed 's/\.default\b/.shop/g' kubernetes.yaml | kubectl apply -n shop -f -
+#   sed -i.orig 's/[.]default/.shop/g' kubernetes.yaml
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
   name: txraft
 spec:
+  # Change this here, together with TXRAFT_SERVERS. The next `kubectl apply` would undo a `kubectl scale`.
   replicas: 3
   serviceName: txraft
   # No pod is ready before all three have started. By default, Kubernetes would wait for the first one for ever.
@@ -34,10 +36,13 @@ spec:
         runAsGroup: 10001
         fsGroup: 10001
         seccompProfile: {type: RuntimeDefault}
+      # No node gets a majority: a pod rather waits. To try this file on fewer than three nodes, delete this key.
       topologySpreadConstraints:
         - maxSkew: 1
           topologyKey: kubernetes.io/hostname
-          whenUnsatisfiable: ScheduleAnyway
+          whenUnsatisfiable: DoNotSchedule
+          minDomains: 3
+          nodeTaintsPolicy: Honor
           labelSelector:
             matchLabels: {app: txraft}
       containers:
@@ -59,9 +64,12 @@ spec:
             # Servers know each other by short names. Redirects have the full name, which works in every namespace.
             - {name: TXRAFT_SERVER_ID, value: "$(POD_NAME).txraft"}
             - {name: TXRAFT_INTERFACE, value: "$(POD_NAME).txraft.$(POD_NAMESPACE).svc"}
-            # The first members. Leave this as it is when you scale: a fourth pod waits for `raftctl add`.
+            # A new pod, or one that has lost its volume, becomes a voter by itself.
+            - {name: TXRAFT_AUTO_JOIN, value: "yes"}
+            # All pods. Keep this in step with `replicas`.
             - {name: TXRAFT_SERVERS, value: "txraft-0.txraft,txraft-1.txraft,txraft-2.txraft"}
             - {name: TXRAFT_TLS_DIR, value: /etc/txraft/tls}
+            # If your pods have only IPv6 addresses, write "::" for each 0.0.0.0.
             - {name: TXRAFT_RPC_BIND_IP, value: 0.0.0.0}
             - {name: TXRAFT_HTTP_BIND_IP, value: 0.0.0.0}
             - name: TXRAFT_HTTP_HOST_NAMES

@@ -26,6 +26,8 @@ NEEDS_THE_SWITCH = "code_differs"
 """A standby with this problem votes, but isn't ready until the last old server has stopped."""
 NEEDS_THE_LEADER = "link_down"
 """Two followers with this problem are ready, but can't elect one of them."""
+CAME_BACK_EMPTY = "recently_replaced"
+"""If the new template is the cause, each further pod would lose its data, too."""
 
 
 def kubectl(*words: str) -> subprocess.CompletedProcess[str]:
@@ -44,12 +46,30 @@ def pod_of(server_id: str) -> str:
     return server_id.partition(".")[0]
 
 
+def why_silent(asked: subprocess.CompletedProcess[str]) -> str:
+    """Return one line about a pod in which `raftctl health` has given no verdict."""
+    try:
+        detail = json.loads(asked.stdout)["error"]["message"]
+    except (ValueError, KeyError):
+        detail = asked.stderr.strip() or f"exit status {asked.returncode}"
+    return f"no answer yet ({detail.splitlines()[0]})"
+
+
+def stop_after_replacement(health: Any) -> None:
+    for problem in health["verdict"]["problems"]:
+        if problem["code"] == CAME_BACK_EMPTY:
+            sys.exit(
+                f"Stopped: {problem['sentence']}\nCheck that the pods keep their data in the volume. If they do, run "
+                "this again in ten minutes. If not, correct and apply the file, and delete that pod and its claim."
+            )
+
+
 def troubles_in(name: str, pod: Any, health: Any) -> Iterator[tuple[str, str]]:
     """Yield each pod on which the cluster can't rely, and why, as far as this pod knows."""
     verdict = health["verdict"]
     if verdict["state"] == "unavailable":
         # This server may be cut off, and then its word about the others is wrong.
-        yield name, verdict["summary"]
+        yield name, f"not ready; its own view is: {verdict['summary']}"
         return
     is_ready = any(each["type"] == "Ready" and each["status"] == "True" for each in pod["status"].get("conditions", ()))
     for problem in verdict["problems"]:
@@ -83,8 +103,9 @@ def look(stateful_set: Any) -> tuple[str, dict[str, str]]:
             health = json.loads(asked.stdout)
             learners |= {pod_of(each["server_id"]) for each in health["servers"] if each["role"] == "learner"}
         except (ValueError, KeyError):
-            troubles[name] = (asked.stdout + asked.stderr).strip()
+            troubles[name] = why_silent(asked)
             continue
+        stop_after_replacement(health)
         troubles.update(troubles_in(name, pod, health))
         if health["verdict"]["state"] != "healthy":
             warnings[name] = health["verdict"]["summary"]

@@ -111,6 +111,28 @@ def test_a_warning_lets_new_code_in_but_the_end_must_be_healthy(pods):
     assert pods.deleted == ALL
 
 
+@pytest.mark.parametrize("count", [1, 3])
+def test_the_rollout_stops_when_a_pod_has_come_back_empty(pods, count):
+    def replace(name):
+        if len(pods.deleted) == count:
+            pods.report(name, reason_codes.RECENTLY_REPLACED, is_out=False)
+
+    pods.replace = replace
+    for _ in range(2):
+        with pytest.raises(SystemExit, match="Stopped"):
+            pods.roll_out()
+    assert pods.deleted == ALL[:count]
+
+
+@pytest.mark.parametrize("stdout", ["", json.dumps({"error": {"message": "refused"}}, indent=2)], ids=["none", "json"])
+def test_a_starting_pod_gets_one_line_of_progress(pods, stdout, capsys):
+    starting, execute = CompletedProcess([], 1, stdout, "refused\ncommand terminated\n"), pods.execute
+    pods.execute = lambda name, command: starting if name in pods.deleted else execute(name, command)
+    with pytest.raises(SystemExit, match="Gave up"):
+        pods.roll_out()
+    assert capsys.readouterr().out == "Replacing txraft-2\nWaiting for txraft-2: no answer yet (refused)\n"
+
+
 def test_a_change_that_the_controller_has_not_seen_is_not_finished(pods):
     pods.stateful_set["status"] = {"observedGeneration": 1, "updateRevision": "old"}
     with pytest.raises(SystemExit, match="Gave up"):
