@@ -11,6 +11,7 @@ import shutil
 import signal
 import socket
 import subprocess
+import sys
 
 import pytest
 import yaml
@@ -78,6 +79,12 @@ def test_a_rollout_waits_until_each_server_is_ready():
     assert STATEFUL_SET["minReadySeconds"] > POD["readinessProbe"]["periodSeconds"] * 3, (
         "three failures make it unready"
     )
+
+
+def test_the_pods_list_each_other_and_join_by_themselves(tmp_path):
+    env = pod(tmp_path, 0).env
+    assert env["TXRAFT_SERVERS"].split(",") == [f"txraft-{at}.txraft" for at in range(STATEFUL_SET["replicas"])]
+    assert env["TXRAFT_AUTO_JOIN"] == "yes"
 
 
 def test_each_platform_allows_30_seconds_for_a_stop():
@@ -187,6 +194,8 @@ def test_a_stateful_set_survives_restarts_and_a_lost_volume_and_grows(engine, tm
     engine.stop(lost, signal.SIGKILL)
     shutil.rmtree(lost.mounts["/data"][0])
     for each in (lost, fourth):
+        # tests/rig/test_kubernetes.py lets them join by themselves.
+        each.env["TXRAFT_AUTO_JOIN"] = "no"
         engine.start(each)
         wait_until(lambda each=each: passes(engine, each, "livenessProbe"), "the pod runs")
         assert not passes(engine, each, "readinessProbe")
@@ -422,6 +431,58 @@ def test_the_compose_file_serves_the_class_of_the_tutorial_at_its_published_port
         client = "python", "-c", TICKETS_CLIENT, f"{host}:{port}", f"A{number}"
         assert engine.output(Container(each.name, {}, setup.mounts), *on_host, *client) == f"{number}\n"
     assert engine.stop(servers[0]) == 0
+
+
+# -- the files of `raftctl init`
+
+
+def test_the_ports_are_open_at_a_name_with_only_an_ipv6_address(engine, tmp_path):
+    server = Container("n1", {}, {"/data": (tmp_path / "data", False)})
+    if engine.run(server, shutil.which("ip"), "address", "add", "fd00::6", "dev", "lo", "nodad").returncode:
+        pytest.skip("no IPv6")
+    engine.addresses[server.name] = "fd00::6"
+    engine.publish("six", server.name)
+    engine.output(server, "raftctl", "init", "--dir", "/data", "six")
+    # A port for clients may also be bound to the name itself.
+    server.command = [*server.command, "--config", "/data/six/raft.conf", "--set", "kv_interface=six"]
+    engine.start(server)
+    engine.wait_for_line(server, "Healthy")
+    connect = "import socket; [socket.create_connection(('six', port)) for port in (8877, 29922, 29923, 29998)]"
+    engine.output(server, "python", "-c", connect)
+    engine.output(server, "raftctl", "status", "--config", "/data/six/raft.conf")
+
+
+INSTALLING = """
+mkdir etc; cp -a /etc/passwd /etc/group /etc/login.defs /etc/nsswitch.conf /etc/pam.d /etc/security etc
+mount --bind etc /etc
+for directory in /opt /usr/local/bin /var /run; do mount -t tmpfs -o mode=755 scratch $directory; done
+mkdir -p /etc/systemd/system; ln -s "$1" /opt/txraft; ln -s /bin/echo /usr/local/bin/systemctl; ip link set lo up
+runuser -u nobody -- /opt/txraft/bin/python -Ic "import txraft" || exit 77
+set -x
+/opt/txraft/bin/raftctl init 127.0.0.1 127.0.0.2
+sh 127.0.0.1/install.sh
+runuser -u txraft -- sh -ec "cd /etc/txraft; test -r tls/server.key; test ! -w raft.conf; touch raft-data/kept"
+runuser -u nobody -- test ! -r /etc/txraft/tls/server.key
+echo "# edited" >> /etc/systemd/system/txraft.service
+ls -lR --full-time /etc > before
+sh 127.0.0.1/install.sh
+sh 127.0.0.2/install.sh || echo refused
+ls -lR --full-time /etc | diff before -
+"""
+
+
+@pytest.mark.long
+def test_the_install_script_replaces_nothing(tmp_path):
+    """The host's /etc and users are hidden, this environment is /opt/txraft, and systemctl only prints."""
+    if os.geteuid() or why_not_possible() or not os.path.exists("/etc/debian_version"):
+        pytest.skip("it needs root and namespaces, on Debian")
+    (tmp_path / "txraft").symlink_to(ROOT)
+    done = run(["unshare", "--mount", "--net", "sh", "-ec", INSTALLING, "sh", sys.prefix], tmp_path)
+    if done.returncode == 77:
+        pytest.skip("other users can't run this environment")
+    assert done.returncode == 0, done.stdout + done.stderr
+    assert done.stdout.count("enable --now txraft txraft-backup.timer") == 2
+    assert done.stdout.endswith("refused\n") and "stays unchanged" in done.stderr
 
 
 # -- systemd
