@@ -223,6 +223,13 @@ class IStateMachinePlugin(IPlugin):
     A plugin may also have a `version`, such as `2`. Raise it when you change what commands do or what snapshots look
     like. The data directory and each snapshot have the name and the version. A server refuses data of a machine with
     another name.
+
+    The optional attribute `protected` says whether the old code applies all commands until each server has the new
+    code. That is the default in a cluster that began with txraft 0.7 or later, and True asks for it in any cluster.
+    Set it to False if `apply` has effects outside of the machine. See docs/deploy.md#plugins.
+
+    The optional method `command_to_text(command: bytes) -> str` returns what `raftctl log` shows and searches for a
+    command. It must be quick, and may run in a forked child. If it raises an exception, the log shows the bytes.
     """
 
     name = Attribute("The value of `state_machine` in raft.conf. Use lower-case letters, digits and underscores.")
@@ -254,7 +261,7 @@ class IStateMachinePlugin(IPlugin):
 
         With `tls_dir`, all TCP ports that the service opens when it starts are encrypted. Without it, the server
         refuses to start with a port that other hosts can reach, unless raft.conf has accept_no_tls=yes. Ports that the
-        service opens later are its own business.
+        service opens later are its own business. `txraft.frontend.set_tls` lets clients in without a certificate.
         """
 
 

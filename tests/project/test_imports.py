@@ -50,7 +50,7 @@ RULES = {
     "typed.model.numbering typed.model.parts typed.values.generics",
     "typed": "compat.moved core.levels errors user_code interfaces machine_extras util.development util.duplicates "
     "util.decorators util.replay util.tracebacks",
-    "typed.backups": "errors storage.backup_file typed",
+    "typed.backups": "core.machine_id errors interfaces storage.backup_file typed",
     "typed.plugin": "errors frontend interfaces typed",
     "typed.port": "errors frontend sessions.table typed.calls typed.relay util.presence",
     "typed.relay": "errors frontend typed.calls",
@@ -88,7 +88,7 @@ RULES = {
     "server.check_config": "core.log errors user_code interfaces deploy.texts server.plan sessions storage typed",
     "deploy.source_archive": "config.keys config.plugins core.log deploy errors interfaces machine_extras node seams "
     "sessions.comparisons storage.files storage.writer typed user_code util",
-    "server.history": "admin.operations.entries config.keys core errors machine_extras node deploy "
+    "server.history": "admin.operations.entries config.keys core errors interfaces machine_extras node deploy "
     "server.plan sessions storage user_code util",
     "server.dev_server": "config.plugins deploy errors server typed user_code util",
     "server.collector": "core.leader core.raft deploy.raft_node node util",

@@ -13,6 +13,7 @@ from txraft.frontend.host import Host
 from txraft.frontend.lines import LineConnection
 from txraft.frontend.logins import Logins
 from txraft.frontend.plugin import Plugin
+from txraft.frontend.port import set_tls
 from txraft.node import NodeStatus, Session
 from txraft.node.reason import USUAL_WAIT_S, Reason
 from txraft.sessions.users import ANYBODY, User
@@ -31,4 +32,5 @@ __all__ = [
     "Reason",
     "Session",
     "User",
+    "set_tls",
 ]

@@ -6,6 +6,7 @@ from typing import Any
 
 from twisted.internet.defer import Deferred, gatherResults, maybeDeferred
 from twisted.internet.interfaces import IListeningPort
+from twisted.protocols.policies import WrappingFactory
 
 from txraft import reason_codes
 from txraft.frontend.connection import VANISHED_S, ConnectionFactory
@@ -14,6 +15,28 @@ from txraft.net.open_files import Peers
 from txraft.net.tcp import listen_now
 from txraft.node.reason import Reason
 from txraft.util.clock import RepeatedCall
+
+
+def set_tls(factory: Any, mode: str) -> None:
+    """
+    Choose how a server with `tls_dir` encrypts a plugin's port. Call this in `service` or `front_end`.
+
+    :param factory: the port's factory, such as a `Site`, or the result of `Host.listen`. The choice holds for each port
+        with this factory.
+    :param mode: "mutual", the default: clients need a certificate. "server": only the server shows one, so anybody can
+        connect. "off": txraft doesn't encrypt, as for a port behind a proxy.
+    """
+    if not hasattr(factory, "buildProtocol") or isinstance(factory, type):
+        raise TypeError(f"set_tls needs the port's factory, such as a Site, and not {factory!r}")
+    if mode not in ("mutual", "server", "off"):
+        raise ValueError(f"{mode!r} is no TLS mode for a plugin's port; use mutual, server or off")
+    factory._txraft_tls = mode
+
+
+def tls_of(factory: Any) -> str:
+    """Return the mode that `set_tls` has given to this factory, or to one that it wraps."""
+    inherited = tls_of(factory.wrappedFactory) if isinstance(factory, WrappingFactory) else "mutual"
+    return getattr(factory, "_txraft_tls", inherited)
 
 
 class Port(ReservedPort):

@@ -134,6 +134,9 @@ class Tls:
             _log.info("refused.txt locks out {names}", names=", ".join(sorted(self.refused)) or "nobody")
         self._context = credentials.context(self._check)
         self._password_context = credentials.context(self._check, needs_certificate=False)
+        # This one doesn't even ask for a certificate, since a browser would prompt its user for one.
+        self._one_way_context = credentials.context(self._check)
+        self._one_way_context.set_verify(SSL.VERIFY_NONE)
         for connection in list(self.connections):
             certificate = certificate_of(connection)
             if certificate is not None and refused_name(names_in(certificate), self.refused):
@@ -187,19 +190,22 @@ class Tls:
     def serverConnectionForTLS(self, tlsProtocol: TLSMemoryBIOProtocol) -> SSL.Connection:
         """Called by Twisted for each connection that this server accepts."""
         factory: Any = tlsProtocol.factory
+        if not factory.is_mutual:
+            return SSL.Connection(self._one_way_context, None)
         return SSL.Connection(self._password_context if factory.takes_passwords else self._context, None)
 
     def client_listener(
-        self, factory: IProtocolFactory, needs_login: Callable[[], bool] | None = None
+        self, factory: IProtocolFactory, needs_login: Callable[[], bool] | None = None, is_mutual: bool = True
     ) -> IProtocolFactory:
         """
         Do the same as `listener`, for a port of clients. `factory` gets each connection after its handshake.
 
         :param needs_login: while it returns True, clients need no certificate, because the port asks for a password.
             None: they always need one.
+        :param is_mutual: False: no client is asked for a certificate.
         """
         encrypted = _Encrypted(self, False, _AfterHandshake(factory, MAX_WAITING_CLIENTS, needs_login), self.reactor)
-        encrypted.takes_passwords = needs_login is not None
+        encrypted.takes_passwords, encrypted.is_mutual = needs_login is not None, is_mutual
         return _EitherFactory(factory, encrypted, MAX_WAITING_CLIENTS) if self.accept_plain else encrypted
 
     def listener(self, factory: IProtocolFactory) -> IProtocolFactory:
@@ -289,6 +295,7 @@ class _Encrypted(TLSMemoryBIOFactory):
 
     protocol = _EncryptedConnection
     takes_passwords = False
+    is_mutual = True
 
     def __init__(
         self,

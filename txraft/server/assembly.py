@@ -31,6 +31,7 @@ from txraft.config.reading import check_client_port
 from txraft.deploy.checksum_file import ChecksumFile
 from txraft.errors import CannotStart, ConfigError
 from txraft.frontend import ConnectionFactory, Host, Plugin
+from txraft.frontend.port import tls_of
 from txraft.interfaces import IStateMachine, IStateMachinePlugin
 from txraft.machine_extras import extras_of
 from txraft.monitoring.monitor import Monitor
@@ -129,6 +130,7 @@ def make_server(plan: Plan, reactor: Any, max_wait_s: float = 0.0, machine: ISta
         serve_relay(config, operations, http)
         manholes = make_manholes(config, operations, reactor)
     renewal = Renewal(reactor, config, reload_effects(transport, http, tls))
+    greeting = Greeting(report.summary(config, plugin.name), lambda: [*plan.warnings(machine), *skipped, *warnings()])
     # They stop in the reverse order: first the connections of clients, then the node, then the ports.
     services = (
         (rpc_port, "rpc_port"),
@@ -143,7 +145,7 @@ def make_server(plan: Plan, reactor: Any, max_wait_s: float = 0.0, machine: ISta
         (front_end, front_end_key),
         (http, "http_server_port"),
         *((manhole, key) for _, manhole, key in manholes),
-        (Greeting(report.summary(config, plugin.name), lambda: [*plan.warnings(), *skipped, *warnings()]), "data_dir"),
+        (greeting, "data_dir"),
         (Greeting(report.ports(config, listens_on), tuple), "data_dir"),
     )
     node.checks.append(FullPorts(services).reasons)
@@ -275,6 +277,7 @@ def make_operations(
         refused_names=lambda: tls.refused if tls is not None else (),
         certificate_end_s=None if tls is None else lambda: tls.valid_until.timestamp() if tls.valid_until else 0.0,
         forker=Forker(reactor, CHILD_SILENCE_S) if hasattr(os, "fork") else None,
+        plugin=plan.plugin,
     )
 
 
@@ -287,8 +290,10 @@ def front_end_maker(
         node.logins.on_open = tls.close_anonymous
 
     def secure(factory: IProtocolFactory) -> IProtocolFactory:
-        if tls is None:
+        if tls is None or (mode := tls_of(factory)) == "off":
             return factory
+        if mode == "server":
+            return tls.client_listener(factory, is_mutual=False)
         # Accept clients without a certificate only on a port with logins. Any other port would let everybody in.
         if takes_passwords and isinstance(factory, ConnectionFactory) and factory.has_users:
             return tls.client_listener(factory, needs_login=lambda: node.sessions.users.stranger is None)

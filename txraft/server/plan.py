@@ -18,6 +18,7 @@ from txraft.errors import CannotStart
 from txraft.frontend import Plugin
 from txraft.interfaces import IStateMachinePlugin
 from txraft.server.late_addresses import LateAddress
+from txraft.server.undeclared import undeclared_interfaces
 
 
 @attrs.frozen
@@ -27,9 +28,10 @@ class Plan:
     config: Config
     plugin: IStateMachinePlugin
 
-    def warnings(self) -> list[str]:
+    def warnings(self, machine: object = None) -> list[str]:
         """Return sentences about likely mistakes in the configuration and in the state machine."""
-        return [*report.warnings(self.config), *(self.plugin.doubts() if isinstance(self.plugin, Plugin) else ())]
+        doubts = self.plugin.doubts() if isinstance(self.plugin, Plugin) else ()
+        return [*report.warnings(self.config), *doubts, *undeclared_interfaces(self.plugin, machine)]
 
 
 def make_plan(

@@ -157,7 +157,7 @@ def check(plan: Plan) -> list[str]:
         notes, skipped = check_fit(plan, server.node.machine), check_new_version(plan)
     except ConfigError as error:
         raise SystemExit(str(error)) from None
-    warnings = [f"warning: {sentence}" for sentence in (*plan.warnings(), *skipped, *server.warnings())]
+    warnings = [f"warning: {each}" for each in (*plan.warnings(server.node.machine), *skipped, *server.warnings())]
     return [f"ok: {report.summary(config, plan.plugin.name)}", *report.origins(config), *warnings, *notes]
 
 

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import os
 import tempfile
-from typing import TypeVar, cast
+from typing import Any, TypeVar, overload
 
+from txraft.core.machine_id import is_other_machine
 from txraft.errors import WrongVersion
+from txraft.interfaces import IStateMachinePlugin
 from txraft.storage.backup_file import open_backup
 from txraft.typed.model.machine import Machine, is_machine
 from txraft.typed.replica.chunks import is_typed_snapshot
@@ -16,7 +18,11 @@ from txraft.typed.versions.migration import require_no_stripped_migration
 M = TypeVar("M", bound=Machine)
 
 
-def load_backup(machine: type[M], path: str | os.PathLike[str]) -> M:
+@overload
+def load_backup(machine: type[M], path: str | os.PathLike[str]) -> M: ...
+@overload
+def load_backup(machine: object, path: str | os.PathLike[str], options: dict[str, str] | None = None) -> Any: ...
+def load_backup(machine: Any, path: str | os.PathLike[str], options: dict[str, str] | None = None) -> Any:
     """
     Return an ordinary object of a class with the state in a file of `raftctl backup`. It needs no server.
 
@@ -26,18 +32,32 @@ def load_backup(machine: type[M], path: str | os.PathLike[str]) -> M:
         bank = txraft.load_backup(Bank, "bank.backup")
         assert sum(bank.cents.values()) == 502_000
 
+    For a plugin, return the machine that `build(options)` makes, after its `restore` has read the backup.
+
     :raises FileNotFoundError: there is no such file.
     :raises StorageError: the file is no backup, or it is damaged.
     :raises WrongVersion: the class can't take over this state. A server would refuse it, too.
     :raises ValueError: a migration would lose data, or its result doesn't fit into a snapshot.
-    :raises TypeError: `machine` is no subclass of `Machine` that can be served.
+    :raises TypeError: `machine` is neither a plugin, nor a subclass of `Machine` that can be served.
     """
+    if IStateMachinePlugin.providedBy(machine):
+        return _load_plugin(machine, os.fspath(path), options or {})
     if not is_machine(machine):
-        raise TypeError(f"{machine!r} is no subclass of txraft.Machine; write load_backup(Bank, path)")
+        raise TypeError(f"{machine!r} is no subclass of txraft.Machine; pass such a class, or the instance of a plugin")
     replica = load_replica(machine, os.fspath(path), tempfile.gettempdir())
     if replica.transactions is not None:
         replica.transactions.serve(False)
-    return cast(M, replica.machine)
+    return replica.machine
+
+
+def _load_plugin(plugin: IStateMachinePlugin, path: str, options: dict[str, str]) -> object:
+    with open_backup(path) as reader:
+        if is_other_machine(name := reader.verify().meta.machine, plugin.name):
+            raise WrongVersion(f"{path} has the state of {name}, and not of {plugin.name}; pass that state machine")
+    machine = plugin.build(options)
+    with open_backup(path) as reader:
+        machine.restore([*iter(reader.next_chunk, None)])
+    return machine
 
 
 def load_replica(machine: type[Machine], path: str, directory: str) -> TypedStateMachine:

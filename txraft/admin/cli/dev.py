@@ -23,7 +23,7 @@ from txraft.admin.cli.dev_terminal import Terminal
 from txraft.admin.client.asking import Asker
 from txraft.admin.private_files import read_token
 from txraft.config.keys import KEYS
-from txraft.config.plugins import find_state_machine
+from txraft.config.plugins import declared_keys, find_state_machine
 from txraft.config.reading import load_config
 from txraft.config.sources import plain_name
 from txraft.errors import ConfigError
@@ -103,6 +103,7 @@ def run(options: argparse.Namespace) -> int:
         raise ConfigError(f"--reload has no files to watch for {options.machine}; add --machine module:Class")
     try:
         plugin = find_checked(options.machine)
+        ports = _port_advice(plugin)
         servers = plan_servers(options.dir, options.nodes, options.base_port)
         check_ports(servers)
         settings = options.set
@@ -120,7 +121,7 @@ def run(options: argparse.Namespace) -> int:
     advice = how_to_connect(options.machine, plugin, servers, tls_dir, options.reload)
     afresh, terminal = afresh_advice(options.dir) if is_used else "", Terminal(reactor)
     kind = functools.partial(ReloadingCluster, options.machine) if options.reload else DevCluster
-    cluster = kind(reactor, servers, asker, terminal.say, advice, afresh, settings, options.verbose, terminal)
+    cluster = kind(reactor, servers, asker, terminal.say, advice, afresh, settings, options.verbose, terminal, ports)
     stop_with_terminal(reactor)
     reactor.callWhenRunning(handle_ctrl_c, reactor, cluster.interrupt)
     reactor.callWhenRunning(cluster.start)
@@ -129,6 +130,17 @@ def run(options: argparse.Namespace) -> int:
     # Python restores the default handler while it exits. A second Ctrl-C would then replace the exit status.
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     return cluster.exit_status
+
+
+def _port_advice(plugin: IStateMachinePlugin) -> str:
+    """Return which key a user's plugin must read its port from. Raise `ConfigError` if it would refuse that key."""
+    if type(plugin).__module__.startswith("txraft."):
+        return ""
+    key, keys = f"{plugin.name}_port", declared_keys(plugin)
+    advice = f"all servers share this host, so `raftctl dev` gives each its own port in the key {key}"
+    if keys is not None and key not in {*keys, *KEYS}:
+        raise ConfigError(f"{advice}. Add that key to the plugin's `keys`")
+    return f"{advice}. Let the plugin listen only on that port, or use --nodes 1"
 
 
 def _admin_token(server: Server, settings: Sequence[str]) -> str:

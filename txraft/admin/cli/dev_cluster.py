@@ -199,6 +199,7 @@ class DevCluster:
     :param settings: `key=value` for all servers.
     :param is_verbose: show all log lines of the servers.
     :param terminal: for the prompts of a single server.
+    :param port_advice: what to print if the start fails because a port is in use.
     """
 
     def __init__(
@@ -212,10 +213,11 @@ class DevCluster:
         settings: Sequence[str] = (),
         is_verbose: bool = False,
         terminal: Terminal | None = None,
+        port_advice: str = "",
     ) -> None:
         self._terminal = terminal if len(servers) == 1 else None
         self._may_prompt = True
-        self._afresh = afresh
+        self._afresh, self._port_advice = afresh, port_advice
         self._settings = [word for setting in settings for word in ("--set", setting)]
         self._may_kill = False
         self._last_words: list[str] = []
@@ -247,9 +249,12 @@ class DevCluster:
         if self._is_stopping:
             return
         if failure.check(NotServing):
-            self._give_up(failure.getErrorMessage(), self._afresh)
+            self._give_up(failure.getErrorMessage(), self._start_advice())
         else:
             self._give_up(failure.getTraceback())
+
+    def _start_advice(self) -> str:
+        return self._port_advice if self._logs.has_port_conflict else self._afresh
 
     async def _pause(self, seconds: float = POLL_S) -> None:
         """:raises CancelledError: the cluster stops."""
@@ -369,7 +374,7 @@ class DevCluster:
         self._logs.release(is_serving=self._has_leader)
         self._say(f"raftctl: {process.server.name} {process.how_it_ended}")
         if not self._has_leader:
-            self._give_up(_CANNOT_RUN, self._afresh)
+            self._give_up(_CANNOT_RUN, self._start_advice())
             return
         self._say(f"raftctl: to start it again: {shlex.join(['twistd', *self._arguments(process)])}")
         if not any(other.is_running for other in self._processes):

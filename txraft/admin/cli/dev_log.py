@@ -41,6 +41,7 @@ class ServerLogs:
     """
 
     def __init__(self, paths: Mapping[str, str], say: Callable[[str], None], is_verbose: bool = False) -> None:
+        self.has_port_conflict = False
         self._paths = paths
         self._say = say
         self._is_verbose = is_verbose
@@ -53,6 +54,7 @@ class ServerLogs:
 
     def add(self, name: str, line: str) -> None:
         """Take a line of a server."""
+        self.has_port_conflict |= "Address already in use" in line
         # A full disk, or a directory that was removed, is no reason to stop the cluster.
         with contextlib.suppress(OSError), open(self._paths[name], "a", encoding="utf-8") as file:
             file.write(f"{line}\n")

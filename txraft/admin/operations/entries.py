@@ -51,8 +51,10 @@ def without_secrets(kind: EntryKind, data: bytes) -> bytes:
     return attrs.evolve(change, password=change.password and "hidden").encode()
 
 
-def spelling_of(machine: object) -> Spell:
+def spelling_of(machine: object, plugin: object = None) -> Spell:
     """Return the function for a machine's commands. It imports nothing, so a forked child may call it."""
+    if callable(to_text := getattr(plugin, "command_to_text", None)):
+        return lambda command: [_by_plugin(to_text, command)]
     if IMachineWithParts.providedBy(machine):
         from txraft.typed.spelling import Spelling
 
@@ -61,7 +63,19 @@ def spelling_of(machine: object) -> Spell:
         from txraft.kv.store.spelling import spell
 
         return spell
-    return lambda command: [command.decode(errors="backslashreplace") or '""']
+    return lambda command: [_raw(command)]
+
+
+def _raw(command: bytes) -> str:
+    return command.decode(errors="backslashreplace") or '""'
+
+
+def _by_plugin(to_text: Callable[[bytes], str], command: bytes) -> str:
+    try:
+        # JSON can't carry a lone surrogate, and an empty text would hide the entry.
+        return _raw(str.encode(to_text(command), errors="backslashreplace") or command)
+    except Exception as error:
+        return f"{_raw(command)} (command_to_text failed with {type(error).__name__})"
 
 
 def describe(kind: EntryKind, data: bytes, spell: Spell, with_routine: bool = True) -> list[str]:

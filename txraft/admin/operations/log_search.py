@@ -64,8 +64,8 @@ class LogSearch:
     Without a `forker`, the server searches in its own process, and keeps the pages short to stay responsive.
     """
 
-    def __init__(self, node: RaftNode, forker: IForker | None) -> None:
-        self._node, self._forker, self._lock = node, forker, defer.DeferredLock()
+    def __init__(self, node: RaftNode, forker: IForker | None, plugin: object = None) -> None:
+        self._node, self._forker, self._plugin, self._lock = node, forker, plugin, defer.DeferredLock()
 
     async def page(self, archive: LogArchive | None, **request: Any) -> bytes:
         """
@@ -75,7 +75,7 @@ class LogSearch:
             node, wanted = self._node, Wanted(**request)
             if (raft := node.live_raft()) is None:
                 raise Stopped("this server is not running")
-            work = partial(_page, raft, archive, wanted, spelling_of(node.machine))
+            work = partial(_page, raft, archive, wanted, spelling_of(node.machine, self._plugin))
             if self._forker is None or wanted.first > min(wanted.last, raft.commit_index):
                 return work(node.settings.apply_slice_ms / 1000)
             child = self._forker.run(Bounded(partial(work, PAGE_S), MAX_BYTES))

@@ -124,6 +124,7 @@ class Operations:
         certificate_end_s: Callable[[], float] | None = None,
         refused_names: Callable[[], Iterable[str]] = tuple,
         forker: IForker | None = None,
+        plugin: object = None,
     ) -> None:
         """
         :param probe: gets a server id and an address. Fires with "reachable" if this server can talk to that one, else
@@ -136,6 +137,7 @@ class Operations:
         :param certificate_end_s: see `Metrics`.
         :param refused_names: returns the names in `refused.txt`.
         :param forker: see `Application`.
+        :param plugin: that of the state machine, for its `command_to_text`.
         """
         self.node = node
         self.health = Health(node, seconds, warnings)
@@ -149,7 +151,7 @@ class Operations:
         self.application = Application(host, node.machine, forker)
         self.coordination = Coordination(host, node.machine)
         self.sql = sql_of(host, node)
-        self.log_search = LogSearch(node, forker)
+        self.log_search = LogSearch(node, forker, plugin)
         self.method_counts = MethodCounts(node.machine)
         self.relay = Relay(node)
         self._warnings = warnings

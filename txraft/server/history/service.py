@@ -27,6 +27,7 @@ from txraft.admin.operations.entries import describe, spelling_of
 from txraft.config.keys import Config
 from txraft.core.log import EntryRun
 from txraft.errors import SnapshotRefused, Stopped, StorageError, TxraftError
+from txraft.interfaces import IComparedMachine
 from txraft.machine_extras import extras_of
 from txraft.node import RaftNode
 from txraft.node.snapshots.keeper import HeldSnapshot
@@ -236,6 +237,8 @@ class HistoryService(MultiService):
         node, table = self._node, self._node.sessions.comparisons
 
         def lacks_digest() -> bool:
+            if IComparedMachine(node.machine, None) is None:
+                return False
             last_index = node.raft.log.last_index if node.raft else 0
             if (index or 0) > last_index + 1 or (time_ms or 0) > (time.time() + CATCH_UP_S) * 1000:
                 # No check leads so far, and the replay plan will refuse it.
@@ -309,7 +312,7 @@ class HistoryService(MultiService):
             process.close().addCallback(self._on_worker_ended)
 
     def _shown(self, entry: EntryRun) -> dict[str, Any]:
-        calls = describe(entry.kind, entry.commands[0], spelling_of(self._node.machine))
+        calls = describe(entry.kind, entry.commands[0], spelling_of(self._node.machine, self._plan.plugin))
         shown = [each[:_MAX_CHARACTERS] + "..." * (len(each) > _MAX_CHARACTERS) for each in calls[:_MAX_CALLS]]
         return {"index": entry.first_index, "time_ms": entry.time_ms, "calls": shown, "count": len(calls)}
 
