@@ -45,15 +45,13 @@ LEFTOVERS = shutil.ignore_patterns("raft-*", "*.pid", "*.log", "passwords", "dro
 
 class ReadmeTests(SynchronousTestCase):
     def test_the_code_is_in_the_files_that_the_tests_run(self) -> None:
-        counter, lottery = "counter/txraft_counter/machine.py", "lottery/test_lottery.py"
-        tickets = "tickets/twisted/plugins/tickets_plugin.py"
-        excerpts = [*blocks("python"), *(each for each in blocks("python", "state-machine.md") if "Dispenser" in each)]
-        for excerpt, file in zip(excerpts, ("bank/bank.py", "bank/deposit.py", *[tickets] * 3), strict=True):
+        files = ("bank/bank.py", "bank/deposit.py", "tickets/twisted/plugins/tickets_plugin.py")
+        files += tuple(f"registry/registry/{name}" for name in ("leases.proto", "machine.py", "web.py"))
+        files += ("registry/test_registry.py", "registry/registry/plugin.py", "counter/txraft_counter/machine.py")
+        excerpts = [*blocks("python"), *blocks("proto", "state-machine.md"), *blocks("python", "state-machine.md")]
+        for excerpt, file in zip(excerpts, files, strict=True):
             self.assertIn(excerpt, (ROOT / "examples" / file).read_text())
-        pages = ((counter, "state-machine.md"), (lottery, "simulation.md"), ("bank/bank.py", "typed-machine.md"))
-        for file, language in (("twisted/plugins/txraft_counter_plugin.py", "python"), ("setup.cfg", "cfg")):
-            self.assertIn((ROOT / "examples" / "counter" / file).read_text(), blocks(language, "state-machine.md"))
-        pages += tuple((f"counter/txraft_counter/{name}.py", "state-machine.md") for name in ("server", "__main__"))
+        pages = (("lottery/test_lottery.py", "simulation.md"), ("bank/bank.py", "typed-machine.md"))
         for file, page in pages:
             self.assertIn((ROOT / "examples" / file).read_text(), blocks("python", page))
 

@@ -25,3 +25,9 @@ def regenerated(tmp_path_factory):
 def test_generated_code_is_up_to_date(regenerated, name):
     path = Path("txraft", "_proto", name)
     assert (regenerated / path).read_text() == (ROOT / path).read_text()
+
+
+def test_the_generated_code_of_the_registry_is_up_to_date(tmp_path):
+    protoc, example = Path(sysconfig.get_path("scripts"), "protoc"), ROOT / "examples" / "registry"
+    subprocess.run([protoc, f"--python_out={tmp_path}", "registry/leases.proto"], cwd=example, check=True, timeout=60)
+    assert (tmp_path / "registry/leases_pb2.py").read_text() == (example / "registry/leases_pb2.py").read_text()

@@ -1,0 +1,1 @@
+from registry.plugin import plugin  # noqa: F401
