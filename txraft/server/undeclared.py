@@ -32,7 +32,8 @@ def undeclared_interfaces(plugin: object, machine: object) -> Iterator[str]:
             if (found := [name for name in names if _has(owner, interface[name])]) and interface(owner, None) is None:
                 yield (
                     f"txraft ignores {type(owner).__name__}.{found[0]}, since the class doesn't declare its interface. "
-                    f"Add @implementer({interface.__name__}), or rename `{found[0]}` if it has another purpose."
+                    f"Add @implementer({interface.__name__}), which needs {', '.join(sorted(interface))}. "
+                    f"If `{found[0]}` has another purpose, rename it."
                 )
 
 

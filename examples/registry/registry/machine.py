@@ -33,7 +33,7 @@ class Registry:
         return self.leases.get(request.decode())
 
     def snapshot(self):
-        return [State(leases=self.leases).SerializeToString()]
+        return [State(leases=self.leases).SerializeToString(deterministic=True)]
 
     def restore(self, chunks):
         self.leases = dict(State.FromString(b"".join(chunks)).leases)
