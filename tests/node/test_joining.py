@@ -211,10 +211,10 @@ def test_a_server_that_loses_its_disk_again_and_again_is_not_added():
 def test_the_ten_seconds_begin_again_after_an_absence():
     cluster = begun()
     cluster.start("s4")
-    cluster.run(5.5)
-    cluster.crash("s4")
+    cluster.run(5.52)
+    cluster.pause("s4")
     cluster.run(10)
-    cluster.start("s4")
+    cluster.resume("s4")
     assert stays(cluster, 10) and becomes(cluster, FOUR)
 
 
@@ -317,6 +317,7 @@ def test_a_removed_server_stays_out_although_it_never_learned_that_it_was_a_vote
     assert cluster.run_until(lambda: cluster.node("s1").raft.membership.outgoing)
     cluster.crash("s4")
     assert becomes(cluster, FOUR)
+    cluster.run(1)
     change(cluster, removed=("s4",))
     if is_compacted:
         forget_the_past(cluster)

@@ -5,8 +5,8 @@ One server of a cluster, to embed in a program.
 results.
 
 Start at `node`, which has the flush. `state` applies entries, `leadership` says who should lead, and `cluster_identity`
-says which cluster this server belongs to. The packages below this one have the rest. What isn't Raft is added through
-`extension`, and you can read this package without it.
+says which cluster this server belongs to. `join_rules` decides on `auto_join`. The packages below this one have the
+rest. What isn't Raft is added through `extension`, and you can read this package without it.
 
 A single request needs several flushes on each server, so a flush must be cheap. `tests/node/test_budgets.py` counts its
 calls, messages and syncs.

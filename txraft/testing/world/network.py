@@ -292,8 +292,12 @@ class _Exchanges:
         network, own = self._network, self._transport
         outcome: Deferred[bytes | str] = Deferred()
 
+        def fire(said: bytes | str) -> None:
+            if not outcome.called:
+                outcome.callback(said)
+
         def end(after_s: float, said: bytes | str) -> None:
-            network.clock.callLater(after_s, own.when_awake, lambda: outcome.called or outcome.callback(said))
+            network.clock.callLater(after_s, own.when_awake, partial(fire, said))
 
         def arrive() -> None:
             other = network.other_end(own.server_id, server_id)
