@@ -209,7 +209,8 @@ def test_each_port_has_the_tls_that_the_plugin_chose(start, tmp_path, plugin):
 
     certs, modes = tmp_path / "certs", dict(zip(("", "server", "off"), free_ports(3), strict=True))
     edit = "plugin.py", "plugin = RegistryPlugin()", f"MODES = {modes}{PORTS}plugin = {plugin}()"
-    start(1, edit, settings=settings)
+    no_default = "plugin.py", "set_tls(site,", "'registry_tls' in options and set_tls(site,"
+    start(1, edit, no_default, settings=settings)
     anonymous, known = (ssl.create_default_context(cafile=certs / "ca.pem") for _ in range(2))
     anonymous.check_hostname = known.check_hostname = False
     known.load_cert_chain(certs / "ann" / "client.pem", certs / "ann" / "client.key")
