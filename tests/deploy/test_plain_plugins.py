@@ -99,6 +99,35 @@ def test_without_an_archive_the_new_code_goes_on_and_a_returning_server_takes_it
     assert world.totals() == [1021] * 3
 
 
+def test_without_an_archive_a_short_partition_of_the_last_old_server_loses_nothing():
+    world = PluginWorld(has_copies=False)
+    world.sell(20)
+    for name in ("s1", "s2"):
+        world.deploy(name, plain_capped)
+    world.sell(5000)
+    world.cluster.network.partition(["s3"], ["s1", "s2"])
+    world.run(5)
+    assert "start s3 as it was" in world.reasons("s1")["confirming"].sentence
+    world.cluster.network.heal()
+    assert (world.sell(1), world.alarms()) == (5021, [])
+
+
+def test_a_new_member_with_new_code_takes_the_past_from_the_leader():
+    world = with_a_past(passive=1)
+    world.start("s4", plain_capped)
+    world.node(world.node("s1").raft.leader_id).change_membership(Change(voters=("s4",)))
+    world.wait(lambda: world.cluster.servers["s4"].machine.total == 5020)
+
+
+def test_a_child_that_lacks_the_services_setup_replaces_no_state():
+    world = PluginWorld(size=1, code=plain_tight).with_other_hosts()
+    world.cluster.servers["s1"].machine.most = 3000
+    assert world.sell(5000) == 3000
+    crash_into(world, plain_capped)
+    world.cluster.servers["s1"].machine.most = 3000
+    assert (world.sell(1), len(world.alarms())) == (3001, 1)
+
+
 def test_mended_code_applies_only_the_entry_at_which_the_old_code_fails():
     world = with_a_past(size=1)
     world.sell(3000)
@@ -108,11 +137,11 @@ def test_mended_code_applies_only_the_entry_at_which_the_old_code_fails():
 
 
 @pytest.mark.parametrize("code", [plain, plain_capped])
-def test_another_library_causes_a_warning_and_no_wait_for_a_voter(code):
+def test_another_library_causes_a_warning_and_only_a_short_wait_for_a_voter(code):
     world = with_a_past()
     world.libraries = {name: {"rates": "2.0"} for name in world.ids}
     crash_into(world, code, ["s1", "s2"])
-    world.wait(lambda: world.all_serve(code), 5)
+    world.wait(lambda: world.all_serve(code), rules.RESULTS_WAIT_S + 5)
     assert world.sell(1) == 5021
     assert "libraries" in world.alarms()[0]
 
@@ -217,6 +246,10 @@ def test_a_check_compares_snapshots_and_quarantines_nobody(protected):
     assert (found.result, found.equal, found.quarantined) == ("not checked", ("s1", "s3"), ())
     assert found.why_unchecked.startswith(f"the snapshots differ at entry {found.index}.")
     assert world.serves("s2")
+    world.node(world.node("s1").raft.leader_id).replicas.rebuild("s2", keep=True)
+    world.wait(lambda: {server.machine.total for server in world.cluster.servers.values()} == {5021})
+    world.wait(lambda: all(map(world.is_ready, world.ids)))
+    assert check(world).result == "equal"
 
 
 def test_a_check_leaves_a_standby_out():

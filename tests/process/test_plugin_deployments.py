@@ -6,7 +6,7 @@ import pytest
 
 from tests.support.plugin_rollouts import FRONT_END, PluginCluster, ask, plugin_shop
 from tests.support.processes import DEADLINE_S, wait_until
-from tests.support.rollouts import KEPT, Release, program
+from tests.support.rollouts import KEPT, Outcome, Release, program
 
 pytestmark = pytest.mark.process
 
@@ -88,6 +88,33 @@ def test_without_its_archive_a_server_goes_on_with_a_warning(start):
     host.lose_kept_source()
     host.start(release("price = 5"))
     assert (cluster.outcome().alarms, cluster.order()) == ({"past_changed"}, {"5"})
+
+
+def test_what_only_the_program_sets_up_outlasts_a_crash_and_an_edit(start):
+    first = release("price = PRICES.get('tea')", "PRICES = dict()", is_embedded=True)
+    first = first.changed({"app/main.py": program("import shop; shop.PRICES['tea'] = 3")})
+    cluster = start(first)
+    cluster.crash(first.edited())
+    assert cluster.outcome() == Outcome({"past_changed"}, [])
+    assert "A child only calls the plugin's `build`" in cluster.logs()
+
+
+def test_a_set_in_the_snapshot_and_a_log_in_the_package_raise_no_alarm(start):
+    def packaged(body):
+        top = "print('started', file=open(Path(__file__).with_name('shop.log'), 'a'), flush=True)"
+        return Release({"app/shop/__init__.py": plugin_shop(body, top, is_ordered=False)})
+
+    cluster = start(packaged("price = 3"))
+    cluster.order(10)
+    cluster.crash(packaged("price = 5"))
+    assert (cluster.outcome(), "shop.log" in cluster.logs()) == (KEPT, False)
+
+
+def test_the_release_that_opts_out_still_replays_with_the_archive(start):
+    cluster = start(release())
+    cluster.crash(release("price = 5", members="protected = False"))
+    cluster.hosts[0].wait_for("deployments are unprotected")
+    assert {price for _, price in cluster.book_of(cluster.hosts[0])} == {"3"}
 
 
 def test_a_file_beside_the_module_is_kept_but_is_no_code_and_a_secret_is_neither(start, tmp_path):

@@ -170,7 +170,7 @@ async def test_a_plugin_gets_the_options_of_its_start(project):
 async def test_a_plugin_that_opts_out_keeps_nothing(project):
     files = {"plug.py": f"{PLUGIN}\nPlugin.protected = False", "counting.py": COUNTER}
     async with project.serving(project.load("plug:Plugin", files)(), count_step=7) as server:
-        assert server.node.kept_code is None
+        assert not server.node.deployments.is_enabled
     assert not (project.data_dir / "kept-source").exists()
 
 

@@ -16,6 +16,7 @@ from txraft.client.driver import result_of
 from txraft.config.plugins import id_of
 from txraft.deploy import replay_job
 from txraft.deploy.replay_job import ISourceArchive
+from txraft.deploy.replicas.digests import Digester
 from txraft.errors import ChildFailed, WrongVersion
 from txraft.interfaces import SnapshotWay
 from txraft.testing.checks.machine_truth import Witness
@@ -93,7 +94,7 @@ class KeptCode:
     async def _replay(self, order, runs, store):
         await self._start()
         self.replays += 1
-        if runs[0].first_index <= self.fatal_index <= order.meta.last_index:
+        if runs[0].first_index <= self.fatal_index <= order.meta.last_index and not order.is_control:
             raise replay_job.FailedAtEntry(f"it fails at entry {self.fatal_index}", "", self.fatal_index)
         server, sessions, chunks = self._world.cluster.servers[self._name], [], []
         if order.snapshot is not None:
@@ -113,6 +114,8 @@ class KeptCode:
             state = replay_job.replay(child, order, sessions, chunks, runs, lambda: None)
         except WrongVersion as error:
             raise ChildFailed(str(error), type(error).__name__) from None
+        if order.is_control:
+            return Digester(state, None).compute(lambda: None).parts
         writer = store.begin(order.meta)
         try:
             for chunk in state.sessions.chunks():

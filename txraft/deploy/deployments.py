@@ -183,11 +183,16 @@ class Deployments:
             is_leaving=self.is_leaving,
             is_handing_over=self._is_handing_over,
             may_accept=self._is_accepted and max(1, state.changed_index) <= self._accepted_index,
-            has_waited=self._waited_s >= rules.wait_s(self._replays.progress),
+            has_waited=self._waited_s >= rules.wait_s(self._replays.progress, self._table.code),
             has_digests=self._has_digests,
+            can_compare=self._can_compare,
             opts_out=self.is_wanted is False,
-            is_unmarked=self.is_wanted is None and self._is_undecided and not _has_past(raft),
+            is_unmarked=self._is_undecided and not _has_past(raft),
         )
+
+    @property
+    def _can_compare(self) -> bool:
+        return self._has_digests and not rules.lacks_evidence(self._table.code)
 
     @property
     def _is_accepted(self) -> bool:
@@ -234,6 +239,8 @@ class Deployments:
         """Return the deployment status that this server sends to its peers."""
         last, active = self._replicas.confirmation.result, facts.active
         needs_snapshot = self._snapshots.is_due or (last is Result.DIFFERS and self._takes_snapshot)
+        # A new member with new code has applied the whole past with it, and has no archive to repair that.
+        needs_snapshot |= not facts.can_compare and not self._state.origin and bool(self._replays.why_no_copy)
         request = (
             "" if self._replicas.rebuild_index else rules.request_of(facts, last, self.was_compared, needs_snapshot)
         )
@@ -339,6 +346,8 @@ class Deployments:
         if step is Step.ADD_VERSIONS:
             self._upgrades.append_versions(leader)
         elif step is Step.RECORD_NO_CODE:
+            if facts.active is not None:
+                _log.warn("from now on, this plugin's deployments are unprotected; see docs/deploy.md#plugins")
             leader.append_unreserved(EntryKind.CHECK, encode(NoActiveCode(next_index if facts.active else 1)))
         elif step is Step.CLAIM:
             if rules.override_reason(facts) is OverrideReason.NO_EVIDENCE:
@@ -524,8 +533,7 @@ class Deployments:
             self.was_compared = False
         elif state.has_inactive_code and not self._server.is_replaying:
             is_live = last.is_live and last.result in (Result.EQUAL, Result.INCOMPARABLE)
-            is_moot = not self._has_digests or rules.lacks_evidence(self._table.code)
-            self.was_compared |= is_live or is_moot or not state.unconfirmed
+            self.was_compared |= is_live or not state.unconfirmed or not self._can_compare
 
     def _exchange(self, raft: Raft, facts: Facts) -> None:
         """Send the deployment status to peers. As the leader, start the state comparisons and snapshots they need."""

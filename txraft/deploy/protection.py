@@ -60,7 +60,7 @@ class Protection(Extension):
             server, state, store.snapshots, snapshots, upgrades, forker, propose, end_reads
         )
         self.verifier = verifier = ReplayVerifier(server, state)
-        self.replays = replays = Replays(server, state, store.snapshots, snapshots, verifier)
+        self.replays = replays = Replays(server, state, store.snapshots, snapshots, verifier, replicas.digester)
         self.deployments = deployments = Deployments(
             server, state, replicas, snapshots, upgrades, replays, verifier, end_reads
         )

@@ -9,6 +9,7 @@ the files and the processes.
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from typing import Any
 
 import attrs
 from twisted.internet.defer import Deferred
@@ -43,6 +44,7 @@ class ReplayRequest:
     :ivar checksums: checksums of the commands' original results, which the replay must match, too.
     :ivar ignores_results: whether return values may differ, as long as the same commands raise exceptions.
     :ivar is_substitute: whether `code` names the server's present code instead, because the old code can't run.
+    :ivar is_control: whether to return the state's hashes, and make no snapshot. See `txraft.deploy.control_run`.
     """
 
     code: Activate
@@ -53,6 +55,7 @@ class ReplayRequest:
     checksums: tuple[Checkpoints, ...] = ()
     ignores_results: bool = False
     is_substitute: bool = False
+    is_control: bool = False
 
     @property
     def proven_index(self) -> int:
@@ -96,8 +99,8 @@ class ISourceArchive(Interface):
     def probe(code: Activate) -> Deferred[None]:
         """Test that archived code can run. Fires when a child process has imported it, and has made a machine."""
 
-    def replay(request: ReplayRequest, runs: Sequence[EntryRun], store: ISnapshotStore) -> Deferred[Snapshot]:
-        """Apply `runs` with the archived code in a child process. Fires when `store` has a snapshot of the result."""
+    def replay(request: ReplayRequest, runs: Sequence[EntryRun], store: ISnapshotStore) -> Deferred[Any]:
+        """Apply `runs` with archived code in a child process. Fires with a new snapshot in `store`, or with hashes."""
 
 
 def replay(

@@ -10,13 +10,14 @@ before that entry, so all earlier results are confirmed. The rest needs an `Over
 or lack of memory doesn't prove that no server has applied the entry.
 
 A child compares its replay with the last digest and the result checksums. If it fails, and no voter can do better, the
-next child may get a `Tolerance`.
+next child may get a `Tolerance`. For code without digests, `control_run` comes first.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
 from enum import Enum
+from functools import partial
 from typing import Any
 
 import attrs
@@ -28,14 +29,16 @@ from txraft.core.log import EntryKind
 from txraft.core.raft import Raft
 from txraft.deploy import texts
 from txraft.deploy.checksums import Mismatch
+from txraft.deploy.control_run import Control, run_control
 from txraft.deploy.replay_job import FailedAtEntry, ISourceArchive, OtherExceptions, OtherResults, ReplayRequest
 from txraft.deploy.replicas.confirmation import last_digest, unapplied
-from txraft.deploy.rules import Replay, Unconfirmed
+from txraft.deploy.replicas.digests import Digester
+from txraft.deploy.rules import Replay, Unconfirmed, lacks_evidence
 from txraft.deploy.tracked_state import TrackedState
 from txraft.deploy.verifier import ReplayVerifier
 from txraft.node.local_server import LocalServer
 from txraft.node.snapshots.keeper import SnapshotKeeper
-from txraft.seams import ISnapshotStore
+from txraft.seams import ISnapshotStore, Snapshot
 from txraft.sessions.comparisons import Activate, differing_names
 from txraft.user_code.fingerprint import OVERWRITTEN
 
@@ -76,12 +79,14 @@ class Replays:
         store: ISnapshotStore,
         snapshots: SnapshotKeeper,
         verifier: ReplayVerifier,
+        digester: Digester,
     ) -> None:
         self.archive: ISourceArchive | None = None
         self.problem = ""
         self.fatal_index = 0
         self.on_tolerated: Callable[[str], None] = lambda cause: None
-        self._verifier = verifier
+        self._verifier, self._digester = verifier, digester
+        self._control: Control | None = None
         self._server, self._state, self._store, self._snapshots = server, state, store, snapshots
         self._child: Deferred[Any] | None = None
         self._tolerance = Tolerance.NONE
@@ -138,7 +143,7 @@ class Replays:
         """Cancel the running replay and forget earlier failures, since this server has got the right state by now."""
         if self._child is not None:
             self._child.cancel()
-        self.problem, self._tolerance, self._stop_index = "", Tolerance.NONE, 0
+        self.problem, self._tolerance, self._stop_index, self._control = "", Tolerance.NONE, 0, None
 
     def stop(self) -> None:
         """Kill the child processes that replay the log or test an archive."""
@@ -193,6 +198,9 @@ class Replays:
         if self.archive is None or not self.archive.has(code):
             self.problem = _no_copy(code.fingerprint)
             return
+        if lacks_evidence(code) and self._control is None:
+            self._begin_control(raft, self.archive, snapshot, first_index)
+            return
         last_index = min(ends, default=raft.applied_index)
         if first_index < self._stop_index:
             last_index = min(last_index, self._stop_index - 1)
@@ -211,10 +219,28 @@ class Replays:
         self._child = self.archive.replay(request, raft.log.runs(first_index, last_index + 1), self._store)
         self._child.addBoth(self._ended, request, tolerance)
 
+    @property
+    def _own_code(self) -> Activate:
+        return Activate(self._state.fingerprint, {}, 0, further=self._state.further)
+
+    def _begin_control(self, raft: Raft, archive: ISourceArchive, snapshot: Snapshot | None, first_index: int) -> None:
+        def ended(outcome: Control | Failure) -> None:
+            self._child = None
+            if outcome is Control.DIFFERS:
+                self.problem = texts.CHILD_DIFFERS
+                _log.warn("the archived code can't replay the log: {why}", why=self.problem)
+            elif isinstance(outcome, Control):
+                self._control = outcome
+
+        meta, runs = self._snapshots.describe(raft.applied_index), raft.log.runs(first_index, raft.applied_index + 1)
+        request = ReplayRequest(self._own_code, snapshot, meta, is_substitute=True, is_control=True)
+        in_child = partial(archive.replay, request, runs, self._store)
+        self._child = Deferred.fromCoroutine(run_control(self._digester, in_child))
+        self._child.addBoth(ended)
+
     def _with_tolerance(self, request: ReplayRequest, tolerance: Tolerance) -> ReplayRequest:
         if tolerance is Tolerance.OWN_CODE:
-            own = Activate(self._state.fingerprint, {}, 0, further=self._state.further)
-            return attrs.evolve(request, code=own, is_substitute=True)
+            return attrs.evolve(request, code=self._own_code, is_substitute=True)
         return attrs.evolve(
             request,
             ignores_results=tolerance is not Tolerance.NONE,
@@ -242,6 +268,8 @@ class Replays:
             self._verifier.record_verified(min(request.proven_index, request.meta.last_index))
             if tolerance is not Tolerance.NONE:
                 self.on_tolerated(tolerance.value)
+            elif self._control is Control.UNKNOWN:
+                self.on_tolerated(texts.UNTESTED_REPLAY)
             elif any(each.startswith(OVERWRITTEN) for each in (request.code.further or {}).values()):
                 self.on_tolerated(texts.OTHER_FILES)
         elif not outcome.check(CancelledError):

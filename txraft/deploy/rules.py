@@ -143,6 +143,7 @@ class Facts(Struct, frozen=True, kw_only=True):
         server started.
     :ivar has_waited: there has been a leader for `wait_s` seconds, but no voter has answered clients.
     :ivar has_digests: this server's machine can hash its state.
+    :ivar can_compare: so can the active code. Otherwise, no check can confirm this server's state.
     :ivar opts_out: this server's plugin wants no protection.
     :ivar is_unmarked: the plugin is protected only in a new cluster, and this one is new, but its log doesn't say so.
     """
@@ -177,6 +178,7 @@ class Facts(Struct, frozen=True, kw_only=True):
     may_accept: bool = False
     has_waited: bool = False
     has_digests: bool = True
+    can_compare: bool = True
     opts_out: bool = False
     is_unmarked: bool = False
 
@@ -327,11 +329,6 @@ def lacks_evidence(active: Activate | None) -> bool:
     return active is not None and active.lacks_digests is True
 
 
-def can_compare(facts: Facts) -> bool:
-    """Return whether a check can confirm this server's state. If it can't, the server needs a snapshot."""
-    return facts.has_digests and not lacks_evidence(facts.active)
-
-
 def collects_writes(active: Activate | None) -> bool:
     """
     Return whether, during a rollout, the new code buffers its writes to attributes that the old class lacks.
@@ -416,16 +413,16 @@ LIBRARY_WAIT_S = 300.0
 """How long the cluster waits for a voter that is down, since that one may still have the active libraries."""
 
 RESULTS_WAIT_S = 15.0
-"""The same if a child gives other results. It is short, since a result may differ harmlessly, such as a time."""
+"""The same if a child gives other results, or without digests. It is short, since the state may well be right."""
 
 
-def wait_s(replay: Replay) -> float:
+def wait_s(replay: Replay, active: Activate | None) -> float:
     """
     Return how many seconds to wait for a stopped voter, which may be the only one left with the right state.
 
     After that, the cluster accepts a state that it couldn't verify, and warns.
     """
-    return RESULTS_WAIT_S if replay is Replay.OTHER_RESULTS else LIBRARY_WAIT_S
+    return RESULTS_WAIT_S if replay is Replay.OTHER_RESULTS or lacks_evidence(active) else LIBRARY_WAIT_S
 
 
 class OverrideReason(Enum):
@@ -464,7 +461,7 @@ def override_reason(facts: Facts) -> OverrideReason | None:
     if is_replay_expected(facts) or any(each.is_confirmed for each in facts.voters.values()):
         return None
     if lacks_evidence(facts.active):
-        return OverrideReason.NO_EVIDENCE if may_activate else None
+        return OverrideReason.NO_EVIDENCE if may_activate and _awaits_no_voter(facts) else None
     if facts.unconfirmed < Unconfirmed.SOURCE and (not lacks_libraries(facts) or _awaits_no_voter(facts)):
         return OverrideReason.SAME_SOURCE
     return OverrideReason.ACCEPTED if may_activate and facts.may_accept else None
@@ -506,7 +503,7 @@ def lacks_libraries(facts: Facts) -> bool:
 
 
 def _awaits_no_voter(facts: Facts) -> bool:
-    return facts.are_all_up or facts.has_waited or lacks_evidence(facts.active)
+    return facts.are_all_up or facts.has_waited
 
 
 def may_replay(facts: Facts) -> bool:
@@ -629,7 +626,7 @@ def majority(facts: Facts) -> list[str]:
         return []
     # No voter has the active code, and no majority has the same. The files that differ may belong to the hosts.
     found = _quorum_among(facts.membership, {name: code[:2] for name, code in codes.items()})
-    if found or not _awaits_no_voter(facts):
+    if found or not (_awaits_no_voter(facts) or lacks_evidence(facts.active)):
         return found
     # An unattended update may have given each host other libraries.
     found = _quorum_among(facts.membership, {name: code[0] for name, code in codes.items()})
@@ -811,7 +808,7 @@ def has_host_files(facts: Facts, is_joining: bool, equal_s: float) -> bool:
     :param equal_s: for how many seconds it has computed the same state as its peers despite these files. A file that
         affects the state must never be ignored, or clients would get different results here.
     """
-    if not (differs_only_in_files(facts) and facts.is_current and is_served(facts) and can_compare(facts)):
+    if not (differs_only_in_files(facts) and facts.is_current and is_served(facts) and facts.can_compare):
         return False
     # If another member has the same files, a new member is part of a rollout.
     is_alone = not any(is_alike(facts, each) for each in facts.others.values())
@@ -938,7 +935,7 @@ def request_of(facts: Facts, last: Result, was_compared: bool, needs_snapshot: b
     leader = facts.others.get(facts.leader_id or "")
     is_switch_near = leader is not None and leader.is_leaving and not is_served(facts)
     is_urgent = not facts.has_inactive_code or needs_snapshot or is_switch_near
-    if last is Result.DIFFERS or not can_compare(facts):
+    if last is Result.DIFFERS or not facts.can_compare:
         return SNAPSHOT if is_urgent else ""
     if is_urgent and last in (Result.INCOMPARABLE, Result.FAILED):
         return SNAPSHOT
@@ -972,7 +969,7 @@ def failures_survived(membership: Membership, active: Activate, up: Mapping[str,
 
 
 def _can_serve(membership: Membership, active: Activate, up: Mapping[str, DeploymentStatus]) -> bool:
-    if lacks_evidence(active) or any(each.serves for each in up.values()):
+    if any(each.serves for each in up.values()):
         return True
     codes = {name: _code_of(active, each)[:2] for name, each in up.items()}
     has_code = any(is_active(active, each) for each in up.values()) or _quorum_among(membership, codes)

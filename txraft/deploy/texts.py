@@ -44,9 +44,15 @@ MISSING_LIBRARY = (
     "the same, as far as this server can tell."
 )
 NO_REPLAY = "No server could replay the last commands with the old code, so the new code has applied them."
+UNTESTED_REPLAY = "The old code has replayed the last commands in a child process, but nothing could test that child."
+CHILD_DIFFERS = (
+    "even with this server's code, a child process computes another state. A child only calls the plugin's `build`, so "
+    "set up all that commands use there, and not in the service or the program"
+)
 NEEDS_OPT_IN = (
-    "A change of this plugin's code can change acknowledged results, since the cluster began before txraft 0.7. Add "
-    "`protected = True` to the plugin's class, or `protected = False` to keep it as it is. See docs/deploy.md#plugins."
+    "A change of this plugin's code can change acknowledged results, since the cluster isn't known to have begun with "
+    "txraft 0.7 or later. Add `protected = True` to the plugin's class, or `protected = False` to keep it as it is. "
+    "See docs/deploy.md#plugins."
 )
 MINORITY_CODE = (
     "No majority of the voters had the same code, so this server's code has become active. Deploy the same code on all "
@@ -96,6 +102,8 @@ def reason_of(facts: Facts, found: Found) -> Reason:
 
 def _outage(facts: Facts, found: Found) -> Reason | None:
     """Return why no server can answer clients until an operator acts; None if the cluster will soon recover alone."""
+    if rules.lacks_evidence(facts.active):
+        return None
     has_code = not facts.has_inactive_code or any(rules.is_active(facts.active, each) for each in facts.voters.values())
     if not has_code and not rules.majority(facts):
         return Reason(reason_codes.NO_COMMON_CODE, _no_majority(facts), is_out=True)
@@ -169,6 +177,12 @@ def _confirming(facts: Facts, found: Found) -> str:
         return (
             f"The code has changed{found.changes}, and no running server has a confirmed state. So this server replays "
             "its log with its copy of the old code. Commands wait until then."
+        )
+    if rules.lacks_evidence(facts.active) and found.why_no_replay and _down(facts) and not rules.is_served(facts):
+        return (
+            f"The code has changed{found.changes}, and the old code can't replay the last commands here. To keep their "
+            f"results, start {', '.join(_down(facts))} as it was. After {rules.RESULTS_WAIT_S:g} s, the cluster goes "
+            "on with a warning."
         )
     awaited = "its code is active" if not facts.unconfirmed else "another server has confirmed its state"
     return f"The code has changed{found.changes}. This server gives clients no results until {awaited}."

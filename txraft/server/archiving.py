@@ -23,14 +23,12 @@ from txraft.storage.history import History
 def around_node(
     plan: Plan, machine: IStateMachine, node: RaftNode, reactor: Any, history: History
 ) -> tuple[list[Service], ...]:
-    """
-    Give the node a source archive of the running code. Return the services to start before the node, and after it.
-
-    Both lists are empty if the state machine has no source to archive.
-    """
+    """Give the node its source archives. Return the services to start before the node, and after it."""
     node.deployments.is_wanted = wants_protection(plan.plugin, machine)
     if not (codes := codes_of(plan.plugin, machine)):
-        return [], []
+        # The release that ends the protection may have to replay the commands of the one before.
+        node.kept_code = service = SourceArchive(reactor, plan.config, b"", {}, lambda: node.failure is None, call_in)
+        return [], [service]
     manifest, source = collect(plan.plugin, codes, plan.config.machine_options)
     data = archives.pack(manifest, (source.modules | source.other_modules).values(), source.files)
     service = SourceArchive(reactor, plan.config, data, manifest.sources, lambda: node.failure is None, call_in)

@@ -53,6 +53,8 @@ _PURE = re.compile(
     r"|functools|hashlib|heapq|itertools|json|math|msgspec|operator|random|re|string|struct|time|txraft|typing|uuid|zope)\b"
 )
 """Modules through which code reaches no file of the user's."""
+_WRITTEN = (".log", ".out", ".pid", ".lock", ".tmp", ".db", ".sqlite", ".sqlite3")
+"""A running program is likely to write such files."""
 _IMPURE = re.compile(rb"(?<!def )(?<![.\w])(open|exec|eval|input|__import__)\s*[(,)]|__(file|loader|spec|builtins)__")
 
 
@@ -163,7 +165,7 @@ def _named_files(request: TraceRequest) -> ImportTrace:
     layout = ProjectLayout(request.modules, os.getcwd(), request.data_dir)
     files, public = [], mode_of(request.modules[0].path) & (stat.S_IRGRP | stat.S_IROTH)
     for path in layout.named_files(()):
-        if mode_of(path) & public == public and not path.endswith(".py"):
+        if mode_of(path) & public == public and not path.endswith((".py", *_WRITTEN)):
             readers = frozenset(request.machines if layout.is_in_package(path) else ())
             with contextlib.suppress(OSError):
                 files.append(DataFile(layout.name_of(path, path), path, read_real(path), readers))

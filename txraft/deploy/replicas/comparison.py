@@ -298,7 +298,7 @@ class Replicas:
             report = self._new_report(index, problem=NO_DIGEST)
         else:
             report = self._new_report(index, method=str(machine.digest_method))
-        self._digesting = self.digester.digest(new_bytes, self.is_rolling(raft))
+        self._digesting = self.digester.digest(new_bytes, machine is None or self.is_rolling(raft))
         self._digesting.addBoth(self._digested, report)
 
     def _digested(self, outcome: Digest | Failure, report: Report) -> None:
@@ -603,7 +603,14 @@ class Replicas:
                 raise CheckRefused(f"changed code has made the state of {server_id}; `raftctl health` says what to do")
             return Rebuild({server_id: members[server_id]})
         alarms = findings.alarms_of(members) if findings is not None else {}
-        if findings is None or not alarms:
+        if findings is not None and self.digester.machine is None:
+            if not keep:
+                raise CheckRefused(
+                    "without digests, you must choose the state to keep: `raftctl rebuild --keep SERVER`"
+                )
+            if self.is_rolling(raft):
+                raise CheckRefused("a deployment or a rebuild is under way; finish that first")
+        elif findings is None or not alarms:
             raise CheckRefused("no state is known to differ, so nothing needs a rebuild. `raftctl check` compares now")
         quarantined = [each for each, alarm in alarms.items() if alarm.is_quarantined]
         if not keep:

@@ -9,7 +9,9 @@ from __future__ import annotations
 
 import hashlib
 import time
+from collections import Counter
 from collections.abc import Callable, Iterable
+from functools import partial
 from typing import Any
 
 import msgspec
@@ -112,7 +114,7 @@ class Digester:
 
     def _compute(self, progress: Callable[[int], None], is_exact: bool) -> Digest:
         began = self.cpu_s()
-        digest = self._hash_snapshot if self.machine is None else self.machine.digest
+        digest = partial(self._hash_snapshot, is_exact) if self.machine is None else self.machine.digest
         parts = sorted(self._state.run(digest, progress).items())
         if (keys := self._state.sessions.idempotency).is_used:
             parts.insert(0, (PART, keys.digest(progress)))
@@ -125,12 +127,13 @@ class Digester:
         is_partial = additions is not None and additions.fills_fields
         return Digest(digests, int((self.cpu_s() - began) * 1000), is_partial, exact)
 
-    def _hash_snapshot(self, progress: Callable[[int], None]) -> dict[str, bytes]:
-        hashed = hashlib.blake2b()
+    def _hash_snapshot(self, is_exact: bool, progress: Callable[[int], None]) -> dict[str, bytes]:
+        """Unless `is_exact`, ignore the order of the bytes, since a set has another one in each process."""
+        hashed, counts = hashlib.blake2b(), Counter[int]()
         for chunk in chunks_of(self._state.machine):
             progress(1 + len(chunk) * INLINE_VALUES // INLINE_BYTES)
-            hashed.update(chunk)
-        return {"snapshot": hashed.digest()}
+            (hashed if is_exact else counts).update(chunk)
+        return {"snapshot": hashed.digest() if is_exact else msgspec.msgpack.encode(sorted(counts.items()))}
 
 
 def chunks_of(machine: Any) -> Iterable[bytes]:

@@ -18,7 +18,7 @@ import msgspec
 from txraft.config.plugins import plugin_of
 from txraft.core.log import EntryRun
 from txraft.deploy.replay_job import ReplayRequest, first_state, replay, report_on
-from txraft.deploy.replicas.digests import chunks_of
+from txraft.deploy.replicas.digests import Digester, chunks_of
 from txraft.deploy.source_archive import archives, channel
 from txraft.deploy.source_archive.archives import Manifest
 from txraft.deploy.source_archive.channel import Job, Kind
@@ -170,7 +170,11 @@ class _Child:
 
     def _replay(self, machine: Any, request: ReplayRequest) -> None:
         sessions, chunks, runs = self._pieces(), self._pieces(), self._runs(self._pieces())
-        self._save(replay(machine, request, sessions, chunks, runs, self._alive))
+        state = replay(machine, request, sessions, chunks, runs, self._alive)
+        if request.is_control:
+            self._send(Kind.DIGEST, msgspec.msgpack.encode(Digester(state, None).compute(self._alive).parts))
+        else:
+            self._save(state)
 
     def _follow(self, machine: Any, request: ReplayRequest) -> None:
         state = first_state(machine, request, self._pieces(), self._pieces(), self._alive)

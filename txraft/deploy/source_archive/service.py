@@ -7,6 +7,7 @@ import secrets
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from typing import Any, TypeVar
 
+import msgspec
 from twisted.application.service import MultiService
 from twisted.internet.defer import Deferred, DeferredList
 from twisted.logger import Logger
@@ -44,6 +45,7 @@ class SourceArchive(MultiService):
     Start this service after the node, which locks the data directory, and in the same reactor turn.
 
     :param data: the zip file of the running code. `sources` has the hashes of the code versions in that file.
+        Both are empty if the running code is unprotected, and only earlier archives may be needed.
     :param may_write: returns False if the node has failed, and so may have unlocked the data directory.
     :param describe_call: formats the method call in a log entry for an error message; None if the entry has no call.
     :ivar warnings: problems with the archive of the running code, which `startService` logs.
@@ -82,7 +84,7 @@ class SourceArchive(MultiService):
     def startService(self) -> None:
         """Write the source archive of the running code, and block until it is durable."""
         known = self._known()
-        if self._may_write():
+        if self._data and self._may_write():
             for each in self.warnings:
                 _log.warn("{sentence}", sentence=each.sentence)
             self._folder.tidy()
@@ -115,7 +117,7 @@ class SourceArchive(MultiService):
         self._archives, self._own = found, found[0]
 
     def _check(self) -> None:
-        if not self._is_busy and self._may_write():
+        if self._data and not self._is_busy and self._may_write():
             self._is_busy = True
             self._disk.run(self._restore, self._known(), self._own).addCallback(self._checked)
 
@@ -170,10 +172,8 @@ class SourceArchive(MultiService):
 
         return self._begin(Job(code, None), wait)
 
-    def replay(self, request: ReplayRequest, runs: Sequence[EntryRun], store: ISnapshotStore) -> Deferred[Snapshot]:
-        """
-        Apply log entries with archived code in a child process, and save the resulting state as a snapshot in `store`.
-        """
+    def replay(self, request: ReplayRequest, runs: Sequence[EntryRun], store: ISnapshotStore) -> Deferred[Any]:
+        """See `ISourceArchive`."""
         return self._begin(Job(request.code, request), lambda process: _replay(process, request, runs, store), runs)
 
     def _begin(self, job: Job, talk: Callable[[Process], Awaitable[R]], runs: Sequence[EntryRun] = ()) -> Deferred[R]:
@@ -226,7 +226,7 @@ class SourceArchive(MultiService):
 
 async def _replay(
     process: Process, request: ReplayRequest, runs: Sequence[EntryRun], store: ISnapshotStore
-) -> Snapshot:
+) -> Snapshot | dict[str, bytes]:
     if request.snapshot is not None:
         reader = await _opened(store, request.snapshot)
         try:
@@ -236,6 +236,8 @@ async def _replay(
     pieces = channel.encode_runs(runs)
     while (frame := await process.receive())[0] is Kind.NEXT:
         await process.send_next(Kind.RUNS, pieces)
+    if request.is_control:
+        return msgspec.msgpack.decode(frame[1], type=dict[str, bytes])
     writer: ISnapshotWriter = store.begin(request.meta)
     try:
         while frame[0] is not Kind.END:
