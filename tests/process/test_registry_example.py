@@ -218,3 +218,9 @@ def test_each_port_has_the_tls_that_the_plugin_chose(start, tmp_path, plugin):
     assert [is_answered(modes[""], each) for each in (None, anonymous)] == [False, False]
     assert [is_answered(modes["server"], each) for each in (None, anonymous, known)] == [False, True, True]
     assert is_answered(modes["off"], None)
+
+
+@pytest.mark.long
+def test_a_forgotten_digest_method_stops_no_server(start):
+    wait_for_health(servers := start(2, ("machine.py", 'digest_method = "1"', "")))
+    assert "Replicas: equal at" in servers[0].raftctl("check").stdout

@@ -181,7 +181,7 @@ def report_on(state: TrackedState, alive: Callable[[], None]) -> Report:
     digester = Digester(state, None)
     if digester.machine is None:
         return Report(0, "", 0)
-    return Report(0, "", 0, method=str(digester.machine.digest_method), digests=digester.compute(alive).parts)
+    return Report(0, "", 0, method=digester.method, digests=digester.compute(alive).parts)
 
 
 def _require_digest(state: TrackedState, expected: Report, alive: Callable[[], None]) -> None:

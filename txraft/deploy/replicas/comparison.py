@@ -297,7 +297,7 @@ class Replicas:
             # Equal states may have different snapshots. The problem keeps their hashes from raising an alarm.
             report = self._new_report(index, problem=NO_DIGEST)
         else:
-            report = self._new_report(index, method=str(machine.digest_method))
+            report = self._new_report(index, method=self.digester.method)
         self._digesting = self.digester.digest(new_bytes, machine is None or self.is_rolling(raft))
         self._digesting.addBoth(self._digested, report)
 

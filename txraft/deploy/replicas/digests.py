@@ -71,6 +71,11 @@ class Digester:
         self._forker = forker
         self._cost_ms = 0
 
+    @property
+    def method(self) -> str:
+        """The machine's `digest_method`. It is easy to forget, and that must not stop the servers."""
+        return str(getattr(self.machine, "digest_method", "1"))
+
     def digest(self, new_bytes: int, is_exact: bool = False) -> Deferred[Digest]:
         """
         Hash the present state, in a forked child if it is large. Cancel the Deferred if the result is no longer needed.
