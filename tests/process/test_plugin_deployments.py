@@ -145,3 +145,13 @@ def test_some_plugins_manage_their_own_upgrades(start, tmp_path, options):
     assert {price for _, price in cluster.book_of(cluster.hosts[0])} == {"5"}
     assert not [*tmp_path.rglob("kept-source")]
     assert "protected" not in cluster.logs()
+
+
+def test_a_service_may_open_a_udp_port(start):
+    ports = """
+    def service(self, node, machine, options):
+        from twisted.application.internet import UDPServer
+        from twisted.internet.protocol import DatagramProtocol
+        return UDPServer(0, DatagramProtocol(), interface="127.0.0.1")
+"""
+    assert "Traceback" not in start(release(ports=ports)).logs()

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
+from typing import TYPE_CHECKING
 
 from twisted.internet.defer import Deferred
 
 from txraft.core.raft import Raft
-from txraft.deploy.plugin_relay import PluginRelay
 from txraft.deploy.protection import Protection
 from txraft.deploy.replay_job import ISourceArchive
 from txraft.deploy.rules import Facts
@@ -19,6 +19,9 @@ from txraft.node.cluster_identity import ClusterIdentity
 from txraft.node.forking import IForker
 from txraft.node.node import Node
 from txraft.user_code.fingerprint import code_of
+
+if TYPE_CHECKING:
+    from txraft.deploy.plugin_relay import PluginRelay
 
 
 class RaftNode(Node):
@@ -50,6 +53,9 @@ class RaftNode(Node):
         super()._wire()
         state = self._state
         if state.extras.running_class is None and not isinstance(self.machine, MachineExtras):
+            # Imported only now, since txraft's own machines need none of its modules.
+            from txraft.deploy.plugin_relay import PluginRelay
+
             self._diversion = self._relay = PluginRelay(
                 self._server, state, self.deployments, self._intake, self._proposals, self._reads, self.watches,
                 self.query,

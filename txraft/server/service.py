@@ -250,7 +250,8 @@ class FrontEnd(Part):
         for opened in self._listening() - before:
             self._reactor.removeReader(opened)
             self._ports.append(opened)
-            if not any(port.listening is opened for port in declared):
+            # A UDP port has no factory.
+            if hasattr(opened, "factory") and not any(port.listening is opened for port in declared):
                 self._take_over(opened)
 
     def _take_over(self, port: Any) -> None:
