@@ -269,6 +269,7 @@ def test_a_server_that_is_not_in_the_list_waits_to_be_added():
     config = parse("servers=10.0.0.1,10.0.0.2,10.0.0.3\ninterface=10.0.0.4")
     assert config.founders == ()
     assert "waits for `raftctl add 10.0.0.4:29922`" in config.warnings[0]
+    assert "raftctl add" not in str(parse("servers=10.0.0.1\ninterface=10.0.0.4\nauto_join=yes").warnings)
 
 
 def test_debians_address_for_the_own_name_is_explained(hosts):

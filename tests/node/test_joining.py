@@ -363,6 +363,17 @@ def test_a_replacement_is_reported_for_ten_minutes_also_after_all_have_restarted
     assert not says(cluster, "s3", "recently_replaced")
 
 
+def test_a_wiped_server_that_lists_only_itself_asks_the_members_that_dial_it():
+    cluster = begun(size=1)
+    cluster.start("s2", "s3")
+    assert becomes(cluster, THREE)
+    wipe(cluster, "s1")
+    start(cluster, "s1", cluster_name="staging")
+    assert cluster.run_until(lambda: "staging" in says(cluster, "s1"))
+    start(cluster, "s1")
+    assert becomes(cluster, THREE)
+
+
 def test_two_wiped_servers_of_three_stay_down():
     cluster = begun()
     wipe(cluster, "s2", "s3")

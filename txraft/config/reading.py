@@ -492,12 +492,12 @@ class _Reading:
         if not self.problems:
             # A server that has started before ignores the list, so it may name anybody.
             is_first_start = not _has_started(values["core_map_file"])
-            self._check_servers(values["servers"], values["server_id"], is_first_start)
+            self._check_servers(values["servers"], values["server_id"], is_first_start, values["auto_join"])
             self._check_own_name(values["rpc_bind_ip"], values["servers"], is_first_start)
             if values["rpc_bind_ip"] == "0.0.0.0" and wildcard_for(host) == "::":
                 self.warn(f"{host} has only an IPv6 address; change 0.0.0.0 to :: in each key", "rpc_bind_ip")
 
-    def _check_servers(self, servers: Sequence[str], server_id: str, is_first_start: bool) -> None:
+    def _check_servers(self, servers: Sequence[str], server_id: str, is_first_start: bool, auto_join: bool) -> None:
         # Of two names of one server, only one would ever answer.
         addresses = [re.sub(r"^localhost:", "127.0.0.1:", server) for server in servers]
         repeated = sorted({address for address in addresses if addresses.count(address) > 1})
@@ -509,7 +509,7 @@ class _Reading:
         is_alias = re.sub(r"^localhost:", "127.0.0.1:", server_id) in addresses
         if is_alias or all(is_loopback(_host(server)) != is_loopback(_host(server_id)) for server in servers):
             self.refuse(f"{problem}; add {server_id}, or correct `interface`", "servers")
-        else:
+        elif not auto_join:
             self.warn(f"{problem}, so it waits for `raftctl add {server_id}`", "servers")
 
     def _check_own_name(self, host: str, servers: Sequence[str], is_first_start: bool) -> None:

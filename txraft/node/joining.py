@@ -166,16 +166,18 @@ class Joining:
 
     def _ask(self, raft: Raft) -> None:
         self._asked_at = self._clock.seconds()
-        addresses = {server_id: server_id for server_id in self._settings.servers or self._settings.bootstrap}
+        listed = {*(self._settings.servers or self._settings.bootstrap)} - {raft.server_id}
+        met = [server_id for server_id, peer in self._server.transport.identities().items() if peer.cluster_id]
+        # The first server of a grown cluster may still list only itself. Then it asks the members that dial it.
+        addresses = {server_id: server_id for server_id in listed or met}
         addresses.update(answer.leader for answer in self._answers.values() if answer.leader)
         addresses.pop(raft.server_id, None)
         self._answers = {sender: answer for sender, answer in self._answers.items() if sender in addresses}
-        self._update_obstacle(raft)
+        self._update_obstacle(raft, is_founder=(raft.expects_cluster and not met) or rules.added_index(raft) == 1)
         for server_id, address in sorted(addresses.items()):
             self._send(server_id, address, self._request(raft), self._answered)
 
-    def _update_obstacle(self, raft: Raft) -> None:
-        is_founder = raft.expects_cluster or rules.added_index(raft) == 1
+    def _update_obstacle(self, raft: Raft, is_founder: bool) -> None:
         obstacle = "" if is_founder or raft.hears_leader() else self._choose()[1]
         if not obstacle:
             self._obstacle, self._unhindered_at = "", self._asked_at
