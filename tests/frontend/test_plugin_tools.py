@@ -50,6 +50,7 @@ def test_wrong_arguments_are_refused():
     ("interface", "name", "member"),
     [
         ("IComparedMachine", "digest", lambda self, _progress: {}),
+        ("IComparedMachine", "digest", lambda self: {}),
         ("IComparedMachine", "digest_method", "1"),
         ("ITimedStateMachine", "next_timer_ms", property(lambda self: 1 / 0)),
         ("ITimeOfDayMachine", "next_time_ms", None),
