@@ -64,7 +64,7 @@ def test_a_new_and_a_wiped_server_become_voters(servers, has_tls):
     servers.join(3, "all 4 voters are up")
     servers.wipe(0)
     servers.join(0, "Degraded: .* has lost its data directory")
-    assert "auto_join has replaced it" in servers.raftctl(1, "health")
+    assert "was replaced in the last ten minutes" in servers.raftctl(1, "health")
     servers.logs(4, "can't join a cluster: .* cluster_name isn't 'staging'")
     assert "cluster_name isn't 'staging'" in servers.raftctl(4, "health")
 
@@ -84,4 +84,4 @@ def test_a_server_joins_beside_release_0_6_once_this_release_leads(servers, tmp_
     servers.logs(3, "all 4 voters are up")
     servers.wipe(2)
     servers.join(2, "Degraded: .* has lost its data directory")
-    servers.logs(1, "auto_join has replaced it")
+    servers.logs(1, "was replaced in the last ten minutes")

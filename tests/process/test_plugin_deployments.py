@@ -4,7 +4,7 @@ import contextlib
 
 import pytest
 
-from tests.support.plugin_rollouts import FRONT_END, PluginCluster, ask, plugin_shop
+from tests.support.plugin_rollouts import FRONT_END, SERVICE, PluginCluster, ask, plugin_shop
 from tests.support.processes import DEADLINE_S, wait_until
 from tests.support.rollouts import KEPT, Outcome, Release, program
 
@@ -97,6 +97,24 @@ def test_what_only_the_program_sets_up_outlasts_a_crash_and_an_edit(start):
     cluster.crash(first.edited())
     assert cluster.outcome() == Outcome({"past_changed"}, [])
     assert "A child only calls the plugin's `build`" in cluster.logs()
+
+
+def set_up(statement):
+    return SERVICE.replace("return port", f"{statement}; return port")
+
+
+def test_a_release_that_moves_the_setup_out_of_the_service_keeps_the_results(start):
+    cluster = start(release("price = PRICES.get('tea')", "PRICES = dict()", ports=set_up("PRICES['tea'] = 3")))
+    cluster.crash(release("price = PRICES.get('tea')", "PRICES = dict(tea=3)"))
+    assert cluster.outcome() == Outcome({"past_changed"}, [])
+    assert "had set up PRICES" in cluster.logs()
+
+
+def test_setup_that_no_command_uses_is_harmless(start):
+    options = {"top": "import time; STARTED = time.time()", "ports": set_up("machine.node = node")}
+    cluster = start(release(**options))
+    cluster.crash(release("price = 5", **options))
+    assert cluster.outcome() == KEPT
 
 
 def test_a_set_in_the_snapshot_and_a_log_in_the_package_raise_no_alarm(start):

@@ -186,9 +186,8 @@ def test_a_server_of_the_plugin_is_added_over_telnet(shell, tmp_path, stack):
         telnet(int(line.removeprefix("telnet 127.0.0.1 ")), shown)
     with connected(ports[8901]) as first:
         assert first.recv(100) == b"2\r\n"
-    # Each refusal of a follower says where to go.
-    where = f"--server 127.0.0.1:{ports[29998]}"
-    telnet(ports[2324], ["user: alice", "password:", f"txraft> remove 127.0.0.1:{ports[29922]}", where])
+    # A follower passes a change to the leader.
+    telnet(ports[2324], ["user: alice", "password:", f"txraft> add 127.0.0.1:{ports[29922]}", "is already a voter"])
     type_in(f"sh -c {shlex.quote(stop)}")
     wait_until(lambda: not list(directory.glob("*.pid")), "both servers to stop")
 

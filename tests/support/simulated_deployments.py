@@ -15,6 +15,7 @@ from tests.support.tills import first, host
 from txraft.client.driver import result_of
 from txraft.config.plugins import id_of
 from txraft.deploy import replay_job
+from txraft.deploy.control_run import ControlResult
 from txraft.deploy.replay_job import ISourceArchive
 from txraft.deploy.replicas.digests import Digester
 from txraft.errors import ChildFailed, WrongVersion
@@ -115,7 +116,7 @@ class KeptCode:
         except WrongVersion as error:
             raise ChildFailed(str(error), type(error).__name__) from None
         if order.is_control:
-            return Digester(state, None).compute(lambda: None).parts
+            return ControlResult(Digester(state, None).compute(lambda: None).parts)
         writer = store.begin(order.meta)
         try:
             for chunk in state.sessions.chunks():

@@ -1,46 +1,76 @@
 """
 Tests whether a child process can replay the log of a plugin without digests, before its result replaces the state.
 
-A child only imports and builds the plugin. It lacks whatever the service or the program sets up, such as a table of
-prices, and no digest would show that. So a child first replays with the *installed* code. It must get the server's
-state.
+A child only imports and builds the plugin. It lacks the *setup* that the service or the program adds, such as a table
+of prices, and no digest would show that. So a child first replays with the *installed* code, and must get the server's
+state. That shows which setup is harmless, such as `machine.node`. The child with the old code may lack only that.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from enum import Enum, auto
+from collections.abc import Callable, Iterable
+from types import ModuleType
+from typing import NamedTuple
 
 from twisted.internet.defer import CancelledError, Deferred
 
 from txraft.deploy.replay_job import FailedAtEntry
 from txraft.deploy.replicas.digests import INLINE_BYTES, Digester
 from txraft.errors import ChildFailed
+from txraft.user_code.loaded import globals_of
+
+Setup = dict[str, dict[str, str]]
+"""An outline of each variable, by its module. The machine's attributes have the empty name."""
 
 
-class Control(Enum):
-    """How the state of a child with the installed code compares with the server's."""
+class ControlResult(NamedTuple):
+    """The hashes of a child's state, and the variables whose setup it has lacked."""
 
-    EQUAL = auto()
-    DIFFERS = auto()
-    UNKNOWN = auto()
-    """The child couldn't run, or two children differ, too. The snapshot may be compressed, or have a time stamp."""
+    hashes: dict[str, bytes]
+    lacked: tuple[str, ...] = ()
 
 
-async def run_control(digester: Digester, in_child: Callable[[], Deferred[dict[str, bytes]]]) -> Control:
-    """:param in_child: replays up to the entry that the server has just applied, and fires with the state's hashes."""
+def setup_of(machine: object, modules: Iterable[str]) -> Setup:
+    """Outline the variables of a new machine and its imported modules. Texts are left out: they may be secrets."""
+
+    def outline(value: object) -> str:
+        if type(value) in (bool, float) or (type(value) is int and value.bit_length() < 64):
+            return repr(value)
+        return str(len(value)) if isinstance(value, dict | list | set | tuple) else type(value).__name__
+
+    spaces = {name: globals_of(name) for name in modules} | {"": getattr(machine, "__dict__", {})}
+    return {
+        name: {key: outline(each) for key, each in [*space.items()] if key[:2] != "__" and type(each) is not ModuleType}
+        for name, space in spaces.items()
+        if space or not name
+    }
+
+
+def lacked_setup(machine: object, recorded: Setup) -> tuple[str, ...]:
+    """In a child, return the variables that differ from what the server has recorded."""
+    pairs = [(own, recorded.get(name, {})) for name, own in setup_of(machine, recorded).items()]
+    return tuple(sorted({key for own, servers in pairs for key in servers if own.get(key) != servers[key]}))
+
+
+async def run_control(digester: Digester, in_child: Callable[[], Deferred[ControlResult]]) -> tuple[str, ...] | None:
+    """
+    Return the variables whose setup has proved harmless, or None if a child computes another state than this server.
+
+    :param in_child: replays with the installed code, up to the entry that the server has just applied.
+    """
     try:
         own = await _own_hashes(digester)
-        if (found := await in_child()) == own:
-            return Control.EQUAL
-        return Control.DIFFERS if await in_child() == found else Control.UNKNOWN
+        if (found := await in_child()).hashes == own:
+            return found.lacked
+        # If two children differ, too, nothing is proved. The snapshot may be compressed, or have a time stamp.
+        return None if (await in_child()).hashes == found.hashes else ()
     except CancelledError:
         raise
     except FailedAtEntry:
-        return Control.DIFFERS
+        return None
     except Exception:
-        # The machine's `snapshot` may raise anything.
-        return Control.UNKNOWN
+        # The installed code has no archive, or its `snapshot` has failed.
+        return ()
 
 
 async def _own_hashes(digester: Digester) -> dict[str, bytes]:

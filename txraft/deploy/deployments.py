@@ -281,7 +281,7 @@ class Deployments:
         if self.is_enabled:
             self._due_at = 0.0
             self._follow(raft, self.facts(raft))
-        elif self._server.holds_commands or self.is_busy:
+        elif self._table.no_code is not None:
             self._release(raft)
 
     def _release(self, raft: Raft) -> None:

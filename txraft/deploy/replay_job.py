@@ -45,6 +45,7 @@ class ReplayRequest:
     :ivar ignores_results: whether return values may differ, as long as the same commands raise exceptions.
     :ivar is_substitute: whether `code` names the server's present code instead, because the old code can't run.
     :ivar is_control: whether to return the state's hashes, and make no snapshot. See `txraft.deploy.control_run`.
+    :ivar harmless: the variables whose setup the child may lack, as a control run has shown.
     """
 
     code: Activate
@@ -56,6 +57,7 @@ class ReplayRequest:
     ignores_results: bool = False
     is_substitute: bool = False
     is_control: bool = False
+    harmless: tuple[str, ...] = ()
 
     @property
     def proven_index(self) -> int:
@@ -100,7 +102,9 @@ class ISourceArchive(Interface):
         """Test that archived code can run. Fires when a child process has imported it, and has made a machine."""
 
     def replay(request: ReplayRequest, runs: Sequence[EntryRun], store: ISnapshotStore) -> Deferred[Any]:
-        """Apply `runs` with archived code in a child process. Fires with a new snapshot in `store`, or with hashes."""
+        """
+        Apply `runs` with archived code in a child process. Fires with a new snapshot in `store`, or a `ControlResult`.
+        """
 
 
 def replay(

@@ -29,7 +29,7 @@ from txraft.core.log import EntryKind
 from txraft.core.raft import Raft
 from txraft.deploy import texts
 from txraft.deploy.checksums import Mismatch
-from txraft.deploy.control_run import Control, run_control
+from txraft.deploy.control_run import run_control
 from txraft.deploy.replay_job import FailedAtEntry, ISourceArchive, OtherExceptions, OtherResults, ReplayRequest
 from txraft.deploy.replicas.confirmation import last_digest, unapplied
 from txraft.deploy.replicas.digests import Digester
@@ -86,7 +86,7 @@ class Replays:
         self.fatal_index = 0
         self.on_tolerated: Callable[[str], None] = lambda cause: None
         self._verifier, self._digester = verifier, digester
-        self._control: Control | None = None
+        self._harmless: tuple[str, ...] | None = None
         self._server, self._state, self._store, self._snapshots = server, state, store, snapshots
         self._child: Deferred[Any] | None = None
         self._tolerance = Tolerance.NONE
@@ -143,7 +143,7 @@ class Replays:
         """Cancel the running replay and forget earlier failures, since this server has got the right state by now."""
         if self._child is not None:
             self._child.cancel()
-        self.problem, self._tolerance, self._stop_index, self._control = "", Tolerance.NONE, 0, None
+        self.problem, self._tolerance, self._stop_index, self._harmless = "", Tolerance.NONE, 0, None
 
     def stop(self) -> None:
         """Kill the child processes that replay the log or test an archive."""
@@ -198,7 +198,7 @@ class Replays:
         if self.archive is None or not self.archive.has(code):
             self.problem = _no_copy(code.fingerprint)
             return
-        if lacks_evidence(code) and self._control is None:
+        if lacks_evidence(code) and self._harmless is None:
             self._begin_control(raft, self.archive, snapshot, first_index)
             return
         last_index = min(ends, default=raft.applied_index)
@@ -224,13 +224,13 @@ class Replays:
         return Activate(self._state.fingerprint, {}, 0, further=self._state.further)
 
     def _begin_control(self, raft: Raft, archive: ISourceArchive, snapshot: Snapshot | None, first_index: int) -> None:
-        def ended(outcome: Control | Failure) -> None:
+        def ended(outcome: tuple[str, ...] | Failure | None) -> None:
             self._child = None
-            if outcome is Control.DIFFERS:
+            if outcome is None:
                 self.problem = texts.CHILD_DIFFERS
                 _log.warn("the archived code can't replay the log: {why}", why=self.problem)
-            elif isinstance(outcome, Control):
-                self._control = outcome
+            elif isinstance(outcome, tuple):
+                self._harmless = outcome
 
         meta, runs = self._snapshots.describe(raft.applied_index), raft.log.runs(first_index, raft.applied_index + 1)
         request = ReplayRequest(self._own_code, snapshot, meta, is_substitute=True, is_control=True)
@@ -243,6 +243,7 @@ class Replays:
             return attrs.evolve(request, code=self._own_code, is_substitute=True)
         return attrs.evolve(
             request,
+            harmless=self._harmless or (),
             ignores_results=tolerance is not Tolerance.NONE,
             ignores_libraries=tolerance is Tolerance.LIBRARIES,
         )
@@ -268,8 +269,6 @@ class Replays:
             self._verifier.record_verified(min(request.proven_index, request.meta.last_index))
             if tolerance is not Tolerance.NONE:
                 self.on_tolerated(tolerance.value)
-            elif self._control is Control.UNKNOWN:
-                self.on_tolerated(texts.UNTESTED_REPLAY)
             elif any(each.startswith(OVERWRITTEN) for each in (request.code.further or {}).values()):
                 self.on_tolerated(texts.OTHER_FILES)
         elif not outcome.check(CancelledError):

@@ -44,7 +44,6 @@ MISSING_LIBRARY = (
     "the same, as far as this server can tell."
 )
 NO_REPLAY = "No server could replay the last commands with the old code, so the new code has applied them."
-UNTESTED_REPLAY = "The old code has replayed the last commands in a child process, but nothing could test that child."
 CHILD_DIFFERS = (
     "even with this server's code, a child process computes another state. A child only calls the plugin's `build`, so "
     "set up all that commands use there, and not in the service or the program"

@@ -119,7 +119,7 @@ class Joining:
         has_replaced = self._mark.replaces and raft.membership.incarnation(raft.server_id) == raft.incarnation
         own = {raft.server_id: self._mark.ended_ms or now_ms} if has_replaced else {}
         recent = [name for name, at_ms in (self._replaced_ms | own).items() if abs(now_ms - at_ms) < rules.DEGRADED_MS]
-        lost = "has lost its data directory, and auto_join has replaced it in the last ten minutes."
+        lost = "has lost its data directory, and was replaced in the last ten minutes."
         return [*reasons, *(Reason(reason_codes.RECENTLY_REPLACED, f"{name} {lost}", name) for name in recent)]
 
     def _send(self, server_id: str, address: str, said: _Said, then: Callable[[str, _Said], None]) -> None:

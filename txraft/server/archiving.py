@@ -5,15 +5,17 @@ from __future__ import annotations
 import math
 from typing import Any
 
+import msgspec
 from twisted.application.service import Service
 
 from txraft import reason_codes
 from txraft.admin.operations.entries import call_in
+from txraft.deploy.control_run import setup_of
 from txraft.deploy.source_archive import archives
 from txraft.deploy.source_archive.collecting import codes_of, collect, wants_protection
 from txraft.deploy.source_archive.late_imports import LateImports
 from txraft.deploy.source_archive.service import SourceArchive
-from txraft.interfaces import IStateMachine
+from txraft.interfaces import IComparedMachine, IStateMachine
 from txraft.node import RaftNode
 from txraft.node.reason import Reason
 from txraft.server.plan import Plan
@@ -30,6 +32,8 @@ def around_node(
         node.kept_code = service = SourceArchive(reactor, plan.config, b"", {}, lambda: node.failure is None, call_in)
         return [], [service]
     manifest, source = collect(plan.plugin, codes, plan.config.machine_options)
+    if not IComparedMachine.providedBy(machine):
+        manifest = msgspec.structs.replace(manifest, setup=setup_of(machine, codes[0].modules))
     data = archives.pack(manifest, (source.modules | source.other_modules).values(), source.files)
     service = SourceArchive(reactor, plan.config, data, manifest.sources, lambda: node.failure is None, call_in)
     service.retire = lambda path: history.keep_copy(path, node.snapshots.newest_index)

@@ -43,6 +43,6 @@ def _has(owner: object, member: Any) -> bool:
     if not isinstance(member, Method):
         return value is not member
     parameters = [*inspect.signature(value).parameters] if inspect.isfunction(value) else []
-    # `progress` is easy to overlook, and a digest without arguments can only be of the state.
-    is_bare_digest = member.__name__ == "digest" and parameters == ["self"]
-    return is_bare_digest or [name.lstrip("_") for name in parameters] == ["self", *member.positional]
+    # An ignored digest hides diverged replicas, so it counts with any parameters.
+    is_digest = member.__name__ == "digest" and bool(parameters)
+    return is_digest or [name.lstrip("_") for name in parameters] == ["self", *member.positional]

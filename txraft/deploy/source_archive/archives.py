@@ -61,6 +61,7 @@ class Manifest(msgspec.Struct, frozen=True):
     :ivar paths: the original path of each module.
     :ivar data: the path in the zip file of each data file, by its original path.
     :ivar surroundings: which files existed in the user's project when the archive was made; None if unknown.
+    :ivar setup: only for a plugin without digests. See `txraft.deploy.control_run.Setup`.
     """
 
     format: int
@@ -76,6 +77,7 @@ class Manifest(msgspec.Struct, frozen=True):
     paths: dict[str, str] = {}
     data: dict[str, str] = {}
     surroundings: FileManifest | None = None
+    setup: dict[str, dict[str, str]] = {}
 
     def modules(self, contents: dict[str, bytes]) -> list[Module]:
         """

@@ -17,6 +17,7 @@ import msgspec
 
 from txraft.config.plugins import plugin_of
 from txraft.core.log import EntryRun
+from txraft.deploy.control_run import ControlResult, lacked_setup
 from txraft.deploy.replay_job import ReplayRequest, first_state, replay, report_on
 from txraft.deploy.replicas.digests import Digester, chunks_of
 from txraft.deploy.source_archive import archives, channel
@@ -96,6 +97,7 @@ class _Child:
         self._doing = ""
         self._alive_at = 0.0
         self._position = -1
+        self._lacked: tuple[str, ...] = ()
         # The user's code may import in threads of its own.
         self._sending = threading.RLock()
 
@@ -120,6 +122,7 @@ class _Child:
         files.install()
         shadow.install()
         machine = self._make(manifest, job.code.fingerprint)
+        self._lacked = lacked_setup(machine, manifest.setup) if manifest.setup else ()
         # Only txraft's working copy of a database goes into the data directory. A plugin's own writes never do.
         database: Any = extras_of(machine).txraft_files
         if database is not None:
@@ -169,10 +172,13 @@ class _Child:
         return machine
 
     def _replay(self, machine: Any, request: ReplayRequest) -> None:
+        if not request.is_control and (names := ", ".join(sorted({*self._lacked} - {*request.harmless}))):
+            raise ChildFailed(f"the service or the program had set up {names}, but a child only calls `build`")
         sessions, chunks, runs = self._pieces(), self._pieces(), self._runs(self._pieces())
         state = replay(machine, request, sessions, chunks, runs, self._alive)
         if request.is_control:
-            self._send(Kind.DIGEST, msgspec.msgpack.encode(Digester(state, None).compute(self._alive).parts))
+            found = ControlResult(Digester(state, None).compute(self._alive).parts, self._lacked)
+            self._send(Kind.DIGEST, msgspec.msgpack.encode(found))
         else:
             self._save(state)
 

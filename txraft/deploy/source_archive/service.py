@@ -15,6 +15,7 @@ from zope.interface import implementer
 
 from txraft.config.keys import Config
 from txraft.core.log import EntryKind, EntryRun
+from txraft.deploy.control_run import ControlResult
 from txraft.deploy.replay_job import FailedAtEntry, ISourceArchive, OtherExceptions, OtherResults, ReplayRequest
 from txraft.deploy.source_archive import archives, channel
 from txraft.deploy.source_archive.archives import Archive, ArchiveFolder, Sources
@@ -226,7 +227,7 @@ class SourceArchive(MultiService):
 
 async def _replay(
     process: Process, request: ReplayRequest, runs: Sequence[EntryRun], store: ISnapshotStore
-) -> Snapshot | dict[str, bytes]:
+) -> Snapshot | ControlResult:
     if request.snapshot is not None:
         reader = await _opened(store, request.snapshot)
         try:
@@ -237,7 +238,7 @@ async def _replay(
     while (frame := await process.receive())[0] is Kind.NEXT:
         await process.send_next(Kind.RUNS, pieces)
     if request.is_control:
-        return msgspec.msgpack.decode(frame[1], type=dict[str, bytes])
+        return msgspec.msgpack.decode(frame[1], type=ControlResult)
     writer: ISnapshotWriter = store.begin(request.meta)
     try:
         while frame[0] is not Kind.END:
