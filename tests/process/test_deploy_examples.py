@@ -460,6 +460,8 @@ mkdir -p /etc/systemd/system; ln -s "$1" /opt/txraft; ln -s /bin/echo /usr/local
 runuser -u nobody -- /opt/txraft/bin/python -Ic "import txraft" || exit 77
 set -x
 /opt/txraft/bin/raftctl init 127.0.0.1 127.0.0.2
+mkdir 127.0.0.2/raft-data; touch 127.0.0.2/raft-data/raft.state
+sh 127.0.0.2/install.sh 2>&1 | grep "a server has run"
 sh 127.0.0.1/install.sh
 runuser -u txraft -- sh -ec "cd /etc/txraft; test -r tls/server.key; test ! -w raft.conf; touch raft-data/kept"
 runuser -u nobody -- test ! -r /etc/txraft/tls/server.key

@@ -236,10 +236,11 @@ class Seeds(Seeded):
     share = 3
 
     def find_cases(self) -> list[str]:
-        return [f"batch {number}" for number in range(1, 21)]
+        return [*(f"batch {number}" for number in range(1, 21)), "auto-join"]
 
     def arguments(self, case: str, seed: int) -> Sequence[str]:
-        return "tests.rig.simulate", f"--first-seed={seed}", "--seeds=50", f"--scripts={self.directory}"
+        which = ["--seeds=20", "--profile=auto-join"] if case == "auto-join" else ["--seeds=50"]
+        return "tests.rig.simulate", f"--first-seed={seed}", *which, f"--scripts={self.directory}"
 
 
 STAGES = {kind.__name__.lower(): kind for kind in (Fuzz, Projects, Seeds, Lowest, Long, Bugs)}

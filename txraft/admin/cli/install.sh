@@ -9,6 +9,7 @@ cd "$(dirname "$0")"
 
 [ "$(id -u)" = 0 ] || fail "run this as root"
 [ -d "$checkout/examples/deploy" ] || fail "$checkout is not a checkout of txraft; name one as the argument"
+[ -e /etc/txraft ] || ! find . -name raft.state | grep . || fail "a server has run in $PWD; move its data_dir elsewhere"
 if [ -e /etc/txraft ] && LC_ALL=C diff -rq -x __pycache__ . /etc/txraft | grep -v '^Only in /etc/txraft'; then
     fail "/etc/txraft differs from $PWD, and stays unchanged. To change the installed server, edit its files there"
 fi
