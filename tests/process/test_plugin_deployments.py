@@ -5,7 +5,7 @@ import contextlib
 import pytest
 
 from tests.support.plugin_rollouts import FRONT_END, SERVICE, PluginCluster, ask, plugin_shop
-from tests.support.processes import DEADLINE_S, wait_until
+from tests.support.processes import DEADLINE_S, TWISTD, run, wait_until
 from tests.support.rollouts import KEPT, Outcome, Release, program
 
 pytestmark = pytest.mark.process
@@ -66,7 +66,7 @@ def test_raftctl_check_says_whether_the_snapshots_differ(start):
     assert "Replicas: equal at" in cluster.hosts[0].raftctl("check").stdout
     cluster.order()
     checked = cluster.hosts[0].raftctl("check")
-    assert (checked.returncode, "the snapshots differ" in checked.stdout) == (1, True)
+    assert (checked.returncode, "Replicas: the snapshots differ" in checked.stdout) == (1, True)
     assert all(host.is_ready() for host in cluster.hosts)
 
 
@@ -163,6 +163,17 @@ def test_some_plugins_manage_their_own_upgrades(start, tmp_path, options):
     assert {price for _, price in cluster.book_of(cluster.hosts[0])} == {"5"}
     assert not [*tmp_path.rglob("kept-source")]
     assert "protected" not in cluster.logs()
+
+
+def test_an_older_cluster_and_an_unreadable_snapshot_get_advice(start):
+    cluster = start(release(members="protected = False"))
+    (host,) = cluster.hosts
+    cluster.order()
+    host.stop()
+    host.start(release(members="Book.restore = None"))
+    host.wait_for("let `restore` read that format")
+    check = [*TWISTD, "raftcore", "-c", "../raft.conf", "--set", "state_machine=shop:Shop", "--check-config"]
+    assert "Add `protected = True`" in run(check, host.directory / "app").stdout
 
 
 def test_a_service_may_open_a_udp_port(start):

@@ -11,6 +11,8 @@ import time
 from collections.abc import Iterable, Sequence
 from typing import Any
 
+from txraft.compat.sentences import SNAPSHOTS_DIFFER
+
 Answer = dict[str, Any]
 
 GAP = "  "
@@ -155,6 +157,8 @@ def comparison(found: Answer) -> str:
         since = f"last equal at {agreed}" if found["agreed_index"] else "never found equal"
         return f"DIFFERENT on {', '.join(found['differing'])}{parts}; {since}"
     some = f"; {', '.join(found['equal'])} were equal at {when}" if found["equal"] and found["unchecked"] else ""
+    if found["why_unchecked"].startswith(SNAPSHOTS_DIFFER):
+        return f"{found['why_unchecked']}{some}"
     return f"not checked{f' since {agreed}' if found['agreed_index'] else ''} ({found['why_unchecked']}){some}"
 
 

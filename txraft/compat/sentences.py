@@ -49,6 +49,9 @@ def private_in_migration(problem: str) -> str:
     return problem.partition(": ")[2] if problem.startswith("on ") else ""
 
 
+SNAPSHOTS_DIFFER = "the snapshots differ"
+"""`why_unchecked` begins with these words if a machine without digests has written different snapshots."""
+
 DIGEST_FAILED = "its digest failed: "
 """In the stored problem of a comparison, the exception follows these words."""
 

@@ -140,7 +140,10 @@ class Protection(Extension):
             # Our own snapshot would be mistaken for the one that is to replace this state.
             raise SnapshotRefused("this server is being rebuilt, and takes no snapshot until then")
         if state.unconfirmed_index or (state.code and awaits_other_code(raft, state.code, state.changed_index)):
-            raise SnapshotRefused("changed code has made this server's state, and nothing has confirmed it yet")
+            raise SnapshotRefused(
+                "changed code has made this server's state, and nothing has confirmed it yet; ask a server with the "
+                "active code, or finish the deployment"
+            )
         if state.keeps_writes:
             raise SnapshotRefused("the new version is about to become active; try again in a moment")
         if state.unchecked_index or state.checksums.stops:

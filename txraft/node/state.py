@@ -239,6 +239,8 @@ def _entries(first_index: int, commands: Sequence[bytes]) -> str:
 
 # -- restoring from a snapshot
 
+RESTORE_FAILED = "the state machine cannot be restored from the snapshot"
+
 Restore = Callable[[], None]
 """Makes a prepared snapshot the state."""
 
@@ -318,9 +320,7 @@ class Restoring:
         if isinstance(self._error, WrongVersion | DatabaseFailed):
             raise self._error
         if self._error is not None:
-            raise MachineError(
-                f"the state machine cannot be restored from the snapshot at entry {index}"
-            ) from self._error
+            raise MachineError(f"{RESTORE_FAILED} at entry {index}") from self._error
         self._state.sessions.become(self._sessions)
         self._state.restored(self._snapshot)
 

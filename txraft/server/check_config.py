@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from itertools import chain
 from typing import Any
 
 from txraft.core.log import EntryKind
-from txraft.deploy.texts import changes
+from txraft.deploy.source_archive.collecting import wants_protection
+from txraft.deploy.texts import NEEDS_OPT_IN, changes
 from txraft.errors import ConfigError, StorageError, WrongVersion
 from txraft.interfaces import IStateMachine
 from txraft.server.plan import Plan
-from txraft.sessions.comparisons import Activate, Point
+from txraft.sessions.comparisons import Activate, ComparisonTable, Point
 from txraft.sessions.table import SessionTable
 from txraft.storage.peeking import Peeked, peek
 from txraft.storage.stopped import Paths, ReadOnlyFiles
@@ -39,7 +41,8 @@ def check_fit(plan: Plan, machine: IStateMachine) -> list[str]:
     old, version, wrong_copy = None, 0, ""
     try:
         data = peek(ReadOnlyFiles(), Paths(config.data_dir, config.log_file, config.core_map_file, config.snapshot_dir))
-        active = _active_code(data)
+        table = _table_of(data)
+        active = table.code
         if typed is not None:
             version = active_version(data.first_chunk, data.entries(EntryKind.COMMAND))
             if (old := _old_class_for(typed, version)) is not None:
@@ -58,6 +61,9 @@ def check_fit(plan: Plan, machine: IStateMachine) -> list[str]:
             f"note: version {version} is active, and {wrong_copy}. Run `raftctl copy-code` on the files that the "
             "servers run; see docs/migrations.md"
         ]
+    has_past = data.first_chunk is not None or any(chain(*map(data.entries, (EntryKind.COMMAND, EntryKind.SESSION))))
+    if has_past and not (active or table.no_code) and wants_protection(plugin, machine) is None:
+        return [f"warning: {NEEDS_OPT_IN}"]
     return [*_notes_on_code(code, active), *_notes_on_version(typed, version)]
 
 
@@ -74,14 +80,14 @@ def _notes_on_version(machine: Any, active: int) -> Iterator[str]:
         )
 
 
-def _active_code(data: Peeked) -> Activate | None:
+def _table_of(data: Peeked) -> ComparisonTable:
     """:raises ValueError: the sessions in the snapshot can't be read."""
     sessions = SessionTable()
     for chunk in data.sessions:
         sessions.add(chunk)
     for index, entry in data.entries(EntryKind.CHECK):
         sessions.comparisons.apply(Point(index), entry)
-    return sessions.comparisons.code
+    return sessions.comparisons
 
 
 def _old_class_for(machine: Any, version: int) -> Any:

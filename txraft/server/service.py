@@ -27,6 +27,7 @@ from txraft.net.open_files import LimitedFactory, Peers
 from txraft.node import RaftNode
 from txraft.node.diagnosis.memory import recent_memory_reasons
 from txraft.node.diagnosis.replay_watch import SKIP_ADVICE, ReplayWatch
+from txraft.node.state import RESTORE_FAILED
 from txraft.server.process.hangs import HangWatch
 from txraft.server.process.signals import StopSignals
 from txraft.server.process.supervision import notify
@@ -111,6 +112,8 @@ class ServerService(MultiService):
 
     def _failed(self, error: FatalError) -> None:
         advice = f". {SKIP_ADVICE}" if isinstance(error, MachineError) else ""
+        if str(error).startswith(RESTORE_FAILED):
+            advice = ". No data is lost. Start the code that has written it, or let `restore` read that format, too"
         log.critical("this server has failed and stops: {error}{advice}", error=str(error), advice=advice)
         self._on_failure()
 

@@ -6,6 +6,7 @@ from collections.abc import Iterator, Mapping
 from itertools import chain, zip_longest
 
 from txraft import reason_codes
+from txraft.compat.sentences import SNAPSHOTS_DIFFER
 from txraft.node.diagnosis.machine_status import DIFFERS, EQUAL, NOT_CHECKED, ComparisonStatus
 from txraft.node.reason import Reason
 from txraft.sessions.comparisons import Findings, Point, Report, Round
@@ -59,7 +60,7 @@ def _snapshots_differ(reports: list[Report], shown: Round) -> str:
     if shown.compared or all(each.says_same(reports[0]) for each in reports):
         return ""
     return (
-        f"the snapshots differ at entry {shown.at.index}. Either the replicas have diverged, or `snapshot` writes a "
+        f"{SNAPSHOTS_DIFFER} at entry {shown.at.index}. Either the replicas have diverged, or `snapshot` writes a "
         "set or a map in no fixed order. A digest tells which; see docs/replicas.md#a-machine-of-bytes"
     )
 
