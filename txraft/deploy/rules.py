@@ -41,6 +41,7 @@ from txraft.core.levels import Level
 from txraft.core.membership import Membership
 from txraft.core.quorum import is_quorum
 from txraft.deploy.replicas.confirmation import Result
+from txraft.interfaces import IComparedMachine, IStateMachine, IVersionedMachine
 from txraft.sessions.comparisons import UNCOUNTED, Activate, differing_names
 from txraft.util.extra_records import ExtraRecords
 
@@ -574,6 +575,16 @@ def is_verified_by_peer(facts: Facts, index: int, checkpoint_index: int) -> bool
 
 
 # -- whose code
+
+
+def wants_protection(plugin: object, machine: IStateMachine) -> bool | None:
+    """Return whether deployments of this plugin's code are to be protected. None: only in a new cluster."""
+    # An older plugin may have an attribute of this name for another purpose.
+    if isinstance(protected := getattr(plugin, "protected", None), bool):
+        return protected
+    if IComparedMachine.providedBy(machine):
+        return True
+    return False if IVersionedMachine.providedBy(machine) else None
 
 
 def is_active(active: Activate | None, status: DeploymentStatus) -> bool:

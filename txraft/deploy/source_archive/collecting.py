@@ -7,9 +7,10 @@ import os
 from typing import Any
 
 from txraft.config.keys import Config
+from txraft.deploy.rules import wants_protection
 from txraft.deploy.source_archive.archives import FORMAT, Manifest
 from txraft.errors import CannotStart
-from txraft.interfaces import IComparedMachine, IStateMachine, IVersionedMachine
+from txraft.interfaces import IComparedMachine, IStateMachine
 from txraft.typed.model.stores import fingerprinted
 from txraft.typed.plugin import TypedPlugin
 from txraft.typed.state_machine import TypedStateMachine
@@ -20,16 +21,6 @@ from txraft.user_code.layout import real_path
 from txraft.user_code.references import reference_to
 
 _sources: dict[object, Source] = {}
-
-
-def wants_protection(plugin: object, machine: IStateMachine) -> bool | None:
-    """Return whether deployments of this plugin's code are to be protected. None: only in a new cluster."""
-    # An older plugin may have an attribute of this name for another purpose.
-    if isinstance(protected := getattr(plugin, "protected", None), bool):
-        return protected
-    if IComparedMachine.providedBy(machine):
-        return True
-    return False if IVersionedMachine.providedBy(machine) else None
 
 
 def codes_of(plugin: object, machine: IStateMachine) -> list[Code]:
