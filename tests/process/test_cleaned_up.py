@@ -21,7 +21,8 @@ def test_servers_write_deleted_files_again(tmp_path: pathlib.Path, stack: contex
     writer.has_gone_on(300)
     for server in servers:
         for path in (server.directory / "raft-data").glob("*.log*"):
-            path.unlink()
+            # The running server may just have renamed it.
+            path.unlink(missing_ok=True)
         shutil.rmtree(server.directory / "raft-data" / "snapshots")
     for server in servers:
         output = server.directory / "output"
