@@ -23,6 +23,7 @@ from typing import Any
 import attrs
 import calls
 import orders
+import pgbench
 import postgres
 import servers
 from callers import Callers
@@ -204,6 +205,32 @@ class OrderRow:
 
 
 @attrs.frozen
+class PgbenchRow:
+    """
+    A workload of pgbench, beside Postgres with two standbys. Each connection has one call in flight.
+
+    :ivar form: how Postgres gets a write, as seven "statements" or as a stored "function".
+    """
+
+    name: str
+    connections: int
+    form: str = "statements"
+    load: str = "write"
+    network: servers.Network = servers.LOOPBACK
+    peer_name = "Postgres"
+
+    @contextlib.contextmanager
+    def txraft(self, checkout: pathlib.Path, seconds: float) -> Iterator[Turn]:
+        with pgbench.in_txraft(checkout, self.load, self.connections, self.network) as callers:
+            yield calling(callers, self.connections, seconds)
+
+    @contextlib.contextmanager
+    def peer(self, seconds: float) -> Iterator[Turn]:
+        with pgbench.in_postgres(self.form, self.load, self.connections, self.network) as callers:
+            yield calling(callers, self.connections, seconds)
+
+
+@attrs.frozen
 class FailOver:
     """The time from the kill of a leader to the next successful write, with the same election timeouts."""
 
@@ -230,7 +257,7 @@ class FailOver:
         return Result(1, seconds, [seconds])
 
 
-Row = StoreRow | CallRow | OrderRow | FailOver
+Row = StoreRow | CallRow | OrderRow | PgbenchRow | FailOver
 ROWS: dict[str, Row] = {
     "embedded": CallRow("256 embedded calls in flight", 256),
     "calls": CallRow("256 calls in flight, from another process", 256, is_embedded=False),
@@ -260,8 +287,16 @@ ROWS: dict[str, Row] = {
 }
 DISTANT = {
     f"{key}-1ms": ROWS[key] for key in ("order", "transaction", "orders", "by-key", "write", "read", "connections")
+} | {
+    "tpcb-1": PgbenchRow("TPC-B-like, one writer, as seven statements", 1),
+    "tpcb-8": PgbenchRow("TPC-B-like, 8 writers, as seven statements", 8),
+    "tpcb-64": PgbenchRow("TPC-B-like, 64 writers, as seven statements", 64),
+    "function-8": PgbenchRow("TPC-B-like, 8 writers, as a stored function", 8, "function"),
+    "function-64": PgbenchRow("TPC-B-like, 64 writers, as a stored function", 64, "function"),
+    "select-8": PgbenchRow("select-only, 8 readers", 8, load="read"),
+    "select-64": PgbenchRow("select-only, 64 readers", 64, load="read"),
 }
-"""These rows also run with a round trip of 1 ms between any two hosts, as between the zones of a region."""
+"""These rows run with a round trip of 1 ms between any two hosts, as between the zones of a region."""
 ROWS |= DISTANT
 
 
