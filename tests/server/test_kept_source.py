@@ -217,7 +217,7 @@ async def test_an_older_copy_is_tried_if_the_newest_fails(project):
         first, _ = project.kept()
         await outcome(server.node.kept_code.probe(entry_of(code_of(machine).fingerprint)))
         (project.data_dir / "kept-source" / first).unlink()
-        with pytest.raises(ChildFailed, match="it raised AssertionError while it was imported: no settings"):
+        with pytest.raises(ChildFailed, match=r"AssertionError at \S+/shop/__init__.py:2 while it was imported$"):
             await outcome(server.node.kept_code.probe(entry_of(code_of(machine).fingerprint)))
 
 

@@ -32,6 +32,7 @@ from txraft.machine_extras import extras_of
 from txraft.node.state import State
 from txraft.user_code.fingerprint import fingerprint_of, use_archive
 from txraft.user_code.layout import ProjectLayout
+from txraft.user_code.redaction import redacted
 from txraft.user_code.references import resolve
 from txraft.util.breakpoints import skip_in_child
 from txraft.util.log_levels import inherit_logging
@@ -238,6 +239,8 @@ class _Child:
 
     def explain(self, error: BaseException) -> str:
         """Turn an exception of the archived code into an error message for the operator."""
+        if raised := redacted(error):
+            return f"it raised {raised} while {self._doing}"
         if not isinstance(error, TxraftError):
             return f"it raised {type(error).__name__} while {self._doing}: {error}"
         cause = error.__cause__

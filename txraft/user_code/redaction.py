@@ -1,0 +1,35 @@
+"""
+Describes an exception of the user's code in a child process, without its text.
+
+The text may quote a secret: pydantic-settings shows the value of each line of `.env` that old code doesn't know.
+"""
+
+from __future__ import annotations
+
+import traceback
+
+from txraft.user_code.ownership import is_platform_frame, is_users_path, package_of
+
+
+def redacted(error: BaseException | None) -> str:
+    """
+    Return an exception's class and place, such as "KeyError at /app/settings.py:12".
+
+    Return "" if only Python and txraft have raised the exception and its causes. Its text is then safe to show.
+    """
+    seen = set()
+    while error is not None and id(error) not in seen:
+        seen.add(id(error))
+        if frames := [each for each in traceback.walk_tb(error.__traceback__) if not is_platform_frame(each[0])]:
+            # The user's package may be installed among the libraries.
+            home = package_of(frames[0][0])
+            places = [
+                f"{frame.f_code.co_filename}:{line}"
+                for frame, line in frames
+                if package_of(frame) == home or is_users_path(frame.f_code.co_filename)
+            ]
+            missing = f" for {error.name}" if isinstance(error, ModuleNotFoundError) and error.name else ""
+            return f"{type(error).__name__}{missing} at {places[-1]}"
+        # txraft's own message may quote the exception that it has caught.
+        error = error.__cause__ or error.__context__
+    return ""
