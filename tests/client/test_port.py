@@ -79,6 +79,7 @@ class Node:
         self.sessions = SessionTable()
         self.running = True
         self.watches = SimpleNamespace(wait=lambda request, is_news, index: self._ask(is_news))
+        self.watches.shared_query = None
         self.watches.index_of_known = self.watches.record_answer = lambda request, answer: None
 
     def _ask(self, request: object) -> Deferred[Any]:

@@ -9,6 +9,7 @@ from twisted.internet.defer import CancelledError, Deferred
 from twisted.internet.task import Clock
 
 from txraft.errors import NotLeader
+from txraft.node.local_server import Phase
 from txraft.node.requests.watches import CONFIRM_S, REST, SLICE_S, Watches
 
 
@@ -17,7 +18,7 @@ class Server:
 
     def __init__(self, query_s: float = 0.0) -> None:
         self.clock = Clock()
-        self.state, self.diversion = 0, None
+        self.state, self.diversion, self.phase = 0, None, Phase.RUNNING
         self.query_s = query_s
         self.asked: list[bytes] = []
         self.raft = self.live = SimpleNamespace(applied_index=0)

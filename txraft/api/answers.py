@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from functools import partial
+from operator import ne
 from typing import Any
 
 from twisted.internet.defer import Deferred
@@ -104,7 +106,9 @@ class Watch(Answer):
         self._ask()
 
     def _ask(self) -> None:
-        self._waiting = self._exchange.server.watch(self._call, lambda outcome: outcome != self._seen)
+        is_news = partial(ne, self._seen)
+        vars(is_news)["txraft_seen"] = self._seen
+        self._waiting = self._exchange.server.watch(self._call, is_news)
         with_presence(self._waiting, self._exchange.presence).addBoth(self._deliver)
 
     def _deliver(self, outcome: Any) -> None:

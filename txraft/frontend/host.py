@@ -143,7 +143,7 @@ class Host(MultiService):
         Read like `read`, but wait until `is_news` accepts the answer. Cancel the Deferred to end the watch.
 
         Under load, a watch skips answers, but never the last one. It fails with `NotLeader` if this server loses the
-        leader.
+        leader. Watches of one request share each run of the query if it returns bytes, a str, a number or None.
 
         :param on_waiting: called if the present answer is no news.
         """
@@ -153,7 +153,9 @@ class Host(MultiService):
             if (index := watches.index_of_known(request, is_news)) is not None:
                 await self.read_many(())
             else:
-                answer = await with_presence(self.read(request), lambda: presence_of(watching))
+                reading = self.read(request)
+                vars(reading)["txraft_query"] = watches.shared_query
+                answer = await with_presence(reading, lambda: presence_of(watching))
                 index = watches.record_answer(request, answer)
                 if is_news(answer):
                     return answer

@@ -5,6 +5,10 @@ After entries were applied, this server evaluates the queries again on its own s
 it evaluated least recently, and pauses after each slice of time. So watches can't take all of its time, however many
 there are. Under load, a watch may skip intermediate answers, but never the last one.
 
+A query runs once on each state, however many clients watch it or begin to: a query doesn't know its caller. Only an
+answer that a caller could change, such as a plugin's list, is computed for each one. Callers that have seen the same
+answer form one watch, so a write that doesn't concern them costs the same for one as for a thousand.
+
 A slow query runs in a child, for all its watches at once; see `txraft.node.requests.slow_queries`. Then that query
 isn't run for a while, even if its clients ask again. So the number of forks doesn't grow with the number of writes.
 While the server has a `Diversion`, each query is treated like that, but goes there instead of to a child.
@@ -16,8 +20,10 @@ any read. If it gets no answer, it ends all watches, and the clients go to anoth
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Callable
+from collections.abc import Callable, Hashable, Iterator
+from copy import deepcopy
 from functools import partial
+from sys import getsizeof
 from typing import Any
 
 import attrs
@@ -27,10 +33,11 @@ from twisted.python.failure import Failure
 
 from txraft.errors import Refusal
 from txraft.machine_extras import Unfinished
-from txraft.node.local_server import LocalServer
+from txraft.node.local_server import LocalServer, Phase
 from txraft.node.requests.pending import answer_of
 from txraft.node.requests.slow_queries import SlowQueries
 from txraft.util.presence import Presence, with_presence
+from txraft.util.slices import in_slices
 
 SLICE_S = 0.002
 """About how long this server evaluates queries in one turn."""
@@ -41,18 +48,25 @@ MIN_SLOW_REST_S, DIVERTED_REST_S = 1.0, 0.02
 CONFIRM_S = 2.0
 """How often this server confirms with the leader that its state is current."""
 
+SHARED_BYTES, SHARED_S = 16 << 20, 2.0
+"""The limits for keeping answers. The time matters to a plugin whose query also reads something besides its state."""
+
+_IMMUTABLE = frozenset([bytes, str, int, float, bool, type(None)])
+
 
 @attrs.define(eq=False)
 class _Watch:
     """
+    :ivar key: equal for watches that want the same answers.
     :ivar index: the applied index at which the query was last evaluated.
-    :ivar min_index: the applied index when the watch began. An answer from an earlier state would go back in time.
+    :ivar waiters: each with the applied index when it began. An answer from an earlier state would go back in time.
     """
 
+    key: Hashable
     request: bytes
     is_news: Callable[[object], bool]
     index: int
-    min_index: int
+    waiters: dict[Deferred[Any], int]
 
 
 @attrs.define(eq=False)
@@ -64,7 +78,7 @@ class _Slow:
     :ivar answer: the newest answer, from the state at `index`. `index` is 0 until there is an answer.
     """
 
-    watches: dict[Deferred[Any], _Watch] = attrs.Factory(dict)
+    watches: dict[Hashable, _Watch] = attrs.Factory(dict)
     rest: IDelayedCall | None = None
     answer: object = None
     index: int = 0
@@ -87,16 +101,35 @@ class Watches:
         """:param read: fires when the state isn't outdated, and fails like `RaftNode.read`."""
         self._server, self._clock, self._query, self._read = server, server.clock, query, read
         # The query that was evaluated least recently comes first.
-        self.waiting: OrderedDict[Deferred[Any], _Watch] = OrderedDict()
+        self.waiting: OrderedDict[Hashable, _Watch] = OrderedDict()
         self._slow_queries = slow_queries
         self._slow: dict[bytes, _Slow] = {}
         self._evaluation: IDelayedCall | None = None
         self._rest_until = 0.0
         self._confirmation: IDelayedCall | None = None
         self._is_confirming = False
+        self._shared: dict[bytes, object] = {}
+        self._shared_index, self._shared_bytes, self._shared_until = 0, 0, 0.0
 
     def __len__(self) -> int:
-        return len(self.waiting) + sum(len(each.watches) for each in self._slow.values())
+        places = self.waiting, *(each.watches for each in self._slow.values())
+        return sum(len(watch.waiters) for place in places for watch in place.values())
+
+    def shared_query(self, request: bytes) -> object:
+        """Query the state machine, unless it has just answered this request on the same state."""
+        raft, now = self._server.raft, self._clock.seconds()
+        assert raft is not None
+        is_current = self._shared_index == raft.applied_index and now < self._shared_until
+        if is_current and request in self._shared:
+            return self._shared[request]
+        if not is_current or self._shared_bytes > SHARED_BYTES:
+            self._shared.clear()
+            self._shared_index, self._shared_bytes, self._shared_until = raft.applied_index, 0, now + SHARED_S
+        answer = self._query(request)
+        if type(answer) in _IMMUTABLE:
+            self._shared[request] = answer
+            self._shared_bytes += getsizeof(request) + getsizeof(answer)
+        return answer
 
     def index_of_known(self, request: bytes, is_news: Callable[[object], bool]) -> int | None:
         """
@@ -129,31 +162,37 @@ class Watches:
         Fails with `NotLeader` if this server has lost the leader, with `Stopped`, or with the exception of the query
         or of `is_news`.
 
-        :param is_news: whether the caller wants this answer.
+        :param is_news: whether the caller wants this answer. Functions with an equal attribute `txraft_seen` must
+            agree, since only one of them is asked.
         """
         raft = self._server.live
         assert raft is not None
         if index is None and self._server.diversion is not None:
             # The caller's answer came from another server, and may be older than this server's state.
             index = 0
-        waiter: Deferred[Any] = Deferred(partial(self._forget, request))
-        self._add(waiter, _Watch(request, is_news, raft.applied_index if index is None else index, raft.applied_index))
+        key = request, getattr(is_news, "txraft_seen", object())
+        waiter: Deferred[Any] = Deferred(partial(self._forget, key, request))
+        index = raft.applied_index if index is None else index
+        self._add(_Watch(key, request, is_news, index, {waiter: raft.applied_index}))
         if self._confirmation is None and not self._is_confirming:
             self._confirmation = self._clock.callLater(CONFIRM_S, self._confirm)
         return waiter
 
-    def _add(self, waiter: Deferred[Any], watch: _Watch) -> None:
-        if watch.request in self._slow:
-            self._slow[watch.request].watches[waiter] = watch
-            return
-        self.waiting[waiter] = watch
-        if (raft := self._server.live) is not None and watch.index < raft.applied_index:
-            self.waiting.move_to_end(waiter, last=False)
+    def _add(self, new: _Watch) -> None:
+        slow, raft = self._slow.get(new.request), self._server.live
+        watch = (self.waiting if slow is None else slow.watches).setdefault(new.key, new)
+        watch.waiters |= new.waiters
+        watch.index = min(watch.index, new.index)
+        if slow is None and raft is not None and new.index < raft.applied_index:
+            self.waiting.move_to_end(watch.key, last=False)
             self.update(raft.applied_index)
 
-    def _forget(self, request: bytes, waiter: Deferred[Any]) -> None:
-        if self.waiting.pop(waiter, None) is None and request in self._slow:
-            self._slow[request].watches.pop(waiter, None)
+    def _forget(self, key: Hashable, request: bytes, waiter: Deferred[Any]) -> None:
+        for place in (self.waiting, self._slow[request].watches if request in self._slow else {}):
+            if key in place:
+                place[key].waiters.pop(waiter, None)
+                if not place[key].waiters:
+                    del place[key]
 
     def update(self, applied_index: int) -> None:
         """The state machine has applied everything up to this index."""
@@ -178,42 +217,43 @@ class Watches:
         self.update(raft.applied_index)
 
     def _evaluate_first(self, applied_index: int) -> None:
-        waiter, watch = next(iter(self.waiting.items()))
+        """Evaluate the first watch. News go to one waiter, so that a slice can end before the next one."""
+        watch = next(iter(self.waiting.values()))
         if watch.request in self._slow:
-            self._add(waiter, self.waiting.pop(waiter))
+            self._add(self.waiting.pop(watch.key))
         elif (diversion := self._server.diversion) is not None:
-            done = self._begin_slow(waiter, watch.request, applied_index)
+            done = self._begin_slow(watch, applied_index)
             try:
                 diversion.submit(None, (watch.request,), False, done)
             except Refusal as refusal:
                 done.errback(refusal)
-        elif type(answer := answer_of(self._query, watch.request)) is Unfinished:
-            done = self._begin_slow(waiter, watch.request, applied_index)
+        elif type(answer := answer_of(self.shared_query, watch.request)) is Unfinished:
+            done = self._begin_slow(watch, applied_index)
             self._slow_queries.finish(answer, (watch.request,), False, done)
-        elif not self._has_ended(waiter, watch, answer):
+        elif not self._has_ended(next(iter(watch.waiters)), watch, answer):
             watch.index = applied_index
-            self.waiting.move_to_end(waiter)
+            self.waiting.move_to_end(watch.key)
 
     def _has_ended(self, waiter: Deferred[Any], watch: _Watch, answer: object) -> bool:
-        """End the watch if `answer` is new or is an error, and deliver it. Return whether the watch has ended."""
+        """Deliver `answer` to `waiter` if it is new or is an error, and return whether it was."""
         try:
             is_news = isinstance(answer, Exception) or watch.is_news(answer)
         except Exception as error:
             # Otherwise this watch would stay the first, and no other one would be evaluated again.
             answer, is_news = error, True
         if is_news:
-            self._forget(watch.request, waiter)
+            self._forget(watch.key, watch.request, waiter)
             waiter.errback(answer) if isinstance(answer, Exception) else waiter.callback(answer)
         return is_news
 
     # -- slow queries
 
-    def _begin_slow(self, waiter: Deferred[Any], request: bytes, applied_index: int) -> Deferred[Any]:
+    def _begin_slow(self, watch: _Watch, applied_index: int) -> Deferred[Any]:
         """Set a watch aside, and return the Deferred that takes the answer to its query."""
-        slow = self._slow[request] = _Slow({waiter: self.waiting.pop(waiter)})
+        slow = self._slow[watch.request] = _Slow({watch.key: self.waiting.pop(watch.key)})
         done: Deferred[Any] = Deferred()
         with_presence(done, lambda: Presence.WAITING if slow.watches else Presence.GONE)
-        return done.addBoth(self._finished, request, slow, applied_index)
+        return done.addBoth(self._finished, watch.request, slow, applied_index)
 
     def _finished(self, outcome: object, request: bytes, slow: _Slow, first_index: int) -> None:
         if self._slow.get(request) is not slow:
@@ -222,18 +262,27 @@ class Watches:
         index, seconds = (run.index, run.seconds) if run is not None else (first_index, 0.0)
         slow.update(answer, index)
         self._rest(request, seconds)
-        for waiter, watch in [*slow.watches.items()]:
-            # An earlier callback may have ended it.
-            if waiter in slow.watches and index >= watch.min_index and not self._has_ended(waiter, watch, answer):
-                watch.index = index
+        in_slices(self._clock, self._deliver(slow, answer, index))
+
+    def _deliver(self, slow: _Slow, answer: object, index: int) -> Iterator[None]:
+        is_mutable = type(answer) not in _IMMUTABLE and not isinstance(answer, Exception)
+        if is_mutable and self._server.diversion is None:
+            return  # Only an answer that has travelled is sure to have copies. After the pause, each gets its own.
+        waiters = [(watch, waiter) for watch in slow.watches.values() for waiter in watch.waiters]
+        for watch, waiter in waiters:
+            # Meanwhile, the waiter may have left, or the pause may have ended.
+            if self._slow.get(watch.request) is slow and waiter in watch.waiters and index >= watch.waiters[waiter]:
+                if not self._has_ended(waiter, watch, deepcopy(answer) if is_mutable else answer):
+                    watch.index = index
+                yield
 
     def _rest(self, request: bytes, seconds: float) -> None:
         rest_s = max(MIN_SLOW_REST_S, REST * seconds) if self._server.diversion is None else DIVERTED_REST_S
         self._slow[request].rest = self._clock.callLater(rest_s, self._wake, request)
 
     def _wake(self, request: bytes) -> None:
-        for waiter, watch in self._slow.pop(request).watches.items():
-            self._add(waiter, watch)
+        for watch in self._slow.pop(request).watches.values():
+            self._add(watch)
 
     # -- the leader
 
@@ -258,11 +307,18 @@ class Watches:
             if call is not None:
                 call.cancel()
         self._evaluation = self._confirmation = None
+        # A snapshot may now replace the state with another one at the same index.
+        self._shared.clear()
+        ended = [*self.waiting.values()]
+        self.waiting.clear()
         while self._slow:
             slow = self._slow.popitem()[1]
-            self.waiting.update(slow.watches)
+            ended += slow.watches.values()
             slow.watches.clear()
             if slow.rest is not None:
                 slow.rest.cancel()
-        while self.waiting:
-            self.waiting.popitem()[0].errback(error)
+        steps = (waiter.errback(error) for watch in ended for waiter in watch.waiters if not waiter.called)
+        if self._server.phase is Phase.RUNNING:
+            in_slices(self._clock, steps)
+        else:
+            list(steps)  # There may be no further turn.
