@@ -53,7 +53,8 @@ class Hello(_Message, tag=0):
     """
     The client speaks this version of the protocol. `joins`: it also understands `Replies`.
 
-    `user` is empty if the client doesn't log in. `packs`: it also understands `Costs`.
+    `user` is empty if the client doesn't log in. `packs`: it also understands `Costs`. `scouts`: it looks for another
+    server by itself after `Welcome.is_cut_off`.
     """
 
     version: int
@@ -61,6 +62,7 @@ class Hello(_Message, tag=0):
     user: str = ""
     password: str = ""
     packs: bool = False
+    scouts: bool = False
 
 
 class Open(_Message, tag=1):
@@ -149,6 +151,7 @@ class Welcome(_Message, tag=0):
     `max_command_bytes` are refused. `joins`: the server also understands `Requests`. `no_commands` and `no_queries` say
     why the client's user may send none, and are empty otherwise. `cluster_id` is empty if the server belongs to no
     cluster yet, and None if it runs a release before 0.3. `answers_stale`: the server also understands `StaleQuery`.
+    `is_cut_off`: it has had no leader for longer than an election takes. A client that waits is told so unasked.
     """
 
     version: int
@@ -160,6 +163,7 @@ class Welcome(_Message, tag=0):
     no_queries: str = ""
     cluster_id: str | None = None
     answers_stale: bool = False
+    is_cut_off: bool = False
 
 
 class Opened(_Message, tag=1):

@@ -1,0 +1,33 @@
+"""Notices that this server has had no leader for longer than an election takes. Other servers may have one."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from txraft.core.raft import Raft
+
+TIMEOUTS = 1.25
+"""After so many of the longest election timeouts, an election is over even if its first vote was split."""
+
+
+class Isolation:
+    """
+    Whether this server's clients should try another server.
+
+    :ivar ticks: how long no leader has been known. Unlike the clock, ticks slow down with an overloaded host.
+    :ivar on_cut_off: called when `is_cut_off` becomes true, and again at the same interval while it stays true.
+    """
+
+    def __init__(self) -> None:
+        self.ticks, self.is_cut_off = 0, False
+        self.on_cut_off: Callable[[], object] = lambda: None
+
+    def tick(self, raft: Raft) -> None:
+        """Count a tick. The caller may skip this while a leader is known and `ticks` is 0."""
+        if raft.leader_id is not None:
+            self.ticks, self.is_cut_off = 0, False
+        elif raft.liveness.counts(raft.liveness.to_quorum(raft.membership)):
+            self.ticks += 1
+            if self.ticks % round(TIMEOUTS * raft.settings.max_election_ticks) == 0:
+                self.is_cut_off = True
+                self.on_cut_off()
