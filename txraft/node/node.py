@@ -68,6 +68,7 @@ from txraft.node.notices import broadcast, peers_with
 from txraft.node.reason import Check, Reason
 from txraft.node.requests.forwarding import Forwarder
 from txraft.node.requests.intake import Intake
+from txraft.node.requests.isolation import Isolation
 from txraft.node.requests.keyed_commands import KeyedCommands
 from txraft.node.requests.pending import Proposals, Reads, Waiter
 from txraft.node.requests.session import Repeating, Session
@@ -186,6 +187,7 @@ class Node(Service):
         server = self._server
         self.slow_queries = slow = SlowQueries(server, forker, self._state.run, self.why_not_serving)
         self.watches = Watches(server, self.query, partial(self.read_many, ()), slow)
+        self.isolation = Isolation()
         self.stale_reads = StaleReads(
             server, self.query, self.submit_read, self.snapshots.receiver, self.why_not_serving, slow
         )
@@ -732,6 +734,8 @@ class Node(Service):
             self.keyed.tick()
             self.succession.tick(raft)
             self.stale_reads.tick(raft)
+            if raft.role.leader_id is None or self.isolation.ticks:
+                self.isolation.tick(raft)
             self._round_trips.tick(raft)
             if self._joining.has_work:
                 self._joining.tick(raft)
