@@ -597,7 +597,8 @@ class Reads:
             reads, answered = batch.reads, 0
             while reads and not is_late:
                 read = reads[0]
-                answers = read.evaluate(applied_index, query, is_over)
+                # The read with which a watch begins has `Watches.shared_query`.
+                answers = read.evaluate(applied_index, getattr(read.waiter, "txraft_query", query), is_over)
                 if len(answers) < len(read.requests) or (answers and type(answers[-1]) is Unfinished):
                     answered += self._answer_partly(reads, answers, applied_index)
                 else:
