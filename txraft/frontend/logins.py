@@ -18,7 +18,7 @@ from __future__ import annotations
 import hashlib
 import hmac
 import secrets
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Any
 
 import attrs
@@ -33,6 +33,7 @@ from txraft.errors import UserRefused
 from txraft.node.node import Node
 from txraft.sessions.passwords import MAX_PASSWORD_BYTES, PasswordHash
 from txraft.sessions.users import ChangeKind, User, UserChange
+from txraft.util.slices import in_slices
 
 WRONG_S = 2.0
 """How long a client waits for the answer to a wrong password."""
@@ -175,22 +176,22 @@ class Logins:
         if key not in self._lanes and user is not None and self._is_remembered(user, password):
             return succeed(user)
         same = address, name, self._digest(password), user
-        caller: Deferred[User | None] = Deferred(lambda caller: self._leave(same, caller))
-        if same in self._checks:
-            self._checks[same].callers.append(caller)
-            return caller
-        check = self._checks[same] = _Check([caller])
-        task = Deferred.fromCoroutine(self._login(key, name, password))
-        check.task = task.addBoth(self._checked, same)
+        is_new, check = same not in self._checks, self._checks.setdefault(same, _Check([]))
+        caller: Deferred[User | None] = Deferred(lambda caller: self._leave(check, caller))
+        check.callers.append(caller)
+        if is_new:
+            task = Deferred.fromCoroutine(self._login(key, name, password))
+            check.task = task.addBoth(lambda outcome: in_slices(self._clock, self._checked(outcome, same)))
         return caller
 
-    def _checked(self, outcome: Any, same: object) -> None:
-        for caller in self._checks.pop(same).callers:
-            caller.callback(outcome)
+    def _checked(self, outcome: Any, same: object) -> Iterator[None]:
+        callers = self._checks.pop(same).callers
+        while callers:
+            callers.pop(0).callback(self._unless_changed(outcome) if isinstance(outcome, User) else outcome)
+            yield
 
-    def _leave(self, same: object, caller: Deferred[User | None]) -> None:
+    def _leave(self, check: _Check, caller: Deferred[User | None]) -> None:
         """A client doesn't wait any more. After the last one, nobody needs this check."""
-        check = self._checks[same]
         check.callers.remove(caller)
         if not check.callers and check.task is not None:
             check.task.cancel()
@@ -266,8 +267,11 @@ class Logins:
         user = self._users.get(name)
         if user is None or len(password) > MAX_PASSWORD_BYTES or not await self._is_right(user, password):
             return None
-        # Unless the user was removed or got another password meanwhile.
-        now = self._users.get(name)
+        return self._unless_changed(user)
+
+    def _unless_changed(self, user: User) -> User | None:
+        """Return the user with its present rights, or None if it was removed or got another password meanwhile."""
+        now = self._users.get(user.name)
         return now if now is not None and now.password == user.password else None
 
     async def _is_right(self, user: User, password: bytes) -> bool:

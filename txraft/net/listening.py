@@ -14,6 +14,7 @@ from twisted.internet.interfaces import IListeningPort, IProtocolFactory, IStrea
 from zope.interface import implementer
 
 from txraft.net.addresses import format_address
+from txraft.net.crowds import limit_turns
 from txraft.net.open_files import LimitedFactory, Peers
 
 BACKLOG = 4096
@@ -96,6 +97,8 @@ class ReservedPort(Service):
             # Twisted shuts its own sockets down before it closes them, but not adopted ones. Then the port would stay
             # in use if the program has forked other processes, such as those of a pool.
             port._shouldShutdown = True
+            if self._peers is not Peers.SERVERS:
+                limit_turns(port)
             return cast(IListeningPort, port)
 
     def stopService(self) -> Deferred[Any] | None:

@@ -22,6 +22,7 @@ from twisted.python.components import Componentized
 
 from txraft.errors import CannotStart, FatalError, MachineError, TxraftError
 from txraft.frontend.host import Host
+from txraft.net.crowds import limit_turns
 from txraft.net.listening import BACKLOG
 from txraft.net.open_files import LimitedFactory, Peers
 from txraft.node import RaftNode
@@ -262,6 +263,7 @@ class FrontEnd(Part):
         # Raise the backlog from Twisted's default of 50. A second `listen` changes nothing else.
         if isinstance(port, tcp.Port):
             cast(Any, port).socket.listen(BACKLOG)
+        limit_turns(port)
         # The port of a `Host` inside the plugin's own service has the limits already. TLS must see its factory.
         factory = port.factory.wrappedFactory if isinstance(port.factory, LimitedFactory) else port.factory
         port.factory = LimitedFactory(self._secure(factory), Peers.CLIENTS)

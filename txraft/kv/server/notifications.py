@@ -37,6 +37,9 @@ MAX_PATTERNS = 100
 MAX_EVENTS = 1_000_000
 """How many changes may wait until subscribers are told. Beyond that, the server disconnects them."""
 
+_Unsent = dict[int, tuple[Session, list[tuple[tuple[bool, bytes], int, Raw]]]]
+"""By id, a session and its messages. Each message comes with its subscription and its version of the protocol."""
+
 
 class Subscriber(Protocol):
     """A client's connection."""
@@ -73,6 +76,7 @@ class Notifier:
         self._patterns: dict[bytes, dict[int, Session]] = {}
         self._matchers: dict[bytes, Callable[[bytes], object]] = {}
         self._events: deque[tuple[bytes, bytes]] = deque()
+        self._unsent: _Unsent = {}
         self._is_waiting = False
         self._has_skipped = False
         machine.on_restored = self._skip
@@ -122,17 +126,26 @@ class Notifier:
         self._is_waiting = False
         if self._has_skipped or self._is_quarantined() or len(self._events) > MAX_EVENTS:
             self._drop_all()
-        messages: dict[int, list[Raw]] = {}
+        if not self._unsent:
+            self._make_messages(self._unsent)
+        while self._unsent:
+            session, messages = self._unsent.popitem()[1]
+            # Since an earlier turn, the client may have unsubscribed or left.
+            wanted, version = session.subscriptions, session.protocol_version
+            if texts := [text for name, made_for, text in messages if name in wanted and made_for == version]:
+                self._clients[session.id].push(texts)
+            if self._turn.is_over():
+                break
+        if (self._events or self._unsent) and not self._is_waiting:
+            self._wait()
+
+    def _make_messages(self, messages: _Unsent) -> None:
         while self._events:
             event, key = self._events.popleft()
             self._publish(KEYSPACE + key, event, messages)
             self._publish(KEYEVENT + event, key, messages)
             if self._turn.is_over():
                 break
-        for session_id, texts in messages.items():
-            self._clients[session_id].push(texts)
-        if self._events and not self._is_waiting:
-            self._wait()
 
     def _drop_all(self) -> None:
         self._has_skipped = False
@@ -143,7 +156,7 @@ class Notifier:
     def _ids(self, names: dict[bytes, dict[int, Session]]) -> list[int]:
         return [session_id for sessions in names.values() for session_id in sessions]
 
-    def _publish(self, channel: bytes, text: bytes, messages: dict[int, list[Raw]]) -> None:
+    def _publish(self, channel: bytes, text: bytes, messages: _Unsent) -> None:
         """Add a message on `channel` to those of each session that wants it."""
         if channel in self._channels:
             _add_to_all(self._channels[channel], messages, b"message", channel, text)
@@ -152,13 +165,13 @@ class Notifier:
                 _add_to_all(self._patterns[pattern], messages, b"pmessage", pattern, channel, text)
 
 
-def _add_to_all(sessions: Mapping[int, Session], messages: dict[int, list[Raw]], *parts: bytes) -> None:
-    made: dict[int, Raw] = {}
+def _add_to_all(sessions: Mapping[int, Session], messages: _Unsent, *parts: bytes) -> None:
+    made = {}
     for session in sessions.values():
         version = session.protocol_version
         if version not in made:
-            made[version] = Raw(_message(session.formats, *parts))
-        messages.setdefault(session.id, []).append(made[version])
+            made[version] = (parts[0] == b"pmessage", parts[1]), version, Raw(_message(session.formats, *parts))
+        messages.setdefault(session.id, (session, []))[1].append(made[version])
 
 
 def _message(formats: Formats, *parts: bytes | int | None) -> bytes:
