@@ -78,6 +78,7 @@ class Node:
         self.logins: Logins | None = None
         self.sessions = SessionTable()
         self.running = True
+        self.inspector = SimpleNamespace(client_addresses=lambda: ("c.0.1", ("s1:1", "s2:1"), "s1:1"))
         self.watches = SimpleNamespace(wait=lambda request, is_news, index: self._ask(is_news))
         self.watches.shared_query = None
         self.watches.index_of_known = self.watches.record_answer = lambda request, answer: None
@@ -120,11 +121,6 @@ class Node:
 
     def advertise(self, client_address: str) -> None:
         self.client_address = client_address
-
-    def status(self) -> Any:
-        addresses = {"s1": "s1:1", "s2": "s2:1", "s3": ""}
-        members = [SimpleNamespace(server_id=name, client_address=address) for name, address in addresses.items()]
-        return SimpleNamespace(server_id="s2", leader_id="s1", members=members, cluster_id="c.0.1")
 
 
 class Client:

@@ -87,8 +87,8 @@ class LocalNode:
             raise self.refusal
         ask(request).addCallbacks(waiter.callback, lambda failure: waiter.errback(failure.value))
 
-    def live_raft(self) -> None:
-        return None
+    def live_raft(self) -> SimpleNamespace:
+        return self.status()
 
     def advertise(self, client_address: str = "", admin_address: str = "") -> None:
         self.client_address = client_address

@@ -32,8 +32,6 @@ from txraft.typed.json.json_values import dumps
 from txraft.typed.model.parts import layout_of
 from txraft.typed.state_machine import TypedStateMachine
 
-MAX_CONNECTIONS = 2000
-
 SMALL_BYTES = 2048
 """A longer request may take milliseconds to convert, so it waits in `Turns`."""
 
@@ -65,9 +63,10 @@ def listen(
     api.answer_standbys()
     pass_on = Passer(host, frozenset(parts), api.handle).take
     # Base64 makes bytes a third longer.
-    limits = ConnectionLimits(2 * host.settings.max_command_bytes, idle_s=TICK_S, connections=MAX_CONNECTIONS)
+    limits = ConnectionLimits(2 * host.settings.max_command_bytes, idle_s=TICK_S)
     protocol = partial(HttpConnection, handle=api.handle, pass_on=pass_on, uploading=set())
     factory = host.listen(protocol, interface, port, limits=limits, has_users=True)
+    factory.txraft_limit_key = "max_clients"
     connections: Collection[Any] = factory.connections
     host.tunnels.is_needed = lambda: any(each.is_passing for each in connections)
     return factory

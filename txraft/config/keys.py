@@ -391,6 +391,12 @@ class Config:
         "change the data, unless you add users with `raftctl user`. Machines with a port of their own, such as kv, "
         "don't open it.",
     )
+    max_clients: int = key(
+        whole(1, 10**6),
+        "2000",
+        "How many clients may be connected to client_port at the same time, and how many to api_port. Each needs an "
+        "open file. It also holds for a plugin's port without limits of its own. kv has kv_max_connections instead.",
+    )
     apply_slice_ms: int = key(
         milliseconds(1000),
         "10",

@@ -22,6 +22,7 @@ from zope.interface import implementer
 from txraft.net.tcp import describe_address, has_vanished, tune, write_now
 from txraft.sessions.users import ANYBODY, User
 from txraft.util.refusals import Refusals
+from txraft.util.slices import in_slices
 
 if TYPE_CHECKING:
     from txraft.frontend.host import Host
@@ -116,8 +117,20 @@ class Connection(Protocol, TimeoutMixin):
         factory.accepted += self._is_accepted
         if not self._is_accepted:
             if not factory.is_finishing:
-                factory.txraft_refusals.record()
+                self._record_refusal()
             self.refuse()
+
+    def _record_refusal(self) -> None:
+        """Log only the first of many refusals. The server's health shows for how long they go on."""
+        factory = self.factory
+        if not factory.txraft_refusals.go_on(False):
+            self._log.warn(
+                "refusing {address} and further clients while this port has {limit} connections ({key})",
+                address=self.address,
+                limit=self.limits.connections,
+                key=factory.txraft_limit_key or "the plugin's limit",
+            )
+        factory.txraft_refusals.record()
 
     def connectionLost(self, reason: Failure = connectionDone) -> None:
         """The connection is closed. Answers that come later are dropped."""
@@ -131,7 +144,8 @@ class Connection(Protocol, TimeoutMixin):
 
     def refuse(self) -> None:
         """Close the new connection, because there are too many. Override this to tell the client."""
-        self.drop(f"there are {self.factory.accepted} others")
+        self.is_connected = False
+        self.transport.abortConnection()
 
     def finish(self) -> None:
         """
@@ -347,9 +361,12 @@ class ConnectionFactory(Factory):
 
     def drop_vanished(self) -> None:
         """Close the connections of clients whose host has vanished. The port calls this every few seconds."""
-        for connection in list(self.connections):
-            if has_vanished(connection.transport, VANISHED_S):
+
+        def check(connection: Connection) -> None:
+            if connection in self.connections and has_vanished(connection.transport, VANISHED_S):
                 connection.transport.abortConnection()
+
+        in_slices(self.host.reactor, map(check, [*self.connections]))
 
     def finish(self) -> Deferred[Any]:
         """Finish each connection. Fires when those with `delays_stop` are closed. `stop_timeout` ends them, too."""

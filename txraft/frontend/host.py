@@ -70,6 +70,7 @@ class Host(MultiService):
         self.query: Callable[[bytes], object] = node.query
         # For txraft's own ports. A method or a documented attribute would be public.
         self.read_each, self.tunnels, self.typed_tunnels = node.read_each, node.tunnels, node.typed_tunnels
+        self.client_addresses = lambda: node.inspector.client_addresses()
 
     def listen(
         self,
@@ -91,6 +92,7 @@ class Host(MultiService):
         :param port: by default `client_port` of raft.conf, on the IP address of `rpc_port` instead of `interface`.
         :param address: host:port to which other servers redirect clients, if it isn't `interface` and `port`. Only that
             of the first port counts.
+        :param limits: without them, `max_clients` in raft.conf says how many clients the port takes.
         :param has_users: whether clients must log in as soon as the cluster has users. `raftctl user` needs this.
         """
         if not isinstance(interface, str) or not (isinstance(port, int) or port == "client_port"):
@@ -107,6 +109,8 @@ class Host(MultiService):
         if not address and not public_host:
             public_host = parse_address(self.settings.server_id, port)[0] if is_wildcard(interface) else interface
         factory = ConnectionFactory(self, protocol, limits, has_users)
+        if limits is _DEFAULT_LIMITS:
+            factory.txraft_limit_key = "max_clients"
         self.ports.append(Port(factory, interface, port, address or format_address(public_host, port), key))
         self.ports[-1].setServiceParent(self)
         self._node.meters.count_clients = lambda: sum(each.factory.accepted for each in self.ports)

@@ -49,7 +49,7 @@ from txraft.node.forking import Forker
 from txraft.node.reason import Reason
 from txraft.node.settings import NodeSettings
 from txraft.server.collector import COUNTING_S, Collector
-from txraft.server.full_ports import FullPorts
+from txraft.server.full_ports import FullPorts, lack_of_files
 from txraft.server.history.service import HistoryService, make_history
 from txraft.server.machine_files import HoldingForker, IndexCheck, MachineFiles, files_of
 from txraft.server.plain_ports import PlainPorts
@@ -130,7 +130,10 @@ def make_server(plan: Plan, reactor: Any, max_wait_s: float = 0.0, machine: ISta
         serve_relay(config, operations, http)
         manholes = make_manholes(config, operations, reactor)
     renewal = Renewal(reactor, config, reload_effects(transport, http, tls))
-    greeting = Greeting(report.summary(config, plugin.name), lambda: [*plan.warnings(machine), *skipped, *warnings()])
+    greeting = Greeting(
+        report.summary(config, plugin.name),
+        lambda: [*plan.warnings(machine), *skipped, *warnings(), *lack_of_files(config)],
+    )
     # They stop in the reverse order: first the connections of clients, then the node, then the ports.
     services = (
         (rpc_port, "rpc_port"),
@@ -338,6 +341,9 @@ def make_front_end(
         # Such a plugin listens on the installed reactor. Under asyncio, that one may never run.
         service = plugin.service(node, machine, config.machine_options)
     add_api_port(host, machine, config, plugin.name)
+    for port in service.ports if isinstance(service, Host) else ():
+        if port.factory.txraft_limit_key == "max_clients":
+            port.factory.limits = attrs.evolve(port.factory.limits, connections=config.max_clients)
     key = f"{plugin.name}_port"
     ports = [(port.key or key, port.listens_on) for port in service.ports] if isinstance(service, Host) else []
     if hasattr(service, "listens_on"):

@@ -6,9 +6,21 @@ from collections.abc import Iterable, Iterator
 
 from txraft import reason_codes
 from txraft.admin.connections import PortService
-from txraft.net.open_files import Peers, open_files_limit, would_accept
+from txraft.config.keys import Config
+from txraft.net.open_files import MAX_SHARE, Peers, open_files_limit, would_accept
 from txraft.node.reason import Reason
 from txraft.util.refusals import Refusals
+
+
+def lack_of_files(config: Config) -> Iterator[str]:
+    """Yield a warning if the operator asks for more clients than the limit of open files allows."""
+    # One more share is for the files that the server has open.
+    needed = config.max_clients * (1 if config.api_port is None else 2) + (Peers.CLIENTS + 1) * MAX_SHARE
+    if "max_clients" in config.places and 0 <= (limit := open_files_limit()) < needed:
+        yield (
+            f"max_clients={config.max_clients} needs about {needed} open files, but this process may have {limit}. "
+            "Raise the limit (`ulimit -n`, or `LimitNOFILE=` in systemd)"
+        )
 
 
 class FullPorts:

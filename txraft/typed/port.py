@@ -104,6 +104,7 @@ def listen(host: Host, machine: object) -> ConnectionFactory:
     # A client may have up to `MAX_PENDING` requests and `MAX_PENDING_BYTES` pending. So stop reading only above these.
     limits = ConnectionLimits(max_bytes, MAX_PENDING + 1, MAX_PENDING_BYTES + max_bytes + 1, MAX_UNREAD_BYTES, HELLO_S)
     factory = host.listen(partial(ClientConnection, machine=machine, relay=Relay(host)), limits=limits, has_users=True)
+    factory.txraft_limit_key = "max_clients"
     host.typed_tunnels.accept = partial(RelayedConnection, factory, machine)
     return factory
 
@@ -384,15 +385,12 @@ class ClientConnection(Connection):
             self._send(self._reply(outcome, watch_id))
 
     def _welcome(self, refusal: str = "") -> Welcome:
-        status = self.host.status()
-        clients = {member.server_id: member.client_address for member in status.members if member.client_address}
-        leader = clients.get(status.leader_id or "", "") if status.leader_id != status.server_id else ""
+        cluster_id, servers, leader = self.host.client_addresses()
         no_commands = no_queries = refusal
         if self.knows_users and not refusal:
             no_commands, no_queries = self.why_not_allowed(True), self.why_not_allowed(False)
         max_bytes = self.host.settings.max_command_bytes
-        servers = tuple(clients.values())
-        return Welcome(VERSION, servers, leader, max_bytes, True, no_commands, no_queries, status.cluster_id, True)
+        return Welcome(VERSION, servers, leader, max_bytes, True, no_commands, no_queries, cluster_id, True)
 
     # -- replies
 

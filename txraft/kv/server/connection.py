@@ -315,7 +315,7 @@ def hello(session: Session, arguments: Arguments) -> object:
         b"proto": session.protocol_version,
         b"id": session.id,
         b"mode": b"standalone",
-        b"role": lambda: b"master" if session.context.host.status().role == "leader" else b"replica",
+        b"role": lambda: b"master" if session.context.host.is_leader else b"replica",
         b"modules": [],
     }
 

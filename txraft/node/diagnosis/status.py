@@ -201,6 +201,19 @@ class Inspector:
             comparison=attrs.evolve(status.comparison, why_unchecked=hide(unchecked, private_in_comparison(unchecked))),
         )
 
+    def client_addresses(self) -> tuple[str, tuple[str, ...], str]:
+        """Return the cluster's id, where the members serve clients, and where the leader does if it is another one."""
+        server, raft = self.server, self.server.raft
+        if raft is None:
+            return "", (), ""
+        found = {
+            each: (server.addresses if each == raft.server_id else server.transport.addresses(each)).client
+            for each in raft.membership.members
+        }
+        is_following = server.phase not in (Phase.DRAINING, Phase.CLOSED) and raft.leader_id != raft.server_id
+        leader = found.get(raft.leader_id or "", "") if is_following else ""
+        return server.identity.cluster_id, tuple(filter(None, found.values())), leader
+
     def machine(self) -> MachineStatus:
         """Return the field `machine` of the status."""
         code = self.sessions.comparisons.code
