@@ -69,6 +69,7 @@ class Node:
     def __init__(self) -> None:
         self.meters = Meters()
         self.typed_tunnels = SimpleNamespace()
+        self.isolation = SimpleNamespace(is_cut_off=False)
         self.checks: list[Any] = []
         self.settings = SimpleNamespace(
             max_command_bytes=1000, max_append_bytes=9000, max_session_answers=50, server_id="10.0.0.2:29922"

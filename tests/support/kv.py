@@ -34,7 +34,7 @@ class LocalNode:
     """
 
     submit_in_session = open_session = propose_in_session = propose_in_sessions = raft = None
-    read_each = tunnels = typed_tunnels = None
+    read_each = tunnels = typed_tunnels = isolation = None
 
     def __init__(self, machine: KeyValueMachine, is_immediate: bool = False, max_command_bytes: int = 1 << 20) -> None:
         self.machine = machine

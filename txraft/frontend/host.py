@@ -71,6 +71,7 @@ class Host(MultiService):
         # For txraft's own ports. A method or a documented attribute would be public.
         self.read_each, self.tunnels, self.typed_tunnels = node.read_each, node.tunnels, node.typed_tunnels
         self.client_addresses = lambda: node.inspector.client_addresses()
+        self.isolation = node.isolation
 
     def listen(
         self,

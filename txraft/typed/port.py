@@ -71,6 +71,7 @@ from txraft.typed.calls.wire import (
 )
 from txraft.typed.relay import Relay, Relayed, Upstream
 from txraft.util.presence import Presence
+from txraft.util.slices import in_slices
 
 REASSURE_S = 1
 
@@ -106,7 +107,13 @@ def listen(host: Host, machine: object) -> ConnectionFactory:
     factory = host.listen(partial(ClientConnection, machine=machine, relay=Relay(host)), limits=limits, has_users=True)
     factory.txraft_limit_key = "max_clients"
     host.typed_tunnels.accept = partial(RelayedConnection, factory, machine)
+    host.isolation.on_cut_off = partial(_send_clients_away, factory)
     return factory
+
+
+def _send_clients_away(factory: ConnectionFactory) -> None:
+    connections: list[Any] = [*factory.connections]
+    in_slices(factory.host.reactor, (each.send_away() for each in connections))
 
 
 class ClientConnection(Connection):
@@ -125,7 +132,7 @@ class ClientConnection(Connection):
         # Whether this server served at the last `Hello`. That saves each request the question. If the server has
         # stopped serving since, it refuses, and the client connects again.
         self._serves = True
-        self._client_joins = False
+        self._client_joins = self._client_scouts = self._has_asked_stale = False
         self._has_packs = hasattr(machine, "call_costs")
         self._costs_at = inf  # When the client may get `Costs` next.
         self._reassure_at = inf
@@ -149,6 +156,16 @@ class ClientConnection(Connection):
     def idle(self) -> None:
         """The client hasn't said `Hello` in time."""
         self.drop(f"it has said nothing for {HELLO_S} s")
+
+    def send_away(self) -> None:
+        """This server is cut off from the leader. If the client waits, let it try the other servers."""
+        if not (self.pending or self._watches):
+            return
+        if self._client_scouts:
+            self._send(self._welcome())
+        elif not self._has_asked_stale:
+            # A client before 0.7 only leaves if it must. Stale queries need no leader, so their client may stay.
+            self.finish()
 
     # -- requests
 
@@ -205,7 +222,7 @@ class ClientConnection(Connection):
     def _take(self, request: Request) -> None:
         if isinstance(request, Hello):
             self.allow_silence()
-            self._client_joins = request.joins
+            self._client_joins, self._client_scouts = request.joins, request.scouts
             self._costs_at = -inf if request.packs else inf
             self._serves = self.host.why_not_serving() is None
             self._greet(request)
@@ -217,6 +234,7 @@ class ClientConnection(Connection):
             case StaleQuery() | Open() if not self._serves and (upstream := self._upstream()):
                 self._pass_on(upstream, request)
             case StaleQuery():
+                self._has_asked_stale = True
                 size = len(request.body)
                 self.pending += 1
                 self.pending_bytes += size
@@ -390,7 +408,9 @@ class ClientConnection(Connection):
         if self.knows_users and not refusal:
             no_commands, no_queries = self.why_not_allowed(True), self.why_not_allowed(False)
         max_bytes = self.host.settings.max_command_bytes
-        return Welcome(VERSION, servers, leader, max_bytes, True, no_commands, no_queries, cluster_id, True)
+        welcome = Welcome(VERSION, servers, leader, max_bytes, True, no_commands, no_queries, cluster_id, True)
+        welcome.is_cut_off = self.host.isolation.is_cut_off
+        return welcome
 
     # -- replies
 
