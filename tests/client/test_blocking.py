@@ -26,10 +26,23 @@ from tests.support.processes import wait_until
 from txraft import Machine, command
 from txraft.client import AsyncClient, disconnect
 from txraft.client.blocking import _Client, _Method, connect
+from txraft.client.driver import result_of
 from txraft.client.protocol import Ready
 from txraft.errors import CommandTooLarge, OutcomeUnknown, Unavailable
 from txraft.typed.calls.methods import encode_result, signature_of
-from txraft.typed.calls.wire import Command, Hello, Open, Opened, Reader, Request, Result, Welcome, encode
+from txraft.typed.calls.wire import (
+    Command,
+    Hello,
+    Open,
+    Opened,
+    Reader,
+    Reason,
+    Refused,
+    Request,
+    Result,
+    Welcome,
+    encode,
+)
 
 MAX_COMMAND_BYTES = 1000
 LONG = "x" * MAX_COMMAND_BYTES
@@ -60,7 +73,7 @@ def until_reset() -> Iterator[None]:
 
 
 @until_reset()
-def answer(connection: socket.socket) -> None:
+def answer(connection: socket.socket, leader: str = "") -> None:
     reader: Reader[Request] = Reader(Request, 1 << 20)
     deposits = 0
     while data := connection.recv(1 << 16):
@@ -68,7 +81,7 @@ def answer(connection: socket.socket) -> None:
             reply: Any = None
             match request:
                 case Hello():
-                    reply = Welcome(1, (), "", MAX_COMMAND_BYTES)
+                    reply = Welcome(1, (), leader, MAX_COMMAND_BYTES)
                 case Open():
                     reply = Opened(request.id, "1-00000000", 100)
                 case Command():
@@ -412,3 +425,65 @@ def test_a_client_that_no_threads_share_needs_no_file_besides_its_socket(slow, m
         assert len(pipes) == 1
         slow.go(*held)
         assert pending.result(10) == 1
+
+
+def test_a_command_moves_to_a_new_session_if_the_server_has_closed_the_idle_connection(monkeypatch):
+    """The session has expired meanwhile, and the server has restarted."""
+    monkeypatch.setattr("txraft.client.blocking.IDLE_S", 0)
+    connections = []
+
+    @until_reset()
+    def handle(connection):
+        connections.append(connection)
+        reader, session = Reader(Request, 1 << 20), f"{len(connections)}-00000000"
+        while data := connection.recv(1 << 16):
+            for request in reader.feed(data):
+                if isinstance(request, Hello):
+                    reply = Welcome(1, (), "", MAX_COMMAND_BYTES)
+                elif isinstance(request, Open):
+                    reply = Opened(request.id, session, 100)
+                elif request.session == session:
+                    reply = Result(request.id, encode_result(signature_of(Bank.deposit), len(connections)))
+                else:
+                    reply = Refused(request.id, Reason.SESSION_EXPIRED, "expired")
+                connection.sendall(encode(reply))
+
+    with listening(handle) as address, connect(Bank, address) as bank:
+        assert bank.deposit("ann", 1) == 1
+        # The end of the stream may come behind an answer that the client has yet to read.
+        connections[0].sendall(encode(Welcome(1, (), "", MAX_COMMAND_BYTES)))
+        connections[0].shutdown(socket.SHUT_RDWR)
+        assert bank.deposit("ann", 1) == 2
+
+
+@contextlib.contextmanager
+def listening(handle) -> Iterator[str]:
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        threading.Thread(target=serve, args=(listener, handle), daemon=True).start()
+        yield f"127.0.0.1:{listener.getsockname()[1]}"
+
+
+@pytest.mark.parametrize("is_background", [False, True])
+def test_calls_go_on_at_a_follower_until_the_leader_answers_and_then_use_that_connection(is_background, monkeypatch):
+    for module in ("protocol", "blocking"):
+        monkeypatch.setattr(f"txraft.client.{module}.CONNECT_S", 60)
+    accepted, outcomes = SimpleQueue(), SimpleQueue()
+
+    def deposit():
+        if not is_background:
+            return bank.deposit("ann", 1)
+        background.call(Bank.deposit, ("ann", 1), None, outcomes.put)
+        return result_of(Bank.deposit, outcomes.get(timeout=10))
+
+    with (
+        listening(accepted.put) as leader,
+        listening(partial(answer, leader=leader)) as follower,
+        connect(Bank, follower) as bank,
+    ):
+        background = bank.txraft_client.caller().background()
+        lease = background.call_later(60, lambda: None)
+        assert [deposit(), deposit(), deposit()] == [1, 2, 3]
+        threading.Thread(target=answer, args=(accepted.get(timeout=10),), daemon=True).start()
+        wait_until(lambda: deposit() == 1, "the leader gets a call")
+        lease.cancel()
+        assert accepted.empty()

@@ -11,6 +11,7 @@ from twisted.internet.defer import CancelledError, ensureDeferred
 from twisted.internet.testing import MemoryReactorClock, StringTransport
 
 from tests.support.client_bank import Bank
+from tests.support.clients import HELLO
 from txraft import Machine, query
 from txraft.client import AsyncClient, DeferredClient, connect, watch
 from txraft.client.driver import GROUP_CALLS
@@ -34,7 +35,7 @@ class Server:
         factory = self.reactor.tcpClients[0][2]
         self.protocol = factory.buildProtocol(None)
         self.protocol.makeConnection(self.transport)
-        assert self.requests() == [Hello(1, joins=True, packs=True)]
+        assert self.requests() == [HELLO]
         self.send(Welcome(1, (), "", 1000))
 
     def send(self, reply: Any) -> None:
@@ -263,7 +264,7 @@ def test_the_event_loop_may_have_transports_of_its_own() -> None:
                 await client.call(Bank.balance, "ann")
 
     asyncio.run(main())
-    assert Reader[Request](Request, 1 << 20).feed(transport.value())[0] == Hello(1, joins=True, packs=True)
+    assert Reader[Request](Request, 1 << 20).feed(transport.value())[0] == HELLO
 
 
 def test_a_cancelled_task_ends_and_closing_fails_the_others() -> None:

@@ -9,14 +9,13 @@ from math import inf
 
 import pytest
 
-from tests.support.clients import Client
-from txraft.client.protocol import CHECK_S, CONNECT_S, MIN_CHECK_S, REFRESH_S, SILENCE_S, ClientProtocol
+from tests.support.clients import HELLO, Client
+from txraft.client.protocol import CHECK_S, CONNECT_S, DRAIN_S, MIN_CHECK_S, REFRESH_S, SILENCE_S, ClientProtocol
 from txraft.errors import AnswerNotKept, CommandTooLarge, OutcomeUnknown, Refusal, Unavailable
 from txraft.typed.calls.wire import (
     MAX_PENDING,
     VERSION,
     Forget,
-    Hello,
     Query,
     Reason,
     Refused,
@@ -24,6 +23,7 @@ from txraft.typed.calls.wire import (
     Unchanged,
     Watch,
     Welcome,
+    encode,
 )
 
 
@@ -107,12 +107,14 @@ def test_the_client_follows_the_leader() -> None:
     assert client.commands == [("S", 1, 1, b"command")]
 
 
-def test_the_client_goes_to_the_leader_before_it_asks_anything() -> None:
+def test_the_client_goes_to_the_leader_while_its_session_is_opened() -> None:
     client = Client()
     client.command()
     client.run()
     client.welcome(leader="d:7")
-    assert client.address == "d:7"
+    client.grant("S")
+    client.welcome()
+    assert (client.address, client.commands) == ("d:7", [("S", 1, 1, b"command")])
 
 
 def test_a_busy_client_goes_to_the_leader_when_its_answers_have_come() -> None:
@@ -135,9 +137,11 @@ def test_a_client_that_waits_too_long_for_a_follower_repeats_its_calls_at_the_le
     client = Client()
     client.command()
     client.open()
-    for _ in range(2):
+    client.sleep()
+    client.welcome(leader="d:7")
+    while client.address != "d:7":
         client.sleep()
-        client.welcome(leader="d:7")
+    assert client.now == MIN_CHECK_S + DRAIN_S
     client.welcome()
     assert (client.address, client.commands) == ("d:7", [("S", 1, 1, b"command")])
 
@@ -160,11 +164,10 @@ def test_a_leader_that_has_refused_the_connection_while_it_started_is_soon_tried
     client.query()
     client.run()
     client.welcome(leader="d:7")
-    assert client.address == ""
+    assert len(client.scouts) == 1
     client.down.clear()
-    for _ in range(2):
-        client.sleep()
-        client.welcome(leader="d:7")
+    client.sleep()
+    client.welcome(leader="d:7")
     client.answer()
     client.query()
     client.run()
@@ -177,16 +180,13 @@ def test_a_leader_that_could_not_be_reached_is_tried_again_ever_less_often() -> 
     client = Client(timeout_s=1000)
     client.query()
     client.run()
-    moments = []
-    while len(moments) < 5:
-        if client.address == "d:7":
-            moments.append(client.now)
-            client.lose()
-        elif Hello(VERSION, joins=True, packs=True) in client.requests:
+    client.silent.add("d:7")
+    while len(client.scouts) < 5:
+        if HELLO in client.requests:
             client.welcome(leader="d:7")
         else:
             client.sleep()
-    pauses = [later - earlier for earlier, later in itertools.pairwise(moments)]
+    pauses = [later - earlier - CONNECT_S for earlier, later in itertools.pairwise(client.scouts.values())]
     assert 2 <= pauses[0] < 6
     assert pauses[3] >= 16
 
@@ -195,12 +195,64 @@ def test_a_follower_may_forward_if_the_client_cannot_reach_the_leader() -> None:
     client = Client()
     client.query(b"q")
     client.run()
-    client.welcome(leader="d:7")
-    client.lose()
-    client.sleep()
+    client.silent.add("d:7")
     client.welcome(leader="d:7")
     assert client.address != "d:7"
     assert len(client.requests) == 1
+
+
+@pytest.mark.parametrize(
+    "answer",
+    [
+        b"HTTP/1.1 400 Bad Request\r\n\r\n",
+        encode(Welcome(2, (), "", 1000)),
+        encode(Welcome(VERSION, (), "", 1000, cluster_id="another")),
+        encode(Welcome(VERSION, (), "", 1000, is_cut_off=True)),
+    ],
+    ids=["garbage", "version", "cluster", "cut off"],
+)
+def test_the_client_stays_if_the_scout_finds_an_unfit_server(answer: bytes) -> None:
+    client = Client("a:1")
+    client.silent.add("d:7")
+    client.watch()
+    client.run()
+    client.reply(Welcome(VERSION, (), "d:7", 1000, cluster_id="ours"))
+    [scout] = client.scouts
+    scout.received(answer)
+    client.run()
+    assert (client.address, client.protocol.ready(0).scout) == ("a:1", None)
+
+
+def test_calls_go_on_at_the_follower_if_the_leader_fails_before_the_move() -> None:
+    client = Client("a:1")
+    client.query()
+    client.run()
+    client.welcome(leader="d:7")
+    [scout] = client.scouts
+    scout.is_lost = True
+    client.query()
+    client.run()
+    assert (client.address, len(client.requests)) == ("a:1", 2)
+
+
+def test_a_further_connection_of_a_client_avoids_a_leader_that_has_not_answered() -> None:
+    client, further = Client("a:1"), Client("a:1")
+    client.silent.add("d:7")
+    client.query()
+    client.run()
+    client.welcome(leader="d:7")
+    further.protocol.learn_from(client.protocol)
+    further.query()
+    further.run()
+    assert further.address == "a:1"
+
+
+def test_a_connection_that_was_made_at_the_end_of_a_blocking_call_serves_a_much_later_one() -> None:
+    client = Client()
+    client.query()
+    client.protocol.ready(0)
+    client.protocol.connected(0)
+    assert client.protocol.ready(10).data == encode(HELLO)
 
 
 def test_a_load_balancer_gets_every_other_attempt_if_no_member_can_be_reached() -> None:
@@ -355,7 +407,7 @@ def test_an_overloaded_server_is_asked_again_after_a_pause() -> None:
         before = client.now
         while not client.commands:
             client.sleep()
-            if client.requests[:1] == [Hello(VERSION, joins=True, packs=True)]:
+            if client.requests[:1] == [HELLO]:
                 client.welcome()
         pauses.append(client.now - before)
         assert client.commands == [("S", 1, 1, b"command")]
@@ -579,7 +631,7 @@ def test_a_watch_waits_for_any_time_while_its_server_answers() -> None:
     client.reply(Unchanged(watch))
     while client.now < 100:
         client.sleep()
-        if Hello(VERSION, joins=True, packs=True) in client.requests:
+        if HELLO in client.requests:
             client.welcome()
     assert client.outcomes == {}
     client.reply(Result(watch, b"new"))

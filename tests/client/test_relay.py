@@ -111,7 +111,8 @@ def test_a_method_that_only_the_standby_has_is_refused():
 def test_a_client_that_can_reach_the_leader_goes_there():
     site = Site()
     site.network.unreachable = set()
-    assert (site.call(SELL, 1, 1), site.node("s1").typed_tunnels._opened) == (1, {})
+    site.network.reset(lambda wire: True)
+    assert (site.call(SELL, 1, 1), {wire.server_id for wire in site.network.wires}) == (1, {site.leader})
 
 
 @pytest.mark.parametrize("seed", range(2))

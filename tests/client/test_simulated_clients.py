@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from math import inf
-
 import pytest
 
 from tests.support.client_bank import Bank
@@ -156,8 +154,8 @@ def test_a_watch_notices_a_change_that_comes_with_a_snapshot() -> None:
     network = Network(cluster, 0)
     cluster.start()
     follower_id, watcher = followers_watcher(cluster, network)
-    # The client says nothing, so it doesn't learn of the leader, and stays here.
-    watcher.client.protocol._connection.hello_at = inf  # type: ignore[union-attr]
+    # The client reaches no other server, so it stays here.
+    watcher.client.connect = lambda link, host, port: None
     cluster.network.partition([follower_id], [other for other in cluster.servers if other != follower_id])
     outcomes: list[bytes | Exception] = []
     network.client().call(Bank.deposit, ("ann", 5), {}, outcomes.append)

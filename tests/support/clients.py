@@ -6,6 +6,7 @@ import random
 from typing import Any
 
 from txraft.client.protocol import ClientProtocol
+from txraft.client.scout import Scout
 from txraft.formats.framing import Splitter
 from txraft.typed.calls.wire import (
     VERSION,
@@ -23,13 +24,16 @@ from txraft.typed.calls.wire import (
     encode,
 )
 
+HELLO = Hello(VERSION, joins=True, packs=True, scouts=True)
+
 
 class Client:
     """
     Drives a `ClientProtocol`.
 
     `address` is the server it is connected to, or empty. `requests` are those that the server hasn't answered.
-    `outcomes` has results and errors by the call's id.
+    `outcomes` has results and errors by the call's id. `scouts` has each scout with the time of its start. Its server
+    welcomes it at once, unless it is `down` or `silent`.
     """
 
     def __init__(self, servers: str = "a:1,b:1,c:1", window: int = 100, timeout_s: float = 30.0) -> None:
@@ -38,6 +42,9 @@ class Client:
         self.window = window
         self.address = ""
         self.down: set[str] = set()
+        self.silent: set[str] = set()
+        self.scouts: dict[Scout, float] = {}
+        self._servers: tuple[str, ...] = ()
         self.writes = 0
         self.frames = 0
         self.requests: list[Request] = []
@@ -65,6 +72,13 @@ class Client:
             self.frames += len(Splitter(1 << 20).feed(ready.data))
             self.requests += self._reader.feed(ready.data)
         self.wake_at = ready.wake_at
+        if (scout := ready.scout) is not None and scout not in self.scouts:
+            self.scouts[scout] = self.now
+            if scout.address in self.down:
+                scout.is_lost = True
+            elif scout.address not in self.silent:
+                scout.received(encode(Welcome(VERSION, self._servers, "", 1000)))
+            self.run()
         if ready.connect is not None:
             host, port = ready.connect
             self.address = f"{host}:{port}"
@@ -90,7 +104,8 @@ class Client:
         self, servers: tuple[str, ...] = (), leader: str = "", version: int = VERSION, joins: bool = True
     ) -> None:
         """Answer `Hello`."""
-        assert Hello(VERSION, joins=True, packs=True) in self.requests, self.requests
+        assert HELLO in self.requests, self.requests
+        self._servers = servers
         self.reply(Welcome(version, servers, leader, 1000, joins))
 
     def open(self, session: str = "S") -> None:

@@ -82,7 +82,8 @@ class PackingHost(Host):
 
 class Network:
     """
-    The ports of all servers of a cluster. Clients can't reach the servers in `unreachable`.
+    The ports of all servers of a cluster. Clients can't reach the servers in `unreachable`, and their attempts
+    to connect to those in `silent` get no answer. `attempts` has the server of each attempt.
 
     :param has_users: whether clients may have to log in.
     """
@@ -90,6 +91,8 @@ class Network:
     def __init__(self, cluster: Cluster, seed: int, has_users: bool = False) -> None:
         self._has_users = has_users
         self.unreachable: set[str] = set()
+        self.silent: set[str] = set()
+        self.attempts: list[str] = []
         self.cluster = cluster
         self.rng = random.Random(seed)
         self.wires: set[Wire] = set()
@@ -118,6 +121,9 @@ class Network:
                 wire.abortConnection()
 
     def connect(self, link: Link, host: str, port: int) -> None:
+        self.attempts.append(host)
+        if host in self.silent:
+            return
         if self.cluster.servers[host].node is None or host in self.unreachable:
             self.cluster.clock.callLater(0.001, link.lost, "Connection refused")
         else:

@@ -2,7 +2,7 @@
 Clients of typed state machines.
 
 - `protocol`: decides what to send where, without I/O. Start here. `txraft.typed.calls.wire` has its messages.
-- `server_choice`: which server `protocol` connects to, and when.
+- `server_choice`: which server `protocol` connects to, and when. `scout`: tries a better one meanwhile.
 - `blocking`: `connect`, `disconnect` and `watch`, for ordinary programs.
 - `aio`: `AsyncClient`, for asyncio. `deferred`: `DeferredClient`, for Twisted. They share `driver`.
 - `remote`: `Remote`, with which the helpers of a machine use any of these.
@@ -14,7 +14,7 @@ A connection may break at any time. The client then repeats, in its session, eac
 simply drops its clients when it stops, and the protocol needs neither an order of replies nor a closing message.
 
 The blocking client needs no thread for its calls. Of the threads that share it, the one with the oldest call does the
-I/O for all.
+I/O for all. Only a scout has a thread, since the look-up of a name blocks.
 """
 
 from __future__ import annotations

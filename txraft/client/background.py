@@ -100,7 +100,7 @@ class Background:
             object, servers, timeout_s, monotonic, later, partial(later, 0), self._connect, login=login
         )
         self._call_count = 0
-        self._connection: _Connection | None = None
+        self._connections: dict[int, _Connection] = {}  # By file. The second one is a scout's.
         self._numbers = count()
         # Only the thread touches the heap. It takes new timers from `_arrivals`.
         self._timers: list[tuple[float, int, Timer]] = []
@@ -173,17 +173,18 @@ class Background:
         # First this, then the look at `_arrivals`. So each new timer is either seen, or rings the bell.
         self._wakes_at = min(end, self._timers[0][0]) if self._timers else end
         wait_s = 0 if self._arrivals else max(0, self._wakes_at - monotonic())
-        poll, bell, connection = original("select", "poll")(), self._bell, self._connection
+        poll, bell = original("select", "poll")(), self._bell
         if bell is not None:
             poll.register(bell.heard, select.POLLIN)
-        if connection is not None:
+        for connection in self._connections.values():
             poll.register(connection.socket, select.POLLIN | (select.POLLOUT if connection.unsent else 0))
         ready = dict(poll.poll(1000 * wait_s))
         self._wakes_at = -inf
         if bell is not None and ready.pop(bell.heard, 0):
             bell.silence()
-        if ready and connection is not None:
-            _guarded(connection.exchange)
+        for file in ready:
+            if file in self._connections:
+                _guarded(self._connections[file].exchange)
 
     def _sweep(self) -> bool:
         """Drop the cancelled timers. Return whether there is anything left to do."""
@@ -221,13 +222,11 @@ class Background:
                 self.call_later(0, partial(link_up, made))
 
         def link_up(made: _Connection) -> None:
-            if self._driver.link is link:
-                self._connection = made
+            self._connections[made.socket.fileno()] = made
             link.made(made.write, partial(abort, made))
 
         def abort(made: _Connection) -> None:
-            if self._connection is made:
-                self._connection = None
+            self._connections.pop(made.socket.fileno(), None)
             made.socket.close()
 
         try:

@@ -10,6 +10,7 @@ import socket
 import ssl
 import threading
 import time
+import weakref
 from collections import deque
 from collections.abc import Callable, Container, Iterator
 from functools import partial
@@ -21,8 +22,9 @@ import attrs
 
 from txraft.client.background import Background, Bell
 from txraft.client.driver import begin, in_random_order, news_of, result_of
-from txraft.client.protocol import TIMEOUT_S, ClientProtocol, Ready
+from txraft.client.protocol import CONNECT_S, TIMEOUT_S, ClientProtocol, Ready
 from txraft.client.remote import Caller, StandIn
+from txraft.client.scout import Scout
 from txraft.errors import OutcomeUnknown, Unavailable
 from txraft.net.client_tls import make_context
 from txraft.typed.calls.methods import encode_call, signature_of
@@ -53,6 +55,9 @@ A bell takes two files, and a program may have hundreds of clients. So a client 
 
 Until then, a thread that waits for the server looks for other threads this often.
 """
+
+IDLE_S = 0.01
+"""After a pause of this length, a call first reads what the server has sent meanwhile."""
 
 _CLOSED = "the client was closed"
 _NOT_NOW = (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError)
@@ -258,6 +263,7 @@ class _Client:
         clone = object.__new__(_Client)
         vars(clone).update(vars(self), _locks={}, _socket=None, _unshared_s=inf, is_closed=False)
         clone._begin(self._protocol.numbering)
+        clone._protocol.learn_from(self._protocol)
         return clone
 
     def _begin(self, numbering: Numbering) -> None:
@@ -277,6 +283,8 @@ class _Client:
         self._bell: Bell | None = None
         self._outcomes: list[tuple[int, bytes | Exception]] = []
         self._is_polling = self._is_starting = False
+        self._scouting = _Scouting(None, None)
+        self._read_at = -inf
         self._pid = os.getpid()
 
     @property
@@ -379,17 +387,23 @@ class _Client:
             self._close()
             return
         try:
+            if monotonic() > self._read_at + IDLE_S:
+                self._catch_up()
             now = -inf
             while call.outcome is None and now < end:
                 self._take_news()
                 now = monotonic()
                 if limit is not None:
                     self._apply_limit(call, limit, now)
-                ready = self._act(now)
+                ready, scouted = self._act(now), None
+                if ready.scout is not self._scouting.scout:
+                    scouted, self._scouting = self._scouting.take(ready.connect), _Scouting(ready.scout, self.tls)
                 try:
                     if ready.connect is not None:
                         # Also if this call is over, since the protocol object waits for the attempt.
-                        self._connect(*ready.connect, _wait_s(ready.wake_at, limit))
+                        self._socket = scouted or _connect(ready.connect, self.tls, _wait_s(ready.wake_at, limit))
+                        self._socket.setblocking(False)
+                        self._protocol.connected(monotonic())
                     elif call.outcome is None:
                         self._exchange(_wait_s(min(ready.wake_at, end), limit), limit)
                     elif self._unsent:
@@ -450,12 +464,17 @@ class _Client:
         self._unsent += ready.data
         return ready
 
-    def _connect(self, host: str, port: int, wait_s: float) -> None:
-        connection = _open(host, port, wait_s)
-        connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        self._socket = connection if self.tls is None else self.tls.wrap_socket(connection)
-        self._socket.setblocking(False)
-        self._protocol.connected(monotonic())
+    def _catch_up(self) -> None:
+        """
+        Read what has come between two calls. The server may have closed the connection.
+
+        A command that was sent there would count as possibly executed, so it couldn't move to a new session.
+        """
+        try:
+            while self._socket is not None and self._protocol.is_connected and self._receive(self._socket):
+                pass
+        except OSError as error:
+            self._protocol.disconnected(str(error), monotonic(), error)
 
     def _exchange(self, wait_s: float, limit: _Limit | None) -> None:
         """Send what is possible. Then wait for the server or for another thread, for `wait_s` at most."""
@@ -471,6 +490,8 @@ class _Client:
                 self._bell = Bell()
         if (bell := self._bell) is None:
             wait_s = min(wait_s, self._unshared_s)
+        if self._scouting.scout is not None:
+            wait_s = min(wait_s, UNSHARED_S)
         # First this, then the look at the news. So each of them is either seen, or rings the bell.
         self._is_polling = True
         has_news = self._news or (limit is not None and limit.closed.is_set)
@@ -478,15 +499,20 @@ class _Client:
         self._is_polling = False
         if bell is not None and bell.heard in ready:
             bell.silence()
-        if connection.fileno() not in ready:
-            return
+        if connection.fileno() in ready:
+            self._receive(connection)
+
+    def _receive(self, connection: socket.socket) -> bool:
+        """Return whether the server has sent something."""
         try:
             data = connection.recv(RECEIVE_BYTES)
         except _NOT_NOW:
-            return
+            return False
         if not data:
             raise ConnectionError("the server has closed the connection")
-        self._protocol.received(data, monotonic())
+        self._read_at = monotonic()
+        self._protocol.received(data, self._read_at)
+        return True
 
     def _send(self) -> None:
         assert self._socket is not None
@@ -500,13 +526,39 @@ class _Client:
         self._pool.close()
         self._protocol.close(monotonic())
         self._disconnect()
-        self._bell = None
+        self._bell, self._scouting = None, _Scouting(None, None)
 
     def _disconnect(self) -> None:
         self._unsent = b""
         connection, self._socket = self._socket, None
         if connection is not None:
             connection.close()
+
+
+class _Scouting:
+    """Runs a scout in a thread. The socket is closed when both that thread and the client have dropped this object."""
+
+    def __init__(self, scout: Scout | None, tls: ssl.SSLContext | None) -> None:
+        self.scout = scout
+        if scout is not None:
+            try:
+                threading.Thread(target=self._run, args=(scout, tls), name="txraft scout", daemon=True).start()
+            except RuntimeError:
+                scout.is_lost = True
+
+    def _run(self, scout: Scout, tls: ssl.SSLContext | None) -> None:
+        with contextlib.suppress(OSError):
+            self._socket = _connect(scout.host_and_port, tls, CONNECT_S)
+            self._closing = weakref.finalize(self, self._socket.close)
+            scout.is_made = True
+            self._socket.sendall(scout.hello)
+            while not (scout.welcome or scout.is_lost) and (data := self._socket.recv(RECEIVE_BYTES)):
+                scout.received(data)
+        scout.is_lost |= scout.welcome is None
+
+    def take(self, server: tuple[str, int] | None) -> socket.socket | None:
+        """Return the socket if it leads to this server. Then the caller owns it."""
+        return self._socket if self.scout and self.scout.has_reached(server) and self._closing.detach() else None
 
 
 def _wait_s(wake_at: float, limit: _Limit | None) -> float:
@@ -665,6 +717,12 @@ class BlockingCaller:
         self._closed.set()
         for client in [*self._busy]:
             client.wake()
+
+
+def _connect(server: tuple[str, int], tls: ssl.SSLContext | None, wait_s: float) -> socket.socket:
+    connection = _open(*server, wait_s)
+    connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+    return connection if tls is None else tls.wrap_socket(connection)
 
 
 def _open(host: str, port: int, wait_s: float) -> socket.socket:

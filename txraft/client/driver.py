@@ -11,7 +11,8 @@ from functools import cache, partial
 from itertools import count
 from typing import Any, Protocol, cast
 
-from txraft.client.protocol import COMMAND, QUERY, WATCH, ClientProtocol, Narrow
+from txraft.client.protocol import COMMAND, QUERY, WATCH, ClientProtocol, Narrow, Ready
+from txraft.client.scout import Scout
 from txraft.client.stale_queries import max_age_ms, require_not_stale, with_bound
 from txraft.typed.calls.methods import decode_outcome, encode_call, signature_of
 from txraft.typed.calls.narrowing import narrow
@@ -90,21 +91,26 @@ class Link:
     One connection, or the attempt to make one. The driver's event loop calls its methods.
 
     :ivar abort: ends it at once.
+    :ivar scout: takes its events until it becomes the driver's `link`.
     """
 
-    def __init__(self, driver: Driver) -> None:
+    def __init__(self, driver: Driver, scout: Scout | None = None) -> None:
+        self.scout = scout
         self._driver = driver
         self.abort: Callable[[], object] = lambda: None
         self.write: Callable[[bytes], object] = lambda data: None
 
     def made(self, write: Callable[[bytes], object], abort: Callable[[], object]) -> None:
         """The connection exists."""
-        if self._driver.link is not self:
-            abort()
-            return
         self.write, self.abort = write, abort
-        self._driver.protocol.connected(self._driver.seconds())
-        self._driver.run()
+        if self._driver.link is self:
+            self._driver.protocol.connected(self._driver.seconds())
+            self._driver.run()
+        elif self.scout is not None:
+            self.scout.is_made = True
+            write(self.scout.hello)
+        else:
+            abort()
 
     def received(self, data: bytes) -> None:
         """The server has sent something."""
@@ -113,11 +119,17 @@ class Link:
             now = driver.seconds()
             driver.protocol.received(data, now)
             driver.run(now)
+        elif self.scout is not None:
+            self.scout.received(data)
+            driver.run()
 
     def lost(self, why: str, cause: BaseException | None = None) -> None:
         """The connection is lost, or couldn't be made. See `ClientProtocol.disconnected`."""
         if self._driver.link is self:
             self._driver.protocol.disconnected(why, self._driver.seconds(), cause)
+            self._driver.run()
+        elif self.scout is not None:
+            self.scout.is_lost = True
             self._driver.run()
 
 
@@ -149,6 +161,7 @@ class Driver:
         self.protocol.numbering = Numbering.of(machine)
         self.seconds = seconds
         self.link: Link | None = None
+        self._scouting = Link(self)
         self.pid: int | None = os.getpid()
         self.methods = Methods(machine)
         self.login = login
@@ -276,7 +289,9 @@ class Driver:
         if ready.disconnect and self.link is not None:
             link, self.link = self.link, None
             link.abort()
-        if ready.connect is not None:
+        if ready.scout is not self._scouting.scout:
+            self._change_scout(ready, now)
+        if ready.connect is not None and self.link is None:
             self.pid = self.pid or os.getpid()
             self.link = Link(self)
             self.connect(self.link, *ready.connect)
@@ -285,6 +300,18 @@ class Driver:
         if self._timer is None or ready.wake_at < self._timer_at:
             self._wake_at(ready.wake_at)
         self._outcomes += ready.outcomes
+
+    def _change_scout(self, ready: Ready, now: float) -> None:
+        link, self._scouting = self._scouting, Link(self, ready.scout)
+        scout, link.scout = link.scout, None
+        if scout is not None and scout.has_reached(ready.connect):
+            self.link = link
+            self.protocol.connected(now)
+            self._run_soon()
+        else:
+            link.abort()
+        if ready.scout is not None:
+            self.connect(self._scouting, *ready.scout.host_and_port)
 
     def _wake_at(self, time: float) -> None:
         """Call `run` at this time."""

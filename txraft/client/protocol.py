@@ -7,9 +7,10 @@ A driver owns the connection and the clock. It tells this object what happened, 
     ready = protocol.ready(now)     # connect to ready.connect, send ready.data, look at ready.outcomes
     ...                             # and call `ready` again after each event, and at ready.wake_at
 
-Only one server is connected at a time: the leader, if possible. When the connection is lost, or when another server
-leads, all calls without an outcome are sent again. Commands belong to a session, so the cluster carries out each of
-them once. See docs/sessions.md.
+One server gets all calls: the leader, if possible. If that server is a follower, or is cut off from the leader, a
+`Scout` tries another one. The client moves only when that one has answered, so a server that is out of reach delays no
+call. After a move or a lost connection, all calls without an outcome are sent again. Commands belong to a session, so
+the cluster executes each of them once. See docs/sessions.md.
 
 Commands that wait together travel as a pack (`txraft.typed.calls.packs`), once the server has sent `Costs`. Drivers
 don't notice that: each call keeps its id, its deadline and its outcome.
@@ -27,6 +28,7 @@ from math import inf
 import attrs
 import msgspec
 
+from txraft.client.scout import Scout
 from txraft.client.server_choice import MIN_AVOID_S, REFUSED_S, ServerChoice, pause_s
 from txraft.errors import (
     AnswerNotKept,
@@ -89,6 +91,9 @@ The pause doubles each time, up to `CHECK_S`. So a client that connected during 
 """
 REFRESH_S = 30.0
 """How often it does so otherwise, to learn about new servers."""
+
+DRAIN_S = 0.5
+"""How long a client waits for a follower's answers before it repeats the calls at a better server."""
 
 _WRONG_PORT = " (is this its client_port? If the servers encrypt, pass tls_dir. Or does it have 1000 clients?)"
 
@@ -247,7 +252,8 @@ class _Connection:
     :ivar pending: the requests without an answer, except for watches.
     :ivar watches: the watches without a result.
     :ivar forgotten: the watches that the server doesn't know to be over.
-    :ivar is_leaving: whether to go to the leader as soon as nothing is pending. Until then, no requests are sent.
+    :ivar wants_better: whether another server should be tried.
+    :ivar leave_at: when to go to the scout's server at the latest. While this is finite, no requests are sent.
     :ivar costs: None until the server allows packs.
     """
 
@@ -262,7 +268,9 @@ class _Connection:
     pending_bytes: int = 0
     watches: dict[int, _Call] = attrs.field(factory=dict)
     forgotten: list[int] = attrs.field(factory=list)
-    is_leaving: bool = False
+    wants_better: bool = False
+    scout: Scout | None = None
+    leave_at: float = inf
     costs: _Costs | None = None
 
     def add(self, call: _Call) -> None:
@@ -281,7 +289,7 @@ class _Connection:
 
     def has_room(self, size: int) -> bool:
         is_full = len(self.pending) >= MAX_PENDING or self.pending_bytes + size > MAX_PENDING_BYTES
-        return not (self.is_leaving or (self.pending and is_full))
+        return not (self.leave_at < inf or (self.pending and is_full))
 
 
 class Ready(msgspec.Struct):
@@ -293,6 +301,7 @@ class Ready(msgspec.Struct):
     :ivar data: send it on the current connection.
     :ivar outcomes: the result or the error of each call that is over, by the call's id.
     :ivar wake_at: call `ready` again at this time, if nothing happens before. May be infinite.
+    :ivar scout: the one that should be under way. Close an earlier one's connection, unless it can serve for `connect`.
     """
 
     disconnect: bool
@@ -300,6 +309,7 @@ class Ready(msgspec.Struct):
     data: bytes
     outcomes: Sequence[tuple[int, bytes | Exception]]
     wake_at: float
+    scout: Scout | None
 
 
 class ClientProtocol:
@@ -320,7 +330,7 @@ class ClientProtocol:
         self._choice = ServerChoice(servers, rng)
         self._rng = rng
         self._timeout_s = timeout_s
-        self._hello = Hello(VERSION, True, *login, packs=True)
+        self._hello = encode(Hello(VERSION, True, *login, packs=True, scouts=True))
         self._ids = count(1)
         # All have the same timeout, so the first one has the earliest deadline.
         self._calls: dict[int, _Call] = {}
@@ -418,6 +428,11 @@ class ClientProtocol:
         return bool(self._why_closed)
 
     @property
+    def is_connected(self) -> bool:
+        """Whether the driver may still report about its connection."""
+        return self._connection is not None
+
+    @property
     def knows_members(self) -> bool:
         """Whether a server has named the servers of the cluster."""
         return bool(self._choice.members)
@@ -425,7 +440,11 @@ class ClientProtocol:
     def learn_from(self, other: ClientProtocol) -> None:
         """Know the servers that another client of the same cluster knows. That one may run in another thread."""
         self.numbering, connection = other.numbering, other._connection
-        self._choice.learn_from(other._choice, connection.address if connection and connection.welcome else "")
+        self._choice.learn_from(other._choice)
+        if connection and (welcome := connection.welcome):
+            # The leader may be out of reach. But a server in this process stands still while the program blocks.
+            may_follow = other.home is not str or ((scout := connection.scout) and scout.welcome)
+            self._choice.prefer(welcome.leader if welcome.leader and may_follow else connection.address)
 
     def close(self, now: float, why: str = "the client was closed") -> None:
         """End the connection and all calls, also later ones. `ready` returns their errors, which say `why`."""
@@ -439,7 +458,7 @@ class ClientProtocol:
         """The connection that `Ready.connect` asked for is made."""
         assert self._connection is not None
         self._connection.is_made = True
-        self._connection.hello_at = now
+        self._connection.hello_at, self._connection.dead_at = now, inf
 
     def disconnected(self, why: str, now: float, cause: BaseException | None = None) -> None:
         """The connection is lost, or couldn't be made. `why` is for people, and the type of `cause` adds advice."""
@@ -481,35 +500,61 @@ class ClientProtocol:
         """Return what to do now."""
         if self._connection is not None and now >= self._connection.dead_at:
             self._lose(self._silence(), now)
-        if self._connection is not None and self._connection.is_leaving and not self._connection.pending:
-            # A redirect is no news if the leader keeps refusing.
-            problem = self._problem
-            self._leave(f"the leader is {self._choice.leader}", now)
-            self._problem = problem or self._problem
         deadline = self._end_late_calls(now) if self._calls else inf
+        connect = None
+        if (connection := self._connection) is not None and connection.wants_better:
+            deadline = min(deadline, self._scout(connection, now))
+            if now >= connection.leave_at:
+                connect, deadline = self._move(connection, now), self._end_late_calls(now)
         if now >= self._retry_at:
             refused, self._refused, self._retry_at = self._refused, [], inf
             self._send_again(refused)
-        connect = self._connect(now) if self._connection is None else None
+        if self._connection is None and self._calls and now >= self._choice.connect_at:
+            connect = self._connect(self._choice.next_address(now), now)
         if (connection := self._connection) is not None:
             data = self._fill(connection, now)
             wake_at = min(self._retry_at, deadline, connection.dead_at, connection.hello_at)
         else:
             data, wake_at = b"", min(self._retry_at, deadline, self._choice.connect_at if self._calls else inf)
-        ready = Ready(self._must_disconnect, connect, data, self._outcomes, wake_at)
+        ready = Ready(self._must_disconnect, connect, data, self._outcomes, wake_at, connection and connection.scout)
         # Last, so that Ctrl-C loses no outcome.
         self._must_disconnect, self._outcomes = False, []
         return ready
 
     # -- the connection
 
-    def _connect(self, now: float) -> tuple[str, int] | None:
-        """Return the server to connect to, if a connection is needed now."""
-        if not self._calls or now < self._choice.connect_at:
-            return None
-        address = self._choice.next_address(now)
+    def _connect(self, address: str, now: float) -> tuple[str, int]:
         self._connection = _Connection(address, dead_at=now + CONNECT_S)
         return parse_address(address, None)
+
+    def _scout(self, connection: _Connection, now: float) -> float:
+        """Look for a better server, and set `leave_at` when one has answered. Return when to go on with that."""
+        assert connection.welcome is not None
+        choice, is_cut_off = self._choice, connection.welcome.is_cut_off
+        if (scout := connection.scout) is not None:
+            if (welcome := scout.welcome) is None or scout.is_lost:
+                if now < scout.dead_at and not scout.is_lost:
+                    return scout.dead_at
+                choice.avoid(scout.address, now, REFUSED_S if scout.is_lost and not scout.is_made else MIN_AVOID_S)
+            elif not (welcome.is_cut_off or self._why_unfit(scout.address, welcome, now)):
+                drain_s = DRAIN_S if connection.pending and not is_cut_off else 0
+                connection.leave_at = min(connection.leave_at, now + drain_s)
+                return connection.leave_at
+            connection.scout, connection.leave_at, connection.wants_better = None, inf, is_cut_off
+        if not (self._calls and connection.wants_better):
+            return inf
+        if now >= choice.scout_at and (address := choice.next_scouted(connection.address, now)):
+            connection.scout = Scout(address, self._hello, now + CONNECT_S)
+        return connection.scout.dead_at if connection.scout else choice.scout_at
+
+    def _move(self, connection: _Connection, now: float) -> tuple[str, int]:
+        """Go to the server that has answered the scout."""
+        assert connection.scout is not None
+        # A move is no problem, and must not hide one.
+        problem = self._problem
+        self._leave("", now)
+        self._problem = problem
+        return self._connect(connection.scout.address, now)
 
     def _lose(self, why: str, now: float, avoid_s: float = MIN_AVOID_S) -> None:
         """The server can't be used now. If this is the first time, don't go back to it for `avoid_s`."""
@@ -610,22 +655,24 @@ class ClientProtocol:
         self._send_again([call])
         return True
 
-    def _welcomed(self, connection: _Connection, welcome: Welcome, now: float) -> str:
+    def _why_unfit(self, address: str, welcome: Welcome, now: float) -> str:
         if welcome.version != VERSION:
             return f"the server speaks version {welcome.version} of the protocol, and this client {VERSION}"
-        if not self._choice.accept(connection.address, welcome, now):
+        if not self._choice.accept(address, welcome, now):
             return f"this server doesn't belong to the cluster {self._choice.cluster_id}"
+        return ""
+
+    def _welcomed(self, connection: _Connection, welcome: Welcome, now: float) -> str:
+        if why := self._why_unfit(connection.address, welcome, now):
+            return why
         connection.welcome = welcome
         connection.dead_at = inf
         connection.hello_at = now + (connection.check_s if connection.pending or connection.watches else REFRESH_S)
-        can_follow = self._choice.find_better(connection.address, self.home(), now)
-        can_follow &= self._needs_leader and not welcome.no_queries
-        was_leaving, connection.is_leaving = connection.is_leaving, can_follow
-        if can_follow and not was_leaving:
-            # This server still has some time for its answers.
-            connection.check_s = CHECK_S
-            connection.hello_at = now + CHECK_S
-        return f"the leader is {self._choice.leader}" if was_leaving and can_follow else ""
+        has_better = self._choice.find_better(connection.address, self.home(), now) or welcome.is_cut_off
+        connection.wants_better = has_better and self._needs_leader and not welcome.no_queries
+        if not connection.wants_better:
+            connection.scout, connection.leave_at = None, inf
+        return ""
 
     def _take_refusal(self, call: _Call, refused: Refused, now: float) -> str:
         if refused.reason is Reason.NOT_LEADER:
@@ -671,7 +718,7 @@ class ClientProtocol:
         if now >= connection.hello_at:
             connection.hello_at, connection.dead_at = inf, now + SILENCE_S
             connection.check_s = min(2 * connection.check_s, CHECK_S)
-            frames.append(encode(self._hello))
+            frames.append(self._hello)
         return b"".join(frames)
 
     def _requests(self, connection: _Connection, welcome: Welcome) -> list[bytes]:

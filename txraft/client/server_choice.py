@@ -28,7 +28,7 @@ class ServerChoice:
     :ivar members: the addresses that a server has named last.
     :ivar leader: the address to try next; empty if none is preferred.
     :ivar moves: how often the client has left a server since its last result. Set it to 0 at each result.
-    :ivar connect_at: the earliest time for the next attempt.
+    :ivar connect_at: the earliest time for the next attempt. `scout_at` is that for the next scout.
     """
 
     def __init__(self, servers: str, rng: random.Random) -> None:
@@ -40,24 +40,31 @@ class ServerChoice:
         self.cluster_id = self.leader = ""
         self.members: list[str] = []
         self.moves = 0
-        self.connect_at = -inf
+        self.connect_at = self.scout_at = -inf
+        self._scouts = 0  # How many have followed each other closely.
         self._tried: dict[str, int] = {}  # The number of the last attempt, by address.
         # By address, how long not to go back to a server, and until when.
         self._avoided: dict[str, tuple[float, float]] = {}
 
-    def learn_from(self, other: ServerChoice, address: str) -> None:
-        """Know what another client knows. `address` is the server that has welcomed that client, or empty."""
+    def learn_from(self, other: ServerChoice) -> None:
+        """Know the cluster that another client knows."""
         self.cluster_id, self.members = other.cluster_id, [*other.members]
-        if address:
-            self.leader = other.leader or address
 
-    def next_address(self, now: float) -> str:
-        """Return the server for the attempt that begins now."""
+    def next_address(self, now: float, but: str = "") -> str:
+        """Return the server for the attempt that begins now. Return an empty string if `but` is the only one."""
         address, self.leader = self.leader, ""
         if not self._may_follow(address, now):
-            address = min(self._candidates(now), key=lambda each: self._tried.get(each, 0))
+            others = [each for each in self._candidates(now) if each != but]
+            address = min(others, key=lambda each: self._tried.get(each, 0), default="")
         self._tried[address] = max(self._tried.values(), default=0) + 1
         return address
+
+    def next_scouted(self, connected: str, now: float) -> str:
+        """Return the server for the scout that begins now, or an empty string."""
+        self._scouts = self._scouts + 1 if now < self.scout_at + MAX_PAUSE_S else 0
+        self.scout_at = now + pause_s(self._rng, self._scouts)
+        # A load balancer may lead to another server this time.
+        return self.next_address(now, but=connected if connected in self.members else "")
 
     def _candidates(self, now: float) -> list[str]:
         """

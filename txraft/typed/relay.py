@@ -1,7 +1,7 @@
 """
 A standby passes the requests of its typed clients to the leader. So does a quarantined server.
 
-The standby's `Welcome` names the leader, so most clients go there and send nothing here. This is for the others, such
+The standby's `Welcome` names the leader, so most clients go there after their first request. Others stay, such
 as those behind a load balancer. To them, the standby looks like any follower, so they may have any release.
 
 One tunnel carries the requests of all clients, under new ids. At the leader, it ends in a `RelayedConnection`, which
