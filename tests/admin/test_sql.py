@@ -194,6 +194,21 @@ def test_a_script_is_tried_from_a_file_and_runs_from_standard_input(site, tmp_pa
     assert site.amounts() == [[4]] * 3
 
 
+def test_a_dry_run_shows_the_rows_of_a_cascade(site, tmp_path, monkeypatch):
+    items = "CREATE TABLE items (a REFERENCES orders ON DELETE CASCADE); INSERT INTO items VALUES (1), (2), (2)"
+    site.raftctl("sql", "--write", items)
+    with contextlib.closing(sqlite3.connect(tmp_path / "ids")) as ids:
+        ids.execute("CREATE TABLE t AS VALUES (1), (2)")
+    monkeypatch.setattr(sql_writing, "BATCH_ROWS", 1)
+    monkeypatch.setattr(store, "QUERY_S", -1)
+    each = ["DELETE FROM orders WHERE id = ?", "--from", str(tmp_path / "ids"), "--select", "SELECT * FROM t"]
+    for words in (["DELETE FROM orders"], each):
+        first, *rest = site.raftctl("sql", "--write", *words, "--dry-run")[1].splitlines()
+        assert first.startswith("Would change 5 rows") and rest == ["  items: 3 deleted", "  orders: 2 deleted"]
+        answer = json.loads(site.raftctl("sql", "--write", *words, "--dry-run", "--json")[1])
+        assert (answer["changed"], answer["tables"]["items"]) == (2, {"deleted": 3})
+
+
 def test_a_script_names_what_it_drops(site):
     site.raftctl("sql", "--write", "CREATE TABLE a (b, c); CREATE INDEX d ON a (b); CREATE TABLE e (f)")
     script = "DROP TABLE e; CREATE TABLE new AS SELECT b FROM a; DROP TABLE a; ALTER TABLE new RENAME TO A"
@@ -294,6 +309,14 @@ def test_beside_release_0_5_only_single_statements_run(site, monkeypatch):
         assert "need txraft 0.6 on all members, and old" in site.raftctl("sql", "--write", *words)[2]
     assert site.raftctl("sql", "--write", "UPDATE orders SET amount = 7;") == (0, "Changed 2 rows.\n", "")
     assert site.amounts() == [[7]] * 3
+
+
+def test_beside_release_0_6_no_script_sets_foreign_keys(site, monkeypatch):
+    monkeypatch.setattr(site.node.upgrades, "behind", lambda level: ["old"] * (level > Level.V0_6))
+    for rest in ("foreign_keys=ON; DROP INDEX by_customer", "defer_foreign_keys=ON; DELETE FROM orders"):
+        assert "need txraft 0.7 on all members, and old" in site.raftctl("sql", "--write", f"PRAGMA {rest}")[2]
+    for rest in ("OFF; DROP INDEX by_customer; PRAGMA foreign_keys=ON", "ON; DELETE FROM orders"):
+        assert site.raftctl("sql", "--write", f"PRAGMA foreign_keys={rest}")[0] == 0
 
 
 def test_the_schema_stays_while_a_migration_waits(site):

@@ -4,6 +4,7 @@ import inspect
 
 import pytest
 
+from tests.support.sql_scripts import Base, digest, entry_of, hotel, run
 from tests.support.typed_log import Log
 from txraft import Machine, command, migration
 from txraft.core.levels import Level
@@ -37,18 +38,7 @@ REBUILD = """
 """
 
 
-class Base(Machine):
-    @command
-    def run(self, sql: str) -> list[list[int | str | None]]:
-        return self.db.execute(sql)
-
-
-def hotel(schema=OLD, version=1, **members):
-    members |= {"__annotations__": {"db": Database}, "db": Database(schema, max_bytes=1 << 20), "version": version}
-    return type("Hotel", (Base,), members)
-
-
-Hotel = hotel()
+Hotel = hotel(OLD)
 
 
 def booked(machine=Hotel):
@@ -56,17 +46,6 @@ def booked(machine=Hotel):
     log.call(Base.run, "INSERT INTO guests VALUES (1, 'ann'), (9, 'bob')")
     run(log, "INSERT INTO stays VALUES (1, 'a'), (9, 'b'); DELETE FROM guests WHERE id = 9")
     return log
-
-
-def entry_of(log, text):
-    tried = operators.tried(log.replica, operators.script_of(log.replica, text), 60, is_child=True)
-    if tried.problem:
-        raise DatabaseError(tried.problem)
-    return tried.script.as_entry()
-
-
-def run(log, text):
-    return operators.scripted(log.append(entry_of(log, text)))
 
 
 def deploy(log, machine):
@@ -79,10 +58,6 @@ def deploy(log, machine):
     assert (digest(log), log.replica.table_refusal) == (before, "")
     if log.replica.upgrade:
         log.append(log.replica.upgrade)
-
-
-def digest(log):
-    return log.replica.digest(lambda count: None)
 
 
 def definitions(log):
@@ -113,7 +88,7 @@ def test_a_rebuilt_table_keeps_its_child_rows_and_its_counter():
         ("DELETE FROM guests WHERE id = :id", r"write \?1"),
         ("DELETE FROM stays WHERE note = 'a", "unrecognized token"),
         ("DELETE FROM stays\0 WHERE 0", "NUL"),
-        (MORE + "DELETE FROM guests", "row 1 of stays would refer to a missing row"),
+        (MORE + "PRAGMA foreign_keys=OFF; DELETE FROM guests", "row 1 of stays would refer to a missing row"),
         (MORE + "UPDATE stays SET note = changes()", "can differ"),
         (MORE + f"INSERT INTO more (rowid) VALUES ({2**63 - 1})", "too large"),
         (MORE + "INSERT INTO more VALUES (zeroblob(2e6))", "is full"),
@@ -202,6 +177,47 @@ def test_a_higher_version_keeps_what_a_script_has_made(schema):
     assert (UNIQUE in definitions(log)) == (UNIQUE not in schema), "a version may drop what a version has declared"
     with pytest.raises(WrongVersion, match="which a script has made"):
         deploy(log, hotel(OLD.replace("(guest)", "(note)") + MORE, 5))
+
+
+HARM = "CREATE TRIGGER harm AFTER INSERT ON guests BEGIN DELETE FROM stays; END;"
+
+
+@pytest.mark.parametrize("is_scripted", [False, True])
+@pytest.mark.parametrize(
+    ("made", "script", "name"),
+    [
+        (HARM, "DROP TRIGGER harm", "trigger harm"),
+        ("CREATE INDEX i ON stays (note);", "DROP INDEX i", "index i on"),
+        ("CREATE VIEW v AS SELECT 1;", "DROP VIEW v", "view v"),
+        ("CREATE TABLE t (a, b);", "DROP TABLE t", "`table t`"),
+        ("CREATE TABLE t (a, b);", "ALTER TABLE t RENAME TO u", "`table t`"),
+        ("CREATE TABLE t (a, b);", "ALTER TABLE t DROP b", "`column t.b`"),
+    ],
+)
+def test_a_higher_version_may_not_bring_back_what_a_script_has_dropped(made, script, name, is_scripted):
+    log = Log(Hotel if is_scripted else hotel(OLD + made))
+    for text in [made] * is_scripted + [script, UNIQUE]:
+        run(log, text)
+    stale = hotel(OLD + made.replace("a, b", "a, b, c") + MORE, 2)
+    for data in [(None, enumerate(log.entries)), (log.replica.snapshot()[0], [])]:
+        with pytest.raises(WrongVersion, match=f"still declares .*{name}"):
+            require_fit(stale, *data)
+    assert name in log.replayed(stale).table_refusal
+    deploy(log, hotel(OLD + MORE, 2))
+
+
+@pytest.mark.parametrize("by_script", [False, True])
+def test_a_dropped_trigger_stays_away_until_it_is_corrected(by_script):
+    log, corrected = Log(hotel(OLD + HARM)), HARM.replace("stays", "stays WHERE 0")
+    run(log, "DROP TRIGGER harm")
+    deploy(log, hotel(OLD + HARM, 2))
+    assert "harm" not in definitions(log)
+    with pytest.raises(WrongVersion, match="trigger harm"):
+        deploy(log, hotel(OLD + HARM + MORE, 3))
+    if by_script:
+        run(log, corrected)
+    deploy(log, hotel(OLD + (HARM if by_script else corrected) + MORE, 3))
+    assert corrected in definitions(log)
 
 
 def test_an_upgrade_of_txraft_touches_nothing():

@@ -9,6 +9,7 @@ import json
 import math
 import sys
 import tempfile
+from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Any
@@ -102,15 +103,25 @@ async def _send(client: AdminClient, text: str, fields: Answer) -> Answer:
 
 async def _run_script(client: AdminClient, screen: Screen, text: str, fields: Answer) -> int:
     answer = await _send(client, text, fields)
-    what = f"{'the schema and ' if answer.get('changes_schema') else ''}{_rows(answer['changed'])}"
+    what = f"{'the schema and ' if answer.get('changes_schema') else ''}{_rows(_all_changed(answer))}"
     if "dry_run" in fields:
         line = f"Would change {what}, in about {answer['trial_ms']:,} ms. Nothing was changed."
     else:
         line = f"Changed {what}{_entries(answer.get('index'), answer.get('index'))}."
     # The number of rows leaves out those of a dropped table, and a replaced table loses its indexes without a word.
     verb = "Would drop or rename" if "dry_run" in fields else "Dropped or renamed"
-    screen.answer(answer, [line, *(f"{verb} the {name}." for name in answer.get("removed", ()))])
+    screen.answer(answer, [line, *_by_table(answer), *(f"{verb} the {name}." for name in answer.get("removed", ()))])
     return 0
+
+
+def _all_changed(answer: Answer) -> int:
+    """Return the number of rows. Only a dry run, from release 0.7 on, knows those of triggers and foreign keys."""
+    return int(sum(sum(counts.values()) for counts in answer.get("tables", {}).values()) or answer["changed"])
+
+
+def _by_table(answer: Answer) -> Iterator[str]:
+    for table, counts in answer.get("tables", {}).items():
+        yield f"  {table}: {', '.join(f'{count:,} {how}' for how, count in counts.items())}"
 
 
 def _rows(count: int) -> str:
@@ -182,12 +193,15 @@ async def _require_fit(client: AdminClient, text: str, size: int, number: int) -
 async def _run_batches(client: AdminClient, screen: Screen, text: str, fields: Answer, batches: _Batches) -> int:
     total, is_dry = batches.total, "dry_run" in fields
     bar, changed, first, last, pending = screen.bar(total, "rows"), 0, None, None, 0
+    tables = defaultdict[str, Counter[str]](Counter)
     try:
         await _require_fit(client, text, *batches.longest)
         for count, rows in map(bytes.split, batches.file):
             pending = int(count)
             answer = await _send(client, text, fields | {"rows": rows.decode(), "first_row": bar.done + 1})
             changed, first, last = changed + answer["changed"], first or answer["index"], answer["index"]
+            for table, counts in answer.get("tables", {}).items():
+                tables[table].update(counts)
             bar.add(pending)
     except Exception as error:
         bar.clear()
@@ -198,9 +212,13 @@ async def _run_batches(client: AdminClient, screen: Screen, text: str, fields: A
     finally:
         batches.file.close()
         bar.clear()
+    answer = {"changed": changed, "selected": total, "index": first, "last_index": last}
+    if is_dry:
+        answer["tables"] = tables
+    changed = _all_changed(answer)
     what = f"{_rows(changed)}{_entries(first, last)}{'' if changed == total > 0 else f', for {total:,} selected'}"
     line = f"Would change {what}. Nothing was changed." if is_dry else f"Changed {what}."
-    screen.answer({"changed": changed, "selected": total, "index": first, "last_index": last}, [line])
+    screen.answer(answer, [line, *_by_table(answer)])
     return 0
 
 

@@ -31,7 +31,6 @@ from txraft.admin.problems import BadRequest, NoLeaderToMove
 from txraft.compat.sentences import diagnose_link
 from txraft.core.change import Change
 from txraft.core.leader import Leader
-from txraft.core.levels import Level
 from txraft.core.log import EntryKind
 from txraft.core.membership import Membership
 from txraft.core.raft import Raft
@@ -92,7 +91,7 @@ def sql_of(host: Host, node: RaftNode) -> Sql:
         host,
         node.machine,
         in_child=lambda *work: for_caller(node.slow_queries.run(*work)),
-        old_members=lambda: [] if node.upgrades.all_know(Level.V0_6) else node.upgrades.behind(Level.V0_6),
+        old_members=lambda level: [] if node.upgrades.all_know(level) else node.upgrades.behind(level),
         is_rolling=lambda: node.raft is not None and node.deployments.is_rolling(node.raft),
     )
 

@@ -7,6 +7,7 @@ Every server can do all of it. The routes are POST requests, so the monitoring t
 from __future__ import annotations
 
 import contextlib
+import math
 from collections.abc import Callable, Iterator, Sequence
 from typing import TYPE_CHECKING, Any
 
@@ -15,6 +16,7 @@ from twisted.internet.defer import Deferred
 
 from txraft.admin.answers import SqlRows, SqlTable, SqlTables, SqlWritten
 from txraft.admin.problems import BadRequest, CallUnknown
+from txraft.core.levels import Level
 from txraft.errors import DatabaseError, OutcomeUnknown
 from txraft.frontend import Host
 from txraft.interfaces import IMachineWithParts
@@ -39,12 +41,12 @@ class Sql:
         host: Host,
         machine: object,
         in_child: Callable[[Callable[[float], bytes], str], Deferred[bytes]],
-        old_members: Callable[[], list[str]],
+        old_members: Callable[[Level], list[str]],
         is_rolling: Callable[[], bool],
     ) -> None:
         """
         :param in_child: see `SlowQueries.run`.
-        :param old_members: returns the members that may have a release without scripts.
+        :param old_members: returns the members that may have a lower level.
         :param is_rolling: see `Deployments.is_rolling`.
         """
         self._host, self._machine, self._in_child = host, machine, in_child
@@ -111,37 +113,45 @@ class Sql:
         with _refusing():
             script = operators.script_of(machine, sql, rows, first_row)
             # After that read, this server knows the members as well as the leader does.
-            if behind := self._old_members():
+            if behind := self._old_members(Level.V0_6):
                 if script.before or script.statements[1:] or rows or dry_run or time_limit_ms != TIME_LIMIT_MS:
                     raise BadRequest(
                         f"scripts need txraft 0.6 on all members, and {', '.join(behind)} may have an earlier release. "
                         "Until the upgrade, --write takes one INSERT, UPDATE or DELETE, without further flags"
                     )
-                outcome = await self._propose(operators.repair_entry(machine, script.statements[0][1]))
+                outcome = await self._propose(operators.repair_entry(machine, str(script)))
                 return SqlWritten(
                     changed=operators.repaired(outcome), index=None, changes_schema=False, removed=[], trial_ms=0
+                )
+            if script.sets_keys and (behind := self._old_members(Level.V0_7)):
+                raise BadRequest(
+                    "defer_foreign_keys, and foreign_keys=ON in a script that changes the schema, need txraft 0.7 on "
+                    f"all members, and {', '.join(behind)} may have an earlier release. Until the upgrade, change rows "
+                    "and schema in separate scripts, without these pragmas"
                 )
             tried = await self._try(script, time_limit_ms / 1000)
             if script.before:
                 self._require_calm(machine)
-            changed, index = tried.changed, None
-            if not dry_run:
-                changed, index = operators.scripted(await self._propose(tried.script.as_entry()))
-        trial_ms = round(tried.seconds * 1000)
-        return SqlWritten(
-            changed=changed, index=index, changes_schema=bool(script.before), removed=tried.removed, trial_ms=trial_ms
-        )
+            is_ddl, trial_ms = bool(script.before), round(tried.seconds * 1000)
+            answer = SqlWritten(
+                changed=tried.changed, index=None, changes_schema=is_ddl, removed=tried.removed, trial_ms=trial_ms
+            )
+            if dry_run:
+                answer["tables"] = (await self._try(script, math.inf, counts=True)).tables
+            else:
+                answer["changed"], answer["index"] = operators.scripted(await self._propose(tried.script.as_entry()))
+        return answer
 
-    async def _try(self, script: Script, limit_s: float) -> Tried:
+    async def _try(self, script: Script, limit_s: float, counts: bool = False) -> Tried:
         """Return a trial that has succeeded. A slow one runs again in a child."""
         from txraft.parts.database import operators, tokens
 
         def patiently(_: float) -> bytes:
-            return msgspec.msgpack.encode(operators.tried(self._machine, script, limit_s, is_child=True))
+            return msgspec.msgpack.encode(operators.tried(self._machine, script, limit_s, is_child=True, counts=counts))
 
-        tried = operators.tried(self._machine, script, limit_s)
+        tried = operators.tried(self._machine, script, limit_s, counts=counts)
         if tried.is_late:
-            answer = await self._in_child(patiently, tokens.shown(script.statements[0][1]))
+            answer = await self._in_child(patiently, tokens.shown(str(script)))
             tried = msgspec.msgpack.decode(answer, type=type(tried))
         if tried.is_late:
             raise BadRequest(

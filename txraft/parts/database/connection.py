@@ -171,6 +171,15 @@ class Connection:
         """What has gone wrong with the database's own file."""
         return self._files.main.trouble
 
+    @property
+    def has_broken_keys(self) -> bool:
+        """Whether a row breaks a deferred foreign key."""
+        return bool(self.raw.status(apsw.SQLITE_DBSTATUS_DEFERRED_FKS)[0])
+
+    def enforce_keys(self, are_on: bool) -> None:
+        """Turn foreign keys on or off. Unlike the pragma, this works in a transaction."""
+        self.raw.config(apsw.SQLITE_DBCONFIG_ENABLE_FKEY, int(are_on))
+
     def sort_in_memory(self, is_in_memory: bool) -> None:
         """Let large sorts use no disk, so that they can't take the space of the log."""
         self._files.is_in_memory = is_in_memory

@@ -87,6 +87,17 @@ def merged(present: str, new: str, declared: str) -> tuple[str, tuple[str, ...]]
         return text, (f"the new tables don't fit what a script has made ({error})",)
 
 
+@functools.cache
+def elements(text: str) -> frozenset[str]:
+    """See `Store.elements`. A trigger with a corrected body is another one, but a table with a new column isn't."""
+    with _empty(text) as connection:
+        found = {name if name.startswith("table ") else sql for name, sql in schema.objects(connection).items()}
+        for table in (name for kind, name in _objects(connection) if kind == "table"):
+            columns = connection.own(f"PRAGMA table_xinfo({quoted(table)})")
+            found |= {f"column {table}.{lower(row[1])}" for row in columns}
+    return frozenset(found)
+
+
 def extend(connection: Connection, found: Plan) -> None:
     """Run the statements of a plan, on a connection that the caller must then close. :raises DatabaseFailed:"""
     # An entry of an index may be longer than the longest row.

@@ -128,13 +128,13 @@ def script_of(machine: Any, text: str, rows: str = "", first_row: int = 1) -> Sc
     return Script(statements, values, first_row)
 
 
-def tried(machine: object, script: Script, limit_s: float, is_child: bool = False) -> Tried:
+def tried(machine: object, script: Script, limit_s: float, is_child: bool = False, counts: bool = False) -> Tried:
     """Try a script. Outside of a child, it has at most a query's time. Propose the result, and call `scripted`."""
     original = store_of(machine)
     from txraft.parts.database import store, trial
 
     limits = (limit_s,) if is_child else (min(limit_s, store.QUERY_S), original.query_wall_s)
-    return trial.Trial(original, *limits).run(script)
+    return (trial.CountingTrial if counts else trial.Trial)(original, *limits).run(script)
 
 
 def scripted(outcome: bytes) -> tuple[int, int]:

@@ -4,23 +4,29 @@ from __future__ import annotations
 
 import contextlib
 import re
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
 from txraft.errors import ConstraintError, DatabaseError, InvalidStatement
 from txraft.parts.database import schema
 from txraft.parts.database.connection import Connection, Statement
 from txraft.parts.database.counters import Counters
-from txraft.parts.database.tokens import quoted, shown, spans, words
-from txraft.typed.versions.scripts import Script
+from txraft.parts.database.tokens import lower, quoted, shown, spans, words
+from txraft.typed.versions.scripts import Keys, Script
+
+Execute = Callable[[str, Any], Statement]
+Inspect = Callable[[Connection, str, Keys | None], None]
+"""Sees each statement before it runs. None: the foreign keys are off, although the script hasn't asked for that."""
 
 _CLOCK_ROWS = 16
 _SCHEMA_VERBS = {"create", "alter", "drop", "reindex"}
 _ROW_VERBS = {"insert", "replace", "update", "delete", "with", "select", "values"}
 _BEGIN = re.compile(r"begin( deferred| immediate| exclusive)?( transaction)?|start transaction")
 _COMMIT = re.compile(r"(commit|end)( transaction)?")
-_KEYS_ON = re.compile(r"pragma (foreign_key_check|foreign_keys = (on|1|true|yes))")
-_KEYS_OFF = re.compile(r"pragma foreign_keys = (off|0|false|no)")
+_CHECK = re.compile(r"pragma (main \. )?foreign_key_check( \( [^()]+ \)| = \S+)?")
+_SWITCH = re.compile(
+    r"pragma (main \. )?(?P<defer>defer_)?foreign_keys [=(] ((?P<on>on|1|true|yes)|off|0|false|no)( \))?"
+)
 _INSTEAD = {
     "rollback": "to change nothing, use --dry-run",
     "pragma": "txraft makes the settings, and turns foreign keys off only if the script changes the schema",
@@ -30,26 +36,36 @@ _INSTEAD = {
 # -- reading
 
 
-def statements_in(text: str) -> list[tuple[int, str]]:
+def statements_in(text: str) -> list[tuple[int, str | Keys]]:
     """
-    Return `Script.statements`. Leave out BEGIN, COMMIT and the pragmas that only ask for what txraft does anyway.
+    Return `Script.statements`. Leave out BEGIN, COMMIT and `foreign_key_check`, since txraft does all that anyway.
 
     :raises InvalidStatement: the text is no script.
     """
     if "\0" in text:
         raise InvalidStatement("the script has a NUL character; save it as UTF-8")
-    found, kept, begun = [*_numbered(text)], [], None
-    are_keys_off = changes_schema(found)
+    found, kept, begun = [*_numbered(text)], list[tuple[int, str | Keys]](), None
+    is_ddl, defers = changes_schema(found), False
+    keys = active = None if is_ddl else Keys.ON
     for line, sql in found:
         tokens = words(sql)
-        plain = " ".join(tokens)
+        plain = " ".join(lower(each.strip("'\"")) for each in tokens)
+        switch = _SWITCH.fullmatch(plain)
         if _BEGIN.fullmatch(plain):
             begun = line
         elif _COMMIT.fullmatch(plain):
-            begun = None
-        elif not (_KEYS_ON.fullmatch(plain) or (are_keys_off and _KEYS_OFF.fullmatch(plain))):
-            if why := _why_refused(tokens):
+            begun, defers = None, False
+        elif switch and switch["defer"]:
+            defers = bool(switch["on"])
+        elif switch and (is_ddl or switch["on"]):
+            # SQLite ignores this pragma after BEGIN.
+            keys = Keys(bool(switch["on"])) if begun is None else keys
+        elif not _CHECK.fullmatch(plain):
+            if why := _why_refused(tokens, is_alone=len(found) == 1):
                 raise InvalidStatement(f"{_at(line)}{why}, in `{shown(sql)}`")
+            wanted = Keys.DEFERRED if defers and keys is Keys.ON else keys
+            if wanted is not None and wanted is not active:
+                kept.append((line, active := wanted))
             kept.append((line, sql))
     if begun is not None:
         raise InvalidStatement(f"{_at(begun)}BEGIN has no COMMIT, so the script may be cut off; add the COMMIT")
@@ -67,18 +83,19 @@ def _numbered(text: str) -> Iterator[tuple[int, str]]:
         at += len(piece)
 
 
-def _why_refused(tokens: list[str]) -> str:
+def _why_refused(tokens: list[str], is_alone: bool) -> str:
     if tokens[0] not in _SCHEMA_VERBS | _ROW_VERBS:
         instead = _INSTEAD.get(tokens[0], "use INSERT, UPDATE, DELETE, CREATE, ALTER or DROP, and end each with `;`")
         return f"a statement can't begin with {tokens[0][:40].upper()!r} here; {instead}"
     if named := [each for each in tokens if each[0] in ":@$" and each[1:]]:
         return f"the parameter {named[0]} has no value; with --from, write ?1 for the first column of --select"
-    return "a repair returns only the number of rows; leave RETURNING out" if "returning" in tokens else ""
+    # Tools such as Alembic put RETURNING into their scripts, and need no result.
+    return "a repair returns only the number of rows; leave RETURNING out" if is_alone and "returning" in tokens else ""
 
 
-def changes_schema(statements: list[tuple[int, str]]) -> bool:
+def changes_schema(statements: Iterable[tuple[int, str | Keys]]) -> bool:
     """Return whether a script has DDL."""
-    return any(words(sql)[0] in _SCHEMA_VERBS for _, sql in statements)
+    return any(words(str(sql))[0] in _SCHEMA_VERBS for _, sql in statements)
 
 
 def _at(line: int) -> str:
@@ -88,13 +105,17 @@ def _at(line: int) -> str:
 # -- running. Replays rely on what these functions do
 
 
-def run(connection: Connection, script: Script, execute: Callable[[str, Any], Statement]) -> int:
+def run(connection: Connection, script: Script, execute: Execute, inspect: Inspect) -> int:
     """Pass each statement to `execute`. Return the number of changed rows. An error names the line or the row."""
-    changed = 0
+    changed, keys = 0, None if script.before else Keys.ON
     for line, sql in script.statements:
+        if isinstance(sql, Keys):
+            _set_keys(connection, keys := sql, line)
+            continue
         for number, row in enumerate(script.rows or [()], script.first_row):
             connection.error_offset = 0
             try:
+                inspect(connection, sql, keys)
                 statement = execute(sql, row)
                 if not statement.writes:
                     raise InvalidStatement(f"`{shown(sql)}` changes nothing; leave out --write to see its rows")
@@ -109,8 +130,16 @@ def run(connection: Connection, script: Script, execute: Callable[[str, Any], St
     return changed
 
 
+def _set_keys(connection: Connection, keys: Keys, line: int) -> None:
+    # SQLite forgets the broken keys when it stops deferring them.
+    if keys is not Keys.DEFERRED and connection.has_broken_keys:
+        raise ConstraintError(f"{_at(line)}a deferred FOREIGN KEY constraint has failed before this statement")
+    connection.enforce_keys(keys is not Keys.OFF)
+    connection.own(f"PRAGMA defer_foreign_keys={keys is Keys.DEFERRED}")
+
+
 @contextlib.contextmanager
-def altering(connection: Connection) -> Iterator[Callable[[str, Any], Statement]]:
+def altering(connection: Connection, are_keys_on: bool) -> Iterator[Execute]:
     """Run the body in a transaction with a migration's rules. Yield `execute` for `run`. Then close the connection."""
     counters = Counters()
 
@@ -127,17 +156,17 @@ def altering(connection: Connection) -> Iterator[Callable[[str, Any], Statement]
             connection.run(sql, row)
         return statement
 
-    # With foreign keys on, replacing a table would delete the rows that refer to it.
-    connection.own("PRAGMA foreign_keys=OFF")
+    connection.enforce_keys(are_keys_on)
     connection.own("PRAGMA journal_mode=TRUNCATE")
     connection.own("BEGIN")
     try:
         yield execute
+        # This fails if a deferred foreign key is broken.
+        connection.run("COMMIT", ())
     except DatabaseError:
         if connection.raw.in_transaction:
             connection.own("ROLLBACK")
         raise
-    connection.own("COMMIT")
 
 
 def require_sound(connection: Connection, expected: str) -> None:
@@ -155,5 +184,5 @@ def require_sound(connection: Connection, expected: str) -> None:
     for name, rowid, parent, _ in connection.run("SELECT * FROM pragma_foreign_key_check LIMIT 1", ()):
         raise ConstraintError(
             f"after the script, {'a row' if rowid is None else f'row {rowid}'} of {name} would refer to a missing row "
-            f"of {parent}. ON DELETE does nothing in a script that changes the schema, so change that row, too"
+            f"of {parent}. ON DELETE does nothing while foreign keys are off, so change that row, too"
         )

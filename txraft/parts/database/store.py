@@ -25,7 +25,7 @@ from txraft.parts.database.engine import apsw, forking
 from txraft.parts.database.pages import PAGE_BYTES, File, MemoryFile, Pages, Receiver, descriptors, failure, new_file
 from txraft.parts.database.tokens import shown
 from txraft.parts.database.values import checked
-from txraft.typed.versions.scripts import Script
+from txraft.typed.versions.scripts import Keys, Script
 from txraft.util.breakpoints import running_s
 
 QUERY_S = 0.05
@@ -68,6 +68,7 @@ class Store:
     libraries = (("SQLite", VERSION),)
     receiver = Receiver
     new_file = staticmethod(new_file)
+    elements = staticmethod(extending.elements)
     descriptors = descriptors
 
     def __init__(self, part: Any) -> None:
@@ -254,7 +255,7 @@ class Store:
             connection.do("SAVEPOINT s")
             self._marked += 1
             if self._has_deferred_keys:
-                self._had_broken_keys[self._marked] = _has_broken_keys(connection)
+                self._had_broken_keys[self._marked] = connection.has_broken_keys
 
     # -- transactions
 
@@ -327,7 +328,7 @@ class Store:
 
         SQLite's own size limit isn't used, since its error would look like a full disk.
         """
-        if self._has_deferred_keys and _has_broken_keys(connection) and not self._had_broken_keys[depth]:
+        if self._has_deferred_keys and connection.has_broken_keys and not self._had_broken_keys[depth]:
             raise ConstraintError("FOREIGN KEY constraint failed at the end of the command")
         used = self._require_space(connection)
         if depth == 1:
@@ -479,11 +480,11 @@ class Store:
         return self.connection.raw.changes()
 
     def run_script(self, script: Script) -> int:
-        if script.before:
+        if script.before or script.sets_keys:
             return self._alter(script)
         self.begin(1)
         try:
-            changed = scripts.run(self.connection, script, lambda sql, row: self.execute(sql, row)[1])
+            changed = scripts.run(self.connection, script, lambda sql, row: self.execute(sql, row)[1], self._inspect)
             self.commit(1)
         except BaseException:
             self.rollback(1)
@@ -491,19 +492,23 @@ class Store:
         return changed
 
     def _alter(self, script: Script) -> int:
-        """Run a script with DDL on a connection of its own. Then read the schema from the file, as after a restart."""
+        """Run a script on a connection of its own. Then read the schema from the file, as after a restart."""
         pages = self.detach()
         try:
             with self._guarded(), contextlib.closing(Connection(pages, self._part)) as connection:
                 connection.is_late = self._is_late
-                with scripts.altering(connection) as execute:
-                    changed = scripts.run(connection, script, execute)
-                    scripts.require_sound(connection, script.after)
+                with scripts.altering(connection, are_keys_on=not script.before) as execute:
+                    changed = scripts.run(connection, script, execute, self._inspect)
+                    if script.before:
+                        scripts.require_sound(connection, script.after)
                     self._require_space(connection)
         finally:
             if self.trouble is None:
                 self.install(pages)
         return changed
+
+    def _inspect(self, connection: Connection, sql: str, keys: Keys | None) -> None:
+        """Let a `Trial` look at a script's next statement."""
 
     # -- snapshots and digests. Their children use only a view, and never the server's connection
 
@@ -583,7 +588,3 @@ class Store:
 def _require_stack(frames: int) -> None:
     if frames:
         _require_stack(frames - 1)
-
-
-def _has_broken_keys(connection: Connection) -> bool:
-    return bool(connection.raw.status(apsw.SQLITE_DBSTATUS_DEFERRED_FKS)[0])

@@ -93,6 +93,9 @@ class Store(Nested, Protocol):
     def objects(self, text: str) -> dict[str, str]:
         """Return the definition of each object of a schema."""
 
+    def elements(self, text: str) -> frozenset[str]:
+        """Return a schema's tables and columns by name, such as `column orders.note`, and its other definitions."""
+
     def doubts(self) -> list[str]:
         """Return a warning for each place in the class's schema that will make statements fail."""
 

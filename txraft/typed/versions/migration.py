@@ -20,13 +20,14 @@ import attrs
 
 from txraft.errors import WrongVersion
 from txraft.typed.calls.methods import is_command, signature_of
-from txraft.typed.model.machine import OWN_PARTS, is_machine
+from txraft.typed.model.machine import OWN_PARTS, has_store, is_machine
 from txraft.typed.model.numbering import renumbered
 from txraft.typed.model.parts import layout_of
-from txraft.typed.model.stores import new_store
+from txraft.typed.model.stores import new_store, store_path
 from txraft.typed.values.generics import class_of
 from txraft.typed.values.types import describe, reads, show
 from txraft.typed.versions.schemas import Obstacles, Schema, require_all_compatible, schema_of
+from txraft.typed.versions.scripts import require_nothing_revived
 from txraft.user_code.fingerprint import OPTIONAL, code_of, parse
 
 F = TypeVar("F", bound=Callable[..., None])
@@ -179,6 +180,16 @@ class Lineage:
                 raise WrongVersion(f"the data has version {version}, and {older[-1]} is older; {error}") from None
             raise
         return machine
+
+    def require_nothing_revived(self, active: Mapping[str, Schema]) -> None:
+        """
+        Refuse a class that would undo a script. Call this only at the end of a log, since release 0.6 allowed that.
+
+        :raises WrongVersion: the class still declares what a script has removed.
+        """
+        machine = self.running(active, with_tables=False)
+        if has_store(machine) and (path := store_path(machine)) in active:
+            require_nothing_revived(active[path], self._schemas[machine][path], new_store(machine))
 
     def following(self, machine: Any) -> Migration | None:
         """Return the migration from this class to the highest version. None: this is the newest class."""

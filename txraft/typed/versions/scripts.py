@@ -10,11 +10,13 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Mapping
+from enum import IntEnum
 from typing import TYPE_CHECKING, Any
 
 import msgspec
 from msgspec.msgpack import decode, encode
 
+from txraft.errors import WrongVersion
 from txraft.typed.calls.prefixes import SCRIPT
 from txraft.typed.model.stores import MAX_BYTES, SQL, Store, is_of_store, table_constants
 
@@ -25,6 +27,21 @@ SCRIPTED = "sql scripted"
 """The key of `Scripted` in `Schema.constants`. It is absent while no script has a part in the tables."""
 
 Row = tuple[Any, ...]
+
+
+class Keys(IntEnum):
+    """
+    How a script's next statements treat foreign keys. Before the first of these, they are off in a script with DDL.
+
+    Release 0.6 can't decode an entry that has one. So it stops, and never applies that entry with other rules.
+    """
+
+    OFF = 0
+    ON = 1
+    DEFERRED = 2
+
+    def __str__(self) -> str:
+        return "PRAGMA defer_foreign_keys=ON" if self is Keys.DEFERRED else f"PRAGMA foreign_keys={self.name}"
 
 
 class Script(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -38,7 +55,7 @@ class Script(msgspec.Struct, frozen=True, omit_defaults=True):
     :ivar after: the schema that the trial has left. Like `before`, it is empty if the script changes only rows.
     """
 
-    statements: list[tuple[int, str]]
+    statements: list[tuple[int, str | Keys]]
     rows: list[Row] = []
     first_row: int = 1
     before: str = ""
@@ -46,10 +63,17 @@ class Script(msgspec.Struct, frozen=True, omit_defaults=True):
 
     def __str__(self) -> str:
         rows = f" -- for rows {self.first_row} to {self.first_row + len(self.rows) - 1} of --from" if self.rows else ""
-        return "; ".join(sql for _, sql in self.statements) + rows
+        return "; ".join(str(sql) for _, sql in self.statements) + rows
+
+    @property
+    def sets_keys(self) -> bool:
+        """Whether the script turns foreign keys on, or defers them. That needs release 0.7."""
+        return any(each in (Keys.ON, Keys.DEFERRED) for _, each in self.statements)
 
     def as_entry(self) -> bytes:
-        return SCRIPT + encode(self)
+        # By itself, `Keys.OFF` matters only to the trial.
+        plain = [each for each in self.statements if each[1] is not Keys.OFF]
+        return SCRIPT + encode(self if self.sets_keys else msgspec.structs.replace(self, statements=plain))
 
 
 def script_in(entry: bytes) -> Script:
@@ -57,16 +81,19 @@ def script_in(entry: bytes) -> Script:
     return decode(entry[len(SCRIPT) :], type=Script)
 
 
-class Scripted(msgspec.Struct, frozen=True):
+class Scripted(msgspec.Struct, frozen=True, omit_defaults=True):
     """
     The past of the tables.
 
     :ivar declared: the schema of the class that has activated the version.
     :ivar digests: the `digest_of_tables` of each schema that a class may declare.
+    :ivar dropped: the `Store.elements` that scripts have made, and removed again. Release 0.6 doesn't record them, so
+        the effect of an entry must never depend on them.
     """
 
     declared: str
     digests: list[str]
+    dropped: list[str] = []
 
 
 def scripted_in(schema: Schema) -> Scripted:
@@ -112,7 +139,25 @@ def differences(active: Schema, own: Schema) -> list[str]:
 
 def after_script(active: Schema, sql: str, store: Store) -> Schema:
     """Return the schema of a `Database` whose tables a script has made into those of `sql`."""
-    return _with_tables(active, sql, scripted_in(active), store)
+    past = scripted_in(active)
+    dropped = store.elements(sql_in(active)).union(past.dropped) - store.elements(sql) - store.elements(past.declared)
+    return _with_tables(active, sql, Scripted(past.declared, past.digests, sorted(dropped)), store)
+
+
+def require_nothing_revived(active: Schema, own: Schema, store: Store) -> None:
+    """:raises WrongVersion: an upgrade to the `Database` of `own` would bring back what a script has removed."""
+    if SCRIPTED not in active.constants or has_had_tables(active, own):
+        return
+    past, sql = scripted_in(active), sql_in(active)
+    if store.obstacles(sql, sql_in(own), past.declared):
+        return
+    added = store.elements(store.merged(sql, sql_in(own), past.declared)) - store.elements(sql)
+    if revived := added & {*store.elements(past.declared), *past.dropped}:
+        raise WrongVersion(
+            f"the class still declares `{'`, `'.join(sorted(revived))}`, which a script has dropped or changed. Take "
+            "that out of the class's schema. To get it back, first create it with a script; see "
+            "docs/database.md#change-the-schema"
+        )
 
 
 def after_upgrade(before: Mapping[str, Schema], new: Mapping[str, Schema], store: Store) -> dict[str, Schema] | None:
@@ -139,5 +184,5 @@ def _with_tables(schema: Schema, sql: str, past: Scripted, store: Store) -> Sche
     others = {key: value for key, value in schema.constants.items() if key == MAX_BYTES or not is_of_store(key)}
     made = msgspec.structs.replace(schema, constants=others | table_constants(sql, store.objects(sql)))
     if len(digests := sorted({*past.digests, digest_of_tables(made)})) > 1:
-        made.constants[SCRIPTED] = encode(Scripted(past.declared, digests))
+        made.constants[SCRIPTED] = encode(Scripted(past.declared, digests, past.dropped))
     return made
