@@ -26,6 +26,8 @@ def require_fit(machine: type[Machine], first_chunk: bytes | None, log: Iterable
     :raises ValueError: the chunk or an entry isn't of a typed machine.
     """
     likely, *others = _possible_schemas(machine, first_chunk, log)
+    if likely:
+        lineage_of(machine).require_nothing_revived(likely)
     for schemas in others:
         with contextlib.suppress(WrongVersion):
             lineage_of(machine).running(schemas)

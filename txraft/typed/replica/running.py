@@ -198,6 +198,7 @@ class RunningVersion:
         """See `MachineExtras`."""
         try:
             if self.transactions is not None:
+                self.running.lineage.require_nothing_revived(self.schemas)
                 self.running.lineage.running(self.schemas)
         except WrongVersion as error:
             return str(error)
