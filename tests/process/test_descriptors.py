@@ -74,3 +74,18 @@ def test_health_names_the_limit_of_a_port_that_refuses_clients(tmp_path: pathlib
     assert problem["code"] == "connection_limit"
     assert f"port {server.client_port}" in problem["sentence"] and "raise kv_max_connections" in problem["sentence"]
     assert get(server.http_port, "/readyz")[0] == 200
+
+
+def test_max_clients_limits_both_ports_and_asks_for_enough_open_files(tmp_path: pathlib.Path, stack) -> None:
+    client_port, api_port, rpc_port, http_port = free_ports(4)
+    lines = [f"servers=127.0.0.1:{rpc_port}", f"rpc_port={rpc_port}", f"http_server_port={http_port}", "max_clients=9"]
+    lines += ["state_machine=txraft.parts:Coordinator", f"client_port={client_port}", f"api_port={api_port}", ""]
+    (tmp_path / "raft.conf").write_text("\n".join(lines))
+    command = shlex.join([*TWISTD, "-n", "--pidfile=", "raftcore", "--config", "raft.conf"])
+    stack.enter_context(started(["bash", "-c", f"ulimit -n 200; exec {command}"], tmp_path))
+    output = (tmp_path / "output").read_text
+    wait_until(lambda: "open files, but this process may have 200" in output(), "the warning at the start")
+    for port in (client_port, api_port) * 12:
+        stack.enter_context(socket.create_connection(("127.0.0.1", port)))
+    wait_until(lambda: output().count("has 9 connections (max_clients)") == 2, "both ports refuse")
+    assert "raise max_clients" in run([*RAFTCTL, "health", "--server", f"127.0.0.1:{http_port}"], tmp_path).stdout

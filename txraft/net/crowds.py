@@ -26,6 +26,9 @@ DIRECT = 4
 MAX_ACCEPTS = 16
 """How many connections a port accepts in one turn. Twisted's own number grows without a limit."""
 
+READS_PER_ACCEPT = 4
+"""A busy port accepts one connection for so many reads. More would only wait, until their TLS handshakes time out."""
+
 _log = Logger()
 
 
@@ -37,9 +40,13 @@ def limit_turns(port: Any) -> None:
     accept = port.doRead
 
     def accept_some() -> None:
-        # With TLS, a client needs three reads to get in. Accepting faster would only let the handshakes time out.
-        port.numberAccepts = min(MAX_ACCEPTS, 1 + readers.last_count // 3) if readers.ready else MAX_ACCEPTS
-        accept()
+        port.numberAccepts = min(MAX_ACCEPTS, readers.handled // READS_PER_ACCEPT) if readers.ready else MAX_ACCEPTS
+        if port.numberAccepts:
+            readers.handled = 0
+            accept()
+        else:
+            # The waiting transports may have paused. Then the selector is silent, and nothing else would go on.
+            readers.doRead()
 
     methods = {
         "startReading": lambda transport: readers.add(transport),
@@ -55,7 +62,7 @@ class _Crowd:
     The transports of one port that want to read, or those that want to write. For the reactor, this is one reader.
 
     :ivar ready: the transports that the last slice has left. None gets a second event before all have had one.
-    :ivar last_count: how many events the last slice has handled.
+    :ivar handled: counts the events.
     """
 
     # It is open only while there are `_descriptors`, since connections may outlive their port.
@@ -66,7 +73,7 @@ class _Crowd:
         self._direct: set[Any] = set()
         self._descriptors: dict[Any, int] = {}
         self.ready: deque[Any] = deque()
-        self.last_count = 0
+        self.handled = 0
 
     def add(self, transport: Any) -> None:
         if transport in self._descriptors:
@@ -115,7 +122,7 @@ class _Crowd:
                     _log.failure("unexpected error while closing a connection")
                 if seconds() >= deadline:
                     break
-        self.last_count = count - len(ready)
+        self.handled += count - len(ready)
 
     def _handle(self, transport: Any) -> None:
         """Do what a reactor does with an event."""
