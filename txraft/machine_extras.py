@@ -2,11 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, KeysView, Mapping, Sequence
 from typing import Protocol
 
 from txraft.core.levels import Level
 from txraft.user_code.fingerprint import Code
+
+Front = Callable[[KeysView[str]], tuple[set[str], Sequence[str]]]
+"""
+Takes the names of clients that wait at one job queue or lock. Returns those whose turn it is, which may include others,
+and the order of substitutes. While it is nobody's turn, the query of each client must have a constant answer.
+"""
 
 
 class MachineExtras:
@@ -52,6 +58,10 @@ class MachineExtras:
 
     def answer_for(self, is_awaited: Callable[[int], bool]) -> None:
         """Learn how to ask whether a client of this server waits for the entry at an index. It is only for logging."""
+
+    def place_of(self, request: bytes) -> tuple[Front, str] | None:
+        """If a client watches this query to wait for its turn, return the front of its queue, and its name there."""
+        return None
 
     def defer_table_check(self) -> None:
         """

@@ -32,10 +32,11 @@ from twisted.internet.interfaces import IDelayedCall
 from twisted.python.failure import Failure
 
 from txraft.errors import Refusal
-from txraft.machine_extras import Unfinished
+from txraft.machine_extras import Front, Unfinished
 from txraft.node.local_server import LocalServer, Phase
 from txraft.node.requests.pending import answer_of
 from txraft.node.requests.slow_queries import SlowQueries
+from txraft.node.requests.wait_queues import WaitQueue
 from txraft.util.presence import Presence, with_presence
 from txraft.util.slices import in_slices
 
@@ -60,6 +61,7 @@ class _Watch:
     :ivar key: equal for watches that want the same answers.
     :ivar index: the applied index at which the query was last evaluated.
     :ivar waiters: each with the applied index when it began. An answer from an earlier state would go back in time.
+    :ivar place: the queue in which it sleeps or has last slept, and its client's name there.
     """
 
     key: Hashable
@@ -67,6 +69,7 @@ class _Watch:
     is_news: Callable[[object], bool]
     index: int
     waiters: dict[Deferred[Any], int]
+    place: tuple[WaitQueue, str] | None = None
 
 
 @attrs.define(eq=False)
@@ -97,12 +100,14 @@ class Watches:
         query: Callable[[bytes], object],
         read: Callable[[], Deferred[Any]],
         slow_queries: SlowQueries,
+        place_of: Callable[[bytes], tuple[Front, str] | None] = lambda request: None,
     ) -> None:
         """:param read: fires when the state isn't outdated, and fails like `RaftNode.read`."""
         self._server, self._clock, self._query, self._read = server, server.clock, query, read
-        # The query that was evaluated least recently comes first.
-        self.waiting: OrderedDict[Hashable, _Watch] = OrderedDict()
-        self._slow_queries = slow_queries
+        # The query that was evaluated least recently comes first. A `WaitQueue` stands for its sleeping watches.
+        self.waiting: OrderedDict[Hashable, Any] = OrderedDict()
+        self._asleep: dict[Hashable, _Watch] = {}
+        self._slow_queries, self._place_of = slow_queries, place_of
         self._slow: dict[bytes, _Slow] = {}
         self._evaluation: IDelayedCall | None = None
         self._rest_until = 0.0
@@ -112,8 +117,8 @@ class Watches:
         self._shared_index, self._shared_bytes, self._shared_until = 0, 0, 0.0
 
     def __len__(self) -> int:
-        places = self.waiting, *(each.watches for each in self._slow.values())
-        return sum(len(watch.waiters) for place in places for watch in place.values())
+        places = self.waiting, self._asleep, *(each.watches for each in self._slow.values())
+        return sum(len(watch.waiters) for place in places for watch in place.values() if type(watch) is _Watch)
 
     def shared_query(self, request: bytes) -> object:
         """Query the state machine, unless it has just answered this request on the same state."""
@@ -173,7 +178,9 @@ class Watches:
         key = request, getattr(is_news, "txraft_seen", object())
         waiter: Deferred[Any] = Deferred(partial(self._forget, key, request))
         index = raft.applied_index if index is None else index
-        self._add(_Watch(key, request, is_news, index, {waiter: raft.applied_index}))
+        watch = _Watch(key, request, is_news, index, {waiter: raft.applied_index})
+        if index < raft.applied_index or not self._falls_asleep(watch):
+            self._add(watch)
         if self._confirmation is None and not self._is_confirming:
             self._confirmation = self._clock.callLater(CONFIRM_S, self._confirm)
         return waiter
@@ -188,6 +195,10 @@ class Watches:
             self.update(raft.applied_index)
 
     def _forget(self, key: Hashable, request: bytes, waiter: Deferred[Any]) -> None:
+        if key in self._asleep:
+            self._asleep[key].waiters.pop(waiter, None)
+            if not self._asleep[key].waiters:
+                self._leave_queue(key)
         for place in (self.waiting, self._slow[request].watches if request in self._slow else {}):
             if key in place:
                 place[key].waiters.pop(waiter, None)
@@ -219,7 +230,11 @@ class Watches:
     def _evaluate_first(self, applied_index: int) -> None:
         """Evaluate the first watch. News go to one waiter, so that a slice can end before the next one."""
         watch = next(iter(self.waiting.values()))
-        if watch.request in self._slow:
+        if type(watch) is WaitQueue:
+            watch.index = applied_index
+            self.waiting.move_to_end(watch.front)
+            watch.check()
+        elif watch.request in self._slow:
             self._add(self.waiting.pop(watch.key))
         elif (diversion := self._server.diversion) is not None:
             done = self._begin_slow(watch, applied_index)
@@ -233,6 +248,8 @@ class Watches:
         elif not self._has_ended(next(iter(watch.waiters)), watch, answer):
             watch.index = applied_index
             self.waiting.move_to_end(watch.key)
+            if watch.place is not None and self._falls_asleep(watch):
+                del self.waiting[watch.key]
 
     def _has_ended(self, waiter: Deferred[Any], watch: _Watch, answer: object) -> bool:
         """Deliver `answer` to `waiter` if it is new or is an error, and return whether it was."""
@@ -245,6 +262,32 @@ class Watches:
             self._forget(watch.key, watch.request, waiter)
             waiter.errback(answer) if isinstance(answer, Exception) else waiter.callback(answer)
         return is_news
+
+    # -- wait queues
+
+    def _falls_asleep(self, watch: _Watch) -> bool:
+        """Let a watch that knows the current answer sleep, if it waits in a queue where it is nobody's turn."""
+        if watch.key in self._asleep or (place := self._place_of(watch.request)) is None:
+            return False
+        front, name = place
+        queue = self.waiting.get(front) or WaitQueue(front, self._clock, self._wake_sleeper, watch.index)
+        if name in queue.sleepers or front({name: None}.keys())[0]:
+            return False
+        self.waiting[front], self._asleep[watch.key] = queue, watch
+        queue.sleepers[name], watch.place = watch.key, (queue, name)
+        return True
+
+    def _wake_sleeper(self, key: Hashable) -> None:
+        self._add(self._leave_queue(key))
+
+    def _leave_queue(self, key: Hashable) -> _Watch:
+        watch = self._asleep.pop(key)
+        assert watch.place is not None
+        queue, name = watch.place
+        del queue.sleepers[name]
+        if not queue.sleepers:
+            self.waiting.pop(queue.front).cancel_timer()
+        return watch
 
     # -- slow queries
 
@@ -309,7 +352,8 @@ class Watches:
         self._evaluation = self._confirmation = None
         # A snapshot may now replace the state with another one at the same index.
         self._shared.clear()
-        ended = [*self.waiting.values()]
+        ended = [self._leave_queue(key) for key in [*self._asleep]]
+        ended += self.waiting.values()
         self.waiting.clear()
         while self._slow:
             slow = self._slow.popitem()[1]

@@ -9,7 +9,7 @@ Only the first job has a timer. It makes the leader append an entry, so that the
 A cancelled job stays in that heap until it comes first, or until the heap is rebuilt. Searching the heap for it would
 take too long.
 
-A put wakes the watches of all idle workers, but only one of them should claim, since each claim is a write. So a queue
+All idle workers watch `turn`, but after a put only one of them should claim, since each claim is a write. So a queue
 lists its idle workers, the most recent first, and `turn` tells each how many are ahead of it. The list needs no leases:
 a dead worker only delays the next one a little, and moves down as the others become idle again. A queue without jobs
 holds a roll call from time to time: `turn` answers as if one job were due. If no worker claims then, the queue is
@@ -39,7 +39,7 @@ from __future__ import annotations
 import copy
 import heapq
 import inspect
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, KeysView
 from dataclasses import replace
 from datetime import datetime, timedelta
 from itertools import chain, islice
@@ -495,13 +495,11 @@ class Jobs(Machine, Generic[T]):
         if worker in self._workers:
             # The answer to its claim was lost, or the `put` of revision 2 has started a job for it.
             return 0
-        found = self._queues.get(queue)
-        is_roll_call = queue in self.__quiet and self.elapsed >= self.__quiet[queue] + QUIET
-        if found is None or not (found.waiting or is_roll_call):
+        if not self.__count_turns(queue, 1):
             return None
-        ahead = found.idle.index(worker) if worker in found.idle else len(found.idle)
-        ready = 1 if is_roll_call else self.__count_due(found, ahead + 1)
-        return ahead // ready if ready else None
+        idle = self._queues[queue].idle
+        ahead = idle.index(worker) if worker in idle else len(idle)
+        return ahead // self.__count_turns(queue, ahead + 1)
 
     # -- operators
 
@@ -627,6 +625,16 @@ class Jobs(Machine, Generic[T]):
             for name in [*self._queues]:
                 self._tidy(name)
 
+    def _txraft_place(self, method: str) -> tuple[str, str] | None:
+        """If idle workers watch this query, return its parameters for the queue and the client."""
+        return ("queue", "worker") if method in ("turn", "_txraft_jobs_of") and type(self).turn is Jobs.turn else None
+
+    def _txraft_front(self, queue: str, workers: KeysView[str]) -> tuple[set[str], list[str]]:
+        """Return the workers for which `turn` is 0, and the idle ones. See `txraft.machine_extras.Front`."""
+        idle = self._queues[queue].idle if queue in self._queues else []
+        turns = self.__count_turns(queue, len(idle) + 1)
+        return {*workers} if turns > len(idle) else {*idle[:turns], *(workers & self._workers.keys())}, idle
+
     def _raise_counters(self, floor: int) -> None:
         """
         Skip the ids and tokens that the cluster may have issued before a restore. See
@@ -719,6 +727,12 @@ class Jobs(Machine, Generic[T]):
 
     def __count_waiting(self, name: str) -> int:
         return len(self._queues[name].waiting) - self.__cancelled.get(name, 0)
+
+    def __count_turns(self, name: str, most: int) -> int:
+        """Return how many idle workers should claim now, up to `most`. A roll call needs one."""
+        if name in self.__quiet and self.elapsed >= self.__quiet[name] + QUIET:
+            return 1
+        return self.__count_due(self._queues[name], most) if name in self._queues else 0
 
     def __count_due(self, queue: _Queue, most: int) -> int:
         """Return how many jobs are due, or `most` if there are more. Cost: the result and the cancelled jobs."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, KeysView
 from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta
 from itertools import islice
@@ -361,6 +361,14 @@ class Locks(Machine):
         # Pass the locks on after all removals, so that none goes to a waiter whose place has expired, too.
         for name in dict.fromkeys(name for _, name, _ in ended):
             self._pass_on(name)
+
+    def _txraft_place(self, method: str) -> tuple[str, str] | None:
+        """If waiters watch this query, return its parameters for the lock and the client."""
+        return ("name", "claim") if method == "token" and type(self).token is Locks.token else None
+
+    def _txraft_front(self, name: str, claims: KeysView[str]) -> tuple[set[str], list[str]]:
+        """Return the claims that have a token. See `txraft.machine_extras.Front`."""
+        return claims & self._holders(name).keys(), []
 
     def check(self) -> None:
         ends, tokens = [], []

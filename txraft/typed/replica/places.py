@@ -1,0 +1,42 @@
+"""Finds the job queue or lock at which a watch waits. See `txraft.node.requests.wait_queues`."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, KeysView, Sequence
+from typing import Any
+
+import attrs
+from msgspec.structs import astuple
+
+from txraft.machine_extras import Front
+from txraft.typed.calls.methods import name_of_call
+from txraft.typed.replica.running import RunningVersion
+
+
+@attrs.frozen
+class _Front:
+    """A `Front` that is equal for all clients of one queue."""
+
+    replica: Any
+    version: RunningVersion
+    front: Callable[..., tuple[set[str], Sequence[str]]]
+    queue: str
+
+    def __call__(self, clients: KeysView[str]) -> tuple[set[str], Sequence[str]]:
+        # A migration or a snapshot may have replaced the part. Then all clients must look for their places again.
+        return self.front(self.queue, clients) if self.replica.parts is self.version.parts else ({*clients}, ())
+
+
+def place_of(replica: Any, version: RunningVersion, request: bytes) -> tuple[Front, str] | None:
+    """See `MachineExtras.place_of`. A part needs the methods `_txraft_place` and `_txraft_front`."""
+    try:
+        path, _, method = name_of_call(request).rpartition(".")
+        part: Any = version.parts.get(path)
+        if not hasattr(part, "_txraft_place") or (parameters := part._txraft_place(method)) is None:
+            return None
+        call = version.calls.decode(request)
+    except (ValueError, RecursionError):
+        return None
+    arguments = dict(zip(version.methods[type(call)][2].names, astuple(call), strict=False))
+    queue, client = (arguments.get(each, "") for each in parameters)  # A call may leave out the default queue.
+    return _Front(replica, version, part._txraft_front, queue), client
