@@ -1,8 +1,10 @@
 """`raftctl copy-code`, whose copy must go on working when the original files change."""
 
 import builtins
+import contextlib
 import os
 import shutil
+import sqlite3
 import sys
 
 import pytest
@@ -362,3 +364,28 @@ def test_a_package_that_cannot_be_loaded_twice_is_left_out_with_a_note(project, 
     assert "AssertionError: twice" in shown and "note: the copy of shop/__init__.py is empty" in shown
     after = whole_code(project.load("shop_v1:Bank"))
     assert after == before and after.further != before.further
+
+
+@pytest.mark.process
+@pytest.mark.parametrize("is_all_private", [False, True])
+def test_a_copy_has_its_old_database_but_no_secret(project, capsys, is_all_private):
+    top = """
+import pathlib, sqlite3
+KEY = pathlib.Path(__file__).with_name("key").read_text()
+[[RATE]] = (db := sqlite3.connect("file:rates.db?mode=ro", uri=True)).execute("SELECT * FROM t")
+db.close()
+"""
+    with contextlib.closing(sqlite3.connect("rates.db")) as db:
+        db.executescript("CREATE TABLE t AS SELECT 10 AS a")
+        files = {"shop/__init__.py": "", "shop/bank.py": adding("RATE + len(KEY)", top), "shop/key": "hunter2"}
+        before = whole_code(project.load("shop.bank:Bank", files))
+        for name in [*files, "rates.db"] if is_all_private else ["shop/key"]:
+            (project.directory / name).chmod(0o600)
+        assert main(["copy-code", "shop.bank:Bank"]) == 0
+        db.executescript("UPDATE t SET a = 20")
+    copy = project.load("shop_v1:Bank")
+    assert (copy().add(0), whole_code(copy).further) == (17, before.further)
+    assert ("no mode marks a secret" if is_all_private else "the copy lacks shop/key") in capsys.readouterr().out
+    written = repr([path.read_bytes() for path in project.directory.glob("shop_v1/**/*") if path.is_file()])
+    secrets = "hunter2", before.further["shop/key"], before.further_of_0_6["shop/key"]
+    assert is_all_private or not any(each in written for each in secrets)

@@ -1,8 +1,10 @@
 """What the old code sees of files, modules and libraries after a release has changed them."""
 
+import contextlib
 import importlib
 import math
 import shutil
+import sqlite3
 
 import attrs
 import pytest
@@ -64,6 +66,30 @@ async def test_a_child_sees_the_files_of_its_release(project, tmp_path, monkeypa
 
 
 @in_asyncio
+async def test_a_child_reads_the_databases_of_its_release(project, monkeypatch):
+    monkeypatch.chdir(project.directory)
+    top = """
+import sqlite3
+RATE = 0
+for name in ("plain.db", "file:read%20only.db?mode=ro", "wal.db"):
+    RATE += (db := sqlite3.connect(name, uri=True)).execute("SELECT a FROM t").fetchone()[0]
+    db.close()
+"""
+    with contextlib.ExitStack() as stack:
+        names = ("plain.db", "read only.db", "wal.db")
+        databases = [stack.enter_context(contextlib.closing(sqlite3.connect(name))) for name in names]
+        databases[-1].execute("PRAGMA journal_mode=WAL")
+        for each in databases:
+            each.executescript("CREATE TABLE t AS SELECT 1 AS a")
+        machine = project.load("bank:Bank", {"bank.py": bank("self.total += RATE", top)})
+        async with project.serving(machine) as server:
+            assert await server.call(machine.add, 1) == 3
+            for each in databases:
+                each.executescript("PRAGMA journal_mode=WAL; UPDATE t SET a = 5")
+            await replay_all(server, machine)
+
+
+@in_asyncio
 async def test_a_zipped_package_that_a_command_imports_reads_its_data(project, tmp_path, monkeypatch):
     reads = "int(pkgutil.get_data('rates', 'a')) + int((importlib.resources.files('rates') / 'a').read_text())"
     rates = {"rates/__init__.py": f"import importlib.resources, pkgutil\nRATE = {reads}", "rates/a": "2"}
@@ -121,7 +147,7 @@ async def test_the_first_start_says_that_the_copy_cannot_run(project):
         async with project.serving(machine) as server:
             await server.call(machine.add, 1)
             [reason] = [each for check in server.node.checks for each in check() if each.code == "copy_cannot_run"]
-    assert "it raised TypeError while it was imported" in reason.private and reason.grace_s == math.inf
+    assert "it raised TypeError at " in reason.private and reason.grace_s == math.inf
     assert reason.sentence in map(formatEvent, events)
 
 

@@ -1,11 +1,13 @@
 """Which files count as code beside those of the fingerprint, and whether they are the ones that run."""
 
+import contextlib
 import marshal
 import os
 import pathlib
 import py_compile
 import shutil
 import socket
+import sqlite3
 import sys
 import tempfile
 
@@ -121,6 +123,62 @@ socket.create_connection({listener.getsockname()}).close()
     assert (source.failure, source.files) == ("", []) and "uses the network" in source.warnings[0]
 
 
+@pytest.mark.parametrize("ending", ["", "subprocess.run('true')", "if not RAN: os._exit(1)"])
+def test_the_trace_goes_on_after_a_refused_process_and_knows_where_0_6_ended(project, ending):
+    top = f"""{HERE}
+import subprocess
+(HERE / "before").read_text()
+try:
+    RAN = subprocess.call("echo once >> ran", shell=True, cwd=HERE) == 0
+except OSError:
+    RAN = False
+(HERE / "after").read_text()
+importlib.import_module("la" + "te")
+{ending}
+"""
+    machine = project.load("bank:Bank", {"bank.py": bank(top=top), "before": "1", "after": "2", "late.py": "A = 1"})
+    project.write({"before": "1"})
+    assert [*hashes_of(machine)] == (["before"] if "_exit" in ending else ["after", "before", "late.py"])
+    assert code_of(machine).further_of_0_6 == {"before": dependencies.hash_of("before", b"1")}
+    assert (project.directory / "ran").read_text() == "once\n"
+
+
+@pytest.mark.parametrize("send", ["sendto(b'a', TO)", "sendmsg([b'a'], [], 0, TO)", "connect(TO); own.send(b'a')"])
+def test_a_datagram_of_the_users_import_is_sent_once(project, monkeypatch, send):
+    monkeypatch.chdir(project.directory)
+    top = f"import socket\nTO = 'metrics'\nwith socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as own: own.{send}"
+    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as listener:
+        listener.bind("metrics")
+        hashes_of(project.load("bank:Bank", {"bank.py": bank(top=top)}))
+        assert listener.recv(9) == b"a"
+        with pytest.raises(BlockingIOError):
+            listener.recv(9, socket.MSG_DONTWAIT)
+
+
+def test_a_database_counts_unless_the_import_tries_to_write_it(project):
+    top = f"""{HERE}
+import sqlite3
+for name, statement in ("prices.db", "SELECT * FROM t"), ("cache.db", "CREATE TABLE IF NOT EXISTS t (a)"):
+    (db := sqlite3.connect(HERE / name)).execute(statement)
+    db.close()
+"""
+    for name in ("prices.db", "cache.db"):
+        with contextlib.closing(sqlite3.connect(project.directory / name)) as db:
+            db.execute("CREATE TABLE t (a)")
+    machine = project.load("bank:Bank", {"bank.py": bank(top=top)})
+    assert ([*hashes_of(machine)], code_of(machine).further_of_0_6) == (["prices.db"], {})
+
+
+def test_the_hash_of_a_file_depends_on_the_source_and_not_on_its_mode(project):
+    def hashed(mode, edit):
+        machine = project.load("bank:Bank", {"bank.py": bank(top=f"{HERE}(HERE / 'key').read_text()\n{edit}")})
+        (project.directory / "key").chmod(mode)
+        return hashes_of(machine)["key"]
+
+    project.write({"key": "hunter2"})
+    assert hashed(0o600, "") == hashed(0o644, "# a comment") != hashed(0o600, "A = 1")
+
+
 def test_too_many_and_too_large_files_get_warnings(project):
     files = {f"tables/{number}": "" for number in range(MAX_NAMES + 1)} | {"tables/huge": "x" * (MAX_BYTES + 1)}
     reads = HERE + "for each in HERE.glob('tables/*'): each.read_bytes()"
@@ -172,7 +230,8 @@ def test_a_program_that_saves_its_settings_may_start_but_does_not_pass_for_one_w
     manifest, source = collect(TypedPlugin(machine), [code_of(machine)], {})
     assert source.stale == ""
     assert manifest.machine is not None and "settings.json has changed" in source.warnings[0]
-    assert code_of(machine).further["settings.json"] != dependencies.hash_of("settings.json", b"5")
+    assert code_of(machine).further_of_0_6["settings.json"] != dependencies.hash_of("settings.json", b"5")
+    assert code_of(machine).further["settings.json"].startswith("?")
 
 
 @pytest.mark.parametrize("column", ["a", "b"])

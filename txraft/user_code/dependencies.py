@@ -43,6 +43,8 @@ from txraft.user_code.references import SCRIPTS, modules_in, obstacle_of, refere
 MAX_NAMES = 100
 """Servers send each other the names. So any further ones share a single hash."""
 OTHERS = "other files"
+_SALT_ROUNDS = 30_000
+"""About 10 ms for each data file, at each start."""
 _TOO_MANY = (
     f"the state machine imports or reads more than {MAX_NAMES} other files. All count as code, but messages call the "
     f'rest "{OTHERS}"; let its module and its package import less'
@@ -62,12 +64,22 @@ _IMPURE = re.compile(rb"(?<!def )(?<![.\w])(open|exec|eval|input|__import__)\s*[
 class Dependencies:
     """
     The modules and data files that a state machine class needs, but that its source hash (fingerprint) doesn't cover.
-    `hashes` has a hash of each by file name, so that servers can compare these files, too.
+    `hashes` has a hash of each by file name, without a salt. `hashes_of_0_6` are those that txraft 0.6 finds.
     """
 
     modules: dict[str, Module]
     files: list[DataFile]
     hashes: dict[str, str]
+    hashes_of_0_6: dict[str, str]
+
+    def record_in(self, code: Code) -> None:
+        """Give `code` the hashes by which servers compare these files."""
+        further = {name: _salted(name, digest, code.salt) for name, digest in self.hashes.items()}
+        changes = dict.fromkeys(further, "") | self.hashes_of_0_6
+        for known, wanted in (code.further, further), (code.changes_for_0_6, changes):
+            if known != wanted:
+                known.clear()
+                known.update(wanted)
 
 
 @attrs.frozen
@@ -132,20 +144,27 @@ def gather(
     else:
         trace = trace_import(request) if may_import else _named_files(request)
     graph.add_loaded(trace)
-    stale, overwritten = _compare_with_files(graph.modules.values(), trace, request) if may_import else ("", {})
+    early = trace.early or trace
+    stale, overwritten = _compare_with_files(graph.modules.values(), early, request) if may_import else ("", {})
     if not may_import:
         trace.warnings += filter(None, map(staleness.why_stale, graph.modules.values()))
-    dependencies, warnings = {}, [*trace.warnings]
-    for _, code in machines:
+
+    def needs(code: Code, trace: ImportTrace) -> tuple[dict[str, Module], list[DataFile], dict[str, str]]:
         # A package's `__init__.py` may import the newest class. That doesn't make it a part of an old one.
-        names = graph.reach(code, plugin, avoided={root.name} - code.modules.keys())
+        names = graph.reach(code, plugin, trace.loads, avoided={root.name} - code.modules.keys())
         modules = {name: graph.modules[name] for name in sorted(names - code.modules.keys())}
         files = [each for each in trace.files if each.readers & {*names, code.fingerprint}]
         hashes = _hashes(modules.values(), files, overwritten, code.files[0].name, root.name)
-        if (original := original_of(code.files[0].name)) is not None:
-            hashes = original.dependency_hashes(hash_of)
-        dependencies[code.fingerprint] = Dependencies(modules, files, hashes)
-        code.further.update({} if code.further else hashes)
+        original = original_of(code.files[0].name)
+        return modules, files, original.dependency_hashes(hash_of, hashes) if original else hashes
+
+    dependencies, warnings = {}, [*trace.warnings]
+    for _, code in machines:
+        modules, files, hashes = needs(code, trace)
+        old_hashes = needs(code, early)[2] if trace.early else hashes
+        dependencies[code.fingerprint] = Dependencies(modules, files, hashes, old_hashes)
+        if not code.further:
+            dependencies[code.fingerprint].record_in(code)
     if OTHERS in newest.further:
         warnings.append(_TOO_MANY)
     other_modules = {name: each for name, each in trace.modules.items() if name not in graph.modules}
@@ -159,13 +178,12 @@ def _named_files(request: TraceRequest) -> ImportTrace:
     """
     Return what an import may use, without running it: the user's packages, and the files that the source names.
 
-    Only a file in a package counts as code, since logs and settings lie elsewhere. A file that fewer users may read
-    than the source may be a secret, so it is left out.
+    Only a file in a package counts as code, since logs and settings lie elsewhere. Secrets are left out.
     """
     layout = ProjectLayout(request.modules, os.getcwd(), request.data_dir)
-    files, public = [], mode_of(request.modules[0].path) & (stat.S_IRGRP | stat.S_IROTH)
+    files = []
     for path in layout.named_files(()):
-        if mode_of(path) & public == public and not path.endswith((".py", *_WRITTEN)):
+        if not is_secret(path, request.modules[0]) and not path.endswith((".py", *_WRITTEN)):
             readers = frozenset(request.machines if layout.is_in_package(path) else ())
             with contextlib.suppress(OSError):
                 files.append(DataFile(layout.name_of(path, path), path, read_real(path), readers))
@@ -175,8 +193,25 @@ def _named_files(request: TraceRequest) -> ImportTrace:
     )
 
 
+def is_secret(path: str, module: Module) -> bool:
+    """Return whether fewer users may read a file than the source of `module`."""
+    return bool(mode_of(path) and mode_of(module.path) & ~mode_of(path) & (stat.S_IRGRP | stat.S_IROTH))
+
+
+@functools.cache
+def _salted(name: str, digest: str, salt: bytes) -> str:
+    """
+    Return the form of a dependency's hash that logs and backups get. A guess of a password can't be tested against it
+    without the source, and only slowly with it. All data files are salted, since their modes may differ between hosts.
+    """
+    if name.endswith(".py"):
+        return digest
+    salted = hashlib.pbkdf2_hmac("sha256", digest.encode(), salt + name.encode(), _SALT_ROUNDS)
+    return OVERWRITTEN * digest.startswith(OVERWRITTEN) + salted.hex()[:12]
+
+
 def hash_of(name: str, data: bytes) -> str:
-    """Return the hash by which servers compare a dependency. For Python source, it ignores comments and formatting."""
+    """Return the unsalted hash of a dependency. For Python source, it ignores comments and formatting."""
     return hash_of_source(data) if name.endswith(".py") else hashlib.sha256(data).hexdigest()[:12]
 
 
@@ -266,7 +301,6 @@ class _Graph:
         self.modules = {each.name: each for each in files}
         self.absent: set[str] = set()
         self._root, self._seen = files[0].spec, {*SCRIPTS}
-        self._loads: Mapping[str, set[str]] = {}
         self.add(name for each in files for name in (each.name, *each.imports))
 
     def add(self, names: Iterable[str]) -> None:
@@ -286,7 +320,6 @@ class _Graph:
 
     def add_loaded(self, trace: ImportTrace) -> None:
         """Add the modules that a trial import has really loaded, since parsing the source misses dynamic imports."""
-        self._loads = trace.loads
         names = {name for each in trace.loads.values() for name in each if name in trace.modules}
         self.add(names)
         unfound = {name: with_imports(trace.modules[name]) for name in sorted(names - self.modules.keys())}
@@ -309,14 +342,16 @@ class _Graph:
                 return False
         return True
 
-    def reach(self, code: Code, starts: Iterable[str], avoided: Collection[str]) -> set[str]:
+    def reach(
+        self, code: Code, starts: Iterable[str], loaded: Mapping[str, set[str]], avoided: Collection[str]
+    ) -> set[str]:
         """
         Return the names of the user's modules that `code` and the modules in `starts` import, also indirectly.
 
-        This leaves out the modules in `avoided`, and those that only a migration needs.
+        This leaves out the modules in `avoided`, and those that only a migration needs. `loaded` is a trace's `loads`.
         """
         seen: set[tuple[str, bool]] = set()
-        waiting = {(name, True) for name in (*code.recipe.roots, *starts, *self._loads.get(code.fingerprint, ()))}
+        waiting = {(name, True) for name in (*code.recipe.roots, *starts, *loaded.get(code.fingerprint, ()))}
         while waiting := waiting - seen:
             name, is_used = waiting.pop()
             seen.add((name, is_used))
@@ -325,7 +360,7 @@ class _Graph:
                 # Python loads the packages of a module, but no command calls their functions, such as `create_app`.
                 waiting.add((name.rpartition(".")[0], is_used and name in self.absent))
             if module is not None and name not in avoided:
-                loads = self._loads.get(name, set())
+                loads = loaded.get(name, set())
                 stated = running_imports(module, in_functions=True)
                 if not is_used and name not in code.modules:
                     called = {each for each in stated if each in loads or each.rpartition(".")[0] in loads}

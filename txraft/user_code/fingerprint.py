@@ -128,6 +128,8 @@ class Code:
     :ivar further: a hash of each other module or data file that importing the class uses, by its path in the project.
     :ivar builds: Python's minor version, and a hash of the files of each of `libraries`, by name.
     :ivar release: the distribution that has the class, such as "shop 1.4.0", or empty. It is only shown to people.
+    :ivar changes_for_0_6: the unsalted hashes that txraft 0.6 has instead of `further`; "" for a file that it misses.
+    :ivar salt: another hash of what the fingerprint covers. It is never stored or sent, so only the source gives it.
     """
 
     fingerprint: str
@@ -138,6 +140,13 @@ class Code:
     further: dict[str, str] = attrs.field(eq=False, factory=dict)
     builds: dict[str, str] = attrs.field(eq=False, factory=dict)
     release: str = attrs.field(eq=False, default="")
+    changes_for_0_6: dict[str, str] = attrs.field(eq=False, factory=dict, repr=False)
+    salt: bytes = attrs.field(eq=False, default=b"", repr=False)
+
+    @property
+    def further_of_0_6(self) -> dict[str, str]:
+        """`further` as txraft 0.6 computes it, for comparisons with the servers and the log entries of that release."""
+        return {name: digest for name, digest in (self.further | self.changes_for_0_6).items() if digest}
 
 
 def parse(source: str | bytes) -> ast.Module:
@@ -334,6 +343,7 @@ class _Project:
         self._root = root
         self._numbers: dict[str | None, int] = {}
         self._files: list[Module] = []
+        self._salt = hashlib.sha512()
         self._links: dict[str, str] = {}
 
     def code(self, title: str, roots: Sequence[ModuleSpec]) -> Code:
@@ -344,7 +354,8 @@ class _Project:
         # `add` appends the modules that it finds.
         texts = [title, *(self.describe(spec) for spec in self.found)]
         recipe = Recipe(title, names, dict(sorted(self._links.items())))
-        return Code(_hash(" ".join(texts)), self.hashes, files=tuple(self._files), recipe=recipe)
+        salt = self._salt.digest()
+        return Code(_hash(" ".join(texts)), self.hashes, files=tuple(self._files), recipe=recipe, salt=salt)
 
     def find(self, name: str) -> ModuleSpec | None:
         """
@@ -383,12 +394,14 @@ class _Project:
         tree = _tree_of(source)
         self._files.append(_module(spec, source, tree))
         if tree is None:
+            self._salt.update(source)
             self.hashes[spec.name] = _hash(source)
             return self.hashes[spec.name]
         prune(tree)
         self.running_imports.update(_imports_in(tree, spec, for_checkers=False))
         imports = [self._rename(node, spec) for node in ast.walk(tree) if isinstance(node, ast.Import | ast.ImportFrom)]
-        self.hashes[spec.name] = _hash(_text_of(tree))
+        self.hashes[spec.name] = _hash(text := _text_of(tree))
+        self._salt.update(text.encode())
         return f"{self.hashes[spec.name]}{[number for numbers in imports for number in numbers]}"
 
     def _rename(self, node: ast.Import | ast.ImportFrom, importer: ModuleSpec) -> list[int]:

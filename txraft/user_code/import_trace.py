@@ -93,6 +93,8 @@ class ImportTrace(Struct):
     :ivar loads: the imported module names, by importer: a module's name, or the source hash of a machine being built.
     :ivar modules: the user's modules that were loaded, plus all other modules of the same packages.
     :ivar failure: why the import has failed; empty if it hasn't.
+    :ivar early: the trace up to the first refused side effect, and without databases; None if that is all of it. It is
+        what txraft 0.6 finds.
     """
 
     loads: dict[str, set[str]] = {}
@@ -103,6 +105,7 @@ class ImportTrace(Struct):
     values: dict[str, dict[str, str]] = {}
     failure: str = ""
     warnings: list[str] = []
+    early: ImportTrace | None = None
 
 
 def trace_import(request: TraceRequest) -> ImportTrace:
@@ -116,8 +119,9 @@ def trace_import(request: TraceRequest) -> ImportTrace:
         with _scratch(request.data_dir) as scratch:
             pathlib.Path(scratch, "request").write_bytes(msgspec.msgpack.encode(request))
             status = _run(child_command(_PROGRAM, [scratch], search_path()))
-            with contextlib.suppress(FileNotFoundError, msgspec.DecodeError):
-                return msgspec.msgpack.decode(pathlib.Path(scratch, "trace").read_bytes(), type=ImportTrace)
+            early = _read(scratch, "early")
+            if trace := _read(scratch, "trace") or early:
+                return msgspec.structs.replace(trace, early=early)
     except (OSError, UnicodeError, ChildFailed) as error:
         return ImportTrace(failure=f"Python can't be started: {error}")
     except subprocess.TimeoutExpired:
@@ -126,6 +130,13 @@ def trace_import(request: TraceRequest) -> ImportTrace:
     if status == -signal.SIGALRM:
         return ImportTrace(failure=f"it showed no progress for {SILENCE_S:g} s while it was imported")
     return ImportTrace(failure=f"its process ended with exit status {status} while it was imported")
+
+
+def _read(scratch: str, name: str) -> ImportTrace | None:
+    try:
+        return msgspec.msgpack.decode(pathlib.Path(scratch, name).read_bytes(), type=ImportTrace)
+    except (FileNotFoundError, msgspec.DecodeError):
+        return None
 
 
 def _scratch(data_dir: str) -> tempfile.TemporaryDirectory[str]:

@@ -21,10 +21,12 @@ import threading
 from collections.abc import Callable, Iterator, Sequence
 from types import FrameType
 from typing import Any
+from urllib.parse import quote
 
 import attrs
 
 from txraft.user_code.libraries import locate
+from txraft.user_code.overlay import split_database
 
 ATTRIBUTE = "_txraft_original"
 """The name of the `Original` in a vendored version's package."""
@@ -61,8 +63,8 @@ class Original:
 
     :ivar package: the name of the package that contains the copy, such as "v1".
     :ivar modules: the names that the copied modules and packages had before the copying.
-    :ivar further: the original hash of each module and data file that the old class depends on, by path
-        (`Code.further`).
+    :ivar further: the original hash of each module and data file that the old class depends on, by path. It is
+        empty for a secret, which the copy reads from today's project.
     :ivar rewritten: the hashes of those modules after the copying rewrote their imports. They reveal later edits.
     """
 
@@ -77,14 +79,14 @@ class Original:
         """The absolute path of the package into which `raftctl copy-code` has copied the old code."""
         return os.path.abspath(next(iter(sys.modules[self.package].__path__)))
 
-    def dependency_hashes(self, hash_of: Callable[[str, bytes], str]) -> dict[str, str]:
+    def dependency_hashes(self, hash_of: Callable[[str, bytes], str], today: dict[str, str]) -> dict[str, str]:
         """
         Return the hashes that an old class's dependencies had before `raftctl copy-code` copied them for a migration.
         With these hashes, servers recognize the copy as the old code, although its imports were rewritten.
 
-        A module that was edited or deleted after the copying gets a different hash.
+        A module that was edited or deleted after the copying gets a different hash. `today` has the secrets' hashes.
         """
-        found = dict(self.further)
+        found = {name: digest or today.get(name, "missing") for name, digest in self.further.items()}
         for name, expected in self.rewritten.items():
             path = pathlib.Path(self.directory, name)
             if (digest := hash_of(name, path.read_bytes() if path.is_file() else b"")) != expected:
@@ -109,6 +111,8 @@ class Original:
             redirects: list[tuple[Any, str, Callable[..., Any]]] = [(importlib, "import_module", self._module_for)]
             redirects += [(sys.modules[name], "open", view.to_open) for name in ("builtins", "io", "_io")]
             redirects += [(os, name, view.to_find) for name in ("stat", "lstat", "access")]
+            with contextlib.suppress(ImportError):
+                redirects.append((importlib.import_module("sqlite3"), "connect", view.to_connect))
             # `Path.glob` of Python 3.13 has its own reference.
             globber = getattr(glob, "_StringGlobber", None) if sys.version_info[:2] == (3, 13) else None
             redirects += [(owner, name, view.to_find) for owner in (os, globber) for name in ("listdir", "scandir")]
@@ -192,6 +196,12 @@ class _View:
     def to_open(self, path: Any, mode: str = "r", *arguments: Any, **named: Any) -> Any:
         return self.to_find(path) if {*mode} <= {*"rbt"} else self._outside(path)
 
+    def to_connect(self, database: Any, *arguments: Any, **named: Any) -> Any:
+        name, options = split_database(database)
+        if not name or (place := self.to_find(name)) == name or not os.path.exists(place):
+            return database
+        return f"file:{quote(place)}?{options}" if options else place
+
     def to_find(self, path: Any, *arguments: Any, **named: Any) -> Any:
         whole = os.path.abspath(path)
         if whole in self._files or (whole in self._directories and not os.path.lexists(whole)):
@@ -226,7 +236,7 @@ class _Redirect:
         setattr(owner, name, self)
 
     def __call__(self, *arguments: Any, **named: Any) -> Any:
-        if not arguments and (key := next((key for key in ("file", "path", "name") if key in named), None)):
+        if not arguments and (key := next((key for key in ("file", "path", "name", "database") if key in named), None)):
             arguments = (named.pop(key),)
         is_path = arguments and isinstance(arguments[0], str | pathlib.PurePath) and named.get("dir_fd") is None
         if not is_path or self._package is None or vars(self._choosing) or _importing_package() != self._package:

@@ -24,6 +24,7 @@ import tempfile
 import types
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any, Self
+from urllib.parse import quote, unquote, urlsplit
 
 _MAX_COPIED_BYTES = 64 << 20
 """A larger file that the code opens for writing, such as a log, seems empty."""
@@ -49,6 +50,14 @@ def read_real(path: str) -> bytes:
     """Return the bytes of a real file, even if `open` is monkeypatched. :raises OSError: the file can't be read."""
     with io.FileIO(path) as file:
         return file.readall()
+
+
+def split_database(database: Any) -> tuple[str, str]:
+    """Return the file that an argument of `sqlite3.connect` names, or "" if none, and the options of its URI."""
+    name, options = os.fsdecode(database), ""
+    if name.startswith("file:"):
+        name, options = unquote(urlsplit(name).path), urlsplit(name).query
+    return "" if name == ":memory:" or "mode=memory" in options else name, options
 
 
 class Overlay:
@@ -176,15 +185,17 @@ class Overlay:
         return _call(real, path, place, flags, mode, dir_fd=dir_fd)
 
     def _connect(self, real: Any, database: Any, *rest: Any, **named: Any) -> Any:
-        name = os.fsdecode(database)
-        if name == ":memory:" or (name.startswith("file:") and any(each in name for each in ("memory", "mode=ro"))):
+        name, options = split_database(database)
+        if not (path := self._path_of(name)):
             return real(database, *rest, **named)
-        if named.get("uri"):
-            name = name.removeprefix("file:").removeprefix("//").partition("?")[0]
-        if mode_of(name) and posix.stat(name).st_size > _MAX_COPIED_BYTES:
-            return real(f"file:{name}?mode=ro", *rest, **named | {"uri": True})
-        self._to_write(name and f"{name}-wal")
-        return real(self._to_write(name), *rest, **named)
+        if path not in self.own:
+            if "mode=ro" in options:
+                return real(database, *rest, **named)
+            if mode_of(name) and posix.stat(name).st_size > _MAX_COPIED_BYTES:
+                return real(f"file:{quote(name)}?mode=ro", *rest, **named | {"uri": True})
+            self._to_write(f"{name}-wal")
+        place = self._to_write(name)
+        return real(f"file:{quote(place)}?{options}" if options else place, *rest, **named)
 
     def _look(self, real: Any, path: Any, *rest: Any, **named: Any) -> Any:
         return _call(real, path, self._to_read(path, False, named.get("dir_fd")), *rest, **named)

@@ -1,8 +1,8 @@
 """
 The child process of an import trace. It imports a state machine, and records which modules and files that uses.
 
-It runs at each start, so the import's side effects mustn't happen again. Its writes go to an `Overlay`. It ends early
-if the user's code is about to reach another process.
+It runs at each start, so the import's side effects mustn't happen again. Its writes go to an `Overlay`. If the user's
+code tries to reach another process, it gets a `PermissionError`. `sentry_sdk.init()`, for one, then does without git.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ import importlib.util
 import io
 import os
 import posix
+import re
 import signal
 import stat
 import sys
@@ -40,7 +41,8 @@ from txraft.user_code.import_trace import (
     TraceRequest,
 )
 from txraft.user_code.layout import ProjectLayout, find_with_others, is_asked_by, real_path
-from txraft.user_code.overlay import Overlay, mode_of, read_real
+from txraft.user_code.overlay import Overlay, mode_of, read_real, split_database
+from txraft.user_code.redaction import redacted
 from txraft.user_code.references import resolve
 from txraft.user_code.staleness import values_of
 from txraft.util.breakpoints import skip_in_child
@@ -53,6 +55,9 @@ _EFFECTS = {
 """Audit events."""
 _HARMLESS = ("platform", "uuid", "ctypes.util")
 """These modules start processes only to learn about the host."""
+_RETRY_S = 5.0
+"""Replaces `SILENCE_S` after a refused side effect, which the import may try again and again."""
+_WRITING = re.compile(r"^\s*(INSERT|UPDATE|DELETE|REPLACE|DROP|ALTER|CREATE(?! TEMP))\s", re.IGNORECASE | re.MULTILINE)
 
 
 def main() -> NoReturn:
@@ -70,7 +75,7 @@ def main() -> NoReturn:
     try:
         tracer.build()
     except BaseException as error:
-        tracer.finish(f"it raised {type(error).__name__} while it was imported: {error}".removesuffix(": "))
+        tracer.finish(f"it raised {redacted(error) or type(error).__name__} while it was imported")
     tracer.finish()
 
 
@@ -87,7 +92,9 @@ class _Tracer(Overlay):
         self._listings: dict[str, list[str]] = {}
         self._libraries = {"txraft"}
         self._zipped: set[str] = set()
-        self._is_suspended = False
+        self._databases: dict[str, set[str]] = {}
+        """The readers of each SQLite file that no statement has tried to change."""
+        self._is_suspended = self._has_refused = False
 
     def build(self) -> None:
         for each in self._request.modules:
@@ -118,7 +125,7 @@ class _Tracer(Overlay):
     # -- modules
 
     def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
-        signal.setitimer(signal.ITIMER_REAL, SILENCE_S)
+        signal.setitimer(signal.ITIMER_REAL, _RETRY_S if self._has_refused else SILENCE_S)
         if self._is_suspended or not self._libraries.isdisjoint(with_packages(name)):
             return None
         if name not in self._trace.modules:
@@ -178,19 +185,48 @@ class _Tracer(Overlay):
             return
         frame: FrameType | None = sys._getframe(1)
         while frame is not None and (name := frame.f_globals.get("__name__")) not in self._trace.modules:
-            if name in _HARMLESS or (frame.f_code.co_name == "<module>" and name != "__main__"):
-                # What a library does at its own import is safe to repeat.
+            if (
+                name in _HARMLESS
+                or frame.f_code is self._save_early.__code__
+                or (frame.f_code.co_name == "<module>" and name != "__main__")
+            ):
+                # A library may be unable to load without it: GitPython runs git at its own import.
                 return
             frame = frame.f_back
         where = f"{frame.f_code.co_filename}:{frame.f_lineno}" if frame else "a thread"
-        self._trace.warnings.append(
-            f"{where} {_EFFECTS[event]} while the state machine is imported. txraft doesn't repeat that at a start, so "
-            "the copy of this code is untested, and lacks the files that the import reads later; move that step out of "
-            "the import"
-        )
-        self.finish()
+        if not self._has_refused:
+            self._has_refused = True
+            self._trace.warnings.append(
+                f"{where} {_EFFECTS[event]} while the state machine is imported. That step fails in txraft's trial "
+                "import, so a file that is read only after its success doesn't count as code. If there is such a file, "
+                "move the step out of the import"
+            )
+            if self._request.compared:
+                # Later values may differ because of the refusal.
+                self.finish()
+            self._save_early()
+            signal.setitimer(signal.ITIMER_REAL, _RETRY_S)
+        raise PermissionError("txraft's trial import repeats no side effects")
+
+    def _save_early(self) -> None:
+        """Write `ImportTrace.early`. A fork does that, since the import goes on, also in other threads."""
+        if not (child := os.fork()):
+            self._databases.clear()
+            self.finish(output="early")
+        with contextlib.suppress(ChildProcessError):
+            os.waitpid(child, 0)
 
     # -- files
+
+    def _connect(self, real: Any, database: Any, *rest: Any, **named: Any) -> Any:
+        path = self._path_of(given := split_database(database)[0])
+        if mode_of(path) and (path in self._databases or path not in self.written):
+            self._given.setdefault(path, given)
+            self._databases.setdefault(path, set()).add(self._readers[-1])
+        connection = super()._connect(real, database, *rest, **named)
+        # Even a statement without effect, such as CREATE TABLE IF NOT EXISTS, shows that the program writes this file.
+        connection.set_trace_callback(lambda sql: _WRITING.search(sql) and self._databases.pop(path, None))
+        return connection
 
     def find(self, path: str, given: str, is_read: bool) -> str:
         if not self._is_suspended:
@@ -213,27 +249,37 @@ class _Tracer(Overlay):
             self._listings.setdefault(path, [*names])
         return names
 
-    def finish(self, failure: str = "") -> NoReturn:
+    def finish(self, failure: str = "", output: str = "trace") -> NoReturn:
         """
         Write the recorded modules and files, and any error message `failure`, to a file for the parent process. Then
         exit, without waiting for threads of the user's code.
         """
         try:
             self._is_suspended = True
-            trace = self._trace
+            signal.setitimer(signal.ITIMER_REAL, SILENCE_S)
+            if self._databases and not self._has_refused:
+                self._save_early()
+            # A replay is refused nothing, so it may well succeed.
+            trace, failure = self._trace, "" if self._has_refused else failure
             trace.failure = " ".join(failure.split())[:1000].encode(errors="replace").decode()
             trace.values = {name: values_of(name) for name in self._request.compared}
             layout = ProjectLayout([*trace.modules.values()], self._directory, self._request.data_dir)
             self._collect_files(layout)
             trace.file_manifest = self._file_manifest(layout)
             trace.modules |= {each.name: each for each in layout.other_modules()}
-            with io.BufferedWriter(io.FileIO(f"{self._scratch}/trace", "w")) as file:
+            with io.BufferedWriter(io.FileIO(f"{self._scratch}/{output}", "w")) as file:
                 file.write(msgspec.msgpack.encode(trace))
             os._exit(0)
         finally:
             os._exit(1)
 
     def _collect_files(self, layout: ProjectLayout) -> None:
+        for path, readers in self._databases.items():
+            # SQLite has worked on a copy. The newest rows may be in the write-ahead log.
+            self.own -= {path, wal := f"{path}-wal"}
+            for each in (path, wal) if mode_of(wal) and os.path.getsize(wal) else (path,):
+                self._reads[each] |= readers
+                self.written.discard(each)
         sizes = {}
         # A command may read any file of a zipped package, and a child can't get that from today's archive.
         for path in {*self._reads, *self._zipped} - self.written - {*map(real_path, layout.modules)}:

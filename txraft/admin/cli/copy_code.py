@@ -26,7 +26,7 @@ from txraft.errors import TxraftError
 from txraft.typed.model.stores import fingerprinted
 from txraft.typed.plugin import TypedPlugin
 from txraft.typed.versions.migration import Migration, lineage_of, title_of, version_of
-from txraft.user_code.dependencies import Dependencies, Source, gather, hash_of
+from txraft.user_code.dependencies import OTHERS, Dependencies, Source, gather, hash_of, is_secret
 from txraft.user_code.fingerprint import (
     OPTIONAL,
     SUBMODULE,
@@ -44,6 +44,7 @@ from txraft.user_code.import_trace import MISSING, FileManifest
 from txraft.user_code.launching import child_command
 from txraft.user_code.libraries import directory_of, locate
 from txraft.user_code.originals import ATTRIBUTE, HEAD, Content, File, original_of
+from txraft.user_code.overlay import mode_of
 
 _VERIFY = """\
 import importlib, operator, sys
@@ -122,8 +123,15 @@ def run(options: argparse.Namespace) -> int:
             None if options.keep_migrations else lineage_of(machine).migrations,
         )
         modules, obstacle = vendored.make(modules)
-    names = [*sorted(modules), *sorted(each.name for each in vendored.dependencies.files)]
+    names = [*sorted(modules), *sorted({each.name for each in vendored.dependencies.files} - vendored.secrets)]
     print(f"Copied {', '.join(names)} to {_shown(vendored.path)}. It has the same fingerprint, {code.fingerprint}.")
+    if secrets := ", ".join(sorted(vendored.secrets)):
+        print(
+            f"note: the copy lacks {secrets}, which fewer users may read than the source. It reads the new release's, "
+            "so change no such file until after the switch. To copy one that is no secret, give it the source's mode."
+        )
+    if vendored.dependencies.files and not mode_of(code.files[0].path) & 0o044:
+        print("note: your source is private, too, so no mode marks a secret. Check the copied files before you commit.")
     if obstacle:
         lacking = ", ".join(sorted(vendored.dependencies.modules.keys() - modules.keys()))
         print(
@@ -259,6 +267,11 @@ class _VendoredVersion:
         return self.source.dependencies[self.code.fingerprint]
 
     @property
+    def secrets(self) -> set[str]:
+        """The names of the data files of which the copy gets neither the content nor a hash."""
+        return {each.name for each in self.dependencies.files if is_secret(each.path, self.code.files[0])}
+
+    @property
     def path(self) -> pathlib.Path:
         """The package or the single file that has been written."""
         path = self.directory / self.name.rpartition(".")[2]
@@ -347,7 +360,8 @@ class _VendoredVersion:
         """
         file_manifest = self.source.file_manifest or FileManifest()
         found: dict[str, Content] = {path: None for path, mark in file_manifest.marks.items() if mark == MISSING}
-        found |= file_manifest.listings | {each.path: each.data for each in self.dependencies.files}
+        files = [each for each in self.dependencies.files if not is_secret(each.path, self.code.files[0])]
+        found |= file_manifest.listings | {each.path: each.data for each in files}
         here, home = pathlib.Path.cwd(), pathlib.Path(directory_of(modules[self.home].spec)).resolve()
         roots = {pathlib.Path(directory_of(each.spec)).resolve() for each in modules.values()}
         earlier = tuple({each.directory + os.sep for each in map(original_of, self.source.modules) if each})
@@ -373,9 +387,11 @@ class _VendoredVersion:
             return
         paths = [each.relative_path for each in self.dependencies.modules.values()]
         rewritten = {path: hash_of(path, texts[path]) if path in texts else "" for path in paths}
+        hashes = self.dependencies.hashes
+        further = hashes | {name if name in hashes else OTHERS: "" for name in self.secrets}
         yield f"from txraft.user_code import originals\n\n{ATTRIBUTE} = originals.Original(\n    __name__,"
         yield f"    modules={sorted({package for each in modules for package in with_packages(each)})},"
-        yield f"    further={self.dependencies.hashes},\n    rewritten={rewritten},\n    files=["
+        yield f"    further={further},\n    rewritten={rewritten},\n    files=["
         for each in read:
             lines = each.data.splitlines(keepends=True) if isinstance(each.data, bytes) and each.data else [each.data]
             yield f"        originals.File(\n            {each.beside!r},\n            {each.relative!r},"

@@ -37,7 +37,8 @@ Begins the name of a file that is being written, and of a directory into which a
 FORMAT = 1
 
 Sources = dict[str, dict[str, str]]
-"""The codes in a source archive: `Code.further`, by fingerprint."""
+"""The codes in a source archive: `Code.further_of_0_6` by fingerprint, and `Code.further` by that plus `SALTED`."""
+SALTED = " salted"
 
 _MANIFEST = "txraft.json"
 _NAME = re.compile(r"(\d{8,})-([0-9a-f]{16})\.zip")
@@ -92,7 +93,7 @@ class Manifest(msgspec.Struct, frozen=True):
     @property
     def sources(self) -> Sources:
         """The code versions in this archive. Maps each version's source hash to the hashes of its dependencies."""
-        return {fingerprint: self.further.get(fingerprint, {}) for fingerprint in self.codes}
+        return {fingerprint: {} for fingerprint in self.codes} | self.further
 
 
 @attrs.frozen
@@ -108,7 +109,10 @@ class Archive:
 
     def has(self, code: Activate) -> bool:
         """Return whether this archive contains the version of the user's code that the log entry `code` names."""
-        return any(code.has_source(*each) for each in self.sources.items())
+        if (old := self.sources.get(code.fingerprint)) is None:
+            return False
+        is_old = code.level is msgspec.UNSET and code.has_source(code.fingerprint, old)
+        return is_old or code.has_source(code.fingerprint, self.sources.get(code.fingerprint + SALTED, old))
 
 
 def module_at(name: str, path: str, data: bytes = b"") -> Module:

@@ -8,7 +8,7 @@ from typing import Any
 
 from txraft.config.keys import Config
 from txraft.deploy.rules import wants_protection
-from txraft.deploy.source_archive.archives import FORMAT, Manifest
+from txraft.deploy.source_archive.archives import FORMAT, SALTED, Manifest
 from txraft.errors import CannotStart
 from txraft.interfaces import IComparedMachine, IStateMachine
 from txraft.typed.model.stores import fingerprinted
@@ -70,9 +70,7 @@ def _source_of(
     if key not in _sources:
         _sources[key] = gather([(plugin, codes[0])], options, data_dir, may_import)
     # What a plugin reads may depend on its options.
-    if codes[0].further != (hashes := _sources[key].dependencies[codes[0].fingerprint].hashes):
-        codes[0].further.clear()
-        codes[0].further.update(hashes)
+    _sources[key].dependencies[codes[0].fingerprint].record_in(codes[0])
     return _sources[key]
 
 
@@ -93,7 +91,8 @@ def collect(plugin: object, codes: list[Code], options: dict[str, str]) -> tuple
         files={name: each.relative_path for name, each in modules},
         home=(home.name, home.path),
         absent=sorted(source.absent),
-        further={code.fingerprint: dict(code.further) for code in codes},
+        further={code.fingerprint: code.further_of_0_6 for code in codes}
+        | {code.fingerprint + SALTED: dict(code.further) for code in codes},
         paths={name: real_path(each) for name, each in modules},
         data={each.path: f"txraft.data/{at}/{os.path.basename(each.path)}" for at, each in enumerate(source.files)},
         surroundings=source.file_manifest,
