@@ -21,6 +21,26 @@ TIMES = {
     "2030-01-08T23:00Z": ["yesterday", "2030-01-09", "yesterday 12am", "20300108T230000Z"],
     "2029-07-01T10:00:00.123Z": ["2029-07-01T12:00:00.123987", "2029-07-01 10:00:00,123 UTC"],
     "2029-10-28T00:30Z": ["2029-10-28 02:30+02", "2029-10-28 02:30 CEST"],
+    "2029-11-04T06:30Z": ["2029-11-04 01:30 EST", "2029-11-04T01:30-05:00[America/New_York]"],
+    "2029-12-31T11:00Z": ["Dec 31 12:00:00", "31st December at noon", "31.12.2029 12:00"],
+    "2030-01-03T13:00Z": ["Thursday 14:00", "2pm on thu"],
+    "2030-01-10T11:30Z": ["today 00:30 Pacific/Pago_Pago", "00:30 Pacific/Auckland", "12:30 today"],
+    "2030-01-01T11:00Z": [
+        "2030-01-01 12:00 Europe/Paris",
+        "2030-01-01 08:00 (america/argentina/buenos_aires)",
+        "2030-01-01 12:00 Etc/GMT-1",
+        '"2030-01-01T11:00Z[UTC]"',
+        "2030-01-01 06:00 \N{MINUS SIGN}05:00",
+        "Tue Jan  1 03:00:00 AM PST 2030",
+        "Tue Jan 1 06:00:00 2030 -0500",
+        "Tue, 01 Jan 2030 11:00:00 GMT",
+        "Tue 2030-01-01 12:00:00 CET",
+        "[01/Jan/2030:12:00:00 +0100]",
+        "2030-01-01 19:00:00.000000001 +0800 CST",
+        "Tue Jan 01 2030 12:00:00 GMT+0100 (Central European Standard Time)",
+        "Jan 1, 2030 @ 12:00:00.000",
+        "Jan. 1, 2030, 12:00\N{NARROW NO-BREAK SPACE}p.m.",
+    ],
 }
 
 
@@ -54,9 +74,12 @@ def test_the_user_is_told_how_it_was_read():
         (["0", "9" * 5000], "not the index"),
         (["25:00", "2030-02-30", "13pm"], "is not a time"),
         (["1969-01-01", "9" * 400 + "d"], "between the years"),
-        (["12:00 EST", "12:00 CEST"], "write an offset"),
+        (["12:00 CST", "12:00 IST", "12:00 CEST", "12:00 Europe/Pariss", "12:00+05 Europe/Paris"], "write an offset"),
+        (["12:00 13:00", "12:00 2030", "Jan 2030", "2030-01-01 Jan 2", "Europe/Paris", "Jan 12:00"], "write it like"),
+        (["Mon 2030-01-01"], "is a Tuesday"),
+        (["2029-11-04 01:30 America/New_York"], "twice.*01:30:00.000-04:00 or .*01:30:00.000-05:00"),
         (["2029-10-28 02:30"], r"twice.*02:30:00.000\+02:00 or .*02:30:00.000\+01:00"),
-        (["2029-03-25 02:30"], "is skipped"),
+        (["2029-03-25 02:30", "2029-03-25 02:30 CET", "2029-03-11 02:30 America/New_York"], "is skipped"),
     ],
 )
 def test_nothing_is_guessed(texts, why):

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import re
 import time
-from datetime import UTC, date, datetime, timedelta, timezone, tzinfo
+import zoneinfo
+from datetime import UTC, datetime, timedelta, timezone, tzinfo
 
 import attrs
 
@@ -26,18 +27,32 @@ _UNITS = {
 }
 _INDEX = re.compile(r"\d+|\d{1,3}(?:[,_]\d{3})+", re.ASCII)
 _AMOUNT = re.compile(rf"(\d+(?:\.\d+)?|an? ) ?({'|'.join(_UNITS)})(?![a-z])(?:,? (?:and )?)?", re.ASCII)
-_TIME = re.compile(
-    r"""
-    (?: (?P<day> today | yesterday | \d{4}[-/]\d\d?[-/]\d\d? ) (?: $ | t | ,?\ (?:at\ )? ) )?
-    (?:
-        (?P<hour> \d\d? ) (?= : | \ ?[ap]m )
-        (?: :(?P<minute> \d\d ) (?: :(?P<second> \d\d ) (?: [.,](?P<fraction> \d+ ) )? )? )?
-        \ ?(?P<half> [ap]m )?
-    )?
-    \ ?(?P<zone> [a-z]{1,5} | (?:utc|gmt)? [-+] \d\d? (?: :?[0-5]\d )? )?
-    """,
-    re.ASCII | re.VERBOSE,
+_MONTHS = "january february march april may june july august september october november december"
+_WEEKDAYS = "monday tuesday wednesday thursday friday saturday sunday"
+_NUMBERS = {
+    name[:length]: number
+    for names in (_MONTHS, _WEEKDAYS)
+    for number, name in enumerate(names.split(), 1)
+    for length in (3, 4, None)
+}
+_MONTH, _WEEKDAY = ("|".join(name for name in _NUMBERS if name in names) for names in (_MONTHS, _WEEKDAYS))
+_PIECES = (
+    r"\b(?P<place>[a-z]+/[a-z][\w/+-]*)",
+    r"\b(?P<year>\d{4})[-/.](?P<month>\d\d?)[-/.](?P<day>\d\d?)(?:t|_|\b)",
+    r"\b(?P<day>\d\d?)\.(?P<month>\d\d?)\.(?P<year>\d{4})\b",
+    rf"(?<![\w:.+-])(?P<day>\d\d?)(?:st|nd|rd|th|\.)?[-/ ](?P<month>{_MONTH})\b(?:[-/](?P<year>\d{{4}})\b:?|\.)?",
+    rf"\b(?P<month>{_MONTH})\.? (?P<day>\d\d?)(?:st|nd|rd|th)?(?![\w:])",
+    r"(?<![\w:+-])(?P<hour>\d\d?)(?=:| ?[ap]\.?m)"
+    r"(?::(?P<minute>\d\d)(?::(?P<second>\d\d)(?:[.,](?P<fraction>\d+))?)?)?(?: ?(?P<half>[ap])\.?m\.?)?(?!\d)",
+    # Go, Java and JavaScript add the zone's name to the offset.
+    r"(?<!\w)(?P<offset>(?:utc|gmt)?[-+]\d\d?(?::?[0-5]\d)?|z|utc|gmt)\b(?: [a-z]{2,3}t$|[ \[]utc| \([a-z ]+\))?",
+    r"\b(?P<year>\d{4})\b",
+    rf"\b(?P<weekday>today|yesterday|{_WEEKDAY})\b",
+    rf"\b(?!{_MONTH}|last|next)(?P<abbreviation>[a-z]{{3,5}})\b",
 )
+"""Programs print the pieces of a time in any order. So each pattern in turn cuts its piece out of the text."""
+_ABBREVIATED = "Europe/London Europe/Paris Europe/Athens America/New_York America/Denver America/Los_Angeles Asia/Tokyo"
+"""Any host knows these zones by their abbreviations. Others have several meanings, such as CST and IST."""
 _COMPACT = re.compile(r"^(\d{4})(\d\d)(\d\d)t(\d\d)(\d\d)(\d\d)")
 
 
@@ -89,7 +104,7 @@ def parse_target(text: str, now_s: float) -> RecoveryTarget:
         if not 0 < index < 1 << 63:
             raise ValueError("is not the index of an entry; use a number from 1, as `raftctl log` prints it")
         return RecoveryTarget(text, index=index)
-    seconds = _seconds(text.lower(), now_s)
+    seconds = _seconds(text.lower().strip("'\"`").replace("\N{MINUS SIGN}", "-").replace("noon", "12pm"), now_s)
     if not 0 <= seconds < 32_503_680_000:
         raise ValueError("is not between the years 1970 and 3000")
     return RecoveryTarget(text, time_ms=round(seconds * 1000))
@@ -103,59 +118,79 @@ def _seconds(text: str, now_s: float) -> float:
     age = text.removeprefix("-").removesuffix(" ago")
     if age and not _AMOUNT.sub("", age):
         return now_s - sum((1 if count[0] == "a" else float(count)) * _UNITS[u] for count, u in _AMOUNT.findall(age))
-    found = _TIME.fullmatch(_COMPACT.sub(r"\1-\2-\3t\4:\5:\6", text))
-    if found is None or not (found["day"] or found["hour"]):
+    found = _pieces_of(_COMPACT.sub(r"\1-\2-\3t\4:\5:\6", text))
+    offset, name = _offset(found["offset"]) if "offset" in found else None, found.get("abbreviation", "")
+    for zone in _zones(found.get("place", ""), offset, name):
+        try:
+            when = _on_the_clock(found, datetime.fromtimestamp(now_s, zone))
+            # In some zones, the clocks change at midnight. The day has only one beginning all the same.
+            first, second = when.timestamp(), when.replace(fold="hour" in found).timestamp()
+            meant = [datetime.fromtimestamp(each, UTC).astimezone(zone) for each in sorted({first, second})]
+        except (ValueError, OverflowError) as error:
+            raise ValueError(f"is not a time: {error}") from None
+        meant = [each for each in meant if offset in (None, each.utcoffset()) and name in ("", f"{each:%Z}".lower())]
+        if len(meant) > 1 or (meant and first > second):
+            choices = " or ".join(_show(round(each * 1000), zone) for each in sorted((first, second)))
+            raise ValueError(
+                f"{'occurs twice' if first < second else 'is skipped'} when the clocks change; write {choices}"
+            )
+        if meant:
+            return meant[0].timestamp()
+    raise ValueError(
+        "has a time zone that is unknown, ambiguous, or not in use on that day; write an offset such as +01:00, or a "
+        "name such as Europe/Paris"
+    )
+
+
+def _pieces_of(text: str) -> dict[str, str]:
+    """Return the pieces of a time, by the names of the groups in `_PIECES`."""
+    found: dict[str, str] = {}
+    for pattern in _PIECES:
+        if (piece := re.search(pattern, text, re.ASCII)) and found.keys().isdisjoint(piece.groupdict()):
+            found |= {name: value for name, value in piece.groupdict().items() if value}
+            text = f"{text[: piece.start()]} {text[piece.end() :]}"
+    is_whole = "day" in found or ("year" not in found and ("hour" in found or "weekday" in found))
+    if not is_whole or re.sub(r"\b(at|on)\b|[][ ,@()]", "", text):
         raise ValueError(f"is neither an index nor a time; write it like {EXAMPLES}")
-    name = found["zone"] or ""
-    zone = _zone(name)
-    try:
-        when = _on_the_clock(found, datetime.fromtimestamp(now_s, zone).date()).replace(tzinfo=zone)
-        if when.timestamp() > now_s and not found["day"]:
-            when -= timedelta(days=1)
-    except (ValueError, OverflowError) as error:
-        raise ValueError(f"is not a time: {error}") from None
-    return when.timestamp() if zone else _local(when, name, is_whole_day=not found["hour"])
+    return found
 
 
-def _zone(name: str) -> tzinfo | None:
-    """Return the time zone for "utc" or an offset such as "+01:00". None means this host's zone."""
-    if name in ("z", "utc", "gmt"):
-        return UTC
-    offset = re.search(r"([-+])(\d\d??):?(\d\d)?$", name)
+def _offset(text: str) -> timedelta:
+    """Parse "utc", or an offset such as "+01:00"."""
+    offset = re.search(r"([-+])(\d\d??):?(\d\d)?$", text)
     if offset is None:
-        return None
+        return timedelta()
     if int(offset[2]) > 23:
         raise ValueError("has an offset of a day or more; write one like +01:00")
-    return timezone(int(offset[1] + "1") * timedelta(hours=int(offset[2]), minutes=int(offset[3] or 0)))
+    return int(offset[1] + "1") * timedelta(hours=int(offset[2]), minutes=int(offset[3] or 0))
 
 
-def _on_the_clock(found: re.Match[str], today: date) -> datetime:
-    days = {None: today, "today": today, "yesterday": today - timedelta(days=1)}
-    day = days.get(found["day"]) or date(*map(int, re.split("[-/]", found["day"])))
-    hour, minute, second = (int(found[name] or 0) for name in ("hour", "minute", "second"))
-    if found["half"]:
+def _zones(place: str, offset: timedelta | None, abbreviation: str) -> list[tzinfo | None]:
+    """Return the time zones that the user may mean, the likeliest first. None is this host's zone."""
+    if not place and not abbreviation:
+        return [None if offset is None else timezone(offset)]
+    wanted = (place or _ABBREVIATED).lower().split()
+    zones = [zoneinfo.ZoneInfo(each) for each in sorted(zoneinfo.available_timezones()) if each.lower() in wanted]
+    return [*zones] if place else [None, *zones]
+
+
+def _on_the_clock(found: dict[str, str], now: datetime) -> datetime:
+    """Return the time in the zone of `now`. Without a year or a day, return its most recent occurrence."""
+    hour, minute, second = (int(found.get(name, 0)) for name in ("hour", "minute", "second"))
+    if "half" in found:
         if not 1 <= hour <= 12:
             raise ValueError("with am or pm, the hour must be in 1..12")
-        hour = hour % 12 + 12 * (found["half"] == "pm")
+        hour = hour % 12 + 12 * (found["half"] == "p")
     # Stamps are cut to whole ms, too.
-    return datetime(day.year, day.month, day.day, hour, minute, second, int(f"{found['fraction'] or ''}000"[:3]) * 1000)
-
-
-def _local(when: datetime, name: str, is_whole_day: bool) -> float:
-    """
-    Convert a local time to seconds since 1970. Raise `ValueError` if daylight saving time makes it ambiguous.
-
-    `name` is the zone's abbreviation that the user typed, such as "cet", or empty.
-    """
-    first, second = when.timestamp(), when.replace(fold=1).timestamp()
-    # In some zones, the clocks change at midnight. The day has only one beginning all the same.
-    meant = [first] if is_whole_day else sorted({first, second})
-    meant = [each for each in meant if name in ("", time.localtime(each).tm_zone.lower())]
-    if not meant:
-        raise ValueError(f"has {name.upper()!r}, which is not this host's zone then; write an offset, such as +01:00")
-    if len(meant) > 1:
-        choices = " or ".join(show_local(round(each * 1000)) for each in meant)
-        raise ValueError(
-            f"{'occurs twice' if first < second else 'is skipped'} when the clocks change; write {choices}"
-        )
-    return meant[0]
+    microsecond, weekday = int(f"{found.get('fraction', '')}000"[:3]) * 1000, found.get("weekday")
+    when = now.replace(hour=hour, minute=minute, second=second, microsecond=microsecond, fold=0)
+    if "day" in found:
+        month, day = _NUMBERS.get(found["month"]) or int(found["month"]), int(found["day"])
+        when = when.replace(int(found.get("year", now.year - ((month, day) > (now.month, now.day)))), month, day)
+        if weekday and _NUMBERS.get(weekday) != when.isoweekday():
+            raise ValueError(f"{when:%Y-%m-%d is a %A}")
+        return when
+    if weekday in ("today", "yesterday"):
+        return when - timedelta(days=weekday == "yesterday")
+    when -= timedelta(days=when.timestamp() > now.timestamp())
+    return when - timedelta(days=(when.isoweekday() - _NUMBERS[weekday]) % 7 if weekday else 0)
