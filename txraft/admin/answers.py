@@ -438,7 +438,10 @@ class SqlRows(TypedDict):
 
 
 class SqlWritten(TypedDict):
-    changed: Annotated[Index, about("the number of rows")]
+    changed: Annotated[Index, about("the number of rows, without those of triggers, foreign keys and REPLACE")]
+    tables: NotRequired[
+        Annotated[dict[str, dict[str, Index]], about("dry run: all rows that are inserted, updated or deleted")]
+    ]
     index: Annotated[int | None, about("of the entry; null for a dry run, and while a member has release 0.5")]
     changes_schema: bool
     removed: Annotated[list[str], about("the tables, columns, indexes, views and triggers that are dropped or renamed")]
