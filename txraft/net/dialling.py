@@ -19,6 +19,7 @@ from txraft.net.connections import CONFIRMATION, CONNECTED, HAS_JOINED, Dialler,
 from txraft.net.handshake import MAX_HELLO_BYTES, Registry, not_added, refusal_in, wrong_server
 from txraft.net.tcp import why_not_connected, write_now
 from txraft.seams import CONNECTING, USUAL_ABSENCE_S, LinkDiagnosis, LinkState
+from txraft.util.clock import until_multiple
 
 SILENCE_S = 1.0
 """
@@ -259,7 +260,8 @@ class DialledLink(Link):
 
     def _check_later(self) -> None:
         if self.hello is not None and self.hello.confirms:
-            self._check = self.reactor.callLater(self._silence_s / SILENCE_CHECKS, self._check_silence)
+            wait_s = until_multiple(self.reactor, self._silence_s / SILENCE_CHECKS)
+            self._check = self.reactor.callLater(wait_s, self._check_silence)
 
     def _check_silence(self) -> None:
         self._check, is_crowded, self._peer.is_sending_much = None, self._peer.is_sending_much, False

@@ -33,6 +33,9 @@ from txraft.util.clock import Periodic
 LOOK_S = 0.1
 """The interval of the checks. New objects are collected again after this much processor time."""
 
+IDLE_LOOK_S = 0.25
+"""The interval while the process is nearly idle."""
+
 FREEZE_S = 0.003
 """The survivors of a collection are frozen if it took this long. So nothing is frozen while the state doesn't grow."""
 
@@ -93,7 +96,7 @@ class Collector(Periodic):
         self._clean = Usage(0, 0)
         """The usage at the last time when there was known to be little garbage."""
         self._counting: Deferred[Any] | None = None
-        self._collected_at_cpu_s = 0.0
+        self._collected_at_cpu_s, self._looked_at_cpu_s = 0.0, -LOOK_S
         # In seconds of the clock.
         self._measure_at = 0.0
         self._due_since: float | None = None
@@ -120,6 +123,8 @@ class Collector(Periodic):
             self._collected_at_cpu_s = self.cpu_s()
             if self._collected_at_cpu_s - began >= FREEZE_S:
                 gc.freeze()
+        is_idle, self._looked_at_cpu_s = began - self._looked_at_cpu_s < LOOK_S / 10, began
+        self._loop.interval = IDLE_LOOK_S if is_idle and self._due_since is None else LOOK_S
         now = self._clock.seconds()
         if self._due_since is not None:
             if (raft := self._node.live_raft()) is not None:

@@ -14,6 +14,11 @@ from txraft.util import breakpoints
 from txraft.util.patches import SharedPatch, Undo, nothing_to_undo
 
 
+def until_multiple(clock: Any, interval_s: float) -> float:
+    """Return the seconds until the clock shows a multiple of `interval_s`. Such timers share their wake-ups."""
+    return float(round(-clock.seconds() % interval_s, 6) or interval_s)
+
+
 class RepeatedCall(LoopingCall):
     """A `LoopingCall` on this clock. Twisted's constructor would install the global reactor, also under asyncio."""
 
@@ -32,6 +37,7 @@ class Periodic(Service):
     def startService(self) -> None:
         super().startService()
         self._loop.start(self._interval_s, self._now)
+        self._loop.starttime = 0  # See `until_multiple`.
 
     def stopService(self) -> None:
         super().stopService()
