@@ -66,7 +66,7 @@ class Leader(Role):
         self.silent_voters: tuple[str, ...] = ()
         """The voters that this leader hasn't heard for an election timeout, sorted. Found at each heartbeat."""
         self._check_elapsed_ticks = 0
-        self._heartbeat_elapsed_ticks = 0
+        self.ticks_to_heartbeat, self._heartbeat_at_ms = raft.settings.heartbeat_ticks, raft.monotonic_ms
         self._heartbeat_due = True
         self._is_quorum_far = False
         self._round_began_ms = 0
@@ -154,9 +154,11 @@ class Leader(Role):
         self.snapshots.tick()
         self._heartbeat_due |= bool(self._quick and self.reads.under_way)
         self._quick = ()
-        self._heartbeat_elapsed_ticks += 1
-        if self._heartbeat_elapsed_ticks >= settings.heartbeat_ticks:
-            self._heartbeat_elapsed_ticks = 0
+        self.ticks_to_heartbeat -= 1
+        # A busy server has fewer ticks than its followers, which must still get their heartbeats on time.
+        is_late = self.raft.monotonic_ms - self._heartbeat_at_ms > settings.heartbeat_ticks * settings.tick_ms
+        if is_late or not self.ticks_to_heartbeat:
+            self.ticks_to_heartbeat, self._heartbeat_at_ms = settings.heartbeat_ticks, self.raft.monotonic_ms
             self._heartbeat_due = True
         self._check_elapsed_ticks += 1
         if self._check_elapsed_ticks >= settings.max_election_ticks:

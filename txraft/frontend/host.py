@@ -203,6 +203,7 @@ class Host(MultiService):
 
     def elapsed_ms(self) -> int:
         """Return the cluster's elapsed time, by which timers are due. It is 0 before the start."""
+        self._node.inspector.server.wake()
         raft = self._node.raft
         return 0 if raft is None else raft.elapsed_ms
 

@@ -22,6 +22,7 @@ calls, messages and syncs.
   stops by itself.
 - A pause of the process counts as three ticks at most. Between these ticks, the server reads the messages that have
   arrived, so it doesn't mistake its own pause for a silent leader.
+- An idle server sleeps from one heartbeat to the next, and then counts the ticks in between (`ticker`).
 """
 
 from typing import TYPE_CHECKING

@@ -38,7 +38,7 @@ class Extension:
         """Called when the log is recovered, before the state is restored. For `served_index`, see `Recovered`."""
 
     def tick(self, raft: Raft) -> None:
-        """Called after each tick of the core."""
+        """Called after each tick of the core, unless the server sleeps through it. See `is_idle`."""
 
     def receive(self, sender: str, payload: bytes) -> bool:
         """Handle a peer's `Report` if it is meant for the extension, and return whether it was."""
@@ -52,6 +52,10 @@ class Extension:
         """Called when this server has become a follower, a candidate or the leader."""
 
     # -- what the node may do
+
+    def is_idle(self) -> bool:
+        """Return True if the next call of `tick` can wait for `txraft.node.ticker.REST_MS`."""
+        return False
 
     def holds_state(self) -> bool:
         """Return True while the state must stay unchanged. The node then applies no entries, and answers no reads."""

@@ -49,6 +49,7 @@ class LocalServer:
     :ivar diversion: takes all proposals and reads of clients for now; None if the node handles them.
     :ivar may_owe_floor: whether it must first raise the counters of a restored state. See `txraft.node.token_floor`.
     :ivar found_level: the state shows that the cluster uses this level. See `txraft.node.upgrades`.
+    :ivar wake: brings the core's timers and clocks up to date, if this server sleeps. See `txraft.node.ticker`.
     :ivar was_busy_at: when the last slow command has ended here.
     :ivar patient_until: until then, other servers may be busy with a command that was slow here.
     """
@@ -60,9 +61,10 @@ class LocalServer:
         clock: IReactorTime,
         flush: Callable[[], None],
         fail_with: Callable[[BaseException], None],
+        wake: Callable[[], None],
     ) -> None:
         self.settings, self.transport, self.clock = settings, transport, clock
-        self._flush, self.fail_with = flush, fail_with
+        self._flush, self.fail_with, self.wake = flush, fail_with, wake
         self.identity = Identity("", settings.server_id, 0)
         self.extension = Extension()
         self.diversion: Diversion | None = None

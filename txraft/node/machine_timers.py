@@ -38,6 +38,18 @@ def check_timer(raft: Raft, state: State) -> None:
         leader.append_time()
 
 
+def can_wait(raft: Raft, state: State, wait_ms: int) -> bool:
+    """Return whether the next call of `check_timer` can wait so long, if no entry is applied meanwhile."""
+    if not isinstance(raft.role, Leader):
+        return True
+    # A plugin's machine is asked at every tick. A typed machine without new entries answers only once a second.
+    is_asked = state.proposing is not None and not hasattr(state.proposing, "txraft_extras")
+    if is_asked or state.is_due_by_day(raft.time_ms + wait_ms):
+        return False
+    due_ms = state.next_timer_ms
+    return due_ms is None or min(due_ms, raft.log.last_elapsed_ms + MAX_SILENCE_MS) > raft.elapsed_ms + wait_ms
+
+
 def _may_append_command(raft: Raft, leader: Leader) -> bool:
     is_current = raft.log.term(raft.applied_index) == raft.term
     return is_current and raft.has_room and not leader.reconfiguration.transfer_to

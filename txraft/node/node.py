@@ -24,7 +24,7 @@ from typing import Any, Concatenate, Literal, ParamSpec, TypeVar, overload
 
 from twisted.application.service import Service
 from twisted.internet.defer import Deferred, fail, succeed
-from twisted.internet.interfaces import IDelayedCall, IReactorTime
+from twisted.internet.interfaces import IReactorTime
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 
@@ -61,7 +61,7 @@ from txraft.node.joining import Joining
 from txraft.node.leadership import Succession
 from txraft.node.links import Links, contacts_key
 from txraft.node.local_server import LocalServer, Phase
-from txraft.node.machine_timers import check_timer
+from txraft.node.machine_timers import can_wait, check_timer
 from txraft.node.membership import PendingChanges
 from txraft.node.meters import Meters
 from txraft.node.notices import broadcast, peers_with
@@ -77,11 +77,12 @@ from txraft.node.requests.stale import StaleReads
 from txraft.node.requests.tunnels import OPERATOR_FRAME, TYPED_FRAME, Tunnels
 from txraft.node.requests.watches import Watches
 from txraft.node.round_trips import RoundTrips
-from txraft.node.settings import MAX_MADE_UP_TICKS, NodeSettings
+from txraft.node.settings import NodeSettings
 from txraft.node.snapshots.keeper import SnapshotKeeper
 from txraft.node.snapshots.purging import Purger
 from txraft.node.startup import raft_from_disk, without_stored_wish
 from txraft.node.state import State
+from txraft.node.ticker import REST_MS, Ticker
 from txraft.node.upgrades import Upgrades
 from txraft.seams import Addresses, Identity, ILogStore, ITransport, Snapshot
 from txraft.sessions.table import Opening, SessionCommand, SessionTable
@@ -125,7 +126,6 @@ class Node(Service):
     _has_chores = True
     _is_beginning_write = _is_written = False
     _apply_index = 0
-    _tick_call: IDelayedCall | None = None
     _diversion: Diversion | None = None
 
     logins: Any = None
@@ -156,7 +156,8 @@ class Node(Service):
         self._store = log_store = with_defaults(log_store, LogStoreDefaults())
         self._transport = transport = with_defaults(transport, TransportDefaults())
         self._clock, self._rng, self._wall_ms = clock, rng, wall_ms
-        self._server = server = LocalServer(settings, transport, clock, self._flush, self.fail_with)
+        self._server = server = LocalServer(settings, transport, clock, self._flush, self.fail_with, self._wake)
+        self._ticker = Ticker(clock, settings.tick_s, self._tick, self._make_up_tick)
         self.on_report: Callable[[str, bytes], None] = lambda sender, payload: None
         self.meters = Meters(clock.seconds, getattr(log_store, "sync_times", None))
         self._proposals, self._reads = Proposals(self.meters), Reads(self.meters)
@@ -565,12 +566,12 @@ class Node(Service):
         self._joining.start(raft)
         self._extension.start(raft, recovered.served_index)
         self.snapshots.start(recovered.snapshot)
-        self._tick_due = self._clock.seconds()
-        self._schedule_tick()
+        self._ticker.start()
         self._server.arm_flush()
 
     def leave(self) -> Deferred[None]:
         """Prepare a stop: let another server take over, so that clients don't wait for an election. Never fails."""
+        self._wake()
         return self._extension.before_leaving().addCallback(lambda _: self.succession.leave())
 
     def stopService(self) -> Deferred[None]:
@@ -647,8 +648,7 @@ class Node(Service):
     def _close(self) -> Deferred[None]:
         """Close network and disk, once. Fires when they are closed, or after `stop_timeout`."""
         if self._closed is None:
-            if self._tick_call is not None and self._tick_call.active():
-                self._tick_call.cancel()
+            self._ticker.stop()
             self._extension.close()
             if self._diversion is not None:
                 self._diversion.close()
@@ -672,6 +672,8 @@ class Node(Service):
     # -- inputs from the network and the clock
 
     def _set_time(self, raft: Raft) -> None:
+        if self._ticker.skipped:
+            self._ticker.catch_up()
         raft.set_time(self._wall_ms(), int(self._clock.seconds() * 1000))
 
     def _receive(self, sender: str, messages: Sequence[Message | ClientMessage]) -> None:
@@ -693,6 +695,8 @@ class Node(Service):
             # If a flush is already scheduled for the end of this turn, wait for it: it also includes new proposals.
             if (raft.has_news or self._forwarder.has_news) and not self._server.is_flush_armed:
                 self._flush(is_time_set=True)
+            if self._ticker.skipped:
+                self._ticker.wake_unless_idle(raft)
 
     def _receive_for_node(self, raft: Raft, sender: str, message: ClientMessage) -> None:
         if isinstance(message, Report):
@@ -712,6 +716,7 @@ class Node(Service):
 
     def _arriving(self, sender: str) -> None:
         if (raft := self._server.live) is not None:
+            self._wake()
             raft.arriving(sender)
             if raft.has_news:
                 self._server.arm_flush()
@@ -723,46 +728,59 @@ class Node(Service):
         raft = self._server.live
         if raft is None or self._cluster_identity is None:
             return
-        self._schedule_tick()
-        self._has_chores = True
         try:
-            self._cluster_identity.tick()
+            if raft.expects_cluster or not raft.log.last_index:
+                self._cluster_identity.tick()
             self._set_time(raft)
             raft.tick()
             check_timer(raft, self._state)
-            self._extension.tick(raft)
-            self.keyed.tick()
-            self.succession.tick(raft)
+            if not self._ticker.rest_ticks:
+                self._tick_components(raft)
             self.stale_reads.tick(raft)
             if raft.role.leader_id is None or self.isolation.ticks:
                 self.isolation.tick(raft)
-            self._round_trips.tick(raft)
-            if self._joining.has_work:
-                self._joining.tick(raft)
-            if self._server.diversion is not None:
-                self._server.diversion.tick(raft)
         except Exception as error:
             self.fail_with(error)
         # Most ticks of a follower need no flush. It flushes at the leader's next message, or when it campaigns.
         awaits_help = self._forwarder.outbox or (self._has_requests and not isinstance(raft.role, Leader))
         if raft.has_news or self.snapshots.has_news or awaits_help or self._disk_room.is_due(raft):
             self._flush()
+        self._ticker.sleep_if_idle(raft, self._is_idle)
+
+    def _tick_components(self, raft: Raft) -> None:
+        self._has_chores = True
+        self._extension.tick(raft)
+        self.keyed.tick()
+        self.succession.tick(raft)
+        self._round_trips.tick(raft)
+        if self._joining.has_work:
+            self._joining.tick(raft)
+        if self._server.diversion is not None:
+            self._server.diversion.tick(raft)
+
+    def _is_idle(self, raft: Raft) -> bool:
+        """Return whether the components can do without ticks for `REST_MS`."""
+        server = self._server
+        if server.phase is not Phase.RUNNING or not server.can_serve or server.diversion is not None:
+            return False
+        if self._has_requests or self.succession.has_work or not raft.has_room:
+            return False
+        return self._extension.is_idle() and can_wait(raft, self._state, REST_MS)
+
+    def _make_up_tick(self, due: float) -> None:
+        if (raft := self._server.live) is not None:
+            raft.tick()
+            self.stale_reads.tick(raft, due)
+
+    def _wake(self) -> None:
+        if self._ticker.skipped and (raft := self._server.live) is not None:
+            self._ticker.wake()
+            self._set_time(raft)
 
     @property
     def _has_requests(self) -> bool:
         """Whether clients wait for an answer."""
         return bool(self._proposals or self._reads or self._forwarder.outbox)
-
-    def _schedule_tick(self) -> None:
-        """
-        Schedule the next tick. If the last one was late, up to `MAX_MADE_UP_TICKS` follow at once.
-
-        Each of these ticks has its own reactor turn. So after a pause, the server reads the messages that have arrived
-        before it counts further towards a timeout.
-        """
-        now, tick_s = self._clock.seconds(), self.settings.tick_s
-        self._tick_due = max(self._tick_due, now - MAX_MADE_UP_TICKS * tick_s) + tick_s
-        self._tick_call = self._clock.callLater(max(0.0, self._tick_due - now), self._tick)
 
     # -- the flush
 
@@ -772,6 +790,8 @@ class Node(Service):
         if raft is None:
             return
         if not is_time_set:
+            if self._ticker.skipped:
+                self._ticker.wake()
             self._set_time(raft)
         try:
             if give_input is not None:

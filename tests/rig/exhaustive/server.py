@@ -171,7 +171,7 @@ class Servers:
         place.raft.port_closed(place.raft.leader_id)
 
     def _heartbeat(self, place: Place, _: int) -> None:
-        place.raft.leader()._heartbeat_elapsed_ticks = SETTINGS.heartbeat_ticks - 1
+        place.raft.leader().ticks_to_heartbeat = 1
         place.raft.tick()
 
     def _retry(self, place: Place, _: int) -> None:
@@ -303,7 +303,7 @@ def _forget_time(raft: Raft) -> None:
         is_silent = isinstance(role, Follower) and role.leader_id is not None and not raft.hears_leader()
         _set_elapsed(raft, SETTINGS.min_election_ticks if is_silent else 0)
         return
-    role._check_elapsed_ticks = role._heartbeat_elapsed_ticks = 0
+    role._check_elapsed_ticks, role.ticks_to_heartbeat = 0, SETTINGS.heartbeat_ticks
     for progress in role.progress.values():
         progress.silent_ticks = progress.stalled_ticks = 0
         progress.silence = Silence()

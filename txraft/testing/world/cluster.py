@@ -171,7 +171,7 @@ class Cluster:
             self._rafts[server.server_id], self._stores[server.server_id] = raft, store
             self._changed[server.server_id] = None
             # mypy: a method of this object only.
-            raft.tick = functools.partial(self._tick, raft, raft.tick)  # type: ignore[method-assign]
+            raft.tick = functools.partial(self._tick, node, raft, raft.tick)  # type: ignore[method-assign]
             self.on_start(server)
         server.transport.on_send = _LinkedMessages(raft, server.transport).check
 
@@ -183,12 +183,13 @@ class Cluster:
             self._broken = self._broken or SecondCluster(membership)
         bootstrap(membership)
 
-    def _tick(self, raft: Raft, tick: Callable[[], None]) -> None:
+    def _tick(self, node: RaftNode, raft: Raft, tick: Callable[[], None]) -> None:
         """Give a server its tick. Most followers only count it, and then needn't be checked."""
         tick()
         role = raft.role
-        # After a full disk, the flush of a tick may write, and that write may end at once.
-        is_idle = not raft.has_news and not raft.is_disk_full
+        # After a full disk, the flush of a tick may write, and that write may end at once. After a skipped tick,
+        # an input may follow.
+        is_idle = not raft.has_news and not raft.is_disk_full and not node._ticker.skipped
         if is_idle and isinstance(role, Follower) and role.elapsed_ticks < role.timeout_ticks:
             self._changed.pop(raft.server_id, None)
 

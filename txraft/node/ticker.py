@@ -1,0 +1,129 @@
+"""
+Gives a server its ticks, and lets an idle server sleep through most of them.
+
+Waking up for each tick would be most of an idle server's CPU time. So a server that has only seen heartbeats for an
+election timeout sleeps until the next one is due. It skips only ticks in which the core would just count, and the core
+still gets each of them, before the next input. So the core sees the same ticks and inputs in the same order, and each
+timeout ends when it would have ended.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+
+from twisted.internet.interfaces import IDelayedCall, IReactorTime
+
+from txraft.core.follower import Follower
+from txraft.core.leader import Leader
+from txraft.core.progress import REPLICATE
+from txraft.core.raft import Raft
+from txraft.node.settings import MAX_MADE_UP_TICKS
+
+REST_MS = 250
+"""On an idle server, the components beside the core get a tick only this often."""
+
+
+class Ticker:
+    """
+    The timer for the ticks of one server.
+
+    :param tick: called for each tick for which the server is awake.
+    :param make_up: called for each other tick, with the time at which it was due.
+    :ivar skipped: how many of the next ticks the server sleeps through; 0 while it is awake.
+    :ivar rest_ticks: for how many ticks after those the components still rest.
+    """
+
+    def __init__(
+        self, clock: IReactorTime, tick_s: float, tick: Callable[[], None], make_up: Callable[[float], None]
+    ) -> None:
+        self._clock, self._tick_s, self._tick, self._make_up = clock, tick_s, tick, make_up
+        self.skipped = self.rest_ticks = self._idle_ticks = 0
+        self._timer: IDelayedCall | None = None
+        self._activity: object = None
+
+    def start(self) -> None:
+        self._due = self._clock.seconds() + self._tick_s
+        self._skip(0)
+
+    def stop(self) -> None:
+        self.skipped = 0
+        if self._timer is not None and self._timer.active():
+            self._timer.cancel()
+
+    def _skip(self, ticks: int) -> None:
+        self.stop()
+        self.skipped, wait_s = ticks, self._due + ticks * self._tick_s - self._clock.seconds()
+        self._timer = self._clock.callLater(max(0.0, wait_s), self._fire)
+
+    def _fire(self) -> None:
+        """
+        If this tick is late, up to `MAX_MADE_UP_TICKS` follow at once.
+
+        Each of these ticks has its own reactor turn. So after a pause, the server reads the messages that have arrived
+        before it counts further towards a timeout.
+        """
+        if self.skipped:
+            self.catch_up()
+        now = self._clock.seconds()
+        self._due = max(self._due, now - MAX_MADE_UP_TICKS * self._tick_s) + self._tick_s
+        self._timer = self._clock.callLater(max(0.0, self._due - now), self._fire)
+        self._tick()
+
+    def catch_up(self) -> None:
+        """Make up the skipped ticks that have passed. Call this before the core gets an input."""
+        while self.skipped and self._due <= self._clock.seconds():
+            self._make_up(self._due)
+            self._due, self.skipped = self._due + self._tick_s, self.skipped - 1
+
+    def sleep_if_idle(self, raft: Raft, is_idle: Callable[[Raft], bool]) -> None:
+        """Call this after each tick. `is_idle` says whether the components can rest."""
+        before, self._activity = self._activity, _activity(raft)
+        self._idle_ticks = self._idle_ticks + 1 if before == self._activity else 0
+        rest_ticks, self.rest_ticks = self.rest_ticks, 0
+        ticks = _quiet_ticks(raft) if self._idle_ticks >= raft.settings.max_election_ticks else 0
+        if ticks and (rest_ticks or is_idle(raft)):
+            rest_ticks = rest_ticks or math.ceil(REST_MS / raft.settings.tick_ms)
+            self._skip(min(ticks, rest_ticks - 1))
+            # The rest ends with a heartbeat, for which the server wakes anyway.
+            if (left := rest_ticks - self.skipped - 1) >= raft.settings.heartbeat_ticks:
+                self.rest_ticks = left
+
+    def wake_unless_idle(self, raft: Raft) -> None:
+        """Call this after messages have arrived."""
+        if _activity(raft) != self._activity or _quiet_ticks(raft) < self.skipped:
+            self.wake()
+
+    def wake(self) -> None:
+        """Have each tick on time again, for an election timeout at least."""
+        if self.skipped:
+            self.catch_up()
+            self.rest_ticks = self._idle_ticks = 0
+            self._skip(0)
+
+
+def _activity(raft: Raft) -> object:
+    """Return a value that changes with each election, write and read."""
+    role = raft.role
+    round_ = role.reads.round if isinstance(role, Leader) else role.round if isinstance(role, Follower) else 0
+    return role, raft.log.last_index, raft.applied_index, round_
+
+
+def _quiet_ticks(raft: Raft) -> int:
+    """Return for how many ticks the core will only count, unless it gets an input."""
+    role, last_index, settings = raft.role, raft.log.last_index, raft.settings
+    if raft.write_age_ticks is not None or raft.applied_index < last_index:
+        return 0
+    if isinstance(role, Follower) and role.leader_id is not None:
+        # No longer, although the timeout is later: if the process is paused meanwhile, all of these ticks count.
+        return max(0, settings.heartbeat_ticks - role.silence.ticks)
+    if not isinstance(role, Leader) or role.reads.under_way:
+        return 0
+    if (change := role.reconfiguration).has_steps or change.departing or change.transfer_to:
+        return 0
+    ticks = role.ticks_to_heartbeat - 1
+    for peer in role.progress.values():
+        may_time_out = peer.silent_ticks + ticks >= settings.max_election_ticks
+        if may_time_out or peer.state is not REPLICATE or peer.match_index < last_index:
+            return 0
+    return ticks
