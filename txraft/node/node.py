@@ -187,7 +187,7 @@ class Node(Service):
         """Create the components for slow queries, watches and stale reads."""
         server = self._server
         self.slow_queries = slow = SlowQueries(server, forker, self._state.run, self.why_not_serving)
-        self.watches = Watches(server, self.query, partial(self.read_many, ()), slow)
+        self.watches = Watches(server, self.query, partial(self.read_many, ()), slow, self._state.extras.place_of)
         self.isolation = Isolation()
         self.stale_reads = StaleReads(
             server, self.query, self.submit_read, self.snapshots.receiver, self.why_not_serving, slow

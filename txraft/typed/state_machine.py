@@ -25,7 +25,7 @@ from txraft.interfaces import (
     IStreamedSnapshot,
     ITimeOfDayMachine,
 )
-from txraft.machine_extras import MachineExtras, Unfinished
+from txraft.machine_extras import Front, MachineExtras, Unfinished
 from txraft.typed.bugs import BugLog
 from txraft.typed.calls.methods import (
     STOPPING,
@@ -58,6 +58,7 @@ from txraft.typed.model.stores import (
     store_in,
 )
 from txraft.typed.replica.chunks import Restored, Restoring, chunks_of
+from txraft.typed.replica.places import place_of
 from txraft.typed.replica.running import RunningClass, RunningVersion, forget_entry
 from txraft.typed.replica.scheduler import Scheduler
 from txraft.typed.snapshots.digest import METHOD, Fields, digest_of
@@ -211,6 +212,9 @@ class TypedStateMachine(MachineExtras):
 
     def query(self, request: bytes) -> bytes:
         return self._run(request, False)
+
+    def place_of(self, request: bytes) -> tuple[Front, str] | None:
+        return place_of(self, self._version, request)
 
     def _transact(self, data: bytes, as_command: bool) -> bytes:
         """Do what `_carry_out` does, for a machine with a `Database`."""
