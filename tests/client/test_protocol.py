@@ -358,6 +358,26 @@ def test_an_attempt_to_connect_has_a_limit() -> None:
     assert second.connect not in (None, first.connect)
 
 
+def test_an_overloaded_client_gives_an_attempt_more_time_but_not_for_ever() -> None:
+    client = Client()
+    client.query()
+    steps = [client.protocol.ready(0)]
+    for _ in range(4):
+        steps.append(client.protocol.ready(steps[-1].wake_at + 0.5))
+    assert [each.disconnect for each in steps] == [False, False, False, False, True]
+
+
+def test_a_scout_to_a_silent_leader_does_not_keep_the_client_at_a_server_that_is_cut_off() -> None:
+    client = Client("a:1")
+    client.silent.add("d:7")
+    client.query()
+    client.run()
+    client.welcome(leader="d:7")
+    client.now = 0.05
+    client.reply(Welcome(VERSION, ("a:1", "d:7", "b:1"), "", 1000, is_cut_off=True))
+    assert client.address == "b:1"
+
+
 def test_after_its_deadline_a_command_that_no_server_took_is_unavailable() -> None:
     client = Client(timeout_s=3)
     call = client.command()
@@ -524,7 +544,7 @@ def ssl_error(reason: str) -> ssl.SSLError:
     return error
 
 
-WRONG_PORT = " (is this its client_port? If the servers encrypt, pass tls_dir. Or does it have 1000 clients?)"
+WRONG_PORT = " (is this its client_port? If the servers encrypt, pass tls_dir. Or has it reached max_clients?)"
 
 
 @pytest.mark.parametrize(

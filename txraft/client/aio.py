@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import mmap
 import socket
 import ssl
 import time
@@ -15,6 +16,7 @@ from txraft.client.protocol import TIMEOUT_S
 from txraft.client.remote import LoopCaller, part_for
 from txraft.client.signatures import AnyClient, AsyncioClient, typed_like
 from txraft.client.threads import HomeLoop
+from txraft.net.addresses import is_ip_address
 from txraft.net.client_tls import make_context
 
 M = TypeVar("M")
@@ -134,10 +136,13 @@ class AsyncClient(Generic[M]):
 async def _connect(link: Link, host: str, port: int, tls: ssl.SSLContext | None) -> None:
     loop, problem = asyncio.get_running_loop(), OSError(f"{host} has no address")
     try:
-        found = await loop.getaddrinfo(host, port, type=socket.SOCK_STREAM)
+        # A look-up waits for one of the loop's few threads.
+        found = [(host, port)]
+        if not is_ip_address(host):
+            found = in_random_order(await loop.getaddrinfo(host, port, type=socket.SOCK_STREAM))
     except OSError as error:
         found, problem = [], error
-    for address in in_random_order(found):
+    for address in found:
         try:
             await loop.create_connection(lambda: _Connection(link), *address, ssl=tls)
             return
@@ -151,13 +156,14 @@ class _Connection(asyncio.BufferedProtocol):
 
     def __init__(self, link: Link) -> None:
         self._link = link
-        self._buffer = memoryview(bytearray(RECEIVE_BYTES))
+        # Unlike a bytearray, this takes memory only as far as replies fill it.
+        self._buffer = memoryview(mmap.mmap(-1, RECEIVE_BYTES, mmap.MAP_PRIVATE))
 
     def get_buffer(self, sizehint: int) -> memoryview:
         return self._buffer
 
     def buffer_updated(self, nbytes: int) -> None:
-        self._link.received(bytes(self._buffer[:nbytes]))
+        self._link.received(self._buffer[:nbytes].tobytes())
 
     # The transports of uvloop aren't subclasses of asyncio's.
     def connection_made(self, transport: Any) -> None:

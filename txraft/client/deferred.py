@@ -15,7 +15,7 @@ from twisted.python.threadable import isInIOThread
 
 from txraft.client.blocking import BlockingPool
 from txraft.client.driver import Driver, Link, Start, news_of, result_of
-from txraft.client.protocol import CONNECT_S, TIMEOUT_S
+from txraft.client.protocol import TIMEOUT_S
 from txraft.client.remote import LoopCaller, part_for
 from txraft.client.signatures import AnyClient, TwistedClient, typed_like
 from txraft.net.tcp import host_endpoint, tune, why_lost, why_not_connected, write_now
@@ -115,7 +115,7 @@ class DeferredClient(Generic[M]):
         self._driver.close(why)
 
     def _connect(self, link: Link, host: str, port: int) -> None:
-        endpoint = self._secure(host_endpoint(self._reactor, host, port, CONNECT_S))
+        endpoint = self._secure(host_endpoint(self._reactor, host, port, TIMEOUT_S))
         attempt = endpoint.connect(Factory.forProtocol(lambda: _Connection(link)))
         link.abort = attempt.cancel
         attempt.addErrback(lambda failure: link.lost(why_not_connected(failure.value)))

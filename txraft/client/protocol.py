@@ -82,6 +82,8 @@ CONNECT_S = 2.0
 """How long an attempt to connect may take."""
 SILENCE_S = 4.0
 """How long a server may send nothing while an answer to `Hello` is missing. Then the client asks another one."""
+LATE_S, MAX_EXCUSES = 0.02, 3
+"""A client that notices one of these timeouts so late is overloaded itself. It waits longer, at most so many times."""
 
 MIN_CHECK_S, CHECK_S = 0.1, 2.0
 """
@@ -95,7 +97,7 @@ REFRESH_S = 30.0
 DRAIN_S = 0.5
 """How long a client waits for a follower's answers before it repeats the calls at a better server."""
 
-_WRONG_PORT = " (is this its client_port? If the servers encrypt, pass tls_dir. Or does it have 1000 clients?)"
+_WRONG_PORT = " (is this its client_port? If the servers encrypt, pass tls_dir. Or has it reached max_clients?)"
 
 _TLS_ADVICE = {
     TlsFault.UNTRUSTED_SERVER: ". The files in tls_dir are of another cluster, or have expired",
@@ -247,6 +249,7 @@ class _Connection:
     :ivar hello_at: when to say `Hello` next; infinite while an answer is missing.
     :ivar check_s: how long after the last `Hello` to say it again, if requests are pending.
     :ivar dead_at: when to give the server up, unless it sends something.
+    :ivar excuses: how often `dead_at` was postponed since the last `Welcome`.
     :ivar is_made: whether it is more than an attempt.
     :ivar welcome: the newest answer to `Hello`. Before the first one, no requests are sent.
     :ivar pending: the requests without an answer, except for watches.
@@ -261,6 +264,7 @@ class _Connection:
     dead_at: float
     hello_at: float = inf
     check_s: float = MIN_CHECK_S / 2
+    excuses: int = 0
     is_made: bool = False
     welcome: Welcome | None = None
     reader: Reader[Reply] = attrs.field(factory=lambda: Reader(Reply, MAX_RESULT_BYTES + MAX_OVERHEAD_BYTES))
@@ -498,8 +502,14 @@ class ClientProtocol:
 
     def ready(self, now: float) -> Ready:
         """Return what to do now."""
-        if self._connection is not None and now >= self._connection.dead_at:
-            self._lose(self._silence(), now)
+        connection = self._connection
+        is_busy = self._calls or self._commands or self._queries or self._refused or self._must_disconnect
+        if connection and not (is_busy or connection.forgotten or connection.scout) and now < connection.hello_at < inf:
+            # After most results, the next `Hello` is all that is left to do.
+            ready, self._outcomes = Ready(False, None, b"", self._outcomes, connection.hello_at, None), []
+            return ready
+        if connection is not None and now >= connection.dead_at:
+            self._time_out(connection, now)
         deadline = self._end_late_calls(now) if self._calls else inf
         connect = None
         if (connection := self._connection) is not None and connection.wants_better:
@@ -535,7 +545,9 @@ class ClientProtocol:
             if (welcome := scout.welcome) is None or scout.is_lost:
                 if now < scout.dead_at and not scout.is_lost:
                     return scout.dead_at
-                choice.avoid(scout.address, now, REFUSED_S if scout.is_lost and not scout.is_made else MIN_AVOID_S)
+                choice.avoid(
+                    scout.address, now, REFUSED_S if now < scout.dead_at and not scout.is_made else MIN_AVOID_S
+                )
             elif not (welcome.is_cut_off or self._why_unfit(scout.address, welcome, now)):
                 drain_s = DRAIN_S if connection.pending and not is_cut_off else 0
                 connection.leave_at = min(connection.leave_at, now + drain_s)
@@ -555,6 +567,15 @@ class ClientProtocol:
         self._leave("", now)
         self._problem = problem
         return self._connect(connection.scout.address, now)
+
+    def _time_out(self, connection: _Connection, now: float) -> None:
+        """Give up a silent server, unless the answer may wait in this client's own event loop."""
+        late_s = now - connection.dead_at
+        if late_s < LATE_S or connection.excuses == MAX_EXCUSES:
+            self._lose(self._silence(), now)
+        else:
+            # A connection takes several turns of that loop.
+            connection.dead_at, connection.excuses = now + min(10 * late_s, CONNECT_S), connection.excuses + 1
 
     def _lose(self, why: str, now: float, avoid_s: float = MIN_AVOID_S) -> None:
         """The server can't be used now. If this is the first time, don't go back to it for `avoid_s`."""
@@ -665,12 +686,12 @@ class ClientProtocol:
     def _welcomed(self, connection: _Connection, welcome: Welcome, now: float) -> str:
         if why := self._why_unfit(connection.address, welcome, now):
             return why
-        connection.welcome = welcome
-        connection.dead_at = inf
+        before, connection.welcome = connection.welcome, welcome
+        connection.dead_at, connection.excuses = inf, 0
         connection.hello_at = now + (connection.check_s if connection.pending or connection.watches else REFRESH_S)
         has_better = self._choice.find_better(connection.address, self.home(), now) or welcome.is_cut_off
         connection.wants_better = has_better and self._needs_leader and not welcome.no_queries
-        if not connection.wants_better:
+        if not connection.wants_better or (before and before.leader != welcome.leader):
             connection.scout, connection.leave_at = None, inf
         return ""
 
@@ -710,8 +731,8 @@ class ClientProtocol:
                 self._is_opening = True
                 self._queries.append(_Call(next(self._ids), OPEN, b"", inf))
             frames = self._requests(connection, connection.welcome)
-            if frames and connection.hello_at < inf:
-                connection.hello_at = min(connection.hello_at, now + connection.check_s)
+            if frames and now + connection.check_s < connection.hello_at < inf:
+                connection.hello_at = now + connection.check_s
         if connection.forgotten:
             frames += [encode(Forget(call_id)) for call_id in connection.forgotten]
             connection.forgotten.clear()
@@ -728,6 +749,9 @@ class ClientProtocol:
         If the oldest call has none, the others wait, too. Otherwise, a client that always has more queries would never
         send a command.
         """
+        queue = self._commands or self._queries
+        if len(self._commands) + len(self._queries) == 1 and not (connection.pending or queue[0].members):
+            return self._lone_request(queue, connection, welcome)
         frames: list[bytes] = []
         together: list[Command | Query] = []
         lowest = self._session.lowest if self._session is not None else 0
@@ -761,6 +785,13 @@ class ClientProtocol:
             size = sum([len(request.body) for request in together])
             frames.append(encode_all(together, size, min(MAX_JOINED_BYTES, welcome.max_command_bytes)))
         return frames
+
+    def _lone_request(self, queue: deque[_Call], connection: _Connection, welcome: Welcome) -> list[bytes]:
+        """Do what `_requests` does, more quickly, for a client that makes one call at a time."""
+        if not self._prepare(queue[0], welcome) or (call := queue.popleft()).is_over:
+            return []
+        connection.add(call)
+        return [encode(_request(call, call.session.lowest if call.session else 0, welcome))]
 
     def _pack_first(self, connection: _Connection, costs: _Costs, welcome: Welcome) -> _Call:
         """Replace the first commands that wait by a pack, if at least two fit into one. Return the first command."""

@@ -7,6 +7,7 @@ Which server a client connects to, and when: the leader if it can be reached, el
 from __future__ import annotations
 
 import random
+from functools import lru_cache
 from math import inf
 
 from txraft.net.addresses import format_address, parse_address
@@ -131,6 +132,7 @@ def pause_s(rng: random.Random, attempts: int) -> float:
     return rng.uniform(0.5, 1) * min(MAX_PAUSE_S, MIN_PAUSE_S * 2.0 ** min(attempts, 10))
 
 
+@lru_cache(64)
 def _valid_address(text: str) -> str:
     """Return an address that a server has sent, or an empty string if it isn't one."""
     try:

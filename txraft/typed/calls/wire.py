@@ -13,6 +13,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from enum import IntEnum
+from functools import cache
 from hashlib import blake2b
 from typing import Any, Generic, TypeVar
 
@@ -243,6 +244,7 @@ Reply = Welcome | Opened | Result | Refused | Unchanged | Costs
 T = TypeVar("T")
 _JOINED = Requests, Replies
 _encoder = msgspec.msgpack.Encoder()
+_decoder_of = cache(msgspec.msgpack.Decoder)
 
 
 def digest(outcome: bytes) -> bytes:
@@ -273,7 +275,7 @@ class Reader(Generic[T]):
 
     def __init__(self, kind: Any, max_bytes: int) -> None:
         self._splitter = Splitter(max_bytes)
-        self._decoder = msgspec.msgpack.Decoder(kind | (Requests if kind == Request else Replies))
+        self._decoder = _decoder_of(kind | (Requests if kind == Request else Replies))
 
     def feed(self, data: bytes) -> list[T]:
         """
