@@ -202,12 +202,12 @@ def test_a_child_unpacks_no_copy_with_another_fingerprint(project, tmp_path):
     assert not (tmp_path / "scratch").exists()
 
 
-def test_a_child_takes_libraries_from_today_but_none_of_the_users_modules(project, tmp_path, monkeypatch):
+def test_a_child_takes_libraries_from_today_and_records_the_users_modules_that_it_takes(project, tmp_path, monkeypatch):
     project.write({"bank.py": bank(), "rules.py": ""})
     copied = archives.module_at("bank", str(tmp_path / "copy" / "bank.py"))
     shadow = Shadow([copied], [], None, lambda: None, lambda why, raised: sys.exit(why))
     monkeypatch.setattr(sys, "meta_path", [shadow, *sys.meta_path])
     assert shadow.find_spec("bank", None).origin == str(tmp_path / "copy" / "bank.py")
     assert shadow.find_spec("attrs", None).origin == attrs.__file__
-    with pytest.raises(SystemExit, match="it imports rules, which the copy lacks"):
-        shadow.find_spec("rules", None)
+    origin = shadow.find_spec("rules", None).origin
+    assert shadow.borrowed == {"rules": origin}

@@ -198,7 +198,7 @@ async def test_a_child_that_cannot_repeat_a_command_says_why(project, body, sent
     machine = project.load("bank:Bank", {"bank.py": source, "rules.py": "", "gone.py": "", "rates.csv": ""})
     async with project.serving(machine, snapshot_child_timeout=2000) as server:
         assert await server.call(machine.add, 1) == 0
-        project.write({"gone.py": None, "rates.csv": "changed"})
+        project.write({"gone.py": None, "rules.py": "CHANGED = True", "rates.csv": "changed"})
         with pytest.raises(ChildFailed, match=sentence):
             await replay_all(server, machine)
         assert not server.node._store.snapshots.kept()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import decimal
 import os
+import posix
 import signal
 import socket
 import sys
@@ -32,6 +33,7 @@ from txraft.machine_extras import extras_of
 from txraft.node.state import State
 from txraft.user_code.fingerprint import fingerprint_of, use_archive
 from txraft.user_code.layout import ProjectLayout
+from txraft.user_code.overlay import is_below, mode_of
 from txraft.user_code.redaction import redacted
 from txraft.user_code.references import resolve
 from txraft.util.breakpoints import skip_in_child
@@ -99,6 +101,8 @@ class _Child:
         self._alive_at = 0.0
         self._position = -1
         self._lacked: tuple[str, ...] = ()
+        self._borrowed: dict[str, str] = {}
+        self._roots: list[str] = []
         # The user's code may import in threads of its own.
         self._sending = threading.RLock()
 
@@ -110,6 +114,8 @@ class _Child:
         if job.request is not None:
             self._begin("it read the snapshot")
             (self._follow if job.is_directed else self._replay)(machine, job.request)
+        else:
+            self._require_old_modules()
         self._send(Kind.END)
 
     def _import(self, job: Job) -> IStateMachine:
@@ -120,6 +126,7 @@ class _Child:
         manifest, files, shadow = self._unpack(job.code.fingerprint)
         self._begin("it was imported")
         shadow.has_stand_ins = job.request is not None and job.request.ignores_libraries
+        self._borrowed = shadow.borrowed
         files.install()
         shadow.install()
         machine = self._make(manifest, job.code.fingerprint)
@@ -148,6 +155,7 @@ class _Child:
         if fingerprint not in manifest.codes:
             raise ChildFailed("it has been replaced by a copy of other code")
         layout = ProjectLayout(modules, os.getcwd(), self._data_dir)
+        self._roots = layout.roots
         files = OldFiles(self._scratch, layout, manifest.surroundings, self.give_up)
         for path, key in ({path: path for path in manifest.data} | {each.path: each.name for each in modules}).items():
             files.add(path, contents[key])
@@ -177,11 +185,23 @@ class _Child:
             raise ChildFailed(f"the service or the program had set up {names}, but a child only calls `build`")
         sessions, chunks, runs = self._pieces(), self._pieces(), self._runs(self._pieces())
         state = replay(machine, request, sessions, chunks, runs, self._alive)
+        if request.expected is None or request.expected.index < state.changed_index:
+            self._require_old_modules()
         if request.is_control:
             found = ControlResult(Digester(state, None).compute(self._alive).parts, self._lacked)
             self._send(Kind.DIGEST, msgspec.msgpack.encode(found))
         else:
             self._save(state)
+
+    def _require_old_modules(self) -> None:
+        """Where no digest judges a replay, it may use an installed module only if that is older than the archive."""
+        for name, path in [*self._borrowed.items()]:
+            is_in_place = is_below(os.path.realpath(path), self._roots) and mode_of(path)
+            if not is_in_place or posix.stat(path).st_ctime >= posix.stat(self._archive).st_mtime:
+                raise ChildFailed(
+                    f"it imports {name}, which the copy lacks, and which may have changed. A copy has your packages "
+                    "and the modules that the class imports"
+                )
 
     def _follow(self, machine: Any, request: ReplayRequest) -> None:
         state = first_state(machine, request, self._pieces(), self._pieces(), self._alive)

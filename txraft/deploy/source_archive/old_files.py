@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import NoReturn
 
 from txraft.user_code.import_trace import DIRECTORY, MISSING, PRESENT, FileManifest
@@ -75,6 +75,9 @@ class OldFiles(Overlay):
             return self._old_file(path, mark or PRESENT, is_read)
         if was_there and not is_read and not mode_of(found):
             return __file__
+        if os.path.basename(path).startswith(".") and not mode_of(os.path.dirname(path)):
+            # No archive has a file such as `.env`. If its release was deleted, read that of the present release.
+            return next(self._places_of(path), found)
         if is_read and not self._is_known and self._layout.is_derived(given) and (name := self._name_of(path)):
             self._give_up(f"it opens the data file {name} beside its modules, but this copy has only modules")
         return found
@@ -97,15 +100,11 @@ class OldFiles(Overlay):
         """
         Return the path of an unchanged copy of a data file that archived code needs, but that wasn't archived itself.
 
-        `mark` is the file's old hash, or `PRESENT` to accept any content. This also searches `sys.path`, since the
-        project may have moved. If there is no such copy and `is_read` is set, the process exits.
+        `mark` is the file's old hash, or `PRESENT` to accept any content. If there is no such copy and `is_read` is
+        set, the process exits.
         """
         if path not in self._checked:
-            roots = [each for each in self._layout.roots if is_below(path, [os.path.dirname(each)])]
-            moved = [os.path.join(each, os.path.relpath(path, root)) for root in roots for each in sys.path]
-            same = (
-                each for each in (path, *moved) if mode_of(each) and (mark == PRESENT or hash_of_file(each) == mark)
-            )
+            same = (each for each in self._places_of(path) if mark == PRESENT or hash_of_file(each) == mark)
             self._checked[path] = next(same, "")
         if is_read and not self._checked[path]:
             self._give_up(
@@ -114,6 +113,12 @@ class OldFiles(Overlay):
             )
         # For `exists()`, any file will do.
         return self._checked[path] or __file__
+
+    def _places_of(self, path: str) -> Iterator[str]:
+        """Yield where a file of the project exists today. This searches `sys.path`, since the project may move."""
+        roots = [each for each in self._layout.roots if is_below(path, [os.path.dirname(each)])]
+        moved = [os.path.join(each, os.path.relpath(path, root)) for root in roots for each in sys.path]
+        return filter(mode_of, (path, *moved))
 
     def _name_of(self, path: str) -> str:
         self._is_suspended = True

@@ -33,6 +33,13 @@ STARTING_S = 30.0
 _EXIT_S = 1.0
 _PROGRAM = "from {} import main; main()"
 
+_home = "/"
+"""The working directory as the shell has named it at the start. That may be a link such as `current`."""
+with contextlib.suppress(OSError):
+    _home = os.getcwd()
+    if os.path.samefile(os.environ.get("PWD", ""), _home):
+        _home = os.environ["PWD"]
+
 
 class Process:
     """
@@ -117,8 +124,10 @@ class Child:
             with other:
                 other.setblocking(True)
                 arguments = [str(other.fileno()), str(os.getpid()), self._archive, self._scratch]
+                home = _new_home()
                 self._child = subprocess.Popen(
-                    child_command(self._program, arguments, self._search_path),
+                    child_command(self._program, arguments, self._search_path + ([home] if home else [])),
+                    cwd=home,
                     stdin=subprocess.DEVNULL,
                     stdout=subprocess.DEVNULL,
                     stderr=subprocess.PIPE,
@@ -186,3 +195,12 @@ class Child:
                 if self._child.poll() is None:
                     os.killpg(self._child.pid, signal.SIGKILL)
         shutil.rmtree(self._scratch, ignore_errors=True)
+
+
+def _new_home() -> str | None:
+    """Return where a child runs if a deployment has deleted the server's working directory; otherwise None."""
+    try:
+        os.getcwd()
+    except FileNotFoundError:
+        return _home if os.path.isdir(_home) else "/"
+    return None

@@ -3,7 +3,7 @@ Makes a child import the user's modules from a source archive. Python, txraft an
 files.
 
 A command that can't find a module would only raise an exception. An exception is a result like any other, so the state
-would differ. So the child gives up at once if the code asks for a module that the archive lacks.
+would differ. So the child gives up at once if the code asks for a module that is neither archived nor installed.
 """
 
 from __future__ import annotations
@@ -40,6 +40,8 @@ class Shadow:
     :param alive: called at each import, to send the server a heartbeat.
     :param give_up: exits the process, given an error message and the name of an exception class to report.
     :ivar has_stand_ins: whether the import of a missing library gives a stub. Any use of the stub exits the process.
+    :ivar borrowed: the paths, by name, of the user's modules that came from the installed files. An archive lacks a
+        module that only a command imports by a computed name, such as Django's settings.
     """
 
     def __init__(
@@ -51,6 +53,7 @@ class Shadow:
         give_up: Callable[[str, str], NoReturn],
     ) -> None:
         self.has_stand_ins = False
+        self.borrowed: dict[str, str] = {}
         self._modules, self._home = {each.name: each for each in modules}, modules[0].spec
         self._absent, self._files, self._alive, self._give_up = frozenset(absent), files, alive, give_up
         self._is_suspended = False
@@ -97,8 +100,8 @@ class Shadow:
             # Libraries may have further portions of a namespace package.
             portions = spec.submodule_search_locations if spec is not None and not is_module else None
             return namespace(name, _NamespacePath({**self._packages[name], **dict.fromkeys(portions or ())}))
-        if is_module:
-            self._lacks(name)
+        if spec is not None and is_module:
+            self.borrowed[name] = spec.origin or ""
         return spec or self._missing(name)
 
     def _missing(self, name: str) -> ModuleSpec | None:
