@@ -67,6 +67,9 @@ def test_the_keys_come_back_after_a_flushall_until_a_purge(tmp_path, stack):
     assert [*tmp_path.rglob("*history/*")] == []
     nearest = re.search(r"nearest moment is --before (\d+)", backup(server, index, status=1))[1]
     assert ", verified." in backup(server, nearest)
+    client.set("last", "x")
+    shown = json.loads(server.raftctl("backup", "present", "--json", "--before", "now").stdout)
+    assert int(nearest) - 1 <= shown["proved_index"] < shown["last_index"]
 
 
 def live_files_with(text, directory):

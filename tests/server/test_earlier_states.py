@@ -111,12 +111,11 @@ def copies(code, following):
     ]
 
 
-def backup(world, name, index, time_ms=None, unverified=False, replicas=copies):
-    """Return the values in the backup, and why it isn't verified."""
+def replay(world, name, index, time_ms=None, unverified=False, replicas=copies, complete_ms=0):
     node, disk = world.node(name), world.cluster.servers[name].disk
     meta, archive = node.snapshots.describe(), history_on(disk).archive
     request = RestoreRequest(
-        index, time_ms, unverified, name, (meta.last_index, meta.last_term), meta, Activate("", {}, 0)
+        index, time_ms, unverified, name, (meta.last_index, meta.last_term), meta, Activate("", {}, 0), complete_ms
     )
 
     def create(path, meta):
@@ -124,7 +123,13 @@ def backup(world, name, index, time_ms=None, unverified=False, replicas=copies):
 
     replayer = Replayer(archive, request, ReplayPlan(archive, request, int), replicas, "/data", create, lambda *_: None)
     replayer.run()
-    with closing(archive.open([f"/data/{BACKUP}"])) as reader:
+    return replayer
+
+
+def backup(world, name, *more, **named):
+    """Return the values in the backup, and why it isn't verified."""
+    replayer = replay(world, name, *more, **named)
+    with closing(replayer.archive.open([f"/data/{BACKUP}"])) as reader:
         (replica := Replica(world.codes[name])).restore(reader)
         assert reader.outline().meta.members() and replica.state.origin == replayer.plan.index - 1
     return values_of(replica.machine.machine), replayer.problem
@@ -192,20 +197,65 @@ def test_a_time_means_the_first_entry_at_or_after_it():
             backup(world, "s1", None, each)
 
 
-@pytest.mark.parametrize(("index", "time_ms"), [(10**6, None), (None, 2**50)])
-def test_a_moment_in_the_future_waits_for_no_digest(index, time_ms, monkeypatch):
-    (world, _), directed = sold(1), []
-    node, plan = world.node("s1"), SimpleNamespace(config=PATHS)
+def request_of(world, name, index, time_ms, wait_s):
+    """Return the request that a server gives to its restore worker within so many seconds."""
+    node, requests = world.node(name), []
 
-    async def direct(service, backup, request):
-        directed.append(request)
+    class Recording(HistoryService):
+        async def _run_worker(self, backup, request):
+            requests.append(request)
 
-    monkeypatch.setattr(HistoryService, "_run_worker", direct)
-    service = HistoryService(node.inspector.server.clock, plan, node, history_on(None))
+    history = History(LogArchive(None, PATHS, code_in), 1, None, node._wall_ms)
+    service = Recording(node.inspector.server.clock, SimpleNamespace(config=PATHS), node, history)
     service.running = True
     service.prepare("id", index, time_ms, False)
-    world.run(CATCH_UP_S / 2)
-    assert directed
+    world.run(wait_s)
+    return requests[0]
+
+
+@pytest.mark.parametrize(("index", "time_ms"), [(10**6, None), (None, 2**50)])
+def test_a_moment_in_the_future_waits_for_no_digest(index, time_ms):
+    assert request_of(sold(1)[0], "s1", index, time_ms, CATCH_UP_S / 2)
+
+
+def test_a_time_after_the_last_entry_needs_a_leader_to_confirm_the_log():
+    world, _ = sold(1)
+    name = next(each for each in world.ids if world.node(each).raft.leader_id != each)
+    # The operator's clock is a little ahead.
+    time_ms = world.node(name)._wall_ms() + 500
+    complete_ms = request_of(world, name, None, time_ms, CATCH_UP_S / 2).complete_ms
+    values, problem = backup(world, name, None, time_ms, complete_ms=complete_ms)
+    assert (values["total"], problem) == (1, "")
+    with pytest.raises(Refused, match="in the future"):
+        backup(world, name, None, complete_ms + 1, complete_ms=complete_ms)
+    world.kill(*(each for each in world.ids if each != name))
+    complete_ms = request_of(world, name, None, time_ms, 3 * CATCH_UP_S).complete_ms
+    with pytest.raises(Refused, match="no leader confirms"):
+        backup(world, name, None, time_ms, complete_ms=complete_ms)
+
+
+def test_a_digest_after_further_calls_verifies_a_state_but_does_not_prove_it():
+    world, indexes = sold(1, 50)
+    # The sale has two entries: the session's, and the call's.
+    between, after = (replay(world, "s1", indexes[1] + count) for count in (1, 2))
+    assert indexes[0] < between.proved_index < indexes[1] < between.verified_index
+    assert after.proved_index == after.plan.meta.last_index
+
+
+def test_the_running_code_replays_if_the_old_code_cannot_and_digests_judge_it():
+    def only(module):
+        return lambda code, following: [] if code.fingerprint else [Replica(module)]
+
+    world = World()
+    world.sell(5000)
+    index = world.node(name := world.node("s1").raft.leader_id).raft.applied_index + 1
+    with pytest.raises(Refused, match="no digest confirms"):
+        backup(world, name, index, replicas=only(capped))
+    world.run(5)
+    with pytest.raises(Refused, match=r"old code can't run \(it has no copy.*the replay differs"):
+        backup(world, name, index, replicas=only(capped))
+    values, problem = backup(world, name, index, replicas=only(first))
+    assert (values["total"], problem) == (5000, "")
 
 
 def test_without_a_copy_there_are_only_the_snapshots():

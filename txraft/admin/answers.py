@@ -173,6 +173,7 @@ class Prepared(TypedDict):
     first_index: NotRequired[Annotated[Index, about("the replay begins after this entry")]]
     last_index: NotRequired[Annotated[Index, about("the replay ends at this entry")]]
     verified_index: NotRequired[Annotated[Index, about("ready: the entry with an equal digest; 0: not verified")]]
+    proved_index: NotRequired[Annotated[Index, about("ready: the state is proved up to this entry; 0: not at all")]]
     problem: NotRequired[Annotated[str, about("why it is refused, or not verified")]]
     nearest: NotRequired[Annotated[Moment, about("refused: an index to ask for instead, and the time of that state")]]
     is_unverified: NotRequired[Annotated[bool, about("refused: unverified=true may help")]]

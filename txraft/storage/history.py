@@ -64,7 +64,7 @@ class History:
 
     def __init__(self, archive: LogArchive, age_ms: int, max_bytes: int | None, wall_ms: Callable[[], int]) -> None:
         self.archive, self._files = archive, archive.files
-        self._age_ms, self._max_bytes, self._wall_ms = age_ms, max_bytes, wall_ms
+        self._age_ms, self._max_bytes, self.wall_ms = age_ms, max_bytes, wall_ms
         self.is_due, self.is_held = True, False
         self.reach: Reach | None = None
         self._snapshot_bytes = 0
@@ -158,7 +158,7 @@ class History:
             limit = min(limit, self._limit_bytes())
         for start, following in pairwise([None, *found.starts]):
             assert following is not None
-            is_old = not self.is_held and (following.time_ms or 0) <= self._wall_ms() - self._age_ms
+            is_old = not self.is_held and (following.time_ms or 0) <= self.wall_ms() - self._age_ms
             if start is not None and not (is_old or _bytes_in(found) > limit or self._lacks_space(found)):
                 break
             found = self._delete(found, _before(found, following.index))

@@ -189,14 +189,15 @@ async def save(
     :raises NotSaved: the file can't be written, or the download is damaged.
     """
     name = "stdout" if path == "-" else path
-    problem = ""
+    problem, proved_index = "", None
     try:
         file = BackupFile(screen, path, is_forced, files) if stream is None else BackupStream(screen, name, stream)
         with contextlib.closing(file):
             if before is None:
                 await client.backup(file, member)
             else:
-                problem = (await download_before(client, screen, file, member, before, unverified))["problem"]
+                prepared = await download_before(client, screen, file, member, before, unverified)
+                problem, proved_index = prepared["problem"], prepared.get("proved_index")
             saved = file.commit()
     except StorageError as error:
         raise NotSaved(str(error)) from error
@@ -211,8 +212,13 @@ async def save(
         "digest": saved.digest.hex(),
     }
     if before is not None:
-        answer |= {"is_verified": not problem, "problem": problem}
+        answer |= {"is_verified": not problem, "proved_index": proved_index, "problem": problem}
     verdict = f"not verified: {problem}" if problem else "verified"
+    if not problem and proved_index not in (None, meta.last_index):
+        verdict += (
+            f". Its state is proved only up to entry {proved_index:,}. The next digest agrees, too, but can't confirm "
+            "data that was deleted or overwritten in between"
+        )
     what = f"everything up to entry {meta.last_index:,} of cluster {meta.cluster_id}"
     screen.answer(answer, [tables.printable(f"{name} has {what}: {tables.size(saved.size)}, {verdict}.")])
     return 0

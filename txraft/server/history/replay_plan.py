@@ -45,6 +45,8 @@ class RestoreRequest(msgspec.Struct, frozen=True):
     :ivar meta: the metadata that a snapshot of the present state would have.
     :ivar code: the code version that the server runs, used if the log names no version. None if the state machine has
         no source to archive.
+    :ivar complete_ms: each write that was acknowledged up to this time lies at or before `head`. 0: no leader has
+        confirmed that, so this server may lack writes.
     """
 
     index: int | None
@@ -54,6 +56,7 @@ class RestoreRequest(msgspec.Struct, frozen=True):
     head: tuple[int, int]
     meta: SnapshotMeta
     code: Activate | None
+    complete_ms: int = 0
 
 
 class Refused(Exception):
@@ -123,6 +126,7 @@ class ReplayPlan:
     :ivar meta: the metadata of the backup.
     :ivar entry: the first log entry after the backup's end, to show to the operator; None if this server lacks it.
     :ivar checkpoints: the state hashes to verify, in log order. All but the last lie before the backup's end.
+    :ivar same_from: from this entry up to `same_until`, the machine has the same state as in the backup.
     :raises Refused: the snapshots and log entries that this server has kept can't produce the requested state.
     """
 
@@ -135,6 +139,7 @@ class ReplayPlan:
         self.ranges = [LogRange(snapshot.code if snapshot else None, self.start.index + 1)]
         self.checkpoints: list[Checkpoint] = []
         self.entry: EntryRun | None = None
+        self.same_from, self.same_until = max(1, self.start.index), request.head[0]
         self._round: Round | None = None
         self._read = Point(self.start.index, self.start.time_ms or 0)
         self._scan(progress)
@@ -153,11 +158,14 @@ class ReplayPlan:
 
     def _index_at(self, time_ms: int) -> int:
         request, starts = self._request, self._found.starts
-        run = next(self._archive.runs(request.head, since_ms=time_ms), None)
-        if run is None:
-            raise Refused(
-                "it has no entry at or after that time", target_after(Point(request.head[0], request.meta.time_ms))
-            )
+        newest = target_after(Point(request.head[0], request.meta.time_ms))
+        if time_ms > request.meta.time_ms:
+            if time_ms <= request.complete_ms:
+                return newest.index
+            lagging = "its log ends before that time, and no leader confirms that it has all writes"
+            raise Refused("that time is in the future by its clock" if request.complete_ms else lagging, newest)
+        if (run := next(self._archive.runs(request.head, since_ms=time_ms), None)) is None:
+            raise Refused("its history lacks the entries of that time", newest)
         # After a gap, a missing entry may be the first one of that time.
         before = next(self._archive.runs(request.head, run.first_index - 1), run)
         earlier = [each for each in starts if (each.time_ms or 0) < time_ms]
@@ -194,6 +202,12 @@ class ReplayPlan:
         self._read = Point(run.last_index, run.time_ms)
         if run.kind in (EntryKind.COMMAND, EntryKind.SESSION) and not self.ranges[-1].call_index:
             self.ranges[-1].call_index = run.first_index
+        # A no-op makes timers fire.
+        if run.kind in (EntryKind.COMMAND, EntryKind.SESSION, EntryKind.NOOP):
+            if run.first_index < self.index:
+                self.same_from = min(run.last_index, self.index - 1)
+            if run.last_index >= self.index:
+                self.same_until = min(self.same_until, max(run.first_index, self.index) - 1)
         if run.kind is EntryKind.CONFIGURATION and run.first_index < self.index:
             last = run.before(self.index)
             self.meta = dataclasses.replace(

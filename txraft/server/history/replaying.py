@@ -9,7 +9,7 @@ from __future__ import annotations
 import dataclasses
 import os
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import closing, nullcontext
+from contextlib import closing, nullcontext, suppress
 from typing import Protocol
 
 import attrs
@@ -58,6 +58,8 @@ class Replayer:
     :ivar create: returns a writer for a new snapshot file, given its path and metadata.
     :ivar progress: called with the current step, such as "replaying", and the log index reached so far.
     :ivar verified_index: the entry at which the state is known to be right; 0 if the backup isn't verified.
+    :ivar proved_index: the backup's last entry up to which a digest or a snapshot proves the state; 0: none. A later
+        digest proves less, since the entries before it may have deleted the wrong data.
     :ivar problem: why the backup isn't verified.
     """
 
@@ -71,7 +73,9 @@ class Replayer:
 
     def __attrs_post_init__(self) -> None:
         plan = self.plan
-        self.verified_index, self.problem = 0, ""
+        self.verified_index, self.proved_index, self.problem = 0, plan.start.index, ""
+        self._substitution = ""
+        """Why the running code has replayed entries of other code; empty if it hasn't."""
         self.last_index = plan.checkpoints[-1].at.index if plan.can_verify else plan.meta.last_index
         self._matched, self._is_saved = target_after(plan.start), False
         self._meta = plan.meta
@@ -95,8 +99,15 @@ class Replayer:
             earlier = [each for each in self.archive.look().starts if each.index < self.plan.start.index]
             nearest = Point(self.plan.start.index, self._matched.time_ms) if earlier else None
             raise Refused(str(error), nearest) from None
-        if not self.verified_index:
-            self.problem = self.problem or "the log has no digest after it to compare with"
+        if self.proved_index >= self.plan.same_from:
+            self.proved_index = self.plan.meta.last_index
+        if not self.verified_index and not self.problem:
+            if self.proved_index == self.plan.meta.last_index:
+                self.verified_index = self.proved_index
+            elif self._substitution:
+                self._fail_verification("no digest confirms the result")
+            else:
+                self.problem = "the log has no digest after it to compare with"
 
     def _copy(self) -> None:
         plan = self.plan
@@ -119,20 +130,31 @@ class Replayer:
             if following is not None and not log_range.call_index:
                 # The old code may no longer run, and it has nothing to do here.
                 replicas += self.replicas(following.code, None)
-            if not replicas:
-                why = (
-                    f"it has no copy of the code {log_range.code.fingerprint if log_range.code else 'of this machine'}"
-                )
-                if not self._is_saved:
-                    raise Refused(why, self._matched)
-                self.problem = self.problem or f"{why}, which leads to the next digest"
-                return
-            self._with_any(replicas, paths, log_range, last_index)
+            was_saved = self._is_saved
+            try:
+                self._with_any(replicas, paths, log_range, last_index)
+            except ChildFailed as error:
+                if was_saved and not replicas:
+                    self.problem = self.problem or f"{error}, which leads to the next digest"
+                    return
+                # Never replace a backup that the right code has written.
+                if self._is_saved != was_saved or not self._substitute(error, paths, log_range, last_index):
+                    raise
             if last_index == self.last_index:
                 return
             if paths != self.plan.start.paths:
                 self.archive.files.unlink(paths[0])
             paths = (os.path.join(self.scratch, str(last_index)),)
+
+    def _substitute(self, why: ChildFailed, paths: Sequence[str], log_range: LogRange, last_index: int) -> bool:
+        """Replay a range with the running code, since its own code can't run. Return whether that has succeeded."""
+        own = self.request.code
+        if own and log_range.code and not log_range.code.has_source(own.fingerprint, own.further):
+            self._substitution = f"the old code can't run ({why}), so the running code has replayed its entries, and "
+            with suppress(ChildFailed):
+                self._with_any(self.replicas(own, None), paths, log_range, last_index)
+                return True
+        return False
 
     def _with_any(
         self, replicas: Sequence[Replica], paths: Sequence[str], log_range: LogRange, last_index: int
@@ -144,6 +166,9 @@ class Replayer:
         """
         failures = []
         for replica in replicas:
+            if self.proved_index >= log_range.first_index:
+                # That proof was about another replica's state.
+                self.proved_index = self.plan.start.index
             try:
                 with closing(replica):
                     self.progress("reading the snapshot", log_range.first_index - 1)
@@ -152,7 +177,8 @@ class Replayer:
                     return self._advance(replica, log_range.first_index, last_index)
             except ChildFailed as error:
                 failures.append(error)
-        raise failures[0]
+        name = log_range.code.fingerprint if log_range.code else "of this machine"
+        raise failures[0] if failures else ChildFailed(f"it has no copy of the code {name}")
 
     def _advance(self, replica: Replica, first_index: int, last_index: int) -> None:
         checkpoints, meta = {each.at.index: each for each in self.plan.checkpoints}, self.plan.meta
@@ -197,12 +223,15 @@ class Replayer:
                 f"at entry {index}, the replay differs from the cluster's state in {parts}. {CAUSES}"
             )
         elif found.method == expected.report.method and not self.problem:
+            if index <= self.plan.same_until:
+                self.proved_index = index
             if index >= self.plan.meta.last_index:
                 self.verified_index = index
             else:
                 self._matched = target_after(expected.at)
 
     def _fail_verification(self, why: str) -> None:
+        why = self._substitution + why
         if not self.request.keeps_unverified:
             raise Refused(why, self._matched, is_unverified=True)
         self.problem = self.problem or why

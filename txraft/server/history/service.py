@@ -9,7 +9,6 @@ from __future__ import annotations
 import contextlib
 import os
 import shutil
-import sys
 import time
 from collections.abc import Callable
 from typing import Any
@@ -42,6 +41,7 @@ from txraft.storage.snapshots import SnapshotReader
 from txraft.storage.stopped import Paths
 from txraft.storage.writer import WriterThread
 from txraft.user_code.fingerprint import code_of
+from txraft.user_code.launching import search_path
 from txraft.user_code.references import Reference, reference_to
 from txraft.util import space
 from txraft.util.clock import Periodic
@@ -112,7 +112,7 @@ class HistoryService(MultiService):
         super().__init__()
         self._reactor, self._plan, self._node, self._history = reactor, plan, node, history
         # twistd may change the directory later.
-        self._search_path = [os.path.abspath(each) for each in sys.path if isinstance(each, str)]
+        self._search_path = search_path()
         folders = history.archive.folders_in(os.path.abspath(plan.config.snapshot_dir))
         self._scratch, self._scratch_of_0_6 = (os.path.join(each, "txraft-scratch") for each in folders)
         self._data_dir = os.path.abspath(plan.config.data_dir)
@@ -220,51 +220,58 @@ class HistoryService(MultiService):
 
     async def _make(self, backup: _Backup, index: int | None, time_ms: int | None, unverified: bool) -> None:
         try:
-            await self._catch_up(backup, index, time_ms)
-            await self._run_worker(backup, self._request(index, time_ms, unverified))
+            complete_ms = await self._catch_up(backup, index, time_ms)
+            await self._run_worker(backup, self._request(index, time_ms, unverified, complete_ms))
         except Exception as error:
             if not isinstance(error, TxraftError | CancelledError):
                 _log.failure("the backup of an earlier state has failed")
             backup.answer = {"state": "refused", "problem": str(error)}
 
-    async def _catch_up(self, backup: _Backup, index: int | None, time_ms: int | None) -> None:
+    async def _catch_up(self, backup: _Backup, index: int | None, time_ms: int | None) -> int:
         """
         Before a backup, wait briefly until this server has stored the log up to `index` or `time_ms`, and a later state
-        hash with which the backup can be verified.
+        hash with which the backup can be verified. Return `RestoreRequest.complete_ms`.
 
         A timeout is no error, so a server without a quorum can still make a backup from the entries that it has.
         """
-        node, table = self._node, self._node.sessions.comparisons
+        node, table, now_ms = self._node, self._node.sessions.comparisons, self._history.wall_ms
+        complete_ms, is_far = 0, (time_ms or 0) > now_ms() + CATCH_UP_S * 1000
 
         def lacks_digest() -> bool:
             if IComparedMachine(node.machine, None) is None:
                 return False
             last_index = node.raft.log.last_index if node.raft else 0
-            if (index or 0) > last_index + 1 or (time_ms or 0) > (time.time() + CATCH_UP_S) * 1000:
+            if (index or 0) > last_index + 1 or is_far:
                 # No check leads so far, and the replay plan will refuse it.
                 return False
             rounds = (table.last.previous, table.last.current) if table.last else ()
             checks = [each.at for each in rounds if each and each.compared]
             return not any(at.index >= (index or 0) - 1 and at.time_ms >= (time_ms or 0) for at in checks)
 
+        # With `--before now`, the operator's clock may be a little ahead.
+        await self._wait_briefly(lambda: is_far or now_ms() >= (time_ms or 0))
         with contextlib.suppress(TxraftError, DeferredTimeout):
+            asked_ms = now_ms()
             await node.catch_up().addTimeout(CATCH_UP_S, self._reactor)
+            complete_ms = asked_ms
             if lacks_digest():
                 backup.answer = {"state": "running", "step": "comparing the replicas"}
                 await node.replicas.check()
         # A follower or a single server can't ask for a check, but a regular one may be near.
-        if table.code is not None or table.last is not None:
+        is_idle = node.raft and (time_ms or 0) > node.raft.log.last_time_ms and table.last and not table.is_stale
+        if (table.code is not None or table.last is not None) and not is_idle:
             await self._wait_briefly(lambda: not lacks_digest())
         if (raft := node.raft) is not None:
             commit_index = raft.commit_index
             await self._wait_briefly(lambda: raft.log.durable_index >= commit_index)
+        return complete_ms if raft and raft.log.durable_index >= commit_index else 0
 
     async def _wait_briefly(self, condition: Callable[[], bool]) -> None:
         give_up_at = self._reactor.seconds() + CATCH_UP_S
         while not condition() and self._reactor.seconds() < give_up_at:
             await deferLater(self._reactor, self._node.settings.tick_s)
 
-    def _request(self, index: int | None, time_ms: int | None, unverified: bool) -> RestoreRequest:
+    def _request(self, index: int | None, time_ms: int | None, unverified: bool, complete_ms: int) -> RestoreRequest:
         node, raft = self._node, self._node.raft
         if raft is None or not (head := min(raft.commit_index, raft.log.durable_index)):
             raise SnapshotRefused("it has no committed entries")
@@ -273,7 +280,8 @@ class HistoryService(MultiService):
         own = extras_of(node.machine).code or code_of(type(node.machine))
         code = Activate(own.fingerprint, {}, 0, further=own.further) if own else None
         meta = node.snapshots.describe(max(head, raft.log.base_index))
-        return RestoreRequest(index, time_ms, unverified, raft.server_id, (meta.last_index, meta.last_term), meta, code)
+        last = meta.last_index, meta.last_term
+        return RestoreRequest(index, time_ms, unverified, raft.server_id, last, meta, code, complete_ms)
 
     def _installed(self) -> Reference | None:
         """

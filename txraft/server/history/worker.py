@@ -80,7 +80,8 @@ class _RestoreWorker:
         )
         self.facts |= {"first_index": plan.start.index, "last_index": replayer.last_index}
         replayer.run()
-        return {"state": "ready", "verified_index": replayer.verified_index, "problem": replayer.problem}
+        proof = {"verified_index": replayer.verified_index, "proved_index": replayer.proved_index}
+        return {"state": "ready", **proof, "problem": replayer.problem}
 
     def _report_progress(self, step: str, index: int) -> None:
         if step != self._step or time.monotonic() >= self._report_at:
