@@ -319,8 +319,8 @@ def _parse_name(text: str) -> str:
 
 
 def _parse_fingerprint(text: str) -> str:
-    if not re.fullmatch("[0-9a-f]{12}", text.lower()):
-        raise ValueError("is not a fingerprint; copy the 12 characters from the server's refusal")
+    if not re.fullmatch("[0-9a-f]{12}(@[0-9]{1,19})?", text.lower()):
+        raise ValueError("is not a fingerprint; copy the whole value from the server's refusal")
     return text.lower()
 
 

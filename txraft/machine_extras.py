@@ -110,6 +110,11 @@ class MachineExtras:
         """
         return None
 
+    @property
+    def last_none_index(self) -> int:
+        """The last entry at which a call has returned None or a timer has fired. `outcomes` says little of those."""
+        return 0
+
     def exact_digest(self, progress: Callable[[int], None]) -> bytes:
         """Return a hash of what a command can see, but `digest` ignores, such as the order of a dict. Empty: none."""
         return b""

@@ -44,14 +44,17 @@ def test_a_changed_added_or_removed_file_is_a_deployment(old, new, totals, end):
     assert (before, world.sell(1)) == totals and not world.alarms()
 
 
-@pytest.mark.parametrize(("problem", "total"), [("", 3), ("out of memory", 5)])
-def test_after_a_crash_the_old_file_replays_and_a_failed_child_only_warns(problem, total):
+def test_after_a_crash_the_old_file_replays_and_without_a_child_the_server_refuses():
     world = shop(1)
     world.sell(1)
     world.kill("s1")
-    world.files["s1"], world.kept["s1"].problem = FIVE, problem
+    world.files["s1"], world.kept["s1"].problem = FIVE, "out of memory"
     world.start("s1")
-    assert (world.sell(0), bool(world.alarms())) == (total, bool(problem))
+    world.wait(lambda: "out of memory" in world.refusal("s1"))
+    world.kill("s1")
+    world.kept["s1"].problem = ""
+    world.start("s1")
+    assert (world.sell(0), world.alarms()) == (3, [])
 
 
 def test_a_file_counts_once_all_members_have_had_the_same():
@@ -71,16 +74,19 @@ def test_a_file_that_each_host_has_changed_in_its_own_way_stops_nothing():
     assert recorded(world) == THREE | {"host": ""}
 
 
-@pytest.mark.parametrize("is_rollout", [False, True])
-def test_a_file_that_differs_only_at_a_new_member_stops_counting(is_rollout):
-    world = shop(passive=1)
-    world.files["s4"] = THREE | {"host": "d"}
-    if is_rollout:
-        deploy(world, "s2", world.files["s4"])
-    world.start("s4", priced)
-    world.cluster.elect().change_membership(Change(learners=("s4",)))
-    world.run(4)
-    assert world.serves("s4") is ("hosts_differ" in world.reasons("s1")) is not is_rollout
+def test_replacing_the_servers_by_ones_with_a_new_file_is_a_deployment():
+    world = shop(passive=3)
+    for sold, (old, new) in enumerate([("s1", "s4"), ("s2", "s5"), ("s3", "s6")], 1):
+        world.files[new] = FIVE
+        world.start(new, priced)
+        added = world.cluster.elect().change_membership(Change(voters=(new,)))
+        world.run(4)
+        assert added.called and not world.serves(new) and world.sell(1, new, "s3") == 3 * sold
+        world.stop(old)
+        world.run(2)
+        world.cluster.elect().change_membership(Change(removed=(old,)))
+        world.run(1)
+    assert (world.sell(1, "s4", "s5", "s6"), world.alarms()) == (9 + 5, [])
 
 
 def test_an_initial_member_that_has_missed_the_switch_is_no_new_member():

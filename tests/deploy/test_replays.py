@@ -462,18 +462,6 @@ def test_a_replay_that_differs_takes_the_state_of_a_server_whose_replay_does_not
     assert verdict(world, "s1").state == "healthy"
 
 
-@pytest.mark.parametrize("size", [1, 3])
-def test_unchanged_code_starts_with_an_alarm_if_each_replay_differs(monkeypatch, size):
-    world, changed = with_a_limit_from_the_environment(monkeypatch, size)
-    world.kill(*world.ids)
-    changed |= {*world.ids}
-    restart(world, world.ids, capped)
-    assert world.sell(0) == 13
-    world.wait(lambda: world.all_serve(capped))
-    found = verdict(world, "s1")
-    assert found.state == "degraded" and "The past may have changed" in found.summary and "total" in found.summary
-
-
 def test_changed_code_refuses_if_the_replay_of_the_kept_code_differs(monkeypatch):
     world, changed = with_a_limit_from_the_environment(monkeypatch, size=1)
     # No digest confirms what the changed code makes of this.

@@ -50,7 +50,7 @@ def order_of_receipts(world):
 
 @pytest.mark.parametrize(("environment", "words"), [(RAISES, "other calls raise"), (OTHER_RESULT, "other results")])
 @pytest.mark.parametrize("before", ["nothing", "snapshot", "digest"])
-def test_unchanged_code_warns_if_the_last_call_replays_differently(environment, words, before):
+def test_unchanged_code_notices_if_the_last_call_replays_differently(environment, words, before):
     world = shop(1, check_percent=5 * (before == "digest"))
     world.sell(0)
     if before == "snapshot":
@@ -58,8 +58,8 @@ def test_unchanged_code_warns_if_the_last_call_replays_differently(environment, 
     world.run(3)
     world.sell(20)
     crash(world, ["s1"], environment=environment)
-    world.sell(0)
-    assert words in world.alarms()[0]
+    world.wait(lambda: world.alarms() or world.refusal("s1"))
+    assert words in (world.refusal("s1") if environment is RAISES else world.alarms()[0])
 
 
 @pytest.mark.parametrize("size", [1, 3])
@@ -94,7 +94,7 @@ def test_followers_that_never_saw_the_last_outcome_do_not_silence_the_alarm():
     for name, slots in behind.items():
         world.notes[name].slots = slots
     crash(world, world.ids, environment=RAISES)
-    world.wait(world.alarms, 10)
+    world.wait(world.all_refuse, 10)
 
 
 @pytest.mark.parametrize(("earlier", "wait_s"), [(0, 0.2), (0, 4), (1, 0.2), (1, 4)])
@@ -139,7 +139,7 @@ def test_a_server_that_has_missed_the_last_digest_does_not_silence_the_alarm():
     crash(world, world.up(), environment=RAISES)
     world.environment[absent] = RAISES
     world.start(absent)
-    world.wait(world.alarms, 10)
+    world.wait(world.all_refuse, 10)
 
 
 def test_a_stop_that_is_cut_short_excuses_no_difference():
@@ -148,7 +148,7 @@ def test_a_stop_that_is_cut_short_excuses_no_difference():
     world.node("s1")._protection.stopping.record_served()
     world.sell(0)
     crash(world, ["s1"], environment=RAISES)
-    world.wait(world.alarms, 5)
+    world.wait(world.all_refuse, 5)
 
 
 def test_a_replay_of_many_checks_leaves_a_small_note():
@@ -212,7 +212,7 @@ def test_a_note_stays_small_without_digests():
         world.sell(20)
     assert len(decode(world.notes["s1"].read(OWN)).sums_at) == MAX_CHECKPOINTS + 1
     crash(world, ["s1"], environment=RAISES)
-    world.wait(world.alarms, 5)
+    world.wait(world.all_refuse, 5)
 
 
 # -- a rollout
@@ -309,4 +309,4 @@ def test_new_code_replaces_a_copy_that_lacks_its_library_only_if_the_evidence_ag
         world.wait(lambda: world.node("s1").failure, 5)
         assert "No module named 'rates'" in str(world.node("s1").failure)
     else:
-        assert world.sell(0) == 20 and "isn't installed" in world.alarms()[0]
+        assert world.sell(0) == 20 and "results were the same" in world.alarms()[0]

@@ -326,7 +326,7 @@ WITH_ENVIRONMENT = "import pathlib\n" + OLD.replace(
 @pytest.mark.long
 @pytest.mark.soak
 @pytest.mark.parametrize("count", [1, 3])
-def test_a_replay_that_differs_takes_another_servers_state_or_raises_an_alarm(tmp_path, stack, count):
+def test_a_replay_that_differs_takes_another_servers_state_or_refuses(tmp_path, stack, count):
     def set_limit(server, limit=1000):
         (server.directory / "limit").write_text(str(limit))
 
@@ -349,10 +349,10 @@ def test_a_replay_that_differs_takes_another_servers_state_or_raises_an_alarm(tm
         server.start()
         wait_until(lambda: server.get("/livez")[0] == 200, "it runs")  # noqa: B023
     if count == 1:
-        assert balance(first) == 13
-        wait_until(lambda: first.health().startswith("Degraded: The past may have changed"), "an alarm")
-    else:
-        wait_until_all_have(servers, 20)
+        assert first.process.wait(60) != 0 and "leave another state" in first.output
+        set_limit(first)
+        first.start()
+    wait_until_all_have(servers, 20)
 
 
 PLUGIN = """

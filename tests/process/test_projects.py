@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import json
 import os
+import re
 import shutil
 
 import attrs
 import pytest
 
-from tests.support.rollouts import KEPT, SCHEMA, Cluster, Outcome, Release, installed, program, shop
+from tests.support.processes import wait_until
+from tests.support.rollouts import KEPT, NOTHING_SERVED, SCHEMA, Cluster, Outcome, Release, installed, program, shop
 
 pytestmark = [pytest.mark.process, pytest.mark.long]
 
@@ -211,8 +214,36 @@ def test_the_state_of_servers_with_another_environment_does_not_pass_for_the_pas
 
     cluster.traffic = order_at_the_old_server
     cluster.midway(Release(files, environment={"PRICE": price}))
-    outcome = cluster.outcome()
+    outcome = cluster.outcome(may_refuse=True)
     assert outcome.alarms or not outcome.changes
+
+
+@pytest.mark.parametrize("size", [1, pytest.param(3, marks=SOAK)])
+def test_a_start_without_djangos_settings_refuses_and_the_next_one_has_all_orders(running, size):
+    pytest.importorskip("django")
+    files = {
+        "app/shop.py": shop("price = settings.PRICE", "from django.conf import settings"),
+        "app/conf.py": "PRICE = 3",
+    }
+    proper = Release(files, environment={"DJANGO_SETTINGS_MODULE": "conf"})
+    cluster = running(proper, size)
+    cluster.crash(Release(files))
+    assert cluster.outcome(may_refuse=True).alarms & NOTHING_SERVED
+    for host in cluster.hosts:
+        host.process.terminate()
+        host.process.wait()
+    for host in cluster.hosts:
+        host.start(proper)
+    assert_deployed(cluster, 3)
+
+
+@pytest.mark.parametrize("value", ["uuid.uuid4().int", pytest.param("int(time.time())", marks=SOAK)])
+def test_a_command_that_no_replay_can_repeat_only_warns(running, value):
+    release = Release({"app/shop.py": shop(f"price = {value}  # deterministic", "import time, uuid")})
+    cluster = running(release, 1)
+    wait_until(lambda: json.loads(cluster.hosts[0].get("/v1/status")[1])["comparison"]["equal"], "there is a digest")
+    cluster.crash(release)
+    assert cluster.outcome().alarms == {"past_changed"} and "another state" in cluster.logged_alarms()[0]
 
 
 @pytest.mark.parametrize("event", ["crash", pytest.param("rolling_restart", marks=SOAK)])
@@ -222,8 +253,9 @@ def test_a_changed_library_is_noticed_whatever_its_metadata_says(running, versio
     cluster = running(old, 1 if event == "crash" else 3)
     getattr(cluster, event)(old.changed(rates(version, 5)))
     if event == "crash":
-        assert cluster.outcome().alarms == {"past_changed"}
-        assert any("rates" in line for line in cluster.logged_alarms())
+        # It refuses if a digest has come before the crash.
+        assert cluster.outcome().alarms in ({"past_changed"}, {"refused"})
+        assert re.search(r"(past may have changed|libraries have changed).*rates", cluster.logs())
     else:
         assert_deployed(cluster, 5)
 

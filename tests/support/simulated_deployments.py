@@ -258,6 +258,14 @@ class World:
     def alarms(self):
         return [found.sentence for name in self.up() if (found := self.reasons(name).get("past_changed"))]
 
+    def refusal(self, name):
+        """Return why this server waits for an operator, or has stopped; else an empty text."""
+        found = self.reasons(name).get("past_unconfirmed")
+        return str(self.node(name).failure or (found.sentence if found else ""))
+
+    def all_refuse(self):
+        return all(map(self.refusal, self.up()))
+
     def is_ready(self, name):
         node = self.node(name)
         is_caught_up = node.raft.leader_id is not None and not node._server.is_replaying

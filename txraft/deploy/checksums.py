@@ -57,6 +57,21 @@ def decode(data: bytes) -> Checkpoints | None:
         return None
 
 
+def verifiable_index(records: Sequence[Checkpoints], origin: int, digest_index: int) -> int:
+    """
+    Return how far a digest and these records, oldest first, can verify a replay from the snapshot at `origin`.
+
+    A peer's record is of no use if the replay passes none of its earlier checkpoints.
+    """
+    index, known = max(origin, digest_index), set[int]()
+    for record in records:
+        if any(origin <= at <= index or at in known for at in record.sums_at):
+            index = max(index, record.index)
+        if origin in record.sums_at:
+            known.update(record.sums_at)
+    return index
+
+
 class Mismatch(NamedTuple):
     """
     A range of log entries whose replay gave other results, or another state, than their first execution.
@@ -70,6 +85,11 @@ class Mismatch(NamedTuple):
     last_index: int
     parts: tuple[str, ...] = ()
 
+    @property
+    def is_of_state(self) -> bool:
+        """Whether the state must be taken for wrong. Other results alone may come from `return time.time()`."""
+        return self.is_of_exceptions or bool(self.parts)
+
     def __str__(self) -> str:
         first, last = self.first_index, self.last_index
         entries = f"entry {last}" if first == last else f"entries {first} to {last}"
@@ -77,6 +97,13 @@ class Mismatch(NamedTuple):
             return f"calls leave another state than before the restart, in {', '.join(self.parts)}, after {entries}"
         what = "other calls raise an exception" if self.is_of_exceptions else "calls have other results"
         return f"{what} than the first time, in {entries}"
+
+
+class Overlap(NamedTuple):
+    """The entries for which both a record and this server have checksums, and how these differ, if they do."""
+
+    entries: range
+    mismatch: Mismatch | None
 
 
 class ResultChecksums:
@@ -106,7 +133,8 @@ class ResultChecksums:
 
         If the checksums from before the restart have a value for that entry, keep their earlier values, too.
         """
-        self.forget(origin)
+        self._sums_at = {}
+        self.forget(origin, origin)
         # In place, since `State.stops` is the same list.
         self.stops[:] = sorted({index for record in self._expected for index in record.sums_at if index > origin})
         for record in self._expected:
@@ -116,9 +144,13 @@ class ResultChecksums:
                     index: _minus(sums, offset) for index, sums in record.sums_at.items() if index < origin
                 }
 
-    def forget(self, index: int) -> None:
-        """Drop all recorded checksums, which other code may have computed. Begin anew at the just applied `index`."""
-        self._sums_at = {}
+    def forget(self, changed_index: int, index: int) -> None:
+        """
+        Drop the checksums of all calls so far, which other code may have computed.
+
+        `changed_index` is the entry of the last call, and `index` was just applied.
+        """
+        self._sums_at = {at: sums for at, sums in self._sums_at.items() if at >= changed_index}
         self._recent.clear()
         self.add_checkpoint(index)
 
@@ -127,6 +159,10 @@ class ResultChecksums:
         if (sums := self._read()) is not None:
             self._sums_at[index] = sums[0] & _MASK, sums[1] & _MASK
             self._recent.append((index, sums))
+
+    def remember(self, index: int) -> None:
+        """Keep the checksums after the just applied `index` for a while, since a peer's record may end there."""
+        self._recent.append((index, self._read() or (0, 0)))
 
     def compare(self) -> Mismatch | None:
         """
@@ -151,11 +187,16 @@ class ResultChecksums:
 
     def agrees_with(self, record: Checkpoints) -> bool:
         """Return whether this server has computed the same checksums as a peer's record. False if that is unknown."""
-        begin, end = min(record.sums_at, default=0), max(record.sums_at, default=0)
-        before, after = self._sums_after(begin), self._sums_after(end)
-        if not (record.sums_at and before and after):
-            return False
-        return _minus(after, before) == _minus(record.sums_at[end], record.sums_at[begin])
+        return self.overlap(record) == (range(min(record.sums_at, default=0) + 1, record.index + 1), None)
+
+    def overlap(self, record: Checkpoints) -> Overlap:
+        """Compare the calls that this server has already applied with a record, as far as that is possible."""
+        own = {at: sums for at in record.sums_at if (sums := self._sums_at.get(at) or self._sums_after(at))}
+        if not own:
+            return Overlap(range(0), None)
+        begin, end = min(own), max(own)
+        then, now = _minus(record.sums_at[end], record.sums_at[begin]), _minus(own[end], own[begin])
+        return Overlap(range(begin + 1, end + 1), None if then == now else Mismatch(then[0] != now[0], begin + 1, end))
 
     def _sums_after(self, index: int) -> Sums | None:
         recent = self._recent

@@ -1,5 +1,7 @@
 """
-Tests whether a child process can replay the log of a plugin without digests, before its result replaces the state.
+Replays with the installed code in child processes, to learn whether a replay can be right at all.
+
+`are_random` finds commands that aren't deterministic. `run_control` is for a plugin without digests:
 
 A child only imports and builds the plugin. It lacks the *setup* that the service or the program adds, such as a table
 of prices, and no digest would show that. So a child first replays with the *installed* code, and must get the server's
@@ -10,9 +12,10 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from types import ModuleType
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from twisted.internet.defer import CancelledError, Deferred
+from twisted.internet.task import deferLater
 
 from txraft.deploy.replay_job import FailedAtEntry
 from txraft.deploy.replicas.digests import INLINE_BYTES, Digester
@@ -28,6 +31,18 @@ class ControlResult(NamedTuple):
 
     hashes: dict[str, bytes]
     lacked: tuple[str, ...] = ()
+
+
+InChild = Callable[[], Deferred[ControlResult]]
+
+
+async def are_random(parts: Iterable[str], in_child: InChild, clock: Any) -> bool:
+    """Return whether each of these parts of the state differs between two replays, as with `uuid4()` or a clock."""
+    first = await in_child()
+    # A command may store the time in whole seconds.
+    await deferLater(clock, 1.0)
+    second = await in_child()
+    return all(first.hashes.get(name) != second.hashes.get(name) for name in parts)
 
 
 def setup_of(machine: object, modules: Iterable[str]) -> Setup:
@@ -52,7 +67,7 @@ def lacked_setup(machine: object, recorded: Setup) -> tuple[str, ...]:
     return tuple(sorted({key for own, servers in pairs for key in servers if own.get(key) != servers[key]}))
 
 
-async def run_control(digester: Digester, in_child: Callable[[], Deferred[ControlResult]]) -> tuple[str, ...] | None:
+async def run_control(digester: Digester, in_child: InChild) -> tuple[str, ...] | None:
     """
     Return the variables whose setup has proved harmless, or None if a child computes another state than this server.
 

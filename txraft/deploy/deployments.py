@@ -17,7 +17,7 @@ from txraft.deploy import rules, texts
 from txraft.deploy.replays import Replays
 from txraft.deploy.replicas.comparison import Replicas
 from txraft.deploy.replicas.confirmation import Confirmation, Result, unapplied
-from txraft.deploy.rules import MAY, DeploymentStatus, Facts, Leaving, OverrideReason, Step, Unconfirmed
+from txraft.deploy.rules import MAY, DeploymentStatus, Facts, Leaving, OverrideReason, Step, Verdict
 from txraft.deploy.statuses import PeerStatuses
 from txraft.deploy.table_check import TableCheck
 from txraft.deploy.tracked_state import TrackedState
@@ -70,9 +70,11 @@ class Deployments:
         self._table, self.statuses = state.sessions.comparisons, PeerStatuses(server)
         self._served_index = self._accepted_index = self._wanted_index = 0
         self._waited_s = self._leaves_at = self._due_at = 0.0
+        self._accepted_code, _, entry = (server.settings.accept_changed_code or "").partition("@")
+        self._accepted_entry = int(entry or 0)
         self._served_under: Activate | None = None
-        self._verifier, self._table_check = verifier, TableCheck(state)
-        self._is_joining, self._equal_s = False, 0.0
+        self.verifier, self._table_check = verifier, TableCheck(state)
+        self._equal_s = 0.0
         """See `rules.has_host_files`."""
         self._is_new = False
         """Whether this server has started empty, and has yet to get the cluster's state."""
@@ -127,11 +129,11 @@ class Deployments:
         """
         self._served_index = raft.log.last_index if served_index is None else served_index
         self._accepted_index = raft.log.last_index if self._server.settings.accept_changed_code else 0
-        self._is_new = self._is_joining = raft.log.last_index == 0
+        self._is_new = raft.log.last_index == 0
         self._upgrades.start(raft)
         if self.is_enabled:
             self._replicas.check_replay(raft)
-        self._verifier.start(raft)
+        self.verifier.start(raft)
         self.evaluate(raft)
 
     # -- the facts
@@ -144,16 +146,9 @@ class Deployments:
 
     def facts(self, raft: Raft) -> Facts:
         """Collect what deployment decisions depend on: this server's code and state, and its peers' reports."""
-        server, state, role = self._server, self._state, raft.role
-        others, level = self.statuses.others(raft), 0
-        if isinstance(role, Leader):
-            # A switch can't be undone. So even after a quick failover, each member gets a whole timeout to be heard.
-            awaited = [each for each, peer in role.progress.items() if not (peer.has_answered or role.is_silent(each))]
-            members = [each for each in role.progress if each in raft.membership.members]
-            up = [each for each in members if each in awaited or not server.is_down(role, each)]
+        server, state, others, level = self._server, self._state, self.statuses.others(raft), 0
+        if isinstance(raft.role, Leader):
             level = next(filter(self._upgrades.all_know, (Level.V0_7, Level.V0_6, Level.V0_5, Level.V0_4)), 0)
-        else:
-            up = [raft.leader_id] if raft.leader_id else []
         return Facts(
             server_id=raft.server_id,
             membership=raft.membership,
@@ -162,7 +157,7 @@ class Deployments:
             leader_id=raft.leader_id,
             is_current=_is_current(raft),
             others=others,
-            unheard=tuple(each for each in up if each not in others),
+            unheard=tuple(each for each in self._peers_up(raft) if each not in others),
             active=self._table.code,
             level=level,
             fingerprint=state.fingerprint,
@@ -172,6 +167,10 @@ class Deployments:
             has_inactive_code=state.has_inactive_code,
             unconfirmed=state.unconfirmed,
             unconfirmed_index=state.unconfirmed_index,
+            verdict=self.verifier.verdict(raft, self._replays.is_random) if state.unconfirmed else Verdict.UNPROVEN,
+            dispute=state.dispute,
+            tentative_index=self.verifier.tentative_index,
+            changed_index=state.changed_index,
             awaits_versions=state.awaits_versions,
             has_new_versions=state.has_new_versions,
             served_index=self.served_index,
@@ -183,12 +182,22 @@ class Deployments:
             is_leaving=self.is_leaving,
             is_handing_over=self._is_handing_over,
             may_accept=self._is_accepted and max(1, state.changed_index) <= self._accepted_index,
-            has_waited=self._waited_s >= rules.wait_s(self._replays.progress, self._table.code),
+            accepted_entry=self._accepted_entry if self._is_accepted else 0,
+            has_waited=self._waited_s >= rules.wait_s(self._replays.progress, state.unconfirmed, self._table.code),
             has_digests=self._has_digests,
             can_compare=self._can_compare,
             opts_out=self.is_wanted is False,
             is_unmarked=self._is_undecided and not _has_past(raft),
         )
+
+    def _peers_up(self, raft: Raft) -> list[str]:
+        """Return the other members that may be up. A follower knows that only of its leader."""
+        if not isinstance(role := raft.role, Leader):
+            return [raft.leader_id] if raft.leader_id else []
+        # A switch can't be undone. So even after a quick failover, each member gets a whole timeout to be heard.
+        awaited = [each for each, peer in role.progress.items() if not (peer.has_answered or role.is_silent(each))]
+        members = [each for each in role.progress if each in raft.membership.members]
+        return [each for each in members if each in awaited or not self._server.is_down(role, each)]
 
     @property
     def _can_compare(self) -> bool:
@@ -196,7 +205,7 @@ class Deployments:
 
     @property
     def _is_accepted(self) -> bool:
-        return self._server.settings.accept_changed_code == self._state.fingerprint
+        return self._accepted_code == self._state.fingerprint
 
     @property
     def _has_migrated(self) -> bool:
@@ -223,6 +232,10 @@ class Deployments:
     def verified_replicas(self, raft: Raft) -> list[str]:
         """Return the running peers whose state is known to be what the active code computes."""
         return [server_id for server_id, each in self.statuses.others(raft).items() if each.is_confirmed]
+
+    def is_disputed(self, raft: Raft) -> bool:
+        """See `rules.is_disputed`."""
+        return rules.is_disputed(self.facts(raft))
 
     def is_rolling(self, raft: Raft) -> bool:
         """
@@ -263,9 +276,11 @@ class Deployments:
             lacks_room=not raft.has_room,
             further=facts.further,
             builds=facts.builds,
-            unproven=self._verifier.unproven,
-            agrees=self._verifier.agreeing([name for name, each in facts.others.items() if not each.is_confirmed]),
-            has_host_files=rules.has_host_files(facts, self._is_joining, self._equal_s if self.was_compared else 0.0),
+            unproven=self.verifier.unproven,
+            agrees=self.verifier.agreeing([name for name, each in facts.others.items() if not each.is_confirmed]),
+            has_host_files=rules.has_host_files(facts, self._equal_s if self.was_compared else 0.0),
+            is_verifying=self.verifier.is_verifying,
+            dispute=facts.dispute if rules.is_disputed(facts) else None,
         )
 
     # -- what this server may do
@@ -280,9 +295,15 @@ class Deployments:
             self._upgrades.found(Level.V0_7)
         if self.is_enabled:
             self._due_at = 0.0
+            self._check_tentative(raft)
             self._follow(raft, self.facts(raft))
         elif self._table.no_code is not None:
             self._release(raft)
+
+    def _check_tentative(self, raft: Raft) -> None:
+        if self.verifier.tentative_index:
+            others = self.statuses.others(raft).values()
+            self.verifier.check_tentative(raft, [each.dispute for each in others if each.dispute])
 
     def _release(self, raft: Raft) -> None:
         """Stop holding the node back, since the log has shown that the machine is unprotected."""
@@ -306,7 +327,7 @@ class Deployments:
         server.hold_time(raft, self, server.holds_commands or not may.count_time)
         server.refuses_clients, server.must_not_lead = not may.serve, not may.lead
         self.is_busy = server.refuses_clients or (server.holds_commands and leader is not None)
-        self._needs_snapshot |= state.has_inactive_code or state.unconfirmed > Unconfirmed.DIGEST
+        self._needs_snapshot |= not state.is_trusted
         if server.refuses_clients and not was_on_standby:
             self._end_reads(self.refusal(raft))
         if held and not server.holds_commands:
@@ -339,6 +360,10 @@ class Deployments:
         next_index = leader.raft.log.last_index + 1
         if step in (Step.NOTHING, Step.SHARE_STATE) or leader.reconfiguration.transfer_to is not None:
             return
+        reason = rules.override_reason(facts) if facts.unconfirmed else None
+        if reason not in (None, OverrideReason.UNSERVED):
+            # The followers must take this state, whatever their evidence says.
+            self.verifier.record_verified(leader.raft.applied_index)
         if step is Step.GO_ON:
             self.warn(texts.CAUSES.get(facts.unconfirmed, texts.OTHER_REPLAY))
             self._replicas.keep_state(leader.raft)
@@ -350,8 +375,10 @@ class Deployments:
                 _log.warn("from now on, this plugin's deployments are unprotected; see docs/deploy.md#plugins")
             leader.append_unreserved(EntryKind.CHECK, encode(NoActiveCode(next_index if facts.active else 1)))
         elif step is Step.CLAIM:
-            if rules.override_reason(facts) is OverrideReason.NO_EVIDENCE:
+            if reason is OverrideReason.NO_EVIDENCE:
                 self.warn(texts.CAUSES.get(facts.unconfirmed, texts.NO_REPLAY))
+            elif reason is OverrideReason.SAME_OUTCOMES:
+                self.warn(texts.SAME_OUTCOMES)
             self._activate(leader, facts, facts.unconfirmed_index)
         elif facts.active is None:
             self._activate(leader, facts, self._table.no_code.first_index if self._table.no_code else 1)
@@ -454,13 +481,14 @@ class Deployments:
         self._replays.tick(raft, _is_current(raft) and not self._server.is_replaying)
         if state.is_confirmed_by(self._snapshots.newest_index):
             self._replicas.restore_confirmed(raft)
+        self._check_tentative(raft)
         facts = self.facts(raft)
         if rules.settles_for_equal(facts) and state.settle_for_equal():
             facts = self.facts(raft)
         self._follow(raft, facts)
         self._settle_mismatch(facts)
-        self._update_standby_time(raft, facts)
-        if facts.is_current and (state.is_trusted or rules.is_served(facts)):
+        self._update_standby_time(facts)
+        if facts.is_current and (state.is_trusted or rules.is_served(facts)) and not rules.is_disputed(facts):
             # New commands may come now. `accept_changed_code` was only meant for the entries before the start.
             self._waited_s, self._accepted_index = 0.0, 0
             # Forget why the last child failed. The cause may be gone when a child is needed again.
@@ -489,7 +517,7 @@ class Deployments:
         """
         If this server's replay gave other results than before its restart, warn unless a peer had the right state.
         """
-        verifier = self._verifier
+        verifier = self.verifier
         if verifier.mismatch is None:
             return
         checkpoint_index = verifier.disputed.index if verifier.disputed is not None else 0
@@ -501,7 +529,7 @@ class Deployments:
         elif is_right is not None:
             self.warn(texts.OTHER_REPLAY)
 
-    def _update_standby_time(self, raft: Raft, facts: Facts) -> None:
+    def _update_standby_time(self, facts: Facts) -> None:
         """
         Count how long this server has had different data files than the cluster, yet has computed the same state.
 
@@ -516,10 +544,6 @@ class Deployments:
             if self._equal_s >= rules.HOST_FILES_S:
                 # The last check may be old, so ask for another one.
                 self.was_compared, self._replicas.confirmation = False, Confirmation()
-        # A state that is still catching up names an earlier active code, or none.
-        has_joined = raft.applied_index >= facts.membership_index
-        if facts.active and facts.is_trusted and facts.server_id in facts.membership.members and has_joined:
-            self._is_joining = False
 
     def _update_was_compared(self) -> None:
         """
@@ -538,7 +562,7 @@ class Deployments:
     def _exchange(self, raft: Raft, facts: Facts) -> None:
         """Send the deployment status to peers. As the leader, start the state comparisons and snapshots they need."""
         state, status = self._state, self.status(raft, facts)
-        self._verifier.tell(raft, facts.others, self.is_rolling(raft), facts.is_current)
+        self.verifier.tell(raft, [*self.statuses.connected(), *facts.others], self.is_rolling(raft), facts.is_current)
         self.statuses.tell(raft, status)
         if not rules.takes_snapshot(facts, status.wants):
             self._wanted_index = 0
@@ -556,8 +580,8 @@ class Deployments:
         """Log that acknowledged results may have changed. Health shows this warning until the server is restarted."""
         active = self._table.code
         changes = texts.changes(self._state.code, active) if active else ""
-        self.changed_past = texts.changed_past(cause, changes, self._verifier.mismatch)
-        self._verifier.settle()
+        self.changed_past = texts.changed_past(cause, changes, self.verifier.mismatch)
+        self.verifier.settle()
         _log.error("{sentence}", sentence=self.changed_past)
 
 

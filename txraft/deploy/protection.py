@@ -78,6 +78,9 @@ class Protection(Extension):
         replicas.on_compared = deployments.evaluate
         replicas.on_other_replay = self.verifier.record_own_mismatch
         replicas.is_rolling = deployments.is_rolling
+        replicas.is_starting = lambda: self.verifier.is_starting
+        replicas.on_same_replay = self.verifier.record_verified
+        replicas.is_disputed = deployments.is_disputed
         self.replays.on_tolerated = deployments.warn
         deployments.on_evaluated = self.reporter.announce
         deployments.explain_outage = self.reporter.explain_outage
@@ -97,6 +100,8 @@ class Protection(Extension):
         return any(each.receive(sender, payload) for each in (self.deployments, self.verifier, self.migrations))
 
     def on_applied(self, raft: Raft, run: EntryRun) -> bool:
+        if self.verifier.is_starting and run.kind is not EntryKind.NOOP and run.term == raft.term:
+            self.verifier.is_starting = False
         if self.verifier.is_enabled:
             self.verifier.applied(raft, run)
         is_trusted = self._state.is_trusted

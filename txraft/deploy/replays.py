@@ -20,7 +20,6 @@ from enum import Enum
 from functools import partial
 from typing import Any
 
-import attrs
 from twisted.internet.defer import CancelledError, Deferred
 from twisted.logger import Logger
 from twisted.python.failure import Failure
@@ -29,7 +28,7 @@ from txraft.core.log import EntryKind
 from txraft.core.raft import Raft
 from txraft.deploy import texts
 from txraft.deploy.checksums import Mismatch
-from txraft.deploy.control_run import run_control
+from txraft.deploy.control_run import InChild, are_random, run_control
 from txraft.deploy.replay_job import FailedAtEntry, ISourceArchive, OtherExceptions, OtherResults, ReplayRequest
 from txraft.deploy.replicas.confirmation import last_digest, unapplied
 from txraft.deploy.replicas.digests import Digester
@@ -55,10 +54,6 @@ class Tolerance(Enum):
     NONE = ""
     RESULTS = texts.OTHER_REPLAY
     LIBRARIES = texts.OTHER_LIBRARIES
-    OWN_CODE = texts.MISSING_LIBRARY
-    """
-    The archived code needs a library that is gone. This server's code replays instead, and all checksums must agree.
-    """
 
 
 class Replays:
@@ -69,6 +64,7 @@ class Replays:
     :ivar archive: the source archives; None if this server has none.
     :ivar problem: why the last child has failed; empty if it hasn't.
     :ivar fatal_index: the entry at which the last child crashed or hung, if the state before it is verified; else 0.
+    :ivar is_random: whether two children have shown that no replay can reach the digest that this server has missed.
     :ivar on_tolerated: called with a warning's text when a replay has succeeded only under relaxed rules (`Tolerance`).
     """
 
@@ -84,6 +80,7 @@ class Replays:
         self.archive: ISourceArchive | None = None
         self.problem = ""
         self.fatal_index = 0
+        self.is_random = self._is_tested = False
         self.on_tolerated: Callable[[str], None] = lambda cause: None
         self._verifier, self._digester = verifier, digester
         self._harmless: tuple[str, ...] | None = None
@@ -107,11 +104,19 @@ class Replays:
         state = self._state
         if self._child is not None or state.is_confirmed_by(self._snapshots.newest_index):
             return Replay.RUNNING
-        if state.unconfirmed < Unconfirmed.FILES or self.archive is None:
+        if not (state.unconfirmed and self._can_help) or self.archive is None:
             return Replay.NO
         if self._tolerance is not Tolerance.NONE:
             return Replay.OTHER_RESULTS if self._tolerance is Tolerance.RESULTS else Replay.LACKS_LIBRARIES
         return Replay.NO if self.problem else Replay.POSSIBLE
+
+    @property
+    def _can_help(self) -> bool:
+        """Whether a child could show more than this server's own replay has."""
+        state = self._state
+        if state.unconfirmed is not Unconfirmed.DIGEST:
+            return state.unconfirmed >= Unconfirmed.FILES
+        return state.other_state is not None and bool(state.activations) and not self._is_tested
 
     @property
     def why_no_copy(self) -> str | None:
@@ -144,6 +149,7 @@ class Replays:
         if self._child is not None:
             self._child.cancel()
         self.problem, self._tolerance, self._stop_index, self._harmless = "", Tolerance.NONE, 0, None
+        self.is_random = self._is_tested = False
 
     def stop(self) -> None:
         """Kill the child processes that replay the log or test an archive."""
@@ -199,15 +205,23 @@ class Replays:
             self.problem = _no_copy(code.fingerprint)
             return
         if lacks_evidence(code) and self._harmless is None:
-            self._begin_control(raft, self.archive, snapshot, first_index)
+            self._begin_control(self._control(raft, self.archive, snapshot, raft.applied_index))
+            return
+        if state.unconfirmed is Unconfirmed.DIGEST and (found := state.other_state) is not None:
+            self._begin_randomness_test(self._control(raft, self.archive, snapshot, found.last_index), found)
             return
         last_index = min(ends, default=raft.applied_index)
         if first_index < self._stop_index:
             last_index = min(last_index, self._stop_index - 1)
-        expected = last_digest(raft, first_index, last_index, state.sessions.comparisons.last)
-        meta = self._snapshots.describe(last_index)
-        request = self._with_tolerance(
-            ReplayRequest(code, snapshot, meta, expected, checksums=self._verifier.expected(raft)), tolerance
+        request = ReplayRequest(
+            code,
+            snapshot,
+            self._snapshots.describe(last_index),
+            last_digest(raft, first_index, last_index, state.sessions.comparisons.last),
+            checksums=self._verifier.expected(raft),
+            harmless=self._harmless or (),
+            ignores_results=tolerance is not Tolerance.NONE,
+            ignores_libraries=tolerance is Tolerance.LIBRARIES,
         )
         _log.info(
             "no running server has a confirmed state, so the archived code {code} replays the "
@@ -219,11 +233,17 @@ class Replays:
         self._child = self.archive.replay(request, raft.log.runs(first_index, last_index + 1), self._store)
         self._child.addBoth(self._ended, request, tolerance)
 
-    @property
-    def _own_code(self) -> Activate:
-        return Activate(self._state.fingerprint, {}, 0, further=self._state.further)
+    def _control(self, raft: Raft, archive: ISourceArchive, snapshot: Snapshot | None, last_index: int) -> InChild:
+        """Return a function that replays up to `last_index` with this server's code in a child, and stores nothing."""
+        code = Activate(self._state.fingerprint, {}, 0, further=self._state.further)
+        request = ReplayRequest(
+            code, snapshot, self._snapshots.describe(last_index), is_substitute=True, is_control=True
+        )
+        return partial(
+            archive.replay, request, raft.log.runs(self._snapshots.newest_index + 1, last_index + 1), self._store
+        )
 
-    def _begin_control(self, raft: Raft, archive: ISourceArchive, snapshot: Snapshot | None, first_index: int) -> None:
+    def _begin_control(self, in_child: InChild) -> None:
         def ended(outcome: tuple[str, ...] | Failure | None) -> None:
             self._child = None
             if outcome is None:
@@ -232,21 +252,17 @@ class Replays:
             elif isinstance(outcome, tuple):
                 self._harmless = outcome
 
-        meta, runs = self._snapshots.describe(raft.applied_index), raft.log.runs(first_index, raft.applied_index + 1)
-        request = ReplayRequest(self._own_code, snapshot, meta, is_substitute=True, is_control=True)
-        in_child = partial(archive.replay, request, runs, self._store)
         self._child = Deferred.fromCoroutine(run_control(self._digester, in_child))
         self._child.addBoth(ended)
 
-    def _with_tolerance(self, request: ReplayRequest, tolerance: Tolerance) -> ReplayRequest:
-        if tolerance is Tolerance.OWN_CODE:
-            return attrs.evolve(request, code=self._own_code, is_substitute=True)
-        return attrs.evolve(
-            request,
-            harmless=self._harmless or (),
-            ignores_results=tolerance is not Tolerance.NONE,
-            ignores_libraries=tolerance is Tolerance.LIBRARIES,
-        )
+    def _begin_randomness_test(self, in_child: InChild, found: Mismatch) -> None:
+        def ended(outcome: bool | Failure) -> None:
+            self._child, self.is_random = None, outcome is True
+
+        _log.info("two child processes replay the log, to test whether its commands are deterministic")
+        self._is_tested = True
+        self._child = Deferred.fromCoroutine(are_random(found.parts, in_child, self._server.clock))
+        self._child.addBoth(ended)
 
     def _first_change(self, raft: Raft, first_index: int) -> int:
         """
@@ -264,7 +280,7 @@ class Replays:
         return next(calls, unconfirmed_index)
 
     def _ended(self, outcome: object, request: ReplayRequest, tolerance: Tolerance) -> None:
-        self._child, before, self.problem = None, self.problem, ""
+        self._child, self.problem = None, ""
         if not isinstance(outcome, Failure):
             self._verifier.record_verified(min(request.proven_index, request.meta.last_index))
             if tolerance is not Tolerance.NONE:
@@ -274,10 +290,6 @@ class Replays:
         elif not outcome.check(CancelledError):
             why, raised = outcome.getErrorMessage(), getattr(outcome.value, "raised", "")
             _log.warn("the archived code {code} can't replay the log: {why}", code=request.code.fingerprint, why=why)
-            if request.is_substitute:
-                # The operator needs to know which library is missing.
-                self.problem = before or why
-                return
             self.problem, self._tolerance = why, self._next_tolerance(request, raised)
             if raised in (OtherExceptions.__name__, OtherResults.__name__):
                 entries = self._snapshots.newest_index + 1, request.proven_index
@@ -291,9 +303,7 @@ class Replays:
         may_be_gone = not {*(failed.code.libraries or ())} <= {*self._state.libraries}
         if not failed.ignores_libraries and (may_be_gone or self.lacks_libraries_of(failed.code)):
             return Tolerance.LIBRARIES
-        can_verify = failed.proven_index > self._snapshots.newest_index
-        is_gone = may_be_gone and raised == ModuleNotFoundError.__name__
-        return Tolerance.OWN_CODE if is_gone and can_verify else Tolerance.NONE
+        return Tolerance.NONE
 
     def _record_failing_entry(self, index: int, request: ReplayRequest) -> None:
         if index <= request.proven_index:

@@ -105,7 +105,7 @@ class Reporter:
                 yield Reason(reason_codes.UNPROTECTED, texts.never_heard(facts), grace_s=math.inf)
             if odd := [each for each, one in facts.others.items() if one.fingerprint != state.fingerprint]:
                 yield Reason(reason_codes.CHANGED_CODE, texts.never_alike(odd), grace_s=texts.USUAL_ROLLOUT_S)
-        elif reason := self._why_not_serving(self._deployments.facts(raft)):
+        elif reason := self._why_not_serving(raft, self._deployments.facts(raft)):
             yield reason
         if sentence := texts.uncounted(active):
             yield Reason(reason_codes.HOSTS_DIFFER, sentence, grace_s=math.inf)
@@ -123,7 +123,7 @@ class Reporter:
         additions, active = self._state.extras.txraft_additions, self._table.code
         return "" if additions is None or (active and active.versions) else str(additions.early_write)
 
-    def _why_not_serving(self, facts: Facts) -> Reason | None:
+    def _why_not_serving(self, raft: Raft, facts: Facts) -> Reason | None:
         if self._state.is_trusted or facts.has_migrated or facts.active is None:
             return None
         last = self._replicas.confirmation
@@ -134,6 +134,7 @@ class Reporter:
             is_proven=self.is_proven,
             why_no_copy=self._replays.why_no_copy,
             why_no_replay=self._replays.problem,
+            difference=self._deployments.verifier.difference(raft),
             fatal_index=self._replays.fatal_index,
         )
         return texts.reason_of(facts, found)
@@ -155,7 +156,7 @@ class Reporter:
             if sentence and sentence not in self._warned:
                 self._warned.add(sentence)
                 _log.warn("{sentence}", sentence=sentence)
-        if (reason := self._why_not_serving(facts)) is None:
+        if (reason := self._why_not_serving(raft, facts)) is None:
             return
         if reason.code == reason_codes.PAST_UNCONFIRMED and len(raft.membership.members) == 1:
             raise WrongVersion(reason.sentence[0].lower() + reason.sentence[1:].rstrip("."))

@@ -18,8 +18,9 @@ no such voter is left, a confirmed leader activates its own code, but only if a 
 The versions of its class follow in the next entry, and no server serves in between. Until then the leader appends no
 commands, and its entries stop the clock, so that no timer fires during the switch.
 
-**If no state can be confirmed**, `OverrideReason` has the cases in which the cluster goes on. Otherwise it waits for an
-operator. It also waits while no code has a majority.
+**If no state can be confirmed**, the table `AFTER_REPLAY` decides whether the cluster goes on with a warning, or waits
+for an operator. It also waits while no code has a majority. A server that knows its replay to be wrong takes a peer's
+state only if that peer has evidence for the same entries, see `is_disputed`.
 
 **A plugin without digests** is confirmed only in the second and third way. Its cluster never waits for an operator:
 nothing could prove a replay wrong, and an unprotected plugin would serve, too. See `lacks_evidence`.
@@ -40,6 +41,7 @@ from msgspec import UNSET, Struct, UnsetType
 from txraft.core.levels import Level
 from txraft.core.membership import Membership
 from txraft.core.quorum import is_quorum
+from txraft.deploy.checksums import Mismatch
 from txraft.deploy.replicas.confirmation import Result
 from txraft.interfaces import IComparedMachine, IStateMachine, IVersionedMachine
 from txraft.sessions.comparisons import UNCOUNTED, Activate, differing_names
@@ -87,6 +89,8 @@ class DeploymentStatus(Struct, frozen=True, omit_defaults=True):
     :ivar unproven: the range (after, last) of entries that the sender caught up on without checksums to verify them.
     :ivar agrees: for each peer, the index up to which the sender has reproduced that peer's checksums of results.
     :ivar has_host_files: the sender differs from the active code only in files that seem specific to its host.
+    :ivar is_verifying: the sender's replay has yet to reach the evidence from before its restart.
+    :ivar dispute: how the sender's replay went wrong, while `is_disputed` holds.
     """
 
     fingerprint: str
@@ -106,6 +110,8 @@ class DeploymentStatus(Struct, frozen=True, omit_defaults=True):
     unproven: tuple[int, int] = (0, 0)
     agrees: dict[str, int] = {}
     has_host_files: bool = False
+    is_verifying: bool = False
+    dispute: Mismatch | None = None
 
 
 class Replay(Enum):
@@ -121,6 +127,20 @@ class Replay(Enum):
     """The archived code could confirm it, but gives other results than the first time."""
 
 
+class Verdict(Enum):
+    """How a server's own replay compares with the evidence: the last digest, and the checksums of the later calls."""
+
+    SAME_OUTCOMES = auto()
+    """Each call since the last equal digest is known to have its first outcome, and none has returned None."""
+    UNPROVEN = auto()
+    """No difference is known. But a call has returned None, or has no checksum."""
+    OTHER_RESULTS = auto()
+    RANDOM = auto()
+    """The same calls raise. The state differs, but only in parts that also differ between two fresh interpreters."""
+    WRONG = auto()
+    """The state differs, or other calls raise."""
+
+
 class Facts(Struct, frozen=True, kw_only=True):
     """
     The input of all deployment decisions: this server's code and state, and what its peers have reported.
@@ -132,6 +152,10 @@ class Facts(Struct, frozen=True, kw_only=True):
     :ivar active: the entry that names the active code, which is the version that may answer clients; None if none yet.
     :ivar has_inactive_code: this server's code differs from the active code.
     :ivar unconfirmed: why the state may be wrong, from entry `unconfirmed_index` on.
+    :ivar verdict: how the unconfirmed state compares with the evidence.
+    :ivar dispute: how the active code's replay went wrong; else None.
+    :ivar tentative_index: the first tentative entry, or 0; see `txraft.deploy.verifier`.
+    :ivar changed_index: the last entry that may have changed the state.
     :ivar has_new_versions: this server's class declares another `version` than the cluster uses.
     :ivar awaits_versions: this server's code is active, but the entry that raises `version` has yet to come.
     :ivar level: the txraft release that all members support, 4 to 7 for 0.4 to 0.7; else 0. Set only on a leader.
@@ -142,6 +166,7 @@ class Facts(Struct, frozen=True, kw_only=True):
     :ivar is_handing_over: this server is stopping, and is the last voter with the active code.
     :ivar may_accept: the operator has approved this code with `accept_changed_code`, and no command has come since the
         server started.
+    :ivar accepted_entry: the entry that this setting names after the fingerprint; else 0.
     :ivar has_waited: there has been a leader for `wait_s` seconds, but no voter has answered clients.
     :ivar has_digests: this server's machine can hash its state.
     :ivar can_compare: so can the active code. Otherwise, no check can confirm this server's state.
@@ -166,6 +191,10 @@ class Facts(Struct, frozen=True, kw_only=True):
     has_inactive_code: bool = False
     unconfirmed: Unconfirmed = Unconfirmed.NONE
     unconfirmed_index: int = 0
+    verdict: Verdict = Verdict.UNPROVEN
+    dispute: Mismatch | None = None
+    tentative_index: int = 0
+    changed_index: int = 0
     awaits_versions: bool = False
     has_new_versions: bool = False
     served_index: int = 0
@@ -177,6 +206,7 @@ class Facts(Struct, frozen=True, kw_only=True):
     is_leaving: bool = False
     is_handing_over: bool = False
     may_accept: bool = False
+    accepted_entry: int = 0
     has_waited: bool = False
     has_digests: bool = True
     can_compare: bool = True
@@ -358,6 +388,8 @@ class Stage(Enum):
 
     SERVING = auto()
     """It has the active code and a confirmed state. Without a deployment, each server is here."""
+    TENTATIVE = auto()
+    """It has applied calls of an earlier term without evidence, and has yet to hear a peer that may have some."""
     HANDING_OVER = auto()
     """It is the last voter that serves, and is stopping. It stays the leader until another voter is confirmed."""
     SWITCHING = auto()
@@ -388,6 +420,7 @@ class May(NamedTuple):
 
 MAY = {
     Stage.SERVING: May(serve=True, append=True, count_time=True, lead=True),
+    Stage.TENTATIVE: May(serve=True, append=False, count_time=False, lead=True),
     Stage.HANDING_OVER: May(serve=False, append=True, count_time=False, lead=True),
     Stage.SWITCHING: May(serve=False, append=False, count_time=False, lead=True),
     Stage.STANDBY: May(serve=False, append=False, count_time=False, lead=True),
@@ -405,7 +438,17 @@ def stage_of(facts: Facts) -> Stage:
         return Stage.STANDBY
     if facts.awaits_versions:
         return Stage.SWITCHING
-    return Stage.HANDING_OVER if facts.is_handing_over else Stage.SERVING
+    if facts.is_handing_over:
+        return Stage.HANDING_OVER
+    return Stage.TENTATIVE if facts.tentative_index and _awaits_evidence(facts) else Stage.SERVING
+
+
+def _awaits_evidence(facts: Facts) -> bool:
+    if facts.active is None or not facts.can_compare or _has_witness(facts, facts.changed_index):
+        return False
+    # A server sends its checksums before its status. If they couldn't be compared here, its own replay must tell.
+    is_pending = any(each.is_verifying and each.unproven[0] >= facts.tentative_index for each in facts.voters.values())
+    return is_pending or not facts.knows_voters
 
 
 # -- if no state is confirmed
@@ -414,16 +457,17 @@ LIBRARY_WAIT_S = 300.0
 """How long the cluster waits for a voter that is down, since that one may still have the active libraries."""
 
 RESULTS_WAIT_S = 15.0
-"""The same if a child gives other results, or without digests. It is short, since the state may well be right."""
+"""The same if no child can repeat the results, or without digests. It is short, since the state may well be right."""
 
 
-def wait_s(replay: Replay, active: Activate | None) -> float:
+def wait_s(replay: Replay, unconfirmed: Unconfirmed, active: Activate | None) -> float:
     """
     Return how many seconds to wait for a stopped voter, which may be the only one left with the right state.
 
     After that, the cluster accepts a state that it couldn't verify, and warns.
     """
-    return RESULTS_WAIT_S if replay is Replay.OTHER_RESULTS or lacks_evidence(active) else LIBRARY_WAIT_S
+    is_short = replay is Replay.OTHER_RESULTS or (replay is Replay.NO and unconfirmed >= Unconfirmed.FILES)
+    return RESULTS_WAIT_S if is_short or lacks_evidence(active) else LIBRARY_WAIT_S
 
 
 class OverrideReason(Enum):
@@ -436,11 +480,36 @@ class OverrideReason(Enum):
     UNSERVED = auto()
     """All members have stopped cleanly, and the unconfirmed entries came later. No client has seen their effect."""
     SAME_SOURCE = auto()
-    """The fingerprint is unchanged. But libraries or dependencies differ, or a replay does. Health then warns."""
+    """The source and its dependencies are unchanged. But libraries differ, or a replay does. Health then warns."""
+    SAME_OUTCOMES = auto()
+    """No server can replay with the old code, but the new code has repeated each outcome. Health then warns."""
     NO_EVIDENCE = auto()
     """The active code has no digests, and no server can replay with it. Health then warns."""
     ACCEPTED = auto()
     """All else has failed, and the operator has set `accept_changed_code`."""
+
+
+AFTER_REPLAY: dict[Verdict, tuple[OverrideReason | None, OverrideReason | None]] = {
+    Verdict.SAME_OUTCOMES: (OverrideReason.SAME_SOURCE, OverrideReason.SAME_OUTCOMES),
+    Verdict.UNPROVEN: (OverrideReason.SAME_SOURCE, None),
+    Verdict.OTHER_RESULTS: (OverrideReason.SAME_SOURCE, None),
+    Verdict.RANDOM: (OverrideReason.SAME_SOURCE, None),
+    Verdict.WRONG: (None, None),
+}
+"""
+What becomes of a server's own replay if neither a peer nor a child can confirm it: (with the active source and
+dependencies, with others). None: the server serves nothing and overwrites nothing.
+"""
+
+
+def after_replay(facts: Facts) -> OverrideReason | None:
+    """Return why this server's replay may count once all better ways have failed, or None if it needs an operator."""
+    if lacks_evidence(facts.active):
+        return OverrideReason.NO_EVIDENCE
+    if facts.active is None:
+        # The cluster is unprotected, and its code may have changed.
+        return OverrideReason.SAME_SOURCE
+    return AFTER_REPLAY[facts.verdict][facts.unconfirmed >= Unconfirmed.FILES]
 
 
 def override_reason(facts: Facts) -> OverrideReason | None:
@@ -461,11 +530,46 @@ def override_reason(facts: Facts) -> OverrideReason | None:
         return OverrideReason.UNSERVED
     if is_replay_expected(facts) or any(each.is_confirmed for each in facts.voters.values()):
         return None
-    if lacks_evidence(facts.active):
-        return OverrideReason.NO_EVIDENCE if may_activate and _awaits_no_voter(facts) else None
-    if facts.unconfirmed < Unconfirmed.SOURCE and (not lacks_libraries(facts) or _awaits_no_voter(facts)):
-        return OverrideReason.SAME_SOURCE
-    return OverrideReason.ACCEPTED if may_activate and facts.may_accept else None
+    reason = after_replay(facts)
+    if reason is OverrideReason.SAME_SOURCE and (not lacks_libraries(facts) or _awaits_no_voter(facts)):
+        return reason
+    if reason is not None and may_activate and _awaits_no_voter(facts):
+        return reason
+    return OverrideReason.ACCEPTED if may_activate and is_accepted(facts) else None
+
+
+def entry_to_accept(facts: Facts) -> int:
+    """
+    Return the entry that `accept_changed_code` must name; 0 if the fingerprint is enough.
+
+    An unchanged fingerprint doesn't tell one crash from the next, so a forgotten setting would excuse them all.
+    """
+    if facts.dispute is not None and facts.unconfirmed is Unconfirmed.DIGEST:
+        return facts.dispute.last_index
+    return 0 if facts.unconfirmed is Unconfirmed.SOURCE or after_replay(facts) else facts.changed_index
+
+
+def is_accepted(facts: Facts) -> bool:
+    """Return whether the operator has agreed to give up the results that this server can't repeat."""
+    index = entry_to_accept(facts)
+    return index <= facts.accepted_entry <= facts.last_index if index else facts.may_accept
+
+
+def is_disputed(facts: Facts) -> bool:
+    """
+    Return whether this server must keep its log and take no peer's state, although its replay went wrong.
+
+    That is so if no running peer has evidence for those entries. The peers may have made the same mistake unnoticed.
+    """
+    if facts.dispute is None or after_replay(facts) or is_accepted(facts):
+        return False
+    return not _has_witness(facts, facts.dispute.last_index)
+
+
+def _has_witness(facts: Facts, index: int) -> bool:
+    """Return whether a confirmed peer has applied this entry when it was new, or has verified its replay of it."""
+    peers = (each for each in facts.others.values() if each.is_confirmed and not each.is_verifying)
+    return any(not each.unproven[0] < index <= each.unproven[1] for each in peers)
 
 
 def keeps_writes(facts: Facts) -> bool:
@@ -481,7 +585,7 @@ def keeps_writes(facts: Facts) -> bool:
 
 def _is_unserved(facts: Facts) -> bool:
     """Return whether the entries that changed code has applied here are all newer than any result that a client saw."""
-    if facts.unconfirmed is Unconfirmed.DIGEST:
+    if facts.unconfirmed is Unconfirmed.DIGEST or facts.dispute is not None:
         # The difference was seen at `unconfirmed_index`, but has begun earlier.
         return False
     if not facts.knows_members:
@@ -498,8 +602,6 @@ def lacks_libraries(facts: Facts) -> bool:
 
     The cluster then waits for a while, since a voter that is down may still have the old versions.
     """
-    if facts.unconfirmed is Unconfirmed.FILES and facts.active is not None:
-        return not facts.active.has_libraries(facts.libraries, facts.builds)
     return facts.unconfirmed is Unconfirmed.LIBRARIES or facts.replay is Replay.LACKS_LIBRARIES
 
 
@@ -532,7 +634,7 @@ def is_replay_due(facts: Facts) -> bool:
     if facts.replay is Replay.RUNNING or not may_replay(facts) or not facts.knows_voters or facts.is_leaving:
         return False
     return (
-        not _has_verified_replica(facts)
+        (not _has_verified_replica(facts) or is_disputed(facts))
         and override_reason(facts) is None
         and facts.membership.is_voter(facts.server_id)
     )
@@ -695,7 +797,8 @@ def next_step(facts: Facts) -> Step:
     if stage is Stage.SWITCHING:
         return Step.ADD_VERSIONS
     if stage is Stage.OVERRIDDEN and facts.knows_voters:
-        return Step.GO_ON if override_reason(facts) is OverrideReason.SAME_SOURCE else Step.CLAIM
+        is_same = facts.unconfirmed is Unconfirmed.DIGEST or override_reason(facts) is OverrideReason.SAME_SOURCE
+        return Step.GO_ON if is_same else Step.CLAIM
     if stage is Stage.STANDBY and facts.has_migrated:
         return Step.ACTIVATE
     if stage is not Stage.STANDBY or not facts.knows_voters or is_served(facts):
@@ -809,21 +912,17 @@ def differs_only_in_files(facts: Facts) -> bool:
     return active.fingerprint == facts.fingerprint and active.libraries in (UNSET, facts.libraries)
 
 
-def has_host_files(facts: Facts, is_joining: bool, equal_s: float) -> bool:
+def has_host_files(facts: Facts, equal_s: float) -> bool:
     """
     Return whether the files in which this server differs from the cluster seem host-specific, and not a rollout.
 
     The leader then marks these files as ignored, so that this server can answer clients.
 
-    :param is_joining: this server has started with an empty log, and its files have never matched the cluster's.
     :param equal_s: for how many seconds it has computed the same state as its peers despite these files. A file that
         affects the state must never be ignored, or clients would get different results here.
     """
-    if not (differs_only_in_files(facts) and facts.is_current and is_served(facts) and facts.can_compare):
-        return False
-    # If another member has the same files, a new member is part of a rollout.
-    is_alone = not any(is_alike(facts, each) for each in facts.others.values())
-    return (is_joining and is_alone) or equal_s >= HOST_FILES_S
+    is_compared = facts.is_current and facts.can_compare and equal_s >= HOST_FILES_S
+    return is_compared and differs_only_in_files(facts) and is_served(facts)
 
 
 class Help(NamedTuple):
@@ -936,7 +1035,7 @@ def request_of(facts: Facts, last: Result, was_compared: bool, needs_snapshot: b
     :param was_compared: whether the follower has passed a comparison since it caught up.
     :param needs_snapshot: whether the follower needs a right state soon, for example to compact its log.
     """
-    if not facts.unconfirmed or facts.replay is Replay.RUNNING:
+    if not facts.unconfirmed or facts.replay is Replay.RUNNING or is_disputed(facts):
         return ""
     if facts.is_log_full:
         # It couldn't store a check. If the majority's logs are full, none would even be committed.
@@ -960,7 +1059,7 @@ def takes_snapshot(facts: Facts, request: str) -> bool:
     The server does so if it has asked for a snapshot, or if no server can answer clients.
     """
     is_stuck = facts.is_current and facts.replay is not Replay.RUNNING and not is_served(facts)
-    return bool(facts.unconfirmed) and (request == SNAPSHOT or is_stuck)
+    return bool(facts.unconfirmed) and (request == SNAPSHOT or is_stuck) and not is_disputed(facts)
 
 
 # -- operators

@@ -34,8 +34,12 @@ class PeerStatuses:
             if self._transport.link_status(server_id) == "connected"
         }
 
+    def connected(self) -> list[str]:
+        """Return the members that get this server's status."""
+        link_status = self._transport.link_status
+        return [each for each in peers_with(self._server, _KIND.level) if link_status(each) == "connected"]
+
     def tell(self, raft: Raft, status: DeploymentStatus) -> None:
         """Send this server's status to its peers when it changes, when a peer connects, and once a second."""
-        link_status = self._transport.link_status
-        peers = [each for each in peers_with(self._server, _KIND.level) if link_status(each) == "connected"]
+        peers = self.connected()
         self._notices.tell(status, (status, peers, raft.term), peers)

@@ -23,7 +23,8 @@ _PAGE = "See docs/deploy.md."
 
 FOR_CLIENTS = {
     reason_codes.PAST_UNCONFIRMED: (
-        "the code has changed, and no server has a confirmed state (`raftctl health` says what to do)"
+        "the code or its environment has changed, and no server has a confirmed state (`raftctl health` says what to "
+        "do)"
     ),
     reason_codes.NO_COMMON_CODE: "no majority of the servers has the same code (`raftctl health` says what to do)",
 }
@@ -39,11 +40,8 @@ OTHER_LIBRARIES = (
 )
 OTHER_FILES = "The files that the code reads have changed, and no server could replay the commands with the old ones."
 OTHER_REPLAY = "A command may read the environment, a file or a clock. No other server is known to have the old state."
-MISSING_LIBRARY = (
-    "The old code needs a library that isn't installed, so the new code has replayed its commands. Their results were "
-    "the same, as far as this server can tell."
-)
 NO_REPLAY = "No server could replay the last commands with the old code, so the new code has applied them."
+SAME_OUTCOMES = f"{NO_REPLAY} Their results were the same, but nothing confirms the state."
 CHILD_DIFFERS = (
     "even with this server's code, a child process computes another state. A child only calls the plugin's `build`, so "
     "set up all that commands use there, and not in the service or the program"
@@ -72,6 +70,7 @@ class Found(NamedTuple):
     :ivar is_proven: whether this server could take over, so that the operator may deploy to the next server.
     :ivar why_no_copy: why the archived old code can't be imported; empty if it can, None if untested.
     :ivar why_no_replay: why replaying the log with the old code has failed; else empty.
+    :ivar difference: how this server's own replay differs from the evidence, or None.
     :ivar fatal_index: the entry at which that replay crashed or hung; else 0.
     """
 
@@ -81,11 +80,15 @@ class Found(NamedTuple):
     is_proven: bool
     why_no_copy: str | None
     why_no_replay: str
+    difference: Mismatch | None
     fatal_index: int
 
 
 def reason_of(facts: Facts, found: Found) -> Reason:
     """Return the message that tells operators why a deployment keeps this server from answering, and what to do."""
+    is_final = facts.knows_voters and not any(each.is_verifying for each in facts.others.values())
+    if rules.is_disputed(facts) and rules.is_served(facts) and is_final and facts.replay is not Replay.RUNNING:
+        return _refusal(facts, found)
     if found.is_proven:
         code = reason_codes.STANDBY_DIFFERS if found.differs else reason_codes.CHANGED_CODE
         risk = found.why_no_copy if found.why_no_copy and rules.lacks_evidence(facts.active) else ""
@@ -110,11 +113,9 @@ def _outage(facts: Facts, found: Found) -> Reason | None:
         return None
     if rules.is_replay_expected(facts) or rules.override_reason(facts):
         return None
-    if rules.lacks_libraries(facts):
+    if rules.lacks_libraries(facts) and (rules.after_replay(facts) or facts.replay is Replay.LACKS_LIBRARIES):
         return Reason(reason_codes.PAST_UNCONFIRMED, _awaiting_libraries(facts, found), is_out=True)
-    return Reason(
-        reason_codes.PAST_UNCONFIRMED, _refusal(facts, found), is_out=True, private=found.why_no_replay.rstrip(".")
-    )
+    return None if rules.after_replay(facts) else _refusal(facts, found)
 
 
 def changes(own: Code | None, active: Activate) -> str:
@@ -163,8 +164,8 @@ def _standby(found: Found, risk: str) -> str:
 def _confirming(facts: Facts, found: Found) -> str:
     if facts.unconfirmed is Unconfirmed.DIGEST:
         return (
-            "This server's replay of its log differs from what it had computed before its restart. It gives clients no "
-            "results until it has another server's state."
+            "A replay of the log differs from what was computed before the restart. This server gives clients no "
+            "results until its state is confirmed or replaced."
         )
     if facts.replay is Replay.OTHER_RESULTS and _down(facts) and not rules.is_served(facts):
         return (
@@ -177,7 +178,7 @@ def _confirming(facts: Facts, found: Found) -> str:
             f"The code has changed{found.changes}, and no running server has a confirmed state. So this server replays "
             "its log with its copy of the old code. Commands wait until then."
         )
-    if rules.lacks_evidence(facts.active) and found.why_no_replay and _down(facts) and not rules.is_served(facts):
+    if rules.after_replay(facts) and found.why_no_replay and _down(facts) and not rules.is_served(facts):
         return (
             f"The code has changed{found.changes}, and the old code can't replay the last commands here. To keep their "
             f"results, start {', '.join(_down(facts))} as it was. After {rules.RESULTS_WAIT_S:g} s, the cluster goes "
@@ -224,11 +225,30 @@ def _awaiting_libraries(facts: Facts, found: Found) -> str:
     )
 
 
-def _refusal(facts: Facts, found: Found) -> str:
+def _refusal(facts: Facts, found: Found) -> Reason:
+    others = f"Starting {', '.join(_down(facts))} may be enough. " if _down(facts) else ""
+    if rules.is_served(facts):
+        others = "The other servers have gone on without verifying these entries, so check their data. "
+    value = f"{facts.fingerprint}@{index}" if (index := rules.entry_to_accept(facts)) else facts.fingerprint
+    flag = f'`--set accept_changed_code={value}` (embedded: `accept_changed_code="{value}"`)'
+    sentence = (_other_code if facts.unconfirmed >= Unconfirmed.FILES else _wrong_replay)(facts, found, others, flag)
+    return Reason(reason_codes.PAST_UNCONFIRMED, sentence, is_out=True, private=found.why_no_replay.rstrip("."))
+
+
+def _wrong_replay(facts: Facts, found: Found, others: str, flag: str) -> str:
+    cause = f"The libraries have changed{found.changes}, so install the old ones. " if found.changes else ""
+    return (
+        f"In a replay of the log, {facts.dispute or found.difference}. No running server is known to have the right "
+        f"state, so this one serves nothing. No data is lost. {others}{cause}Start each server as before the crash: "
+        "with the same environment variables, working directory, files and libraries. To change those, stop it with "
+        "Ctrl-C or SIGTERM first. If you can't restore them, or a command reads the date, restart with "
+        f"{flag}. That can change acknowledged results. {_PAGE}"
+    )
+
+
+def _other_code(facts: Facts, found: Found, others: str, flag: str) -> str:
     result = f"The result differs in {', '.join(found.parts)}" if found.parts else "Nothing confirms the result"
     replay = f"The old code can't replay them here: {found.why_no_replay.rstrip('.')}. " if found.why_no_replay else ""
-    others = f"Starting {', '.join(_down(facts))} may be enough. " if _down(facts) else ""
-    flag = f'`--set accept_changed_code={facts.fingerprint}` (embedded: `accept_changed_code="{facts.fingerprint}"`)'
     if found.why_no_replay and found.fatal_index:
         entry = f"entry {found.fatal_index}"
         return (

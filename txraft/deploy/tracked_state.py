@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection
 
 from txraft.deploy import rules
-from txraft.deploy.checksums import ResultChecksums
+from txraft.deploy.checksums import Mismatch, ResultChecksums
 from txraft.deploy.rules import Unconfirmed, UnconfirmedRange
 from txraft.interfaces import IStateMachine
 from txraft.node.state import State
@@ -34,6 +34,9 @@ class TrackedState(State):
     :ivar checksums: the checksums of the results of applied calls.
     :ivar unchecked_index: the entry at which this server last hashed its state before its restart. The replay must give
         the same hash there. 0: no such comparison is pending.
+    :ivar other_state: how the state has first differed from a trusted digest, unless it has matched one since.
+    :ivar dispute: how a replay by the active code went wrong, unless the state has been repaired since. Peers may have
+        made the same mistake, see `rules.is_disputed`.
     """
 
     def __init__(self, machine: IStateMachine, sessions: SessionTable | None = None, code: Code | None = None) -> None:
@@ -45,6 +48,8 @@ class TrackedState(State):
         self.code = self._code = code
         self.unconfirmed_index = self.unchecked_index = 0
         self.unconfirmed, self.activations = Unconfirmed.NONE, list[Activate]()
+        self.other_state: Mismatch | None = None
+        self.dispute: Mismatch | None = None
         self.ignored: Collection[Unconfirmed] = ()
         self._difference = Unconfirmed.NONE
         """How `code` differs from the active code."""
@@ -146,7 +151,8 @@ class TrackedState(State):
     def mark_equal(self, index: int) -> None:
         """Record that the state at entry `index` is `==` to a trusted peer's. The order of dicts may still differ."""
         self._since_equal = UnconfirmedRange()
-        self.checksums.forget(index)
+        self.other_state = self.dispute = None
+        self.checksums.forget(self.changed_index, index)
         if not self.keeps_writes:
             self._drop_writes()
 
@@ -176,6 +182,12 @@ class TrackedState(State):
         self.unconfirmed, self.unconfirmed_index = known.including(index, cause)
         self._since_equal = self._since_equal.including(index, cause)
         self.is_trusted = False
+
+    def mark_disputed(self, found: Mismatch) -> None:
+        """Record that the active code hasn't repeated what it did the first time, if that makes the state wrong."""
+        if self.dispute is None and found.is_of_state and self.changed_index and self._comparisons.code is not None:
+            # The entries after the last call need no evidence.
+            self.dispute = found._replace(last_index=min(found.last_index, self.changed_index))
 
     # -- what `State` calls
 

@@ -6,11 +6,14 @@ sends them first, because a standby would have to replay those calls without thi
 
 A restarted server keeps its old checksums until its replay has passed them. An unconfirmed server passes on the newest
 ones that it knows, so that all servers verify their replays against the same.
+
+After a crash of all servers, a follower may apply the last calls for the first time. These entries are *tentative*: the
+server stores no checksums for them until the leader takes commands again, since a peer's may yet prove them wrong.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
 from typing import Protocol
 
 from msgspec.msgpack import encode
@@ -20,8 +23,8 @@ from txraft.core.levels import Level
 from txraft.core.log import EntryKind, EntryRun
 from txraft.core.raft import Raft
 from txraft.core.snapshot import SnapshotMeta
-from txraft.deploy.checksums import Checkpoints, Mismatch, decode
-from txraft.deploy.rules import Unconfirmed
+from txraft.deploy.checksums import Checkpoints, Mismatch, decode, verifiable_index
+from txraft.deploy.rules import Unconfirmed, Verdict
 from txraft.deploy.tracked_state import TrackedState
 from txraft.node.local_server import LocalServer
 from txraft.node.notices import NoticeKind, Notices
@@ -55,6 +58,7 @@ class ReplayVerifier:
     :ivar store: keeps the checksums on disk; set it before `start`. None: they are kept only in memory.
     :ivar is_enabled: whether the machine has result checksums and known source. Only then call `applied`.
     :ivar is_rolling: whether a rollout is under way. New checksums are then sent to the peers, too.
+    :ivar is_starting: whether the current leader has yet to take a command or a check, as far as this process has seen.
     :ivar mismatch: how the last replay differed; None if it didn't, or once that is repaired or reported.
     :ivar disputed: the checksums from before a replay that differed, for the peers to compare with their own. None if
         they cover no command since the replicas' states were last found equal.
@@ -64,7 +68,7 @@ class ReplayVerifier:
     def __init__(self, server: LocalServer, state: TrackedState) -> None:
         self.store: ChecksumStore | None = None
         self.is_enabled = state.checksums.is_kept and state.code is not None
-        self.is_rolling = False
+        self.is_rolling = self.is_starting = False
         self.mismatch: Mismatch | None = None
         self.disputed: Checkpoints | None = None
         self.unproven = 0, 0
@@ -79,10 +83,10 @@ class ReplayVerifier:
         """Load the stored checksums, which the coming replay of the log must reproduce."""
         if self.is_enabled and self.store is not None:
             self._own, self._received = decode(self.store.read(OWN)), decode(self.store.read(RECEIVED))
-            records = self.expected(raft)
-            self._checksums.expect(records)
-            self.unproven = max(raft.applied_index, self._state.unchecked_index), _NO_END
-            self.record_verified(max((each.index for each in records), default=0))
+            self._checksums.expect(self.expected(raft))
+        if self._state.code is not None:
+            self.is_starting, self.unproven = True, (max(raft.applied_index, self._state.unchecked_index), _NO_END)
+            self.record_verified(verifiable_index(self.expected(raft), raft.applied_index, self.unproven[0]))
 
     def stop(self) -> None:
         """Close the file of result checksums. From now on, new checksums are kept only in memory."""
@@ -111,6 +115,64 @@ class ReplayVerifier:
         """Record that this server's replay of the log is checked against the original run up to entry `index`."""
         self.unproven = max(self.unproven[0], index), self.unproven[1]
 
+    @property
+    def is_verifying(self) -> bool:
+        """Whether this server's replay has yet to reach the last digest or checksums from before its restart."""
+        return bool(self._checksums.stops or self._state.unchecked_index)
+
+    @property
+    def tentative_index(self) -> int:
+        """The first tentative entry; 0 if there is none."""
+        return self.unproven[0] + 1 if self.is_starting and self._state.changed_index > self.unproven[0] else 0
+
+    def difference(self, raft: Raft) -> Mismatch | None:
+        """Return the gravest difference between this server's own replay and the evidence, or None."""
+        found = [self._checksums.overlap(each).mismatch for each in self.expected(raft)]
+        known = filter(None, [self._state.other_state, *found])
+        return max(known, key=lambda each: each.is_of_exceptions, default=None)
+
+    def verdict(self, raft: Raft, is_random: bool) -> Verdict:
+        """
+        Return how this server's own replay compares with the evidence.
+
+        :param is_random: whether each part in `TrackedState.other_state` also differs between two fresh interpreters.
+        """
+        state, found = self._state, self.difference(raft)
+        if found is not None and found.is_of_state:
+            return Verdict.RANDOM if is_random and not found.is_of_exceptions else Verdict.WRONG
+        if state.dispute is not None and state.unconfirmed is Unconfirmed.DIGEST:
+            return Verdict.WRONG
+        if found is not None:
+            return Verdict.OTHER_RESULTS
+        ranges = (self._checksums.overlap(each).entries for each in self.expected(raft))
+        is_covered = any(state.unequal_index in each and state.changed_index in each for each in ranges)
+        has_results = max(state.origin, state.extras.last_none_index) < state.unequal_index
+        return Verdict.SAME_OUTCOMES if is_covered and has_results else Verdict.UNPROVEN
+
+    def check_tentative(self, raft: Raft, disputes: Iterable[Mismatch]) -> None:
+        """
+        Compare the tentative entries with the checksums that peers have sent by now.
+
+        :param disputes: how the peers' replays went wrong. If this server can't verify those entries, it may have made
+            the same mistake.
+        """
+        state = self._state
+        if state.unconfirmed > Unconfirmed.DIGEST or state.dispute or self.is_verifying or not state.activations:
+            return
+        for entries, found in map(self._checksums.overlap, self.expected(raft)):
+            if found is not None and found.is_of_state:
+                self._reject(found)
+            elif found is None and self.tentative_index in entries:
+                self.record_verified(entries[-1])
+        for found in disputes:
+            if max(self.unproven[0], state.origin) < found.last_index <= state.changed_index:
+                self._reject(found)
+
+    def _reject(self, found: Mismatch) -> None:
+        self.record_own_mismatch(found)
+        self._state.mark_disputed(found)
+        self._state.mark_unconfirmed(found.last_index, Unconfirmed.DIGEST)
+
     def record_own_mismatch(self, found: Mismatch) -> None:
         """Log and remember that this server's replay differs from what it computed before its restart."""
         _log.warn(
@@ -125,6 +187,7 @@ class ReplayVerifier:
     def record_child_mismatch(self, found: Mismatch) -> None:
         """Remember that a replay in a child process gave other results than the first time, for a later warning."""
         self.mismatch = self.mismatch or found
+        self._state.mark_disputed(found)
 
     @property
     def is_wrong_state_kept(self) -> bool:
@@ -153,16 +216,17 @@ class ReplayVerifier:
             self._write(run.term, raft.applied_index)
 
     def _compare(self) -> None:
-        found = self._checksums.compare()
+        state, found = self._state, self._checksums.compare()
+        is_worse = found is not None and found.is_of_state and state.dispute is None
         # Other code is expected to have other outcomes.
-        if found is not None and self._state.is_equal:
-            self.record_own_mismatch(found)
-            self._state.mark_unconfirmed(found.last_index, Unconfirmed.DIGEST)
+        if found is not None and (state.is_equal or (is_worse and state.unconfirmed is Unconfirmed.DIGEST)):
+            self._reject(found)
         if not self._checksums.stops:
             self._prune()
 
     def before_snapshot(self, meta: SnapshotMeta) -> None:
         """Store the checksums at a new snapshot's last entry, so that a replay from that snapshot can be verified."""
+        self.is_starting = False
         if self.is_enabled:
             self._checksums.add_checkpoint(meta.last_index)
             self._prune()
@@ -175,7 +239,9 @@ class ReplayVerifier:
 
     def _write(self, term: int, index: int) -> None:
         state = self._state
-        if state.unconfirmed or state.unchecked_index or self._server.is_quarantined:
+        is_tentative = self.is_starting and self.tentative_index
+        if state.unconfirmed or state.unchecked_index or is_tentative or self._server.is_quarantined:
+            self._checksums.remember(index)
             return
         record = self._own = self._checksums.export(self._server.identity.cluster_id, term, index)
         if self.store is not None:
@@ -187,10 +253,10 @@ class ReplayVerifier:
         """
         Send peers the newest checksums of the commands' results, so that they can verify their own states with them.
 
-        That is needed during a rollout, and when this server's replay gave other results than before. Call this before
-        the deployment status is sent, since it also updates `unproven`.
+        That is needed after a start, during a rollout, and if this server's replay has differed. Call this before the
+        deployment status is sent, since it also updates `unproven`.
 
-        :param peers: the members that are up.
+        :param peers: the members that are connected or up. Any change of them repeats the message.
         :param is_current: whether this server has applied an entry of its leader's term.
         """
         self.is_rolling = is_rolling
@@ -200,7 +266,7 @@ class ReplayVerifier:
             self.unproven = self.unproven[0], raft.applied_index
         if self.disputed is not None:
             self._notices.tell(self.disputed, [self.disputed.index, *peers])
-        elif is_rolling and not self._server.is_quarantined and (records := self._known()):
+        elif (is_rolling or self.is_starting) and not self._server.is_quarantined and (records := self._known()):
             self._notices.tell(max(records, key=lambda each: each.index), [raft.term, *peers])
 
     def agreeing(self, asking: Collection[str]) -> dict[str, int]:
@@ -220,7 +286,8 @@ class ReplayVerifier:
         if not self._notices.receive(sender, payload):
             return False
         record = self._notices.fresh().get(sender)
-        if record is not None and all(each.index < record.index for each in self._known()):
+        # In a dispute, a peer's newer checksums may come from the same mistake, and would reject the right replay.
+        if record is not None and not self._state.dispute and all(each.index < record.index for each in self._known()):
             self._received = record
             if self.store is not None:
                 self.store.write(RECEIVED, encode(record))

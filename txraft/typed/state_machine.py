@@ -163,6 +163,10 @@ class TypedStateMachine(MachineExtras):
     def outcomes(self) -> tuple[int, int]:
         return self._sums.errors % 2**64, self._sums.results % 2**64
 
+    @property
+    def last_none_index(self) -> int:
+        return self._sums.last_none_index
+
     def _apply_unusual(self, entry: bytes) -> bytes:
         if entry.startswith(SWITCH):
             self.switching.apply(entry, self.position)

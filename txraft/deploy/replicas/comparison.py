@@ -9,8 +9,8 @@ A machine without digests is checked only when an operator asks. Its snapshots a
 
 A server with an unconfirmed state pauses at the check, and reports its digest only if another server's digest confirms
 it. See `txraft.deploy.replicas.confirmation`. After a restart, a server with the user's code also pauses at the last
-check for which its log has its own digest, and compares the two. A command that reads the environment may give another
-result in a replay.
+check for which its log has its own digest, and at a later one that only its peers have reported on. A command that
+reads the environment may give another result in a replay.
 """
 
 from __future__ import annotations
@@ -85,6 +85,9 @@ class Replicas:
     :ivar confirmation: the result of the last check at which this server's state was in doubt, as after a code change.
     :ivar verified_replicas: returns the running peers whose state is known to be right.
     :ivar is_rolling: returns whether a rollout is under way. Checks then also hash details such as the order of dicts.
+    :ivar is_disputed: returns whether the peers' states may be as wrong as this server's. See `rules.is_disputed`.
+    :ivar is_starting: returns `ReplayVerifier.is_starting`.
+    :ivar on_same_replay: called with the index of a digest from before the restart that the replay has reached.
     :ivar on_other_replay: called when replaying the log has given a different state than before the restart.
     :ivar on_compared: called when a check has confirmed this server's state, or has found it different.
     """
@@ -111,6 +114,9 @@ class Replicas:
         self.confirmation = Confirmation()
         self.verified_replicas: Callable[[Raft], Collection[str]] = lambda raft: ()
         self.is_rolling: Callable[[Raft], bool] = lambda raft: False
+        self.is_disputed: Callable[[Raft], bool] = lambda raft: False
+        self.is_starting: Callable[[], bool] = lambda: False
+        self.on_same_replay: Callable[[int], None] = lambda index: None
         self.on_other_replay: Callable[[Mismatch], None] = lambda found: None
         self._earlier: list[Report] = []
         """This server's last digest from before its start, if there is one."""
@@ -208,6 +214,8 @@ class Replicas:
         if findings is not None and (index := findings.current.at.index) >= run.first_index:
             self._checked_at, self._stale_since = self._clock.seconds(), None
             self._forget_digest()
+            if self._has_missed(raft, findings):
+                self._state.unchecked_index = index
             is_replayed = index == self._state.unchecked_index and self._table.code is not None
             if not self.rebuild_index and (is_replayed or self._needs_digest(raft, findings)):
                 if is_replayed or self._state.unconfirmed_index:
@@ -217,6 +225,13 @@ class Replicas:
         if self._confirming is None and run.last_index >= self._state.unchecked_index:
             self._state.unchecked_index = 0
         self._due_at = 0.0
+
+    def _has_missed(self, raft: Raft, findings: Findings) -> bool:
+        """Return whether peers may have hashed, before a crash, a state that this server has only computed now."""
+        state = self._state
+        if not (self.is_starting() and state.changed_index) or self.digester.machine is None or state.unchecked_index:
+            return False
+        return state.unconfirmed <= Unconfirmed.DIGEST and not state.dispute and is_worth_a_digest(raft, findings)
 
     def _needs_digest(self, raft: Raft, findings: Findings) -> bool:
         if self._state.unconfirmed_index:
@@ -243,11 +258,11 @@ class Replicas:
             return
         self._confirming = None
         self._server.arm_flush()
+        if own.index > state.unchecked_index and self.is_disputed(raft):
+            found = Confirmation(own.index)
+        self._record_differences(own, found)
         if own.index >= state.unchecked_index:
             state.unchecked_index = 0
-        earlier = [each for each in self._earlier if each.index == own.index and not (state.unconfirmed or own.problem)]
-        if changed := differing_parts(own, earlier):
-            self.on_other_replay(Mismatch(False, state.origin + 1, own.index, changed))
         if found.result is Result.DIFFERS:
             if not state.unconfirmed:
                 # Ask for a new check before a snapshot. It shows whether the others have the same wrong state.
@@ -270,6 +285,22 @@ class Replicas:
         else:
             parts = found.parts or msgspec.UNSET
             self._report = self._new_report(own.index, problem=_UNCONFIRMED, cost_ms=own.cost_ms, changed_parts=parts)
+
+    def _record_differences(self, own: Report, found: Confirmation) -> None:
+        """Record how the state differs from this server's digest before its restart, and from all trusted digests."""
+        state = self._state
+        is_replay = own.index == state.unchecked_index and state.unconfirmed <= Unconfirmed.DIGEST and not own.problem
+        if is_replay and found.is_equal:
+            self.on_same_replay(own.index)
+        earlier = [each for each in self._earlier if each.index == own.index]
+        mismatch = Mismatch(False, state.origin + 1, own.index, found.parts or differing_parts(own, earlier))
+        if is_replay and (differing_parts(own, earlier) if earlier else found.parts):
+            self.on_other_replay(mismatch)
+        # Without a call since the snapshot, nothing was replayed. The machine hashes in another way.
+        if found.result is Result.DIFFERS and state.changed_index and state.other_state is None:
+            state.other_state = mismatch
+            if is_replay:
+                state.mark_disputed(mismatch)
 
     def restored(self) -> None:
         """After a snapshot is restored, drop the running comparison, and update whether this server has diverged."""

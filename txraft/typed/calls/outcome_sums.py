@@ -39,15 +39,15 @@ class OutcomeSums:
     """
 
     def __init__(self) -> None:
-        self.errors = self.results = 0
+        self.errors = self.results = self.last_none_index = 0
         self.may_have_errors = False
 
     def add_entries(self, first_index: int, answers: Sequence[bytes]) -> None:
         """Add consecutive entries. Skip each answer that isn't the outcome of one call, such as that of a pack."""
         for index, answer in enumerate(answers, first_index):
             if answer == _NONE:
-                continue
-            if (kind := answer[:1]) == b"=":
+                self.last_none_index = index
+            elif (kind := answer[:1]) == b"=":
                 # The lower half of an Adler-32 is the sum of the bytes.
                 sums = (adler32(answer) & 0x3FFF) << 16 | adler32(answer.translate(_SHUFFLE)) & 0xFFFF
                 self.results += _LARGE % ((index + 1) << 30 | sums)
@@ -56,6 +56,8 @@ class OutcomeSums:
 
     def add_pack(self, index: int, outcomes: Sequence[bytes]) -> None:
         """Add the calls of a pack. If all have succeeded, this needs no loop in Python."""
+        if _NONE in outcomes:
+            self.last_none_index = index
         if self.may_have_errors:
             self.may_have_errors, outcomes = False, [*outcomes]
             for number, outcome in enumerate(outcomes):
@@ -71,6 +73,7 @@ class OutcomeSums:
     def add_wake(self, index: int, path: str, raised: type[BaseException] | None) -> None:
         """Add a call of `wake`, of the part at this path."""
         if raised is None:
+            self.last_none_index = index
             self.results += _hash(f"{index} wake {path}")
         else:
             self._add_class(index, f"wake {path}", f"{raised.__module__}.{raised.__qualname__}")
