@@ -52,7 +52,7 @@ RULES = {
     "util.decorators util.replay util.tracebacks",
     "typed.backups": "core.machine_id errors interfaces storage.backup_file typed",
     "typed.plugin": "errors frontend interfaces typed",
-    "typed.port": "errors frontend sessions.table typed.calls typed.relay util.presence",
+    "typed.port": "errors frontend sessions.table typed.calls typed.relay util.presence util.slices",
     "typed.relay": "errors frontend typed.calls",
     "typed.calls.wire": "errors formats.framing",
     "api": "errors frontend net.http_heads net.origins sessions.idempotency typed util.presence",
