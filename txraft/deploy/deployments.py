@@ -163,6 +163,7 @@ class Deployments:
             fingerprint=state.fingerprint,
             libraries=state.libraries,
             further=state.further,
+            next_further=None if state.further == state.further_for(None) else state.further_for(None),
             builds=state.builds,
             has_inactive_code=state.has_inactive_code,
             unconfirmed=state.unconfirmed,
@@ -275,6 +276,7 @@ class Deployments:
             may_replay=rules.may_replay(facts),
             lacks_room=not raft.has_room,
             further=facts.further,
+            next_further=facts.next_further,
             builds=facts.builds,
             unproven=self.verifier.unproven,
             agrees=self.verifier.agreeing([name for name, each in facts.others.items() if not each.is_confirmed]),
@@ -319,6 +321,9 @@ class Deployments:
         if not state.unconfirmed:
             self._replays.forget()
         if state.is_trusted:
+            if self._served_under not in (None, self._table.code):
+                # More files may count than under 0.6. A replay of its entries wouldn't get their old content.
+                self._needs_snapshot |= state.further.keys() != state.further_for(self._served_under).keys()
             self._served_index, self._served_under = facts.served_index, self._table.code
         if leader is not None and not self._awaits_own_entry(raft):
             self._take(rules.next_step(facts), leader, facts)

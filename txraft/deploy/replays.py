@@ -271,7 +271,7 @@ class Replays:
         A replay begins with the code that the cluster ran at that entry, so older code needn't be in the archive.
         """
         state = self._state
-        if self._codes_from(first_index)[0].has_source(state.fingerprint, state.further):
+        if (code := self._codes_from(first_index)[0]).has_source(state.fingerprint, state.further_for(code)):
             # This server's own code was active, so the entries at which timers fired aren't known.
             return first_index
         unconfirmed_index = max(first_index, state.unconfirmed_index)

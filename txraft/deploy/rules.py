@@ -85,6 +85,7 @@ class DeploymentStatus(Struct, frozen=True, omit_defaults=True):
     :ivar may_replay: such a replay is running or about to start, and may yet repair the sender's state.
     :ivar lacks_room: the sender's log is full, so no leader transfers the leadership to it or waits for it.
     :ivar further: a hash of each other module or file that importing the code loads or reads.
+    :ivar next_further: what replaces `further` once the log records level 7; None if that changes nothing.
     :ivar builds: Python's minor version, and a hash of each library's files.
     :ivar unproven: the range (after, last) of entries that the sender caught up on without checksums to verify them.
     :ivar agrees: for each peer, the index up to which the sender has reproduced that peer's checksums of results.
@@ -112,6 +113,7 @@ class DeploymentStatus(Struct, frozen=True, omit_defaults=True):
     has_host_files: bool = False
     is_verifying: bool = False
     dispute: Mismatch | None = None
+    next_further: dict[str, str] | None = None
 
 
 class Replay(Enum):
@@ -187,6 +189,7 @@ class Facts(Struct, frozen=True, kw_only=True):
     fingerprint: str
     libraries: dict[str, str] = {}
     further: dict[str, str] = {}
+    next_further: dict[str, str] | None = None
     builds: dict[str, str] = {}
     has_inactive_code: bool = False
     unconfirmed: Unconfirmed = Unconfirmed.NONE
@@ -841,7 +844,15 @@ def level_to_record(facts: Facts) -> int | UnsetType:
     """
     if facts.active is not None and facts.active.level is not UNSET:
         return facts.active.level
-    return 7 if facts.level >= 7 and hashes_to_record(facts)[0] is not UNSET else UNSET
+    return 7 if _may_leave_0_6(facts) and hashes_to_record(facts)[0] is not UNSET else UNSET
+
+
+def _may_leave_0_6(facts: Facts) -> bool:
+    """Return whether `next_further` may count. It may cover more files, so all members must show theirs first."""
+    others = facts.others.values()
+    is_same = facts.next_further is None and all(each.next_further is None for each in others)
+    is_settled = facts.is_trusted and facts.knows_members and all(is_active(facts.active, each) for each in others)
+    return facts.level >= 7 and (is_same or is_settled)
 
 
 def records_libraries(facts: Facts) -> bool:
@@ -880,8 +891,13 @@ def hashes_to_record(facts: Facts) -> tuple[Hashes, Hashes]:
     are_all = len(servers) == len({*facts.membership.members} - {facts.server_id})
     if further is UNSET and not (are_all and facts.level >= 6 and all(each.builds for each in servers)):
         return UNSET, UNSET
+    is_next = facts.active is not None and facts.active.is_of_0_6 and _may_leave_0_6(facts)
+
+    def files_of(server: Facts | DeploymentStatus) -> dict[str, str]:
+        return server.next_further if is_next and server.next_further is not None else server.further
+
     return (
-        _common(facts.further, [each.further for each in servers], {} if are_all else further),
+        _common(files_of(facts), [*map(files_of, servers)], {} if are_all else further),
         _common(facts.builds, [each.builds for each in servers], {} if are_all else builds),
     )
 

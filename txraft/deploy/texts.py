@@ -125,7 +125,12 @@ def changes(own: Code | None, active: Activate) -> str:
     if own is not None and active.libraries is not UNSET:
         names += _other_libraries(own.libraries, active.libraries)
     if own is not None:
-        names += [*differing_names(active.further, own.further), *_other_builds(own, active)]
+        files = differing_names(active.further, own.further_of_0_6 if active.is_of_0_6 else own.further)
+        if own.fingerprint != active.fingerprint and not active.is_of_0_6:
+            # The source salts the hashes of data files, so those of different sources can't be compared.
+            shared = own.further.keys() & (active.further or {})
+            files = [name for name in files if name.endswith(".py") or name not in shared]
+        names += [*files, *_other_builds(own, active)]
     return f" (in {_some(names)})" if names else ""
 
 

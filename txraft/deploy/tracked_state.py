@@ -77,7 +77,13 @@ class TrackedState(State):
     @property
     def further(self) -> dict[str, str]:
         """The hashes of the code's dependencies by name: the other modules and files that its import loads or reads."""
-        return self.code.further if self.code else {}
+        return self.further_for(self._comparisons.code)
+
+    def further_for(self, entry: Activate | None) -> dict[str, str]:
+        """Return `further` in the form that can be compared with this entry's. None: in this release's form."""
+        if self.code is None:
+            return {}
+        return self.code.further_of_0_6 if entry and entry.is_of_0_6 else self.code.further
 
     @property
     def builds(self) -> dict[str, str]:

@@ -123,6 +123,11 @@ class Activate(Struct, frozen=True, tag="activate"):
     level: int | UnsetType = UNSET
     lacks_digests: bool | UnsetType = UNSET
 
+    @property
+    def is_of_0_6(self) -> bool:
+        """Whether `further` has the hashes of release 0.6, which are unsalted and cover fewer files."""
+        return self.further is not UNSET and self.level is UNSET
+
     def has_source(self, fingerprint: str, further: Mapping[str, str]) -> bool:
         """Return whether a server or a copy with this fingerprint and these dependencies has this code's source."""
         return self.fingerprint == fingerprint and not differing_names(self.further, further)

@@ -116,7 +116,9 @@ def awaits_other_code(raft: Raft, code: Code, changed_index: int) -> bool:
     """
     activations = (entry for _, entry in unapplied(raft) if isinstance(entry, Activate))
     covering = (each for each in activations if each.first_index <= changed_index)
-    return not all(each.has_source(code.fingerprint, code.further) for each in covering)
+    return not all(
+        each.has_source(code.fingerprint, code.further_of_0_6 if each.is_of_0_6 else code.further) for each in covering
+    )
 
 
 def last_own_digest(raft: Raft, first_index: int, last_index: int) -> Report | None:
