@@ -102,17 +102,19 @@ class StaleReads:
         self._slow, self._age = slow, _Age()
         self._waiting: deque[tuple[bytes, int, Waiter]] = deque()
 
-    def tick(self, raft: Raft) -> None:
-        """Call this after each tick of the core."""
-        self._age.tick(raft, int(self._clock.seconds() * 1000))
+    def tick(self, raft: Raft, due: float | None = None) -> None:
+        """Call this after each tick of the core. `due` is the time of a tick that the server has slept through."""
+        self._age.tick(raft, int((self._clock.seconds() if due is None else due) * 1000))
 
     @property
     def is_tick_due(self) -> bool:
         """Whether a tick is overdue, so that the caller should return to the reactor."""
+        self._server.wake()
         return self._clock.seconds() - self._age.ticked_at_ms / 1000 > self._server.settings.tick_s
 
     @property
     def _age_ms(self) -> float:
+        self._server.wake()
         return self._clock.seconds() * 1000 - self._age.current_at_ms
 
     def answer(self, request: bytes, max_age_ms: int) -> object:
