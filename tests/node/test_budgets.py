@@ -8,12 +8,14 @@ from statistics import median
 
 import pytest
 
+from tests.support.client_bank import Bank
 from tests.support.counting_calls import counted, node_of
 from txraft.core.messages import AppendEntries, AppendEntriesResponse
 from txraft.formats import codec
 from txraft.node import RaftNode
 from txraft.node.requests.pending import LARGE_BATCH
 from txraft.testing.world.cluster import Cluster
+from txraft.typed.state_machine import TypedStateMachine
 
 
 def settled_cluster() -> Cluster:
@@ -163,10 +165,13 @@ def calls_of_a_request(method: str, asked: int) -> list[float]:
     return [*map(median, zip(*rows, strict=True))]
 
 
-def calls_of_a_tick() -> list[float]:
+def calls_of_a_tick(may_sleep: bool = True) -> list[float]:
     """Return the same for a tick of an idle cluster, on average and with the heartbeats."""
     cluster = settled_cluster()
     nodes = sorted(cluster.running(), key=lambda node: node is not cluster.leader())
+    for node in () if may_sleep else nodes:
+        node._wake()
+        node._ticker._idle_ticks = -160
     with counted(node_of) as calls:
         cluster.run(160 * nodes[0].settings.tick_s)
     return [calls[node] / 160 for node in nodes]
@@ -198,8 +203,24 @@ def test_a_lone_request_stays_within_its_calls(method, asked, budgets):
 
 
 def test_a_tick_stays_within_its_calls():
-    """A server has 160 ticks a second, so a single request of 1 ms pays for a sixth of one."""
-    assert_within(calls_of_a_tick(), [84, 41, 41])
+    """A server has 100 ticks a second, so a single request of 1 ms pays for a tenth of one."""
+    assert_within(calls_of_a_tick(may_sleep=False), [84, 41, 41])
+
+
+def test_a_tick_of_a_sleeping_server_stays_within_its_calls():
+    assert_within(calls_of_a_tick(), [24, 13, 13])
+
+
+@pytest.mark.parametrize("settings", [{}, {"machine": lambda: TypedStateMachine(Bank)}], ids=["plugin", "typed"])
+def test_an_idle_node_has_one_timer_for_each_heartbeat(settings):
+    cluster = Cluster(seed=1, **settings)
+    cluster.start()
+    cluster.elect()
+    cluster.run(5)
+    with counted(lambda frame: frame.f_code.co_qualname) as calls:
+        cluster.run(24 * 0.08)
+    assert calls["Node._tick"] + calls["LocalServer._armed_flush"] == pytest.approx(3 * 24, abs=SLACK)
+    assert calls["Node._tick_components"] == pytest.approx(3 * 8, abs=SLACK)
 
 
 def test_followers_that_are_equally_far_get_the_same_message(monkeypatch):

@@ -471,6 +471,11 @@ class Deployments:
 
     # -- each tick
 
+    @property
+    def is_idle(self) -> bool:
+        """Whether `tick` has nothing to do for now. If it has, it needs each tick, since it counts time by them."""
+        return not self.is_enabled or self._clock.seconds() < self._due_at
+
     def tick(self, raft: Raft) -> None:
         """Take the deployment's next step, replay the log with the old code if needed, and report to the peers."""
         if not self.is_enabled or self._clock.seconds() < self._due_at:

@@ -121,6 +121,9 @@ class Protection(Extension):
 
     # -- what the node may do
 
+    def is_idle(self) -> bool:
+        return self.deployments.is_idle and not (self.holds_state() or self.migrations.is_running)
+
     def holds_state(self) -> bool:
         # Testing `is_leaving` first saves a call for each request.
         return self.replicas.holds_state or (self.deployments.is_leaving and self.deployments.holds_state)

@@ -55,7 +55,7 @@ class Extension:
 
     def is_idle(self) -> bool:
         """Return True if the next call of `tick` can wait for `txraft.node.ticker.REST_MS`."""
-        return False
+        return True
 
     def holds_state(self) -> bool:
         """Return True while the state must stay unchanged. The node then applies no entries, and answers no reads."""

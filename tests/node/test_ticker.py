@@ -1,0 +1,176 @@
+"""An idle server sleeps through most ticks, and all that depends on them still happens on time."""
+
+import itertools
+
+import pytest
+from twisted.internet.task import Clock
+from zope.interface import implementer
+
+from tests.support.client_bank import Bank
+from txraft.core.messages import AppendEntries
+from txraft.frontend import Host
+from txraft.interfaces import IProposingMachine, IStateMachine, ITimeOfDayMachine
+from txraft.node.ticker import REST_MS
+from txraft.testing.world.cluster import Cluster
+from txraft.typed.calls.methods import encode_call
+from txraft.typed.state_machine import TypedStateMachine
+from txraft.util.clock import Periodic, until_multiple
+
+TICK_S = 0.01
+
+
+@implementer(IStateMachine, ITimeOfDayMachine)
+class Alarm:
+    next_timer_ms = next_time_ms = None
+
+    def apply(self, first_index, commands, time_ms):
+        return commands
+
+    def advance(self, index, time_ms, elapsed_ms):
+        pass
+
+    def query(self, request):
+        return request
+
+    def snapshot(self):
+        return []
+
+    def restore(self, chunks):
+        pass
+
+
+def idle(**settings):
+    """Return a cluster and its nodes, the leader first."""
+    cluster = Cluster(**settings)
+    cluster.start()
+    leader = cluster.elect(100)
+    cluster.run(1)
+    return cluster, sorted(cluster.running(), key=lambda node: node is not leader)
+
+
+def fall_asleep(cluster, node):
+    """Run until the node begins a sleep of a whole heartbeat period."""
+    ticker = node._ticker
+    assert cluster.run_until(lambda: ticker.skipped >= 7 and ticker._due > cluster.clock.seconds() + TICK_S * 0.99)
+
+
+def times_of(cluster, owner, name, counts=lambda *arguments: True):
+    """Return a list that gets the time of each call of a method."""
+    times, method = [], getattr(owner, name)
+
+    def recorded(*arguments):
+        if counts(*arguments):
+            times.append(cluster.clock.seconds())
+        return method(*arguments)
+
+    setattr(owner, name, recorded)
+    return times
+
+
+def gaps(times):
+    return [later - earlier for earlier, later in itertools.pairwise(times)]
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_a_sleeping_follower_campaigns_at_the_end_of_its_timeout(seed):
+    cluster, (leader, follower, other) = idle(seed=seed)
+    heard = times_of(cluster, follower.raft, "step", lambda sender, message: isinstance(message, AppendEntries))
+    cluster.run(0.1)
+    fall_asleep(cluster, follower)
+    role = follower.raft.role
+    for node in (leader, other):
+        cluster.pause(node.settings.server_id)
+    assert cluster.run_until(lambda: follower.raft.role is not role)
+    assert role.timeout_ticks - 1 <= (cluster.clock.seconds() - heard[-1]) / TICK_S <= role.timeout_ticks
+
+
+def test_a_pause_in_its_sleep_makes_no_follower_give_its_leader_up():
+    cluster, (_, follower, _) = idle()
+    fall_asleep(cluster, follower)
+    # After a real pause, timers may run before the messages are read.
+    assert follower.raft.role.elapsed_ticks + follower._ticker.skipped <= follower.raft.settings.heartbeat_ticks
+
+
+@pytest.mark.parametrize("turn_s", [0, 0.025], ids=["asleep", "with long turns"])
+def test_a_leader_sends_its_heartbeats_on_time(turn_s):
+    cluster, (leader, follower, _) = idle()
+    receiver = follower.settings.server_id
+    sent = times_of(cluster, leader.raft, "send", lambda to, message: to == receiver)
+    if turn_s:
+        leader._is_idle, leader._ticker._tick_s = lambda raft: False, turn_s
+        leader._wake()
+    cluster.run(1)
+    assert 0.079 < min(gaps(sent)) <= max(gaps(sent)) < 0.081 + turn_s
+
+
+@pytest.mark.parametrize("method", ["propose", "read"])
+def test_a_request_wakes_all_servers(method):
+    cluster, nodes = idle()
+    fall_asleep(cluster, nodes[0])
+    getattr(nodes[0], method)(b"")
+    cluster.run(TICK_S)
+    assert [node._ticker.skipped for node in nodes] == [0, 0, 0]
+
+
+def test_a_closed_port_wakes_the_follower_that_waits_for_its_turn():
+    cluster, (leader, _, follower) = idle()
+    fall_asleep(cluster, follower)
+    cluster.pause(leader.settings.server_id)
+    follower._port_closed(leader.settings.server_id)
+    assert follower.raft.role.name == "follower"
+    assert cluster.run_until(lambda: follower.raft.role.name != "follower", 3.5 * TICK_S)
+
+
+@pytest.mark.parametrize(("timer", "clock"), [("next_timer_ms", "elapsed_ms"), ("next_time_ms", "time_ms")])
+def test_the_timer_of_a_machine_fires_within_a_tick(timer, clock):
+    cluster, (leader, _, _) = idle(machine=Alarm)
+    fall_asleep(cluster, leader)
+    raft, last_index = leader.raft, leader.raft.log.last_index
+    setattr(cluster.servers[leader.settings.server_id].machine, timer, due_ms := getattr(raft, clock) + 825)
+    assert cluster.run_until(lambda: raft.log.last_index > last_index)
+    assert 0 <= getattr(raft, clock) - due_ms <= 1000 * TICK_S
+
+
+def test_a_plugins_machine_is_asked_for_a_command_at_every_tick():
+    @implementer(IProposingMachine)
+    class Proposing(Alarm):
+        def next_command(self, elapsed_ms):
+            return None
+
+    cluster, (leader, _, _) = idle(machine=Proposing)
+    asked = times_of(cluster, cluster.servers[leader.settings.server_id].machine, "next_command")
+    cluster.run(0.5)
+    assert max(gaps(asked)) == pytest.approx(TICK_S)
+
+
+@pytest.mark.parametrize("heartbeat_ms", [80, 1000])
+def test_components_get_a_tick_after_each_rest_whatever_the_timeouts(heartbeat_ms):
+    timeouts = {"min_election_timeout": 2 * heartbeat_ms, "max_election_timeout": 4 * heartbeat_ms}
+    cluster, nodes = idle(heartbeat_rate=heartbeat_ms, **timeouts)
+    ticks = [times_of(cluster, node._extension, "tick") for node in nodes]
+    cluster.run(heartbeat_ms / 100)
+    assert [1000 * max(gaps(each)) for each in ticks] == pytest.approx([REST_MS - 5] * 3, abs=6)
+
+
+def test_a_sleeping_server_knows_the_time_and_the_age_of_its_state():
+    cluster, (leader, _, _) = idle(machine=lambda: TypedStateMachine(Bank))
+    fall_asleep(cluster, leader)
+    elapsed_ms = leader.raft.elapsed_ms
+    cluster.run(0.05)
+    assert Host(leader, cluster.clock).elapsed_ms() - elapsed_ms == pytest.approx(50, abs=1)
+    fall_asleep(cluster, leader)
+    cluster.run(0.05)
+    request = encode_call(Bank.balance, ("ann",), {})
+    assert [type(leader.stale_reads.answer(request, age_ms)) is bytes for age_ms in (55, 45)] == [True, False]
+    fall_asleep(cluster, leader)
+    cluster.run(0.055)
+    assert not leader.stale_reads.is_tick_due
+
+
+def test_periodic_work_shares_its_wake_ups():
+    clock = Clock()
+    for _ in range(3):
+        Periodic(clock, 0.25, lambda: None).startService()
+        clock.advance(1 / 32)
+    clock.pump([1 / 32] * 8)
+    assert {call.getTime() for call in clock.getDelayedCalls()} == {clock.seconds() + until_multiple(clock, 0.25)}
