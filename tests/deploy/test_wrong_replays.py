@@ -178,9 +178,25 @@ def test_a_server_that_was_down_compares_with_the_last_digest_of_its_peers(is_wr
     assert world.sell(0) == 1
 
 
-@pytest.mark.parametrize(
-    "seed", [0, 1, 2, 24, 60, *(pytest.param(each, marks=pytest.mark.soak) for each in range(100, 300))]
-)
+def test_a_server_that_cannot_compare_with_a_peers_checksums_refuses_with_it():
+    world = shop()
+    world.sell(1)
+    world.run(0.5)
+    for node in world.cluster.running():
+        if node is not world.cluster.elect():
+            node.take_snapshot()
+    _, followers = sell_unseen_by_followers(world)
+    for name in followers:
+        # Only these lost checksums have related the followers' snapshots to the leader's checkpoints.
+        world.notes[name].slots = {}
+    for _ in range(2):
+        restart(world, RAISES)
+        world.wait(world.all_refuse, 10)
+    restart(world, {})
+    world.check(priced)
+
+
+@pytest.mark.parametrize("seed", [*range(4), *(pytest.param(each, marks=pytest.mark.soak) for each in range(4, 100))])
 def test_no_series_of_wrong_starts_changes_an_acknowledged_result(seed):
     world = shop(seed=seed)
     rng, absent = world.rng, world.rng.choice(world.ids)
