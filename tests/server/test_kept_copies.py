@@ -17,11 +17,13 @@ from txraft.deploy.source_archive import archives
 from txraft.deploy.source_archive.child import _Child
 from txraft.deploy.source_archive.collecting import collect
 from txraft.deploy.source_archive.late_imports import LateImports
+from txraft.deploy.source_archive.old_files import OldFiles
 from txraft.deploy.source_archive.shadowing import Shadow
 from txraft.errors import CannotStart, ChildFailed, NoSpace
 from txraft.storage.files import FileSystem, Syncs
 from txraft.typed.plugin import TypedPlugin
 from txraft.user_code.fingerprint import code_of
+from txraft.user_code.layout import ProjectLayout
 
 LATE = bank("import rules\nself.total += rules.fee()")
 
@@ -205,7 +207,8 @@ def test_a_child_unpacks_no_copy_with_another_fingerprint(project, tmp_path):
 def test_a_child_takes_libraries_from_today_and_records_the_users_modules_that_it_takes(project, tmp_path, monkeypatch):
     project.write({"bank.py": bank(), "rules.py": ""})
     copied = archives.module_at("bank", str(tmp_path / "copy" / "bank.py"))
-    shadow = Shadow([copied], [], None, lambda: None, lambda why, raised: sys.exit(why))
+    files = OldFiles(str(tmp_path), ProjectLayout([copied], "", ""), None, sys.exit)
+    shadow = Shadow([copied], [], files, lambda: None, lambda why, raised: sys.exit(why))
     monkeypatch.setattr(sys, "meta_path", [shadow, *sys.meta_path])
     assert shadow.find_spec("bank", None).origin == str(tmp_path / "copy" / "bank.py")
     assert shadow.find_spec("attrs", None).origin == attrs.__file__

@@ -77,7 +77,7 @@ class OldFiles(Overlay):
             return __file__
         if os.path.basename(path).startswith(".") and not mode_of(os.path.dirname(path)):
             # No archive has a file such as `.env`. If its release was deleted, read that of the present release.
-            return next(self._places_of(path), found)
+            return next(self.places_of(path), found)
         if is_read and not self._is_known and self._layout.is_derived(given) and (name := self._name_of(path)):
             self._give_up(f"it opens the data file {name} beside its modules, but this copy has only modules")
         return found
@@ -104,7 +104,7 @@ class OldFiles(Overlay):
         set, the process exits.
         """
         if path not in self._checked:
-            same = (each for each in self._places_of(path) if mark == PRESENT or hash_of_file(each) == mark)
+            same = (each for each in self.places_of(path) if mark == PRESENT or hash_of_file(each) == mark)
             self._checked[path] = next(same, "")
         if is_read and not self._checked[path]:
             self._give_up(
@@ -114,7 +114,7 @@ class OldFiles(Overlay):
         # For `exists()`, any file will do.
         return self._checked[path] or __file__
 
-    def _places_of(self, path: str) -> Iterator[str]:
+    def places_of(self, path: str) -> Iterator[str]:
         """Yield where a file of the project exists today. This searches `sys.path`, since the project may move."""
         roots = [each for each in self._layout.roots if is_below(path, [os.path.dirname(each)])]
         moved = [os.path.join(each, os.path.relpath(path, root)) for root in roots for each in sys.path]

@@ -101,6 +101,9 @@ class Shadow:
             portions = spec.submodule_search_locations if spec is not None and not is_module else None
             return namespace(name, _NamespacePath({**self._packages[name], **dict.fromkeys(portions or ())}))
         if spec is not None and is_module:
+            # Python's finders see the old listing of a directory, so they also find a deleted file.
+            if isinstance(spec.loader, SourceFileLoader) and not any(self._files.places_of(spec.loader.path)):
+                self._lacks(name)
             self.borrowed[name] = spec.origin or ""
         return spec or self._missing(name)
 

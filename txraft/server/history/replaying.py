@@ -149,7 +149,7 @@ class Replayer:
     def _substitute(self, why: ChildFailed, paths: Sequence[str], log_range: LogRange, last_index: int) -> bool:
         """Replay a range with the running code, since its own code can't run. Return whether that has succeeded."""
         own = self.request.code
-        if own and log_range.code and not log_range.code.has_source(own.fingerprint, own.further):
+        if own and log_range.code and not log_range.code.has_source(own.fingerprint, own.further or {}):
             self._substitution = f"the old code can't run ({why}), so the running code has replayed its entries, and "
             with suppress(ChildFailed):
                 self._with_any(self.replicas(own, None), paths, log_range, last_index)
