@@ -56,6 +56,8 @@ _STALE = (
 _EPOCH = dt.datetime(1970, 1, 1, tzinfo=dt.UTC)
 _EPOCH_JULIAN_MS = 210_866_760_000_000
 _NOW = {"current_timestamp": "%Y-%m-%d %H:%M:%S", "current_date": "%Y-%m-%d", "current_time": "%H:%M:%S"}
+_formatted = functools.lru_cache(len(_NOW))(dt.datetime.strftime)
+"""The commands of a batch have the same time, and formatting it takes as long as a statement."""
 _REFUSED = {
     "changes": "use RETURNING",
     "total_changes": "use RETURNING",
@@ -445,7 +447,7 @@ class Connection:
         return int(_EPOCH_JULIAN_MS + (self._machine.now.astimezone(dt.UTC) - _EPOCH) // dt.timedelta(milliseconds=1))
 
     def _now(self, pattern: str) -> str:
-        return str(self._machine.now.astimezone(dt.UTC).strftime(pattern))
+        return _formatted(self._machine.now.astimezone(dt.UTC), pattern)
 
     def _random(self) -> int:
         # Like SQLite's `random()`, never return -2**63, for which `abs()` fails.
@@ -541,7 +543,7 @@ class _Main(_Scratch):
         if not self._reads % READS:
             self._on_reading()
         number, start = divmod(offset, PAGE_BYTES)
-        if number >= len(self.pages):
+        if number >= len(self.pages.places):
             return b""
         try:
             data = self.pages.read(number)[start : start + length]
