@@ -560,6 +560,7 @@ class _Lone(msgspec.Struct):
         self.connection.answer(outcome, self.request_id, self.size)
 
     errback = callback
+    txraft_only_replies = True
 
     def txraft_presence(self) -> Presence:
         return self.connection.presence(self.request_id)

@@ -32,6 +32,9 @@ LARGE_BATCH = 64
 GATHER_TURNS = 4
 """While no disk write is running, a batch may grow for this many reactor turns."""
 
+READS_TOGETHER = 16
+"""So many queries of different connections run before their replies are sent."""
+
 
 _log = Logger()
 
@@ -597,6 +600,10 @@ class Reads:
             reads, answered = batch.reads, 0
             while reads and not is_late:
                 read = reads[0]
+                if len(reads) > 1 and hasattr(read.waiter, "txraft_only_replies"):
+                    answered += self._answer_together(reads, query, is_over)
+                    is_late = is_over()
+                    continue
                 # The read with which a watch begins has `Watches.shared_query`.
                 answers = read.evaluate(applied_index, getattr(read.waiter, "txraft_query", query), is_over)
                 if len(answers) < len(read.requests) or (answers and type(answers[-1]) is Unfinished):
@@ -614,6 +621,29 @@ class Reads:
             self._meters.reads.add(self._meters.seconds() - batch.began, answered)
             if self.confirmed and not self.confirmed[0][1].reads:
                 self.confirmed.popleft()
+
+    def _answer_together(
+        self, reads: deque[_Read], query: Callable[[bytes], object], is_over: Callable[[], bool]
+    ) -> int:
+        """
+        Run the first queries, and only then send their replies. Return how many they were.
+
+        A system call after each query would push the query's code out of the processor's caches. This is for
+        waiters with `txraft_only_replies`: each has one query, and a quick `callback` that takes errors, too.
+        """
+        done: list[tuple[_Read, object]] = []
+        while reads and len(done) < READS_TOGETHER and hasattr(reads[0].waiter, "txraft_only_replies"):
+            read = reads.popleft()
+            done.append((read, answer_of(query, read.requests[0])))
+            if is_over():
+                break
+        self.count -= len(done)
+        for read, answer in done:
+            if type(answer) is Unfinished:
+                self.finish(answer, read.requests, False, read.waiter)
+            else:
+                tell(read.waiter.callback, answer)
+        return len(done)
 
     def _answer_partly(self, reads: deque[_Read], answers: list[Any], applied_index: int) -> int:
         """
