@@ -384,6 +384,7 @@ def test_servers_with_another_kind_of_digest_take_a_snapshot_from_the_last_old_o
 
 def test_the_active_code_starts_although_its_own_commands_are_not_deterministic(monkeypatch):
     world = with_a_past()
+    world.has_copies = True
     for name in ("s1", "s2"):
         world.deploy(name, capped)
         world.node(name).snapshots.take = Deferred
@@ -392,11 +393,12 @@ def test_the_active_code_starts_although_its_own_commands_are_not_deterministic(
     world.sell(2)
     world.run(3)
     world.kill("s1", "s2")
-    monkeypatch.setattr(capped, "min", lambda amount, limit: 3 if amount == 2 else amount, raising=False)
+    drawn = iter(range(3, 100))
+    monkeypatch.setattr(capped, "min", lambda amount, limit: next(drawn) if amount == 2 else amount, raising=False)
     # The replay differs from the first run, and the comparison is right to say so.
     world.cluster.record.require_table, world.cluster.record.skews = lambda *facts: None, {}
     restart(world, ["s1", "s2"], capped)
-    assert world.sell(1) == 5025
+    assert world.sell(1) in (5025, 5026) and world.alarms()
 
 
 def test_no_code_is_active_while_each_host_has_its_own():

@@ -246,7 +246,7 @@ def test_a_standby_that_has_missed_the_last_note_does_not_silence_the_alarm():
     world.sell(20)
     world.run(0.1)
     world.kill("s3")
-    world.wait(world.alarms, 10)
+    world.wait(lambda: "gone on without verifying" in world.refusal("s1"), 10)
 
 
 def test_an_election_does_not_end_the_hand_over_of_the_last_old_server():

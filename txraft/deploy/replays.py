@@ -200,15 +200,15 @@ class Replays:
         if first_index <= max(raft.log.base_index, state.origin):
             self.problem = "this server has lost its newest snapshot"
             return
+        if state.unconfirmed is Unconfirmed.DIGEST and (found := state.other_state) and self.archive is not None:
+            self._begin_randomness_test(self._control(raft, self.archive, snapshot, found.last_index), found)
+            return
         code, ends = _first_source(self._codes_from(self._first_change(raft, first_index)))
         if self.archive is None or not self.archive.has(code):
             self.problem = _no_copy(code.fingerprint)
             return
         if lacks_evidence(code) and self._harmless is None:
             self._begin_control(self._control(raft, self.archive, snapshot, raft.applied_index))
-            return
-        if state.unconfirmed is Unconfirmed.DIGEST and (found := state.other_state) is not None:
-            self._begin_randomness_test(self._control(raft, self.archive, snapshot, found.last_index), found)
             return
         last_index = min(ends, default=raft.applied_index)
         if first_index < self._stop_index:
