@@ -289,7 +289,8 @@ class _Loop(Generic[T]):
         """Wait until a job is due, and the idle workers ahead of this one have had their chance."""
         turn, name, queue = self._jobs.turn, self._batch.name, self._queue
         while ahead := await self.remote.wait(lambda ahead: ahead is not None, turn, name, queue):
-            patient = self.remote.within(TURN_S * min(ahead, MAX_TURNS))
+            # Behind many dead workers, the others must not all lose their patience at the same moment.
+            patient = self.remote.within(TURN_S * min(ahead, MAX_TURNS + ahead % MAX_TURNS / 2))
             try:
                 if await patient.wait(lambda ahead: not ahead, turn, name, queue) == 0:
                     return

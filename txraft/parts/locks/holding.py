@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import secrets
+import time
 from collections.abc import Callable
 from datetime import timedelta
 from math import inf
@@ -134,11 +135,18 @@ class Hold:
                 outage.end()
                 if asked >= end:
                     raise LockTimeout(self._name, self._timeout_s)
-                await self._wait_for_turn(remote, min(end, asked + RENEWED * self._place_s) - clock())
+                await self._wait_for_turn(remote, min(end - clock(), self._until_renewal(asked)))
             except PASSING as error:
                 if clock() >= end:
                     raise
                 await outage.endure(remote, error)
+
+    def _until_renewal(self, asked: float) -> float:
+        """Round down by the time of day, so that the waiters of all hosts renew together, and share a disk sync."""
+        period_s = RENEWED * self._place_s
+        wait_s = asked + period_s - clock()
+        # Without the margin, a timer that fires a little early would halve the next period.
+        return wait_s - (time.time() + wait_s) % (period_s / 2) + period_s / 100
 
     async def _acquire(self, remote: Remote, asked: float, end: float) -> bool:
         """Take the lock, or renew the place in its queue of waiters. Return whether the body may begin."""
