@@ -6,6 +6,7 @@ import pytest
 
 from tests.support.client_bank import Bank
 from tests.support.simulated_clients import Network, Watcher
+from txraft.client import stale
 from txraft.client.driver import result_of
 from txraft.testing.world.cluster import Cluster
 from txraft.typed.calls.wire import VERSION, Hello, encode
@@ -136,3 +137,13 @@ def test_a_fail_over_costs_a_client_at_most_one_connection_to_each_server():
         site.deposit(client)
     assert site.has_deposits(40, 1)
     assert max(map(site.network.attempts.count, site.cluster.servers)) <= 20
+
+
+def test_an_old_client_with_stale_queries_may_stay_at_a_server_that_is_cut_off():
+    site = Site()
+    make_old(client := site.network.client(servers=f"{site.leader}:1"))
+    client.call(stale(Bank.balance), ("ann",), {}, lambda outcome: None)
+    site.cut_off(site.leader)
+    site.deposit(client)
+    site.cluster.run(1.5)
+    assert site.network.attempts == [site.leader]

@@ -526,7 +526,8 @@ class ClientProtocol:
             wake_at = min(self._retry_at, deadline, connection.dead_at, connection.hello_at)
         else:
             data, wake_at = b"", min(self._retry_at, deadline, self._choice.connect_at if self._calls else inf)
-        ready = Ready(self._must_disconnect, connect, data, self._outcomes, wake_at, connection and connection.scout)
+        scout = connection.scout if connection else None
+        ready = Ready(self._must_disconnect, connect, data, self._outcomes, wake_at, scout)
         # Last, so that Ctrl-C loses no outcome.
         self._must_disconnect, self._outcomes = False, []
         return ready
@@ -545,9 +546,8 @@ class ClientProtocol:
             if (welcome := scout.welcome) is None or scout.is_lost:
                 if now < scout.dead_at and not scout.is_lost:
                     return scout.dead_at
-                choice.avoid(
-                    scout.address, now, REFUSED_S if now < scout.dead_at and not scout.is_made else MIN_AVOID_S
-                )
+                is_refused = now < scout.dead_at and not scout.is_made
+                choice.avoid(scout.address, now, REFUSED_S if is_refused else MIN_AVOID_S)
             elif not (welcome.is_cut_off or self._why_unfit(scout.address, welcome, now)):
                 drain_s = DRAIN_S if connection.pending and not is_cut_off else 0
                 connection.leave_at = min(connection.leave_at, now + drain_s)
