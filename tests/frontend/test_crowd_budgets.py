@@ -1,5 +1,7 @@
 """What a crowd of clients costs a server, in counts. `benchmarks/crowd.py` has the times."""
 
+from types import SimpleNamespace
+
 import pytest
 from twisted.internet.defer import Deferred
 from twisted.internet.testing import StringTransport
@@ -11,6 +13,7 @@ from tests.support.simulated_api import PASSWORD, Ports
 from txraft import Machine, command, query
 from txraft.kv.server import scheduling
 from txraft.node.requests import watches
+from txraft.seams import Addresses
 from txraft.sessions.users import ChangeKind, UserChange
 from txraft.testing.world.cluster import Cluster
 from txraft.typed.calls.methods import decode_outcome, encode_call
@@ -178,3 +181,27 @@ def test_subscribers_are_told_in_slices_and_not_after_they_have_left():
     gone.protocol.connectionLost()
     server.clock.advance(0)
     assert (unsubscribed.received(), staying.received().count(b"message")) == (b"", 1)
+
+
+def test_watches_on_a_standby_get_copies_of_one_answer():
+    world, asked, answers = World(), [], []
+    own = world.node.watches
+    diversion = SimpleNamespace(submit=lambda kind, requests, is_many, waiter: asked.append(waiter))
+    own._server = SimpleNamespace(**vars(own._server) | {"diversion": diversion})
+    for _ in range(2):
+        own.wait(SHOWN, bool).addCallback(answers.append)
+    world.cluster.run(0.01)
+    [reply] = asked
+    reply.callback([1])
+    answers[0].clear()
+    assert answers == [[], [1]]
+
+
+def test_a_follower_names_the_leader_and_only_servers_with_a_port():
+    cluster = Cluster(0)
+    cluster.start()
+    leader_id = cluster.elect().raft.server_id
+    cluster.run(1)
+    inspector = next(each.inspector for each in cluster.running() if each.raft.server_id != leader_id)
+    inspector.server.transport.addresses = lambda server_id: Addresses("leader:1" if server_id == leader_id else "")
+    assert inspector.client_addresses()[1:] == (("leader:1",), "leader:1")
