@@ -7,6 +7,7 @@ import pytest
 from tests.support.simulated_deployments import World, show_code
 from tests.support.tills import priced, reordered, stamped
 from txraft.deploy import rules
+from txraft.errors import SnapshotRefused
 from txraft.testing.world import server as simulated
 
 RAISES, DEARER, STAMPS = {"limit": "10"}, {"price": "2"}, {"stamps": "on"}
@@ -142,6 +143,9 @@ def test_a_leader_takes_no_command_until_it_has_heard_a_slow_peer():
     number = world.begin_sale(world.client(followers), 1)
     world.run(3)
     assert number not in world.told and world.cluster.elect().raft.server_id in followers
+    for name in followers:
+        with pytest.raises(SnapshotRefused, match="yet to compare"):
+            world.node(name).snapshots.require_savable()
     del slow.deployments.tick
     world.wait(world.all_refuse, 10)
     restart(world, {})
@@ -161,6 +165,20 @@ def test_a_late_server_with_the_only_evidence_keeps_its_log_until_the_operator_g
     assert world.refusal(leader) and not world.node(leader).snapshots.newest_index
     restart(world, RAISES, [leader], **override(world, leader))
     world.wait(lambda: world.all_serve(priced) and world.alarms(), 10)
+
+
+def test_the_advice_of_a_late_server_brings_the_lost_sale_back():
+    world = shop()
+    leader, followers = sell_unseen_by_followers(world)
+    restart(world, RAISES, followers)
+    assert world.sell(1) == 2
+    digest(world)
+    restart(world, RAISES, [leader])
+    world.wait(lambda: "kill -9" in world.refusal(leader), 10)
+    restart(world, {})
+    world.wait(world.all_refuse, 10)
+    restart(world, {}, [leader], **override(world, leader))
+    assert world.sell(0) == 22
 
 
 @pytest.mark.parametrize("is_wrong", [False, True])

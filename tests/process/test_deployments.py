@@ -352,7 +352,9 @@ def test_a_replay_that_differs_takes_another_servers_state_or_refuses(tmp_path, 
         assert first.process.wait(60) != 0 and "leave another state" in first.output
         set_limit(first)
         first.start()
-    wait_until_all_have(servers, 20)
+        assert balance(first) == 20
+    else:
+        wait_until_all_have(servers, 20)
 
 
 PLUGIN = """

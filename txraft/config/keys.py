@@ -412,9 +412,9 @@ class Config:
     accept_changed_code: str | None = key(
         FINGERPRINT,
         None,
-        "Overrides the refusal of changed code, for the code with this fingerprint only. The refusal shows the value. "
-        "If no server and no archive of the old code can confirm the commands that are in the log at this start, "
-        "this server's state is kept, and acknowledged results can change.",
+        "Overrides the refusal of a replay, after a change of the code or its environment. The refusal shows the "
+        "value: a fingerprint, perhaps with @ and an entry. If nothing can confirm the commands that are in the log at "
+        "this start, this server's state is kept, and acknowledged results can change.",
     )
     api_port: int | None = key(
         PORT_OR_OFF,

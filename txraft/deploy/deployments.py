@@ -238,6 +238,11 @@ class Deployments:
         """See `rules.is_disputed`."""
         return rules.is_disputed(self.facts(raft))
 
+    def awaits_evidence(self, raft: Raft) -> bool:
+        """Return whether a snapshot must wait, since a connected peer may yet prove this server's replay wrong."""
+        facts = self.facts(raft)
+        return rules.awaits_evidence(facts, all(each in facts.others for each in self.statuses.connected()))
+
     def is_rolling(self, raft: Raft) -> bool:
         """
         Return whether a rollout is under way: this server or a peer can't answer clients.

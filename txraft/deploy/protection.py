@@ -154,8 +154,8 @@ class Protection(Extension):
             )
         if state.keeps_writes:
             raise SnapshotRefused("the new version is about to become active; try again in a moment")
-        if state.unchecked_index or state.checksums.stops:
-            raise SnapshotRefused("this server has yet to compare its replay with what it computed before")
+        if self.verifier.is_verifying or self.deployments.awaits_evidence(raft):
+            raise SnapshotRefused("this server has yet to compare its replay with what was computed before")
 
     def before_taking(self, meta: SnapshotMeta) -> None:
         self.verifier.before_snapshot(meta)

@@ -258,6 +258,8 @@ class Replays:
     def _begin_randomness_test(self, in_child: InChild, found: Mismatch) -> None:
         def ended(outcome: bool | Failure) -> None:
             self._child, self.is_random = None, outcome is True
+            if isinstance(outcome, Failure) and not outcome.check(CancelledError):
+                _log.warn("can't test whether the commands are deterministic: {why}", why=outcome.getErrorMessage())
 
         _log.info("two child processes replay the log, to test whether its commands are deterministic")
         self._is_tested = True

@@ -443,15 +443,16 @@ def stage_of(facts: Facts) -> Stage:
         return Stage.SWITCHING
     if facts.is_handing_over:
         return Stage.HANDING_OVER
-    return Stage.TENTATIVE if facts.tentative_index and _awaits_evidence(facts) else Stage.SERVING
+    return Stage.TENTATIVE if awaits_evidence(facts, facts.knows_voters) else Stage.SERVING
 
 
-def _awaits_evidence(facts: Facts) -> bool:
-    if facts.active is None or not facts.can_compare or _has_witness(facts, facts.changed_index):
+def awaits_evidence(facts: Facts, knows_peers: bool) -> bool:
+    """Return whether a running peer may yet prove this server's tentative entries wrong."""
+    if not (facts.tentative_index and facts.active and facts.can_compare) or _has_witness(facts, facts.changed_index):
         return False
     # A server sends its checksums before its status. If they couldn't be compared here, its own replay must tell.
     is_pending = any(each.is_verifying and each.unproven[0] >= facts.tentative_index for each in facts.voters.values())
-    return is_pending or not facts.knows_voters
+    return is_pending or not knows_peers
 
 
 # -- if no state is confirmed

@@ -232,12 +232,24 @@ def _awaiting_libraries(facts: Facts, found: Found) -> str:
 
 def _refusal(facts: Facts, found: Found) -> Reason:
     others = f"Starting {', '.join(_down(facts))} may be enough. " if _down(facts) else ""
-    if rules.is_served(facts):
-        others = "The other servers have gone on without verifying these entries, so check their data. "
     value = f"{facts.fingerprint}@{index}" if (index := rules.entry_to_accept(facts)) else facts.fingerprint
     flag = f'`--set accept_changed_code={value}` (embedded: `accept_changed_code="{value}"`)'
-    sentence = (_other_code if facts.unconfirmed >= Unconfirmed.FILES else _wrong_replay)(facts, found, others, flag)
+    if facts.dispute is not None and rules.is_served(facts):
+        sentence = _left_behind(facts.dispute, flag)
+    elif facts.unconfirmed >= Unconfirmed.FILES:
+        sentence = _other_code(facts, found, others, flag)
+    else:
+        sentence = _wrong_replay(facts, found, others, flag)
     return Reason(reason_codes.PAST_UNCONFIRMED, sentence, is_out=True, private=found.why_no_replay.rstrip("."))
+
+
+def _left_behind(dispute: Mismatch, flag: str) -> str:
+    return (
+        f"In a replay of the log, {dispute}. The other servers have gone on without verifying these entries, so check "
+        "their data. If it is wrong, end all servers with `kill -9`, since a clean stop would save that state. Then "
+        "start them with the environment and the files from before the crash, and accept that replay as they say. If "
+        f"their data is right, restart this server with {flag}. {_PAGE}"
+    )
 
 
 def _wrong_replay(facts: Facts, found: Found, others: str, flag: str) -> str:

@@ -185,7 +185,7 @@ class _Child:
             raise ChildFailed(f"the service or the program had set up {names}, but a child only calls `build`")
         sessions, chunks, runs = self._pieces(), self._pieces(), self._runs(self._pieces())
         state = replay(machine, request, sessions, chunks, runs, self._alive)
-        if request.expected is None or request.expected.index < state.changed_index:
+        if not request.is_control and (request.expected is None or request.expected.index < state.changed_index):
             self._require_old_modules()
         if request.is_control:
             found = ControlResult(Digester(state, None).compute(self._alive).parts, self._lacked)
