@@ -132,10 +132,9 @@ def test_idle_workers_add_nothing_to_the_cost_of_a_job_or_of_another_write(site:
     site.add_workers(workers)
     for _ in range(2):
         cost = site.cost(lambda: site.put(1, PATIENCE_S / 2), 0.5)
-        assert cost.pop("jobs.turn") <= 3
-        assert cost == {"jobs.put": 1, "jobs.claim_next": 2}
+        assert cost == {"jobs.put": 1, "jobs.turn": 2, "jobs.claim_next": 2}
+        assert (len(site.node.watches), len(site.node.watches.waiting)) == (workers, 1), "all are asleep"
     assert site.cost(lambda: site.call(Shop.jobs.put, 1, queue="other")) == {"jobs.put": 1}
-    assert (len(site.node.watches), len(site.node.watches.waiting)) == (workers, 1)
 
 
 def test_a_steady_flow_of_jobs_leaves_the_other_workers_asleep(site: Site) -> None:
@@ -178,7 +177,7 @@ def test_workers_that_do_not_react_delay_jobs_briefly(
 def test_one_worker_answers_a_roll_call_and_a_delayed_job(site: Site) -> None:
     site.add_workers(20)
     cost = site.cost(lambda: None, (QUIET + ROLL_CALL).total_seconds())
-    assert (cost["jobs.claim_next"], cost["jobs.turn"] <= 3) == (1, True)
+    assert cost == {"jobs.turn": 2, "jobs.claim_next": 1}
     site.cost(lambda: site.call(Shop.jobs.put, 1, delay=timedelta(seconds=1)), 1 + PATIENCE_S)
     assert len(site.began) == 1
 

@@ -361,7 +361,7 @@ class Watches:
             slow.watches.clear()
             if slow.rest is not None:
                 slow.rest.cancel()
-        steps = (waiter.errback(error) for watch in ended for waiter in watch.waiters if not waiter.called)
+        steps = (waiter.errback(error) for watch in ended for waiter in watch.waiters if not waiter.called)  # type: ignore[func-returns-value]
         if self._server.phase is Phase.RUNNING:
             in_slices(self._clock, steps)
         else:
