@@ -10,7 +10,7 @@ from tests.support.client_bank import Bank
 from txraft.core.messages import AppendEntries
 from txraft.frontend import Host
 from txraft.interfaces import IProposingMachine, IStateMachine, ITimeOfDayMachine
-from txraft.node.ticker import REST_MS
+from txraft.node.ticker import REST_MS, _activity
 from txraft.testing.world.cluster import Cluster
 from txraft.typed.calls.methods import encode_call
 from txraft.typed.state_machine import TypedStateMachine
@@ -71,6 +71,15 @@ def gaps(times):
     return [later - earlier for earlier, later in itertools.pairwise(times)]
 
 
+def test_the_core_gets_each_skipped_tick_before_the_next_message():
+    cluster, (_, follower, _) = idle()
+    ticks, counts = times_of(cluster, follower.raft, "tick"), []
+    times_of(cluster, follower.raft, "step", lambda *_: counts.append(len(ticks)))
+    cluster.run(1)
+    assert {*gaps(counts)} == {follower.raft.settings.heartbeat_ticks}
+    assert len({*ticks}) < len(ticks) / 2, "the follower hasn't slept"
+
+
 @pytest.mark.parametrize("seed", range(4))
 def test_a_sleeping_follower_campaigns_at_the_end_of_its_timeout(seed):
     cluster, (leader, follower, other) = idle(seed=seed)
@@ -107,8 +116,11 @@ def test_a_leader_sends_its_heartbeats_on_time(turn_s):
 def test_a_request_wakes_all_servers(method):
     cluster, nodes = idle()
     fall_asleep(cluster, nodes[0])
+    cluster.run(2.5 * TICK_S)
+    assert all(node._ticker.skipped for node in nodes)
     getattr(nodes[0], method)(b"")
-    cluster.run(TICK_S)
+    before = [_activity(node.raft) for node in nodes]
+    assert cluster.run_until(lambda: all(_activity(node.raft) not in before for node in nodes))
     assert [node._ticker.skipped for node in nodes] == [0, 0, 0]
 
 
@@ -165,6 +177,18 @@ def test_a_sleeping_server_knows_the_time_and_the_age_of_its_state():
     fall_asleep(cluster, leader)
     cluster.run(0.055)
     assert not leader.stale_reads.is_tick_due
+
+
+def test_a_heartbeat_that_has_waited_during_a_pause_makes_no_state_young():
+    cluster, nodes = idle()
+    follower, ids = nodes[1], [node.settings.server_id for node in nodes]
+    fall_asleep(cluster, follower)
+    for server_id, seconds in ((ids[1], 0.08), (ids[0], 0), (ids[2], 5)):
+        cluster.pause(server_id)
+        cluster.run(seconds)
+    cluster.resume(ids[1])
+    cluster.run(3 * TICK_S)
+    assert "last up to date with a leader 5." in str(follower.stale_reads.answer(b"", 1000))
 
 
 def test_periodic_work_shares_its_wake_ups():
