@@ -147,3 +147,11 @@ def test_an_old_client_with_stale_queries_may_stay_at_a_server_that_is_cut_off()
     site.deposit(client)
     site.cluster.run(1.5)
     assert site.network.attempts == [site.leader]
+
+
+def test_a_client_moves_to_the_leader_on_the_connection_of_its_scout():
+    site = Site()
+    site.deposit(site.network.client(servers=f"{site.follower}:1"))
+    assert site.has_deposits(1, 1)
+    assert site.network.attempts == [site.follower, site.leader]
+    assert [wire.server_id for wire in site.network.wires] == [site.leader]
