@@ -205,3 +205,9 @@ def test_a_follower_names_the_leader_and_only_servers_with_a_port():
     inspector = next(each.inspector for each in cluster.running() if each.raft.server_id != leader_id)
     inspector.server.transport.addresses = lambda server_id: Addresses("leader:1" if server_id == leader_id else "")
     assert inspector.client_addresses()[1:] == (("leader:1",), "leader:1")
+
+
+def test_max_clients_limits_the_port_of_a_host_that_a_plugin_has_made():
+    cluster = Cluster(seed=1, size=1, max_clients=7)
+    cluster.start()
+    assert Host(cluster.elect(), cluster.clock).listen(Connection, port=1).limits.connections == 7

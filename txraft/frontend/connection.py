@@ -359,6 +359,11 @@ class ConnectionFactory(Factory):
         for connection in list(self.connections) if self.has_users else ():
             connection.note_users()
 
+    def _use_max_clients(self) -> None:
+        """Let the key `max_clients` limit this port's connections."""
+        self.limits = attrs.evolve(self.limits, connections=self.host.settings.max_clients)
+        self.txraft_limit_key = "max_clients"
+
     def drop_vanished(self) -> None:
         """Close the connections of clients whose host has vanished. The port calls this every few seconds."""
 

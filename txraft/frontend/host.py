@@ -111,7 +111,7 @@ class Host(MultiService):
             public_host = parse_address(self.settings.server_id, port)[0] if is_wildcard(interface) else interface
         factory = ConnectionFactory(self, protocol, limits, has_users)
         if limits is _DEFAULT_LIMITS:
-            factory.txraft_limit_key = "max_clients"
+            factory._use_max_clients()
         self.ports.append(Port(factory, interface, port, address or format_address(public_host, port), key))
         self.ports[-1].setServiceParent(self)
         self._node.meters.count_clients = lambda: sum(each.factory.accepted for each in self.ports)

@@ -39,6 +39,7 @@ class NodeSettings:
     max_command_bytes: int = 1 << 20
     max_pending_reads: int = 10_000
     query_timeout: int = 25_000
+    max_clients: int = 2000
     max_sessions: int = 10_000
     max_session_answers: int = 1000
     idempotency_age: int = 86_400_000

@@ -341,9 +341,6 @@ def make_front_end(
         # Such a plugin listens on the installed reactor. Under asyncio, that one may never run.
         service = plugin.service(node, machine, config.machine_options)
     add_api_port(host, machine, config, plugin.name)
-    for port in service.ports if isinstance(service, Host) else ():
-        if port.factory.txraft_limit_key == "max_clients":
-            port.factory.limits = attrs.evolve(port.factory.limits, connections=config.max_clients)
     key = f"{plugin.name}_port"
     ports = [(port.key or key, port.listens_on) for port in service.ports] if isinstance(service, Host) else []
     if hasattr(service, "listens_on"):
