@@ -8,6 +8,7 @@ from zope.interface import implementer
 
 from tests.support.client_bank import Bank
 from txraft.core.messages import AppendEntries
+from txraft.errors import FatalError
 from txraft.frontend import Host
 from txraft.interfaces import IProposingMachine, IStateMachine, ITimeOfDayMachine
 from txraft.node.ticker import REST_MS, _activity
@@ -189,6 +190,15 @@ def test_a_heartbeat_that_has_waited_during_a_pause_makes_no_state_young():
     cluster.resume(ids[1])
     cluster.run(3 * TICK_S)
     assert "last up to date with a leader 5." in str(follower.stale_reads.answer(b"", 1000))
+
+
+def test_a_server_that_fails_in_a_tick_of_its_rest_leaves_no_timer():
+    cluster, (_, follower, _) = idle()
+    ticker = follower._ticker
+    assert cluster.run_until(lambda: ticker.rest_ticks and not ticker.skipped)
+    follower.raft.tick = lambda: follower.fail_with(FatalError("the disk has failed"))
+    follower._tick()
+    assert follower.failure and not ticker._timer.active()
 
 
 def test_periodic_work_shares_its_wake_ups():

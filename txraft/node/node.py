@@ -745,7 +745,8 @@ class Node(Service):
         awaits_help = self._forwarder.outbox or (self._has_requests and not isinstance(raft.role, Leader))
         if raft.has_news or self.snapshots.has_news or awaits_help or self._disk_room.is_due(raft):
             self._flush()
-        self._ticker.sleep_if_idle(raft, self._is_idle)
+        if self._server.live is not None:
+            self._ticker.sleep_if_idle(raft, self._is_idle)
 
     def _tick_components(self, raft: Raft) -> None:
         self._has_chores = True
