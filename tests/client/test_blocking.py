@@ -196,6 +196,11 @@ def test_a_client_finds_the_server_that_answers_behind_a_host_name(cluster: str)
     assert asyncio.run(deposit()) == 1
 
 
+def test_an_attempt_that_a_slow_look_up_has_prolonged_gets_no_more_time(client: _Client) -> None:
+    client._protocol.query(b"query", 0)
+    assert client._protocol.ready(client._protocol.ready(0).wake_at + 0.2).disconnect
+
+
 def test_a_connection_without_with_stays_open(client: _Client) -> None:
     bank = connect(Bank, client.servers)
     gc.collect()

@@ -50,6 +50,7 @@ def make_old(client):
 @pytest.mark.parametrize("is_old", [False, True])
 @pytest.mark.parametrize("role", ["leader", "follower"])
 def test_commands_queries_and_watches_leave_a_server_that_is_cut_off_within_a_second(role, is_old):
+    """A client before 0.7 takes up to 2.5 s."""
     site, answers = Site(), []
     network, server_id = site.network, getattr(site, role)
     network.unreachable = {*site.others(server_id)}
@@ -65,8 +66,8 @@ def test_commands_queries_and_watches_leave_a_server_that_is_cut_off_within_a_se
     reader.call(Bank.balance, ("ann",), {}, answers.append)
     # Until then, a follower still names its leader.
     site.cluster.run(0.3)
-    network.unreachable = set()
-    assert site.cluster.run_until(lambda: (site.balances, len(answers), watcher.values[-1]) == ([1, 2], 2, 2), 0.7)
+    network.unreachable, left_s = set(), 2.2 if is_old else 0.7
+    assert site.cluster.run_until(lambda: (site.balances, len(answers), watcher.values[-1]) == ([1, 2], 2, 2), left_s)
     assert result_of(Bank.balance, answers[1]) in (1, 2)
     site.cluster.network.heal()
     site.cluster.run(1)
@@ -100,18 +101,35 @@ def test_a_client_looks_around_ever_less_often_while_no_server_has_a_leader():
     site.cluster.run(1)
     site.deposit(site.network.client())
     site.cluster.run(4)
-    assert 3 <= len(site.network.attempts) <= 13
+    assert 3 <= len(site.network.attempts) <= 9
 
 
 @pytest.mark.parametrize("seed", range(3))
 def test_an_ordinary_election_sends_no_client_away(seed):
     site = Site(seed)
     site.network.silent = {*site.others(site.follower)}
-    make_old(client := site.network.client(servers=f"{site.follower}:1"))
+    site.cut_off(site.leader)
+    site.deposit(site.network.client(servers=f"{site.follower}:1"))
+    assert not site.cluster.run_until(lambda: site.cluster.node(site.follower).isolation.is_cut_off, 1)
+    assert (site.balances, site.network.attempts.count(site.follower)) == ([1], 1)
+
+
+def test_an_old_client_keeps_its_connection_for_a_second_without_a_quorum():
+    site = Site()
+    make_old(client := site.network.client(servers=f"{site.leader}:1"))
+    site.cluster.network.partition(*[[each] for each in site.cluster.servers])
+    site.deposit(client)
+    site.cluster.run(1.5)
+    assert site.network.attempts == [site.leader]
+
+
+def test_a_client_behind_a_load_balancer_asks_that_for_another_server():
+    site = Site()
+    client, picks = site.network.client(servers="balancer:1"), [site.follower, site.leader, site.leader]
+    client.connect = lambda link, host, port: host == "balancer" and site.network.connect(link, picks.pop(), port)
     site.cut_off(site.leader)
     site.deposit(client)
     assert site.has_deposits(1, 1)
-    assert site.network.attempts.count(site.follower) == 1
 
 
 def test_no_call_waits_for_a_leader_that_is_out_of_reach():
@@ -145,7 +163,7 @@ def test_an_old_client_with_stale_queries_may_stay_at_a_server_that_is_cut_off()
     client.call(stale(Bank.balance), ("ann",), {}, lambda outcome: None)
     site.cut_off(site.leader)
     site.deposit(client)
-    site.cluster.run(1.5)
+    site.cluster.run(3)
     assert site.network.attempts == [site.leader]
 
 

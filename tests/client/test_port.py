@@ -72,7 +72,11 @@ class Node:
         self.isolation = SimpleNamespace(is_cut_off=False)
         self.checks: list[Any] = []
         self.settings = SimpleNamespace(
-            max_command_bytes=1000, max_append_bytes=9000, max_session_answers=50, server_id="10.0.0.2:29922"
+            max_command_bytes=1000,
+            max_append_bytes=9000,
+            max_session_answers=50,
+            max_clients=1000,
+            server_id="10.0.0.2:29922",
         )
         self.asked: list[tuple[object, Deferred[Any]]] = []
         self.client_address = ""

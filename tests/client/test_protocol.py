@@ -223,6 +223,18 @@ def test_the_client_stays_if_the_scout_finds_an_unfit_server(answer: bytes) -> N
     assert (client.address, client.protocol.ready(0).scout) == ("a:1", None)
 
 
+def test_a_scout_that_is_connected_has_time_for_a_slow_login() -> None:
+    client = Client("a:1")
+    client.silent.add("d:7")
+    client.query()
+    client.run()
+    client.welcome(leader="d:7")
+    [scout] = client.scouts
+    scout.is_made = True
+    assert client.protocol.ready(SILENCE_S).scout is scout
+    assert client.protocol.ready(CONNECT_S + SILENCE_S).scout is None
+
+
 def test_calls_go_on_at_the_follower_if_the_leader_fails_before_the_move() -> None:
     client = Client("a:1")
     client.query()

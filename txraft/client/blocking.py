@@ -22,7 +22,7 @@ import attrs
 
 from txraft.client.background import Background, Bell
 from txraft.client.driver import begin, in_random_order, news_of, result_of
-from txraft.client.protocol import CONNECT_S, TIMEOUT_S, ClientProtocol, Ready
+from txraft.client.protocol import CONNECT_S, SILENCE_S, TIMEOUT_S, ClientProtocol, Ready
 from txraft.client.remote import Caller, StandIn
 from txraft.client.scout import Scout
 from txraft.errors import OutcomeUnknown, Unavailable
@@ -270,7 +270,7 @@ class _Client:
         """Begin without a connection, a session and calls."""
         self._disconnect()
         self._protocol = ClientProtocol(self.servers, random.Random(), self.timeout_s, self.login)
-        self._protocol.numbering = numbering
+        self._protocol.numbering, self._protocol.max_excuses = numbering, 0
         self._pool = BlockingPool(self.servers, self.timeout_s, self._tls_dir, self.login, self._protocol)
         self._helping = self._pool.caller()
         if self.is_closed:
@@ -551,6 +551,7 @@ class _Scouting:
             self._socket = _connect(scout.host_and_port, tls, CONNECT_S)
             self._closing = weakref.finalize(self, self._socket.close)
             scout.is_made = True
+            self._socket.settimeout(SILENCE_S)
             self._socket.sendall(scout.hello)
             while not (scout.welcome or scout.is_lost) and (data := self._socket.recv(RECEIVE_BYTES)):
                 scout.received(data)

@@ -354,6 +354,8 @@ class ClientProtocol:
         self._why_closed = ""
         self.home: Callable[[], str] = str
         """Returns the address of the server in this process while that is ready. It is preferred to the leader."""
+        self.max_excuses = MAX_EXCUSES
+        """A driver without an event loop sets this to 0."""
         self.numbering = Numbering()
         """A driver that has the machine's class replaces this."""
 
@@ -447,7 +449,8 @@ class ClientProtocol:
         self._choice.learn_from(other._choice)
         if connection and (welcome := connection.welcome):
             # The leader may be out of reach. But a server in this process stands still while the program blocks.
-            may_follow = other.home is not str or ((scout := connection.scout) and scout.welcome)
+            is_embedded = other.home is not str
+            may_follow = is_embedded or ((scout := connection.scout) and scout.welcome)
             self._choice.prefer(welcome.leader if welcome.leader and may_follow else connection.address)
 
     def close(self, now: float, why: str = "the client was closed") -> None:
@@ -544,8 +547,9 @@ class ClientProtocol:
         choice, is_cut_off = self._choice, connection.welcome.is_cut_off
         if (scout := connection.scout) is not None:
             if (welcome := scout.welcome) is None or scout.is_lost:
-                if now < scout.dead_at and not scout.is_lost:
-                    return scout.dead_at
+                dead_at = scout.dead_at + (SILENCE_S if scout.is_made else 0)
+                if now < dead_at and not scout.is_lost:
+                    return dead_at
                 is_refused = now < scout.dead_at and not scout.is_made
                 choice.avoid(scout.address, now, REFUSED_S if is_refused else MIN_AVOID_S)
             elif not (welcome.is_cut_off or self._why_unfit(scout.address, welcome, now)):
@@ -571,7 +575,7 @@ class ClientProtocol:
     def _time_out(self, connection: _Connection, now: float) -> None:
         """Give up a silent server, unless the answer may wait in this client's own event loop."""
         late_s = now - connection.dead_at
-        if late_s < LATE_S or connection.excuses == MAX_EXCUSES:
+        if late_s < LATE_S or connection.excuses == self.max_excuses:
             self._lose(self._silence(), now)
         else:
             # A connection takes several turns of that loop.

@@ -14,7 +14,7 @@ class Scout:
     """
     The driver connects to `host_and_port`, sends `hello`, and reports here. It may do that in another thread.
 
-    :ivar dead_at: when to give the server up, unless it has answered.
+    :ivar dead_at: when to give the server up, unless the connection is made.
     :ivar is_made: the driver sets this, and `is_lost` if the connection is lost or couldn't be made.
     """
 

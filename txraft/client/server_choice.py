@@ -7,6 +7,7 @@ Which server a client connects to, and when: the leader if it can be reached, el
 from __future__ import annotations
 
 import random
+from collections import Counter
 from functools import lru_cache
 from math import inf
 
@@ -42,7 +43,7 @@ class ServerChoice:
         self.members: list[str] = []
         self.moves = 0
         self.connect_at = self.scout_at = -inf
-        self._scouts = 0  # How many have followed each other closely.
+        self._scouted: Counter[str] = Counter()  # The scouts that have followed each other closely, by address.
         self._tried: dict[str, int] = {}  # The number of the last attempt, by address.
         # By address, how long not to go back to a server, and until when.
         self._avoided: dict[str, tuple[float, float]] = {}
@@ -62,10 +63,17 @@ class ServerChoice:
 
     def next_scouted(self, connected: str, now: float) -> str:
         """Return the server for the scout that begins now, or an empty string."""
-        self._scouts = self._scouts + 1 if now < self.scout_at + MAX_PAUSE_S else 0
-        self.scout_at = now + pause_s(self._rng, self._scouts)
-        # A load balancer may lead to another server this time.
-        return self.next_address(now, but=connected if connected in self.members else "")
+        if now >= self.scout_at + MAX_PAUSE_S:
+            self._scouted.clear()
+        is_member, is_search = connected in self.members, not self.leader
+        if is_search and not is_member and self._scouted[connected] < len(self.members):
+            # A load balancer may lead to another server this time, and may be the only way there.
+            self.leader = connected
+        address = self.next_address(now, but=connected if is_member else "")
+        has_tried_all = is_search and {*self.members} <= {connected, address, *self._scouted}
+        self.scout_at = now + pause_s(self._rng, inf if has_tried_all else self._scouted.total())
+        self._scouted[address] += 1
+        return address
 
     def _candidates(self, now: float) -> list[str]:
         """
@@ -127,7 +135,7 @@ class ServerChoice:
         return self._may_follow(self.leader, now) and home != address
 
 
-def pause_s(rng: random.Random, attempts: int) -> float:
+def pause_s(rng: random.Random, attempts: float) -> float:
     """Return how long to wait after so many failed attempts."""
     return rng.uniform(0.5, 1) * min(MAX_PAUSE_S, MIN_PAUSE_S * 2.0 ** min(attempts, 10))
 

@@ -78,6 +78,9 @@ REASSURE_S = 1
 HELLO_S = 10
 """How long a client may take to say `Hello`."""
 
+CLOSE_INTERVALS = 5
+"""Of `Isolation`: about 2 s. A client that is disconnected may lose that long on each server that it can't reach."""
+
 MAX_UNREAD_BYTES = 256 << 20
 
 GROUP_BYTES = 64 << 10
@@ -111,9 +114,11 @@ def listen(host: Host, machine: object) -> ConnectionFactory:
     return factory
 
 
-def _send_clients_away(factory: ConnectionFactory) -> None:
+def _send_clients_away(factory: ConnectionFactory, intervals: int) -> None:
     connections: list[Any] = [*factory.connections]
-    in_slices(factory.host.reactor, (each.send_away() for each in connections))
+    in_slices(
+        factory.host.reactor, (each.send_away(may_close=intervals % CLOSE_INTERVALS == 0) for each in connections)
+    )
 
 
 class ClientConnection(Connection):
@@ -157,13 +162,13 @@ class ClientConnection(Connection):
         """The client hasn't said `Hello` in time."""
         self.drop(f"it has said nothing for {HELLO_S} s")
 
-    def send_away(self) -> None:
+    def send_away(self, may_close: bool) -> None:
         """This server is cut off from the leader. If the client waits, let it try the other servers."""
         if not (self.pending or self._watches):
             return
         if self._client_scouts:
             self._send(self._welcome())
-        elif not self._has_asked_stale:
+        elif may_close and not self._has_asked_stale:
             # A client before 0.7 only leaves if it must. Stale queries need no leader, so their client may stay.
             self.finish()
 

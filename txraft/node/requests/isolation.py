@@ -16,11 +16,12 @@ class Isolation:
 
     :ivar ticks: how long no leader has been known. Unlike the clock, ticks slow down with an overloaded host.
     :ivar on_cut_off: called when `is_cut_off` becomes true, and again at the same interval while it stays true.
+        It gets the number of these intervals.
     """
 
     def __init__(self) -> None:
         self.ticks, self.is_cut_off = 0, False
-        self.on_cut_off: Callable[[], object] = lambda: None
+        self.on_cut_off: Callable[[int], object] = lambda intervals: None
 
     def tick(self, raft: Raft) -> None:
         """Count a tick. The caller may skip this while a leader is known and `ticks` is 0."""
@@ -28,6 +29,7 @@ class Isolation:
             self.ticks, self.is_cut_off = 0, False
         elif raft.liveness.counts(raft.liveness.to_quorum(raft.membership)):
             self.ticks += 1
-            if self.ticks % round(TIMEOUTS * raft.settings.max_election_ticks) == 0:
+            intervals, rest = divmod(self.ticks, round(TIMEOUTS * raft.settings.max_election_ticks))
+            if not rest:
                 self.is_cut_off = True
-                self.on_cut_off()
+                self.on_cut_off(intervals)
