@@ -16,6 +16,7 @@ from txraft.typed.calls.wire import DEFAULT_PORT, Welcome
 
 MIN_PAUSE_S, MAX_PAUSE_S = 0.02, 1.0
 """Between two attempts. The pause doubles each time, and up to half of it is left out at random."""
+_MAX_DOUBLINGS = 10
 
 MIN_AVOID_S, MAX_AVOID_S = 2.0, 600.0
 """How long a client stays at a follower if it can't reach the leader. This doubles each time, too."""
@@ -71,7 +72,7 @@ class ServerChoice:
             self.leader = connected
         address = self.next_address(now, but=connected if is_member else "")
         has_tried_all = is_search and {*self.members} <= {connected, address, *self._scouted}
-        self.scout_at = now + pause_s(self._rng, inf if has_tried_all else self._scouted.total())
+        self.scout_at = now + pause_s(self._rng, _MAX_DOUBLINGS if has_tried_all else self._scouted.total())
         self._scouted[address] += 1
         return address
 
@@ -135,9 +136,9 @@ class ServerChoice:
         return self._may_follow(self.leader, now) and home != address
 
 
-def pause_s(rng: random.Random, attempts: float) -> float:
+def pause_s(rng: random.Random, attempts: int) -> float:
     """Return how long to wait after so many failed attempts."""
-    return rng.uniform(0.5, 1) * min(MAX_PAUSE_S, MIN_PAUSE_S * 2.0 ** min(attempts, 10))
+    return rng.uniform(0.5, 1) * min(MAX_PAUSE_S, MIN_PAUSE_S * 2.0 ** min(attempts, _MAX_DOUBLINGS))
 
 
 @lru_cache(64)
