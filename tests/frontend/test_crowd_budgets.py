@@ -11,6 +11,7 @@ from tests.support.counting_calls import counted, is_in
 from tests.support.kv import Server
 from tests.support.simulated_api import PASSWORD, Ports
 from txraft import Machine, command, query
+from txraft.frontend import Connection, Host
 from txraft.kv.server import scheduling
 from txraft.node.requests import watches
 from txraft.seams import Addresses
