@@ -193,12 +193,12 @@ def test_a_heartbeat_that_has_waited_during_a_pause_makes_no_state_young():
 
 
 def test_a_server_that_fails_in_a_tick_of_its_rest_leaves_no_timer():
-    cluster, (_, follower, _) = idle()
-    ticker = follower._ticker
-    assert cluster.run_until(lambda: ticker.rest_ticks and not ticker.skipped)
-    follower.raft.tick = lambda: follower.fail_with(FatalError("the disk has failed"))
-    follower._tick()
-    assert follower.failure and not ticker._timer.active()
+    cluster, (leader, _, _) = idle()
+    ticker = leader._ticker
+    assert cluster.run_until(lambda: ticker.rest_ticks and ticker.skipped)
+    leader._transport.flush = lambda: leader.fail_with(FatalError("the network has failed"))
+    assert cluster.run_until(lambda: leader.failure)
+    assert not ticker._timer.active()
 
 
 def test_periodic_work_shares_its_wake_ups():

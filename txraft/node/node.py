@@ -127,6 +127,7 @@ class Node(Service):
     _is_beginning_write = _is_written = False
     _apply_index = 0
     _diversion: Diversion | None = None
+    _closed: Deferred[None] | None = None
 
     logins: Any = None
     on_failing: Callable[[FatalError], None] | None = None
@@ -179,7 +180,6 @@ class Node(Service):
         self._joining = self.inspector.joining = Joining(server, log_store, wall_ms, self.change_membership)
         self._wire()
         self._drained: Deferred[None] = Deferred()
-        self._closed: Deferred[None] | None = None
         self._restore_clock = nothing_to_undo
         self._failed: Deferred[FatalError] = Deferred()
 
