@@ -86,6 +86,7 @@ def test_the_override_names_an_entry_and_excuses_no_later_crash(size):
     digest(world)
     restart(world, DEARER, accept_changed_code=world.active("s1"))
     world.wait(world.all_refuse, 10)
+    assert "doesn't cover these entries" in world.refusal("s1")
     setting = override(world, "s1")
     restart(world, DEARER, ["s1"], **setting)
     world.wait(lambda: world.all_serve(priced), 10)
@@ -107,6 +108,18 @@ def test_a_random_part_only_warns_but_excuses_no_other_difference(size, change):
         world.wait(world.all_refuse, 10)
     else:
         assert world.sell(0) == 21 and "in stamp" in world.alarms()[0]
+
+
+def test_after_a_warning_of_other_results_a_proper_start_can_bring_them_back():
+    world = shop(1)
+    world.sell(20)
+    restart(world, DEARER)
+    assert world.sell(0) == 40 and world.alarms()
+    digest(world)
+    restart(world, {})
+    world.wait(world.all_refuse, 10)
+    restart(world, {}, **override(world, "s1"))
+    assert world.sell(0) == 20
 
 
 @pytest.mark.parametrize("environment", [RAISES, DEARER])

@@ -78,7 +78,7 @@ RULES = {
     "admin.operations.entries": "core interfaces kv.store.spelling sessions typed",
     "admin.operations.method_counts": "admin.answers interfaces",
     "admin.part_requests": "admin.answers admin.problems errors typed",
-    "admin.operations.sql": "admin.answers admin.problems errors frontend interfaces parts.database typed",
+    "admin.operations.sql": "admin.answers admin.problems core.levels errors frontend interfaces parts.database typed",
     "admin.operations.watching": "frontend util.presence",
     "admin.cli.copy_code": "admin.cli.mistakes config.plugins errors user_code typed",
     "admin.cli.dev_reload": "admin user_code.watching",

@@ -551,7 +551,7 @@ def _unknown_key(key: str, known: Sequence[str], machine: str, machine_name: Cal
                     f"{key} is a key of the state machine {owner}, but state_machine is {machine}; correct "
                     f"state_machine, or remove this line"
                 )
-    return unknown_key(key, known)
+    return unknown_key(key, ["max_clients"] if key == "max_connections" else known)
 
 
 def _server_id(text: str, default_port: int) -> str:

@@ -17,7 +17,7 @@ from txraft.deploy import rules, texts
 from txraft.deploy.replays import Replays
 from txraft.deploy.replicas.comparison import Replicas
 from txraft.deploy.replicas.confirmation import Confirmation, Result, unapplied
-from txraft.deploy.rules import MAY, DeploymentStatus, Facts, Leaving, OverrideReason, Step, Verdict
+from txraft.deploy.rules import MAY, DeploymentStatus, Facts, Leaving, OverrideReason, Step, Unconfirmed, Verdict
 from txraft.deploy.statuses import PeerStatuses
 from txraft.deploy.table_check import TableCheck
 from txraft.deploy.tracked_state import TrackedState
@@ -337,7 +337,8 @@ class Deployments:
         server.hold_time(raft, self, server.holds_commands or not may.count_time)
         server.refuses_clients, server.must_not_lead = not may.serve, not may.lead
         self.is_busy = server.refuses_clients or (server.holds_commands and leader is not None)
-        self._needs_snapshot |= not state.is_trusted
+        # After a replay that differs only in results, a start with the old environment can still bring them back.
+        self._needs_snapshot |= state.has_inactive_code or state.unconfirmed > Unconfirmed.DIGEST or bool(state.dispute)
         if server.refuses_clients and not was_on_standby:
             self._end_reads(self.refusal(raft))
         if held and not server.holds_commands:

@@ -232,6 +232,8 @@ def _awaiting_libraries(facts: Facts, found: Found) -> str:
 
 def _refusal(facts: Facts, found: Found) -> Reason:
     others = f"Starting {', '.join(_down(facts))} may be enough. " if _down(facts) else ""
+    if (facts.may_accept or facts.accepted_entry) and not rules.is_accepted(facts):
+        others += "The present value of accept_changed_code doesn't cover these entries. "
     value = f"{facts.fingerprint}@{index}" if (index := rules.entry_to_accept(facts)) else facts.fingerprint
     flag = f'`--set accept_changed_code={value}` (embedded: `accept_changed_code="{value}"`)'
     if facts.dispute is not None and rules.is_served(facts):

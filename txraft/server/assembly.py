@@ -112,7 +112,7 @@ def make_server(plan: Plan, reactor: Any, max_wait_s: float = 0.0, machine: ISta
     config, plugin, plain, history = plan.config, plan.plugin, PlainPorts(plan.config), make_history(plan.config)
 
     def warnings() -> list[str]:
-        return [*(tls or plain).warnings(), *renewal.warnings()]
+        return [*(tls or plain).warnings(), *renewal.warnings(), *lack_of_files(config)]
 
     machine = build_machine(plan) if machine is None else machine
     read_code(plan, machine)
@@ -130,10 +130,7 @@ def make_server(plan: Plan, reactor: Any, max_wait_s: float = 0.0, machine: ISta
         serve_relay(config, operations, http)
         manholes = make_manholes(config, operations, reactor)
     renewal = Renewal(reactor, config, reload_effects(transport, http, tls))
-    greeting = Greeting(
-        report.summary(config, plugin.name),
-        lambda: [*plan.warnings(machine), *skipped, *warnings(), *lack_of_files(config)],
-    )
+    greeting = Greeting(report.summary(config, plugin.name), lambda: [*plan.warnings(machine), *skipped, *warnings()])
     # They stop in the reverse order: first the connections of clients, then the node, then the ports.
     services = (
         (rpc_port, "rpc_port"),

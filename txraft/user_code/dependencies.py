@@ -133,16 +133,10 @@ def gather(
     (wanted, newest), root = machines[0], machines[0][1].files[0]
     references = {code.fingerprint: found for kind, code in machines if (found := reference_to(kind))}
     graph = _Graph([each for _, code in machines for each in code.files])
-    graph.add(name for each in references.values() for name in modules_in(each))
     plugin = [] if options is None else [type(wanted).__module__]
-    graph.add(plugin)
+    graph.add([*(name for each in references.values() for name in modules_in(each)), *plugin])
     request = TraceRequest([*graph.modules.values()], references, options, data_dir)
-    if newest.fingerprint not in references:
-        trace = ImportTrace(failure=obstacle_of(wanted))
-    elif graph.is_plain({code.files[0].name for _, code in machines}):
-        trace = ImportTrace(file_manifest=FileManifest())
-    else:
-        trace = trace_import(request) if may_import else _named_files(request)
+    trace = _trace_of(machines, graph, request, may_import)
     graph.add_loaded(trace)
     early = trace.early or trace
     stale, overwritten = _compare_with_files(graph.modules.values(), early, request) if may_import else ("", {})
@@ -172,6 +166,17 @@ def gather(
     warnings += map(staleness.overwritten, overwritten)
     files, manifest = trace.files, trace.file_manifest
     return Source(graph.modules, other_modules, absent, files, manifest, dependencies, trace.failure, stale, warnings)
+
+
+def _trace_of(
+    machines: Sequence[tuple[Any, Code]], graph: _Graph, request: TraceRequest, may_import: bool
+) -> ImportTrace:
+    wanted, newest = machines[0]
+    if newest.fingerprint not in request.machines:
+        return ImportTrace(failure=obstacle_of(wanted))
+    if graph.is_plain({code.files[0].name for _, code in machines}):
+        return ImportTrace(file_manifest=FileManifest())
+    return trace_import(request) if may_import else _named_files(request)
 
 
 def _named_files(request: TraceRequest) -> ImportTrace:

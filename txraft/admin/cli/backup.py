@@ -213,15 +213,19 @@ async def save(
     }
     if before is not None:
         answer |= {"is_verified": not problem, "proved_index": proved_index, "problem": problem}
-    verdict = f"not verified: {problem}" if problem else "verified"
-    if not problem and proved_index not in (None, meta.last_index):
-        verdict += (
-            f". Its state is proved only up to entry {proved_index:,}. The next digest agrees, too, but can't confirm "
-            "data that was deleted or overwritten in between"
-        )
+    verdict = f"not verified: {problem}" if problem else _verified(proved_index, meta.last_index)
     what = f"everything up to entry {meta.last_index:,} of cluster {meta.cluster_id}"
     screen.answer(answer, [tables.printable(f"{name} has {what}: {tables.size(saved.size)}, {verdict}.")])
     return 0
+
+
+def _verified(proved_index: int | None, last_index: int) -> str:
+    if proved_index in (None, last_index):
+        return "verified"
+    return (
+        f"verified. Its state is proved only up to entry {proved_index:,}. The next digest agrees, too, but can't "
+        "confirm data that was deleted or overwritten in between"
+    )
 
 
 class BackupFile:

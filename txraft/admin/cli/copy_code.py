@@ -99,6 +99,19 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     )
 
 
+def _say_copied(vendored: _VendoredVersion, modules: list[str]) -> None:
+    code = vendored.code
+    names = [*modules, *sorted({each.name for each in vendored.dependencies.files} - vendored.secrets)]
+    print(f"Copied {', '.join(names)} to {_shown(vendored.path)}. It has the same fingerprint, {code.fingerprint}.")
+    if secrets := ", ".join(sorted(vendored.secrets)):
+        print(
+            f"note: the copy lacks {secrets}, which fewer users may read than the source. It reads the new release's, "
+            "so change no such file until after the switch. To copy one that is no secret, give it the source's mode."
+        )
+    if vendored.dependencies.files and not mode_of(code.files[0].path) & 0o044:
+        print("note: your source is private, too, so no mode marks a secret. Check the copied files before you commit.")
+
+
 def run(options: argparse.Namespace) -> int:
     """
     Copy the state machine's code under a new name, verify the copy, and print the next steps. Return the exit status.
@@ -123,15 +136,7 @@ def run(options: argparse.Namespace) -> int:
             None if options.keep_migrations else lineage_of(machine).migrations,
         )
         modules, obstacle = vendored.make(modules)
-    names = [*sorted(modules), *sorted({each.name for each in vendored.dependencies.files} - vendored.secrets)]
-    print(f"Copied {', '.join(names)} to {_shown(vendored.path)}. It has the same fingerprint, {code.fingerprint}.")
-    if secrets := ", ".join(sorted(vendored.secrets)):
-        print(
-            f"note: the copy lacks {secrets}, which fewer users may read than the source. It reads the new release's, "
-            "so change no such file until after the switch. To copy one that is no secret, give it the source's mode."
-        )
-    if vendored.dependencies.files and not mode_of(code.files[0].path) & 0o044:
-        print("note: your source is private, too, so no mode marks a secret. Check the copied files before you commit.")
+    _say_copied(vendored, sorted(modules))
     if obstacle:
         lacking = ", ".join(sorted(vendored.dependencies.modules.keys() - modules.keys()))
         print(

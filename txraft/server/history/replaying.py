@@ -93,7 +93,9 @@ class Replayer:
         except ChildFailed as error:
             where = f" at entry {error.index}" if isinstance(error, FailedAtEntry) else ""
             if not self._is_saved:
-                raise Refused(f"the replay fails{where}: {error}", self._matched) from None
+                advice = ". If you have changed its settings for a deployment, finish or undo that first"
+                advice *= str(error).endswith("while it was imported")
+                raise Refused(f"the replay fails{where}: {error}{advice}", self._matched) from None
             self._fail_verification(f"on the way to the next digest, the replay fails{where}: {error}")
         except DamagedSnapshot as error:
             earlier = [each for each in self.archive.look().starts if each.index < self.plan.start.index]
