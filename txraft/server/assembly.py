@@ -112,12 +112,12 @@ def make_server(plan: Plan, reactor: Any, max_wait_s: float = 0.0, machine: ISta
     config, plugin, plain, history = plan.config, plan.plugin, PlainPorts(plan.config), make_history(plan.config)
 
     def warnings() -> list[str]:
-        return [*(tls or plain).warnings(), *renewal.warnings(), *lack_of_files(config)]
+        return [*(tls or plain).warnings(), *renewal.warnings()]
 
     machine = build_machine(plan) if machine is None else machine
     read_code(plan, machine)
     with _located_errors(config):
-        skipped = _check_new_version(plan, machine)
+        doubts = [*_check_new_version(plan, machine), *lack_of_files(config)]
         plain.check(_rpc_key(config), config.rpc_bind_ip, config.rpc_port)
         tls = make_tls(config, reactor)
         secure_rpc, secure_http = (tls.listener, tls.client_listener) if tls is not None else (unchanged, unchanged)
@@ -130,7 +130,7 @@ def make_server(plan: Plan, reactor: Any, max_wait_s: float = 0.0, machine: ISta
         serve_relay(config, operations, http)
         manholes = make_manholes(config, operations, reactor)
     renewal = Renewal(reactor, config, reload_effects(transport, http, tls))
-    greeting = Greeting(report.summary(config, plugin.name), lambda: [*plan.warnings(machine), *skipped, *warnings()])
+    greeting = Greeting(report.summary(config, plugin.name), lambda: [*plan.warnings(machine), *doubts, *warnings()])
     # They stop in the reverse order: first the connections of clients, then the node, then the ports.
     services = (
         (rpc_port, "rpc_port"),
