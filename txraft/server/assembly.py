@@ -117,7 +117,7 @@ def make_server(plan: Plan, reactor: Any, max_wait_s: float = 0.0, machine: ISta
     machine = build_machine(plan) if machine is None else machine
     read_code(plan, machine)
     with _located_errors(config):
-        doubts = [*_check_new_version(plan, machine), *lack_of_files(config)]
+        skipped = _check_new_version(plan, machine)
         plain.check(_rpc_key(config), config.rpc_bind_ip, config.rpc_port)
         tls = make_tls(config, reactor)
         secure_rpc, secure_http = (tls.listener, tls.client_listener) if tls is not None else (unchanged, unchanged)
@@ -130,7 +130,7 @@ def make_server(plan: Plan, reactor: Any, max_wait_s: float = 0.0, machine: ISta
         serve_relay(config, operations, http)
         manholes = make_manholes(config, operations, reactor)
     renewal = Renewal(reactor, config, reload_effects(transport, http, tls))
-    greeting = Greeting(report.summary(config, plugin.name), lambda: [*plan.warnings(machine), *doubts, *warnings()])
+    greeting = Greeting(report.summary(config, plugin.name), lambda: [*plan.warnings(machine), *skipped, *warnings()])
     # They stop in the reverse order: first the connections of clients, then the node, then the ports.
     services = (
         (rpc_port, "rpc_port"),
@@ -146,7 +146,7 @@ def make_server(plan: Plan, reactor: Any, max_wait_s: float = 0.0, machine: ISta
         (http, "http_server_port"),
         *((manhole, key) for _, manhole, key in manholes),
         (greeting, "data_dir"),
-        (Greeting(report.ports(config, listens_on), tuple), "data_dir"),
+        (Greeting(report.ports(config, listens_on), lambda: [*lack_of_files(config)]), "data_dir"),
     )
     node.checks.append(FullPorts(services).reasons)
     parts = _parts(config, services, front_end, front_end_maker(config, node, reactor, tls, plain))
