@@ -227,7 +227,7 @@ def test_a_server_that_cannot_compare_with_a_peers_checksums_refuses_with_it():
     world.check(priced)
 
 
-@pytest.mark.parametrize("seed", [*range(4), *(pytest.param(each, marks=pytest.mark.soak) for each in range(4, 100))])
+@pytest.mark.parametrize("seed", [*range(4), *(pytest.param(each, marks=pytest.mark.long) for each in range(4, 100))])
 def test_no_series_of_wrong_starts_changes_an_acknowledged_result(seed):
     world = shop(seed=seed)
     rng, absent = world.rng, world.rng.choice(world.ids)

@@ -234,7 +234,7 @@ def test_a_start_without_djangos_settings_refuses_and_the_next_one_has_all_order
         host.process.wait()
     for host in cluster.hosts:
         host.start(proper)
-    assert_deployed(cluster, 3)
+    assert (cluster.outcome(), cluster.order()) == (KEPT, {"3"})
 
 
 @pytest.mark.parametrize("value", ["uuid.uuid4().int", pytest.param("int(time.time())", marks=SOAK)])

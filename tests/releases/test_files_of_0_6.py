@@ -121,4 +121,6 @@ def test_the_history_is_replayed_and_purged_and_scripts_meet_only_snapshots(tmp_
     assert json.loads(output_of(tmp_path, sys.executable, "-c", program)) == SALES[:6]
 
     output_of(tmp_path, *RAFTCTL, "snapshot", "--purge")
-    assert [*tmp_path.rglob("*history/*")] == []
+    assert [path for path in tmp_path.rglob("*history/*") if path.suffix != ".zip"] == []
+    # The new snapshot makes old source archives needless. They pass through the history in the background.
+    wait_until(lambda: [path.parent.name for path in tmp_path.rglob("*.zip")] == ["kept-source"], "old code is gone")

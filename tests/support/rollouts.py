@@ -33,6 +33,7 @@ from txraft.client import AsyncClient, connect, stale
 PAUSE_S = 8
 POLL_S = 0.25
 """A poll makes up to nine requests, which take time from the servers that start."""
+REFUSAL = re.compile("has changed|stale bytecode|and stops: in a replay of the log")
 NOTHING_SERVED = {"past_unconfirmed", "refused"}
 ALARMS = {"past_changed", "diverged", *NOTHING_SERVED}
 """The ways to say that the past is in doubt: reasons of the verdict, and "refused" for a server that doesn't start."""
@@ -207,7 +208,7 @@ class Host(Deployed):
         """Return the codes of the reasons of its verdict."""
         if self.process.poll() is not None:
             last_log = self.output.rpartition("--- start")[2]
-            assert self.process.returncode == 1 and re.search("has changed|stale bytecode", last_log), "a server died"
+            assert self.process.returncode == 1 and REFUSAL.search(last_log), "a server died"
             return {"refused"}
         verdict = self.view().get("verdict")
         return {problem["code"] for problem in verdict["problems"]} if verdict else {"no answer"}
