@@ -175,6 +175,12 @@ def test_a_file_that_is_replaced_between_the_import_and_serve_does_not_pass_for_
         assert name in cluster.logs()
         cluster.hosts[0].start(new)
     cluster.crash(new)
+    if name == "prices.json":
+        # The server has started, but no archive has the old prices. So the operator must bring them back once.
+        assert cluster.outcome() == REFUSED
+        cluster.hosts[0].start(new.changed({"app/prices.json": '{"tea": 3} '}))
+        assert not cluster.outcome().changes and cluster.order() == {"3"}
+        cluster.rolling_restart(new.changed({"app/prices.json": text}))
     assert cluster.outcome() == KEPT
     assert cluster.order() == {"50"}
 

@@ -287,7 +287,7 @@ class Replays:
             self._verifier.record_verified(min(request.proven_index, request.meta.last_index))
             if tolerance is not Tolerance.NONE:
                 self.on_tolerated(tolerance.value)
-            elif any(each.startswith(OVERWRITTEN) for each in (request.code.further or {}).values()):
+            elif _lacks_old_content(request.code):
                 self.on_tolerated(texts.OTHER_FILES)
         elif not outcome.check(CancelledError):
             why, raised = outcome.getErrorMessage(), getattr(outcome.value, "raised", "")
@@ -301,7 +301,7 @@ class Replays:
 
     def _next_tolerance(self, failed: ReplayRequest, raised: str) -> Tolerance:
         if raised == OtherResults.__name__:
-            return Tolerance.RESULTS
+            return Tolerance.NONE if _lacks_old_content(failed.code) else Tolerance.RESULTS
         may_be_gone = not {*(failed.code.libraries or ())} <= {*self._state.libraries}
         if not failed.ignores_libraries and (may_be_gone or self.lacks_libraries_of(failed.code)):
             return Tolerance.LIBRARIES
@@ -332,6 +332,11 @@ def _first_source(codes: list[Activate]) -> tuple[Activate, list[int]]:
             break
         del later[0]
     return code, [each.first_index - 1 for each in later]
+
+
+def _lacks_old_content(code: Activate) -> bool:
+    """Return whether a file was overwritten after this code had read it, so that its archive has other content."""
+    return any(each.startswith(OVERWRITTEN) for each in (code.further or {}).values())
 
 
 def _no_copy(fingerprint: str) -> str:

@@ -23,7 +23,7 @@ _PAGE = "See docs/deploy.md."
 
 FOR_CLIENTS = {
     reason_codes.PAST_UNCONFIRMED: (
-        "the code or its environment has changed, and no server has a confirmed state (`raftctl health` says what to "
+        "the code has changed or a replay differs, and no server has a confirmed state (`raftctl health` says what to "
         "do)"
     ),
     reason_codes.NO_COMMON_CODE: "no majority of the servers has the same code (`raftctl health` says what to do)",
