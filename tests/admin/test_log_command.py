@@ -2,7 +2,9 @@
 
 import io
 import json
+from typing import NamedTuple
 
+import msgspec
 import pytest
 
 from tests.support.admin_stub import SimulatedServers
@@ -135,7 +137,25 @@ def test_a_configuration_means_the_files_only_while_its_server_is_stopped(tmp_pa
         assert raftctl.main(["log", *wrong]) == 2
 
 
+class Login(NamedTuple):
+    name: str
+    password: str
+
+
+class Row(msgspec.Struct, array_like=True, tag=True):
+    secret: str
+    logins: dict[str, tuple[str, Login | None]]
+
+
+class Table(msgspec.Struct, rename={"password": "p"}):
+    rows: list[Row]
+    password: str
+
+
 class Site(Machine):
+    @command
+    def fill(self, login: Login, table: Table) -> None: ...
+
     @command
     def join(self, name: str, new_password: str, token: int, more: dict[str, str]) -> None: ...
 
@@ -147,6 +167,15 @@ def test_each_call_of_a_pack_is_shown_without_secrets():
         'join("ann", "(hidden)", 7, {"api_key": "(hidden)"})',
     ]
     assert describe(EntryKind.SESSION, UserChange.adding(User("ann", "hash")).encode(), typed) == ["user add ann"]
+
+
+def test_a_secret_field_is_hidden_although_the_call_lacks_its_name():
+    login = Login("ann", "pw")
+    call = encode_call(Site.fill, (login, Table([Row("pw", {"a": ("b", login)})], "pw")), {})
+    [shown] = spelling_of(TypedStateMachine(Site))(call)
+    assert shown.replace('"(hidden)"', "_") == (
+        'fill(["ann", _], {"rows": [["Row", _, {"a": ["b", ["ann", _]]}]], "p": _})'
+    )
 
 
 def test_versions_and_migrations_are_shown():

@@ -2,34 +2,38 @@
 
 from __future__ import annotations
 
+import itertools
 import re
+from collections.abc import Iterator, Sequence
 from typing import Any
 
 import msgspec
+from msgspec import inspect as kinds
 
 from txraft.typed.calls.packs import calls_in
 from txraft.typed.calls.prefixes import FLOOR, FROM_LEADER, REPAIR, SCRIPT, SWITCH, UPGRADE
 from txraft.typed.json.description import describe_machine
 from txraft.typed.json.json_calls import read_call
+from txraft.typed.json.json_types import DICTS, RECORDS, alternatives, is_array
 from txraft.typed.json.json_values import dumps, readable
 from txraft.typed.versions.schemas import upgrades
 from txraft.typed.versions.scripts import script_in
 
 _SECRET = re.compile(r"(password|passwd|passphrase|secret|token|(api|secret|private)[-_]?key)(_hash)?$", re.IGNORECASE)
 
+_Place = tuple[str, kinds.Type | None]
+"""A name and a type that a value may have. A union gives it several."""
+
 
 class Spelling:
     """
     Also spells the calls of earlier versions, since it needs no class for that.
 
-    The active class only says which parameters have a name such as `password`. Their texts are hidden.
+    The active class only says which parameters and fields have a name such as `password`. Their texts are hidden.
     """
 
     def __init__(self, replica: Any) -> None:
-        self._secrets = {
-            name: [at for at, each in enumerate(method.parameters) if _SECRET.search(each.name)]
-            for name, method in describe_machine(replica).methods.items()
-        }
+        self._methods = describe_machine(replica).methods
 
     def spell(self, command: bytes) -> list[str]:
         """
@@ -55,16 +59,35 @@ class Spelling:
         if (found := read_call(call.removeprefix(FROM_LEADER))) is None:
             return f"a call of {len(call):,} bytes that can't be read"
         name, arguments = found
-        secrets = self._secrets.get(name, ())
-        shown = [_without_secrets(each, at in secrets) for at, each in enumerate(arguments)]
+        parameters = self._methods[name].parameters if name in self._methods else ()
+        places = [[(each.name, each.kind)] for each in parameters]
+        shown = [*map(_without_secrets, arguments, itertools.chain(places, itertools.repeat(())))]
         return f"{name}({readable(dumps(shown))[1:-1]})"
 
 
-def _without_secrets(value: Any, is_secret: bool) -> Any:
+def _places_in(places: Sequence[_Place], step: Any) -> Iterator[_Place]:
+    """Yield what the types say of a value's item with this key or index. A call has no names for an array's fields."""
+    yield str(step), None
+    # Each type only once, or a recursive union would multiply at each level.
+    for kind in {id(one): one for _, each in places for one in alternatives(each)}.values():
+        if isinstance(kind, RECORDS):
+            for at, field in enumerate(kind.fields, getattr(kind, "tag", None) is not None):
+                if step == (at if is_array(kind) else field.encode_name):
+                    yield field.name, field.type
+        elif isinstance(kind, kinds.TupleType):
+            yield from (("", each) for at, each in enumerate(kind.item_types) if at == step)
+        elif isinstance(kind, kinds.CollectionType):
+            yield "", kind.item_type
+        elif isinstance(kind, DICTS):
+            yield "", kind.value_type
+
+
+def _without_secrets(value: Any, places: Sequence[_Place], is_secret: bool = False) -> Any:
+    is_secret = is_secret or any(_SECRET.search(name) for name, _ in places)
     if type(value) is dict:
-        return {key: _without_secrets(each, is_secret or bool(_SECRET.search(str(key)))) for key, each in value.items()}
+        return {key: _without_secrets(each, [*_places_in(places, key)], is_secret) for key, each in value.items()}
     if type(value) is list:
-        return [_without_secrets(each, is_secret) for each in value]
+        return [_without_secrets(each, [*_places_in(places, at)], is_secret) for at, each in enumerate(value)]
     # A number stays: the token of a lock is no secret.
     return "(hidden)" if is_secret and isinstance(value, str | bytes) else value
 
