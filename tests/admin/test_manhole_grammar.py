@@ -20,6 +20,8 @@ VALID = {
     'add_server("h:1")': Call("add_server", ("h:1",)),
     "add_server('h:1', '[::1]:2')": Call("add_server", ("h:1", "[::1]:2")),
     "add_server [::1]:2": Call("add_server", ("[::1]:2",)),
+    "add_server a, 'b',c": Call("add_server", ("a", "b", "c")),
+    "log 1, 20": Call("log", (1, 20)),
     "log 1 20": Call("log", (1, 20)),
     "log(1, count=20)": Call("log", (1,), {"count": 20}),
     "replace_server a b": Call("replace_server", ("a", "b")),

@@ -69,7 +69,7 @@ def parse(line: str) -> Call | None:
         raise BadRequest(f"the line is longer than {MAX_LINE_CHARACTERS} characters")
     if not line.isprintable():
         raise _not_printable()
-    words = line.split()
+    words = line.replace(",", " ").split()
     if not words:
         return None
     if "(" in line:
