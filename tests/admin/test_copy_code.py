@@ -464,6 +464,12 @@ def test_the_code_of_a_reloading_server_is_not_called_active(project, capsys):
     for words in [], ["other", "--config", "raft-dev/n1/raft.conf"]:
         assert main(["copy-code", "bank:Bank", *words]) == 0
         assert "follows your edits" in capsys.readouterr().out
+    # The user obeys, and checks out production's commit.
+    project.write({"bank.py": bank("pass")})
+    project.forget()
+    assert main(["copy-code", "bank:Bank", "deployed"]) == 0
+    shown = capsys.readouterr()
+    assert "these are your files" in shown.out and not shown.err
 
 
 def test_edited_files_are_copied_with_a_warning_unless_a_server_is_named(project, capsys):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+import shutil
 import signal
 import socket
 import sys
@@ -132,6 +133,19 @@ def test_the_old_code_serves_while_an_edit_from_before_the_start_awaits_its_answ
     dev.save("tally.py", tally(5, more="notes: set[str]"))
     dev.sees(TAKEN)
     assert dev.call("add") == 8
+
+
+def test_the_copy_of_an_earlier_run_does_not_replace_a_missing_archive(tmp_path, stack):
+    dev = running(tmp_path, stack, tally())
+    assert dev.stop() == 0
+    dev.save("tally.py", tally(50))
+    dev.start()
+    assert (dev.call("add"), dev.stop()) == (51, 0)
+    shutil.rmtree(tmp_path / "raft-dev/n1/raft-data/kept-source")
+    dev.save("tally.py", RENAMED)
+    with pytest.raises(AssertionError, match="'The cluster is ready' is missing"):
+        dev.start("--reload")
+    assert dev.process.returncode == 1 and "Tally.total: 51" in dev.output
 
 
 def test_a_plugin_that_speaks_first_answers_and_outlasts_an_edit_that_cannot_restore(tmp_path, stack):

@@ -23,6 +23,9 @@ is_on = False
 It isn't a key or a variable of the environment, so it can't reach production with a copied configuration.
 """
 
+COPIES_DIR = ".reload"
+"""Beside the servers' directories. `--reload` keeps the code there that it may have to start again."""
+
 _POLL_MS = 100
 
 

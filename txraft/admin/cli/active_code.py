@@ -32,6 +32,7 @@ from txraft.typed.replica.offline_checks import active_version
 from txraft.user_code.dependencies import Dependencies, hash_of
 from txraft.user_code.fingerprint import Code, archived_code, with_imports, with_packages
 from txraft.user_code.import_trace import DataFile
+from txraft.util.development import COPIES_DIR
 
 BY_GIT = "check out the deployed commit with git, and omit --config; see docs/migrations.md#without-a-data-directory"
 
@@ -51,7 +52,7 @@ class ActiveCode:
     @property
     def follows_edits(self) -> bool:
         """Whether `raftctl dev --reload` has run this server."""
-        return os.path.isdir(pathlib.Path(self.config_file).resolve().parent.parent / ".reload")
+        return os.path.isdir(pathlib.Path(self.config_file).resolve().parent.parent / COPIES_DIR)
 
     def matches(self, code: Code) -> bool:
         """Return whether `code` has the active source and dependencies."""

@@ -48,6 +48,7 @@ from txraft.user_code.launching import child_command
 from txraft.user_code.libraries import directory_of, locate
 from txraft.user_code.originals import ATTRIBUTE, HEAD, Content, File
 from txraft.user_code.overlay import mode_of
+from txraft.util.development import COPIES_DIR
 
 _VERIFY = """\
 import importlib, operator, sys
@@ -153,15 +154,16 @@ def _say_archived(active: ActiveCode, modules: dict[str, Module]) -> None:
 def _compare_with_nearby(options: argparse.Namespace, code: Code | None) -> None:
     """Say whether the data directories nearby have the code of the files. None: the files can't be imported."""
     found = [*active_codes(options.machine)]
-    if other := next((each for each in found if not (code and each.matches(code))), None):
+    same = [each for each in found if code and each.matches(code)]
+    if other := next((each for each in found if each not in same and not each.follows_edits), None):
         command = copy_command(f"{options.machine} {options.name or ''}".strip(), other.config_file)
         print(
             f"warning: your files aren't the active code of {_shown(pathlib.Path(other.data_dir))}. To get that code, "
             f"{'delete the copy, and ' if code else ''}run {command}",
             file=sys.stderr,
         )
-    elif found:
-        _say_origin(found[0])
+    elif same:
+        _say_origin(same[0])
     elif code:
         print(
             "note: no data directory says which code the servers run, so these are your files. If you have edited "
@@ -507,7 +509,7 @@ class _VendoredVersion:
 
 def _is_original(path: str) -> bool:
     """Return whether a file exists, and isn't one of the copies that `raftctl dev --reload` runs after a failure."""
-    return bool(mode_of(path)) and ".reload" not in pathlib.Path(path).parts
+    return bool(mode_of(path)) and COPIES_DIR not in pathlib.Path(path).parts
 
 
 def _uncovered_packages(modules: Collection[str]) -> Iterator[Module]:

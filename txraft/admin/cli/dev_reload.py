@@ -30,7 +30,7 @@ from txraft.admin.cli.dev_cluster import (
 from txraft.admin.client.asking import Answer
 from txraft.errors import TxraftError
 from txraft.user_code.watching import Digests, stamps_of
-from txraft.util.development import Carried, Step, write_files
+from txraft.util.development import COPIES_DIR, Carried, Step, write_files
 
 PATIENCE_S = 5.0
 """A save interrupts the start of servers only after this time, since a stop in the middle may cost a replay."""
@@ -56,7 +56,7 @@ class ReloadingCluster(DevCluster):
         # What earlier attempts have read, with the digests at the last one's start. That one may fail sooner.
         self._earlier: dict[str, str] = {}
         self._serving_code = ""
-        copies = os.path.abspath(os.path.join(self._directory, ".reload"))
+        copies = os.path.abspath(os.path.join(self._directory, COPIES_DIR))
         self._old_copy, self._new_copy = os.path.join(copies, "old"), os.path.join(copies, "new")
         self._began = 0.0
         self._is_switching = True
@@ -310,6 +310,7 @@ class ReloadingCluster(DevCluster):
 
     def _copy_active_code(self) -> None:
         """Take the copy from the data directory, since the last run may have been without --reload."""
+        shutil.rmtree(self._old_copy, ignore_errors=True)
         with contextlib.suppress(ValueError, OSError, TxraftError):
             active = find_active_code(self._machine, self._processes[0].server.config_path)
             files = {path: active.contents[name] for name, path in active.manifest.files.items()}
