@@ -29,7 +29,7 @@ SEEDS = {
     "standard": 3,
     "strangers": 16,
 }
-"""By profile. The scripted clusters of tests/node run, too. Four minutes of one core, whose lines are all traced."""
+"""By profile. The scripted clusters of tests/node run, too. With each line traced, that takes over 20 minutes."""
 
 PROGRAM = """
 import json
