@@ -482,3 +482,10 @@ def test_the_new_format_begins_at_an_entry_of_the_log():
         assert (each.version_in_force, each.next_upgrade(CURRENT, False)) == (1, None)
     assert replica.snapshot() == other.snapshot()
     assert restarted(replica).machine.total == "five"
+
+
+@pytest.mark.parametrize("make", [dataclasses.make_dataclass, NamedTuple])
+@pytest.mark.parametrize("field", ["x", "y"])
+def test_a_named_tuple_is_not_taken_for_another_class_of_its_name(make, field):
+    other, row = make("Point", [(field, int)]), NamedTuple("Point", [("x", int)])
+    assert exactly(kept((other(1), row(2)), tuple[other, row])) == exactly((other(1), row(2)))

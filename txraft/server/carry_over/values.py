@@ -262,7 +262,8 @@ class Conversion:
 
     def _old_fields(self, value: StoredRecord | StoredRow, kind: type) -> dict[str, Description]:
         """Return the old types of an object's fields, as far as an annotation had them. Classes may share a name."""
-        for each in self._old_classes.get(value.title, ()):
+        new = _fields_of(kind).keys()
+        for each in sorted(self._old_classes.get(value.title, ()), key=lambda old: (len(new ^ old), [*new] != [*old])):
             if len(each) == len(value.items) if isinstance(value, StoredRow) else each.keys() >= {*value.fields}:
                 return each
         bases = (each for base in kind.__mro__[1:] for each in self._old_classes.get(base.__name__, ()))
@@ -279,7 +280,8 @@ class Conversion:
     def _class_for(self, value: Stored, choices: list[Any], must_fit: bool) -> Any:
         """Return the class of the same name, or else the only new class that the type allows."""
         declared = {class_of(each.cls): each.cls for each in choices if isinstance(each, _CLASSES)}
-        namesake: Any = self._classes.find(RECORD, value.name) or self._classes.find(ROW, value.name)
+        own, other = (ROW, RECORD) if isinstance(value, StoredRow) else (RECORD, ROW)
+        namesake: Any = self._classes.find(own, value.name) or self._classes.find(other, value.name)
         if namesake is not None and (not must_fit or issubclass(namesake, (*declared,))):
             return declared.get(namesake, namesake)
         renamed = [each for kind, each in declared.items() if kind.__name__ not in self._old_classes]
