@@ -203,6 +203,21 @@ def test_a_shared_list_stays_one_if_it_fits_both_types(edit):
     assert shop.a is shop.b and shop.a == [1]
 
 
+@pytest.mark.parametrize("value", ["()", "('a',)", "frozenset()", "frozenset('a')"])
+@pytest.mark.parametrize("new", ["list", "set"])
+def test_each_place_of_an_immutable_value_gets_its_own_mutable_one(edit, value, new):
+    old = "tuple[str, ...]" if value[0] == "(" else "frozenset[str]"
+    shop, _ = edit(f"a: list[{old}]", f"s.a = [{value}] * 2", f"a: list[{new}[str]]")
+    assert shop.a[0] == shop.a[1] and shop.a[0] is not shop.a[1] and type(shop.a[0]).__name__ == new
+
+
+@pytest.mark.parametrize(("item", "value"), [("{}", "1"), ("tuple[{}, str]", "(1, 'a')")])
+def test_a_shared_list_stays_one_if_both_types_convert_it_alike(edit, item, value):
+    old, new = item.format("int"), item.format("float")
+    shop, _ = edit(f"a: list[{old}]; b: list[{old}]", f"s.a = s.b = [{value}]", f"a: list[{new}]; b: list[{new}|None]")
+    assert shop.a is shop.b and "1.0" in repr(shop.a)
+
+
 def test_a_cycle_of_dicts_is_converted(edit):
     node = "class Node(TypedDict): n: {}; up: 'Node | None' ### a: list[Node]"
     shop, _ = edit(node.format("int"), "s.a = [d := {'n': 1}]; d['up'] = d", node.format("Decimal"))

@@ -101,6 +101,9 @@ class Conversion:
             return self._member(value, choices, must_fit)
         if isinstance(value, StoredRecord | StoredRow):
             return self._object(value, choices, must_fit, id(value))
+        if isinstance(value, tuple | frozenset):
+            # All empty tuples are one object. The lists that they become must not be.
+            return self._collection(value, choices, must_fit, memo_key=None)
         if not isinstance(value, _CONTAINERS):
             return self._scalar(value, choices, must_fit)
         return self._container(value, choices, must_fit)
@@ -310,12 +313,17 @@ def _allows(kind: Any, scalar: object) -> bool:
 
 
 def _has_same_items(one: Any, other: Any) -> bool:
-    """Compare two containers' items by identity. `==` would take 1 for `Decimal(1)`."""
+    """Compare numbers and tuples by type and value, and other items by identity. `==` takes 1 for `Decimal(1)`."""
 
-    def ids(container: Any) -> list[int]:
-        return [*map(id, container), *map(id, container.values() if isinstance(container, dict) else ())]
+    def key(item: Any) -> object:
+        if isinstance(item, tuple | frozenset):
+            return contents(item)
+        return (type(item), item) if type(item) in _NUMBERS.values() else id(item)
 
-    return type(one) is type(other) and isinstance(one, _CONTAINERS) and ids(one) == ids(other)
+    def contents(container: Any) -> object:
+        return type(container), [*map(key, container.items() if isinstance(container, dict) else container)]
+
+    return type(one) is type(other) and isinstance(one, _CONTAINERS) and contents(one) == contents(other)
 
 
 def _whole(made: Any, value: Any) -> Any:
