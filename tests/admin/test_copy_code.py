@@ -468,8 +468,7 @@ def test_the_code_of_a_reloading_server_is_not_called_active(project, capsys):
     project.write({"bank.py": bank("pass")})
     project.forget()
     assert main(["copy-code", "bank:Bank", "deployed"]) == 0
-    shown = capsys.readouterr()
-    assert "these are your files" in shown.out and not shown.err
+    assert "--reload, so keep the copy if your files are production's" in capsys.readouterr().err
 
 
 def test_edited_files_are_copied_with_a_warning_unless_a_server_is_named(project, capsys):

@@ -154,16 +154,17 @@ def _say_archived(active: ActiveCode, modules: dict[str, Module]) -> None:
 def _compare_with_nearby(options: argparse.Namespace, code: Code | None) -> None:
     """Say whether the data directories nearby have the code of the files. None: the files can't be imported."""
     found = [*active_codes(options.machine)]
-    same = [each for each in found if code and each.matches(code)]
-    if other := next((each for each in found if each not in same and not each.follows_edits), None):
+    if other := next((each for each in found if not (code and each.matches(code))), None):
         command = copy_command(f"{options.machine} {options.name or ''}".strip(), other.config_file)
         print(
             f"warning: your files aren't the active code of {_shown(pathlib.Path(other.data_dir))}. To get that code, "
             f"{'delete the copy, and ' if code else ''}run {command}",
             file=sys.stderr,
         )
-    elif same:
-        _say_origin(same[0])
+        if code and other.follows_edits:
+            print("But that has run with --reload, so keep the copy if your files are production's.", file=sys.stderr)
+    elif found:
+        _say_origin(found[0])
     elif code:
         print(
             "note: no data directory says which code the servers run, so these are your files. If you have edited "
