@@ -125,7 +125,8 @@ function describePlan({ before, after, servers, notes, refusal, is_quorum_left }
 function describeTransfer({ server, health }) {
   const lag = health.servers.find((each) => each.server_id === server)?.lag ?? null;
   const text = `${server} lacks ${count(lag, "entry", "entries")}. Writes wait until it has caught up and is elected.`;
-  return [...comparison([["Leader", health.leader_id, server]]), element("p", text)];
+  const risk = "Those in flight may get an unknown outcome.";
+  return [...comparison([["Leader", health.leader_id, server]]), element("p", `${text} ${risk}`)];
 }
 
 function comparison(rows) {
