@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import random
+
 import pytest
 from twisted.internet.defer import Deferred, succeed
 
 from tests.support.client_bank import Bank
 from tests.support.simulated_clients import Network
 from txraft.client.driver import result_of
+from txraft.client.server_choice import ServerChoice
 from txraft.errors import CommandTooLarge, NotAllowed
 from txraft.server.embedded.direct import OwnPort
 from txraft.testing.world.cluster import Cluster
@@ -123,6 +126,14 @@ def test_a_server_that_seems_ready_and_refuses_does_not_keep_the_calls_from_the_
     program.node.typed_tunnels.is_too_old = lambda peer_id: True
     program.deposit()
     assert program.results() == [1]
+
+
+def test_a_client_that_has_left_its_own_server_returns_only_after_a_result():
+    choice = ServerChoice("own:1,leader:1", random.Random(0))
+    choice.left(now=0)
+    assert not choice.find_better("leader:1", home="own:1", now=1)
+    choice.moves = 0
+    assert choice.find_better("leader:1", home="own:1", now=1) and choice.next_address(now=1) == "own:1"
 
 
 def test_calls_wait_until_the_port_accepts_connections():

@@ -119,3 +119,9 @@ def test_an_unconfirmed_state_is_kept_only_with_an_excuse(facts, excuse):
 def test_the_failures_that_a_deployment_survives(codes, has_copy, survived):
     up = {f"s{at}": peer(code, code == "old", has_copy=has_copy) for at, code in enumerate(codes.split())}
     assert rules.failures_survived(Membership("c", tuple(up)), OLD, up, len(up) // 2) == survived
+
+
+@pytest.mark.parametrize(("index", "is_verified"), [(10, True), (11, False), (15, False), (16, True)])
+def test_a_peer_vouches_for_no_entry_that_it_has_replayed_without_evidence(index, is_verified):
+    facts = leader("old", s2=peer("old", confirmed=True, unproven=(10, 15)))
+    assert rules.is_verified_by_peer(facts, index, 0) is is_verified

@@ -84,6 +84,20 @@ def test_a_server_whose_replay_differs_takes_the_others_state_without_an_alarm()
     assert not world.alarms()
 
 
+def test_a_server_without_checksums_says_from_its_start_that_it_has_a_digest_to_reach():
+    # Until then, it takes no snapshot, and its peers don't count it as a witness.
+    world = shop(check_percent=5)
+    world.sell(20)
+    world.run(3)
+    world.kill(*world.ids)
+    world.notes.clear()
+    for name in world.ids:
+        world.start(name)
+        assert world.node(name).evidence.is_verifying
+    world.check(priced)
+    assert not any(world.node(name).evidence.is_verifying for name in world.ids)
+
+
 def test_followers_that_never_saw_the_last_outcome_do_not_silence_the_alarm():
     world = shop()
     world.sell(1)

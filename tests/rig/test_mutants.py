@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import pathlib
+import re
 
 import attrs
 import pytest
@@ -27,6 +28,11 @@ def test_there_are_eighty_and_each_names_a_row_of_the_catalogue(planted):
     rows = {text.split("|")[1].strip() for text in CATALOGUE.read_text().splitlines() if text.startswith("| ")}
     assert len(planted) >= 80
     assert {mutant.row for mutant in planted} <= rows
+
+
+def test_each_named_test_exists(planted):
+    named = [mutant.test.partition("[")[0].split("::") for mutant in planted if "::" in mutant.test]
+    assert not [name for path, *_, name in named if not re.search(f" {name}[(:]", (TESTS.parent / path).read_text())]
 
 
 @pytest.mark.long

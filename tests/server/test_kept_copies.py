@@ -214,3 +214,5 @@ def test_a_child_takes_libraries_from_today_and_records_the_users_modules_that_i
     assert shadow.find_spec("attrs", None).origin == attrs.__file__
     origin = shadow.find_spec("rules", None).origin
     assert shadow.borrowed == {"rules": origin}
+    with pytest.raises(SystemExit, match="it imports gone, which the copy lacks"):
+        exec("import gone", {"__name__": "bank"})
