@@ -219,6 +219,22 @@ def test_a_vote_refused_without_a_reason_is_found(monkeypatch, kind):
         core.step("a stranger", request)
 
 
+@pytest.mark.parametrize("kind", [PreVote, RequestVote])
+def test_a_server_may_refuse_the_vote_of_its_earlier_disk_but_not_its_own(monkeypatch, kind):
+    watched = Watched()
+    core = watched.cluster.node(watched.others[0]).raft
+    core.become_follower(core.term, None)
+
+    def ask(incarnation):
+        rounds = [1] * (kind is PreVote)
+        core.step(watched.others[1], kind(core.term + 1, *rounds, 100, core.term, voter_incarnation=incarnation))
+
+    ask(core.incarnation + 1)
+    monkeypatch.setattr(Raft, "may_vote", lambda raft, asked: False)
+    with pytest.raises(InvariantBroken, match="refused without a reason"):
+        ask(core.incarnation)
+
+
 def test_only_the_leader_can_make_a_server_campaign(monkeypatch):
     """E16"""
     watched = Watched()

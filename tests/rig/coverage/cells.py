@@ -223,8 +223,9 @@ def _of_refused_log(step: Step, message: PreVote | RequestVote) -> str:
     receiver; thesis §4.1.
     """
     is_behind = (message.last_log_term, message.last_log_index) < (step.last_term, step.last_index)
-    # A server without a vote has a new disk, and doesn't know the votes that its old disk had.
-    return _LOG_IS_BEHIND if is_behind or not step.raft.has_vote else "refused without a reason"
+    # A new disk doesn't know the votes of the old one. Either its own log or the candidate's shows that it is new.
+    has_new_disk = not step.raft.has_vote or message.voter_incarnation not in (0, step.raft.incarnation)
+    return _LOG_IS_BEHIND if is_behind or has_new_disk else "refused without a reason"
 
 
 def _of_vote(step: Step) -> str:
