@@ -92,16 +92,22 @@ def assert_told(browser, asked, state, *texts, marked=()):
     assert browser.errors() == []
 
 
+def logged_verdicts(server):
+    lines = map(json.loads, server.output.split("\n")[:-1])
+    return [(line["level"], line["verdict"]) for line in lines if "verdict" in line]
+
+
 def test_a_dead_server_then_a_lost_majority_then_no_answer(browser, tmp_path, stack):
     leader, dead, asked = start_healthy(make_servers(tmp_path, *CALM, "log_format=json"), stack)
     assert asked.raftctl("health").returncode == 0
     dead.kill()
     assert_told(browser, asked, "Degraded", f"down ({dead.id}, connection refused", "One more failure", marked=[dead])
+    # The log has a verdict only when it has lasted for a while, so the page may be sooner.
+    wait_until(lambda: logged_verdicts(asked)[-1:] == [("warning", "degraded")], "a warning in the log")
     leader.kill()
     assert_told(browser, asked, "Unavailable", "2 of 3 voters are down", "Start at least 1", marked=[leader, dead])
-    lines = [json.loads(line) for line in asked.output.splitlines()]
-    changes = [(line["level"], line["verdict"]) for line in lines if "verdict" in line]
-    assert changes[-2:] == [("warning", "degraded"), ("error", "unavailable")]
+    wait_until(lambda: logged_verdicts(asked)[-1][1] == "unavailable", "the next verdict in the log")
+    assert logged_verdicts(asked)[-2:] == [("warning", "degraded"), ("error", "unavailable")]
     assert "starting on" not in asked.output and f"127.0.0.1:{asked.client_port}" in asked.output
     asked.kill()
     unknown = asked.raftctl("health")
