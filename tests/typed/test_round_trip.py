@@ -194,70 +194,56 @@ def test_the_caller_is_warned_of_an_attribute_that_may_not_match_the_fields_of_a
         assert client(Labelled, Labelled(100)).get().cents == 105
 
 
-@dataclass
-class Basket:
-    items: list[float]
-    total: float = 0
-    views: int = 0
+def fill(ticket):
+    object.__setattr__(ticket, "remaining", ticket.quantity)
+
+
+def ticket_class(define, remaining):
+    members = {"remaining": remaining, "__post_init__": fill, "__attrs_post_init__": fill}
+    return define(type("Ticket", (), {"__annotations__": {"quantity": int, "remaining": int}, **members}))
+
+
+class StructTicket(msgspec.Struct):
+    quantity: int
+    remaining: int = 0
 
     def __post_init__(self):
-        self.total = sum(self.items)
-        self.views = 0
-        assert self.views <= len(self.items)
+        self.remaining = self.quantity
 
 
-class LoopBasket(Basket):
-    def __post_init__(self):
-        self.total = 0
-        for each in self.items:
-            self.total += each
-
-
-class HelperBasket(Basket):
-    def __post_init__(self):
-        found = self._sum()
-        object.__setattr__(self, "total", found)
-
-    def _sum(self):
-        return sum(self.items)
-
-
-class StructBasket(msgspec.Struct):
-    items: list[float]
-    total: float = 0
-    views: int = 0
-    __post_init__ = Basket.__post_init__
-
-
-@pytest.mark.parametrize("kind", [Basket, LoopBasket, HelperBasket, StructBasket])
-def test_the_caller_is_warned_only_of_a_computed_field_that_is_out_of_date(kind):
-    basket = kind([])
-    shop = client(kind, basket)
-    basket.items += [0.1, 0.2]
-    with pytest.warns(RuntimeWarning, match=f"{kind.__name__}.total keeps the server's value"):
-        assert shop.get().total == 0
-    basket.total, basket.views = 0.3, 1
-    assert shop.get() == basket
+@pytest.mark.parametrize("remaining", [7, 0])
+@pytest.mark.parametrize(
+    "kind",
+    [
+        ticket_class(dataclass, 0),
+        ticket_class(dataclass, field(init=False)),
+        ticket_class(dataclass, field(init=False, default=0)),
+        ticket_class(dataclass(frozen=True), 0),
+        ticket_class(attrs.define, 0),
+        ticket_class(attrs.frozen, attrs.field(init=False)),
+        StructTicket,
+    ],
+)
+def test_a_field_that_post_init_sets_and_a_command_changes_arrives_without_a_warning(kind, remaining):
+    ticket = kind(10)
+    (setattr if kind is StructTicket else object.__setattr__)(ticket, "remaining", remaining)
+    assert client(kind, ticket).get().remaining == remaining
+    assert client(dict[str, list[kind]], {"a": [ticket]}).get()["a"][0].remaining == remaining
 
 
 @dataclass
-class AddingBasket:
-    items: list[float]
-    total: float = 0
+class Basket:
+    items: list[int]
+    total: int = 0
 
     def __post_init__(self):
-        for each in self.items:
-            self.total += each
+        self.total += sum(self.items)
 
 
-def test_the_caller_is_warned_of_a_total_that_post_init_adds_up_from_its_default():
-    basket = AddingBasket([])
-    shop = client(AddingBasket, basket)
-    basket.items.append(5.0)
-    with pytest.warns(RuntimeWarning, match="total keeps the server's value"):
-        assert shop.get().total == 0
-    basket.total = 5.0
-    assert shop.get() == basket
+def test_a_total_in_a_result_stays_as_the_server_had_it():
+    basket = Basket([1])
+    basket.items.append(2)
+    assert vars(client(Basket, basket).get()) == {"items": [1, 2], "total": 1}
 
 
 def test_private_fields_that_no_annotation_covers_get_a_warning():

@@ -51,6 +51,7 @@ _MOVES = {
     ("txraft.client", "txraft.typed.calls"): "wire",
     ("txraft.typed", "txraft.typed"): "invented>random_calls",
     ("txraft.typed", "txraft.typed.values"): "encoding types generics records substitutes",
+    ("txraft.typed.values", "txraft.typed.values"): "derived_fields>stand_ins",
     ("txraft.typed", "txraft.typed.calls"): "packs wire narrowing arrival>round_trip",
     ("txraft.typed", "txraft.typed.model"): "machine parts hooks timers revisions transactions stores",
     ("txraft.typed", "txraft.typed.snapshots"): "image digest",

@@ -19,14 +19,12 @@ import typing
 import warnings
 from collections.abc import Callable, Iterator
 from itertools import repeat
-from math import isclose
 from types import UnionType
 from typing import Annotated, Any, Literal, TypeVar, Union
 
 import msgspec
 from msgspec import UNSET
 
-from txraft.typed.values.derived_fields import is_derived
 from txraft.typed.values.generics import class_of, substitute
 from txraft.typed.values.records import (
     RECORD,
@@ -339,22 +337,7 @@ def _finish(about: Record, record: Any, given: dict[str, Any], source: Source) -
             undo()
             about.set_one(record, name, kept := _in_form_of(new, old))
             if source is Source.RESULT and data is not None and (kept is not new or new is old):
-                _warn_if_stale(about, name, old, new)
                 _warn_of_others(about, record, name)
-
-
-def _warn_if_stale(about: Record, name: str, sent: object, computed: object) -> None:
-    """Warn if the server's value of a field doesn't match the fields from which `__post_init__` computes it."""
-    # A running total has other rounding errors than a sum.
-    if isinstance(sent, float) and isinstance(computed, float | int) and isclose(sent, computed, abs_tol=1e-9):
-        return
-    if is_derived(about.kind, name, was_empty=not sent):
-        warnings.warn(
-            f"{about.kind.__name__}.{name} keeps the server's value, but `{post_init_name(about.kind)}` computes "
-            "another one from the other fields. If it should follow them, update it in the command, or use a property",
-            RuntimeWarning,
-            stacklevel=1,
-        )
 
 
 def _warn_of_others(about: Record, record: object, name: str) -> None:
