@@ -8,7 +8,7 @@ from zope.interface import implementer
 
 from txraft.deploy.replicas.digests import INLINE_BYTES, INLINE_VALUES, MAX_PARTS, Digester
 from txraft.interfaces import IComparedMachine
-from txraft.node.state import State
+from txraft.node.machine.state import State
 
 
 @implementer(IComparedMachine)

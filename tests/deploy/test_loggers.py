@@ -17,12 +17,13 @@ from txraft.compat.moved import MOVED
         "txraft.node.deployments.replays",
         "txraft.node.deployments.reporter.Reporter",
         "txraft.node.deployments.stopping",
+        "txraft.node.joining",
         "txraft.node.node.RaftNode",
         "txraft.node.replicas.comparison.Replicas",
         "txraft.node.replicas.rebuilding",
         "txraft.server.kept_source.service",
     ],
 )
-def test_a_logger_has_its_name_of_release_0_6(name):
+def test_a_logger_has_the_name_that_it_was_released_with(name):
     module = importlib.import_module(name if name in MOVED else name.rpartition(".")[0])
     assert module._log.namespace == name

@@ -16,7 +16,7 @@ from txraft.kv.store.entries import Op, Query, pack_fields, pack_set
 from txraft.kv.store.garbage import SLICE_ITEMS
 from txraft.kv.store.machine import KeyValueMachine
 from txraft.kv.store.values import NOT_A_FLOAT
-from txraft.node.state import State
+from txraft.node.machine.state import State
 
 MEMBERS = [b"%d" % number for number in range(5000)]
 FILLING = {

@@ -14,11 +14,11 @@ from zope.interface import implementer
 from txraft.core.log import EntryKind, Log
 from txraft.errors import MachineError
 from txraft.interfaces import ISlicedMachine
-from txraft.node.applier import Applier
 from txraft.node.diagnosis.memory import check_memory
 from txraft.node.diagnosis.replay_watch import ReplayWatch
+from txraft.node.machine.applier import Applier
+from txraft.node.machine.state import State
 from txraft.node.requests.pending import Proposals
-from txraft.node.state import State
 
 COUNT = 3000
 

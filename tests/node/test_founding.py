@@ -15,7 +15,7 @@ from txraft.core.messages import HardState
 from txraft.errors import ChangeRefused, OutdatedData, Stopped
 from txraft.formats.codec import decode_hello
 from txraft.interfaces import Identity, Recovered
-from txraft.node.cluster_identity import REDIAL_S
+from txraft.node.members.cluster_identity import REDIAL_S
 from txraft.node.startup import without_stored_wish
 from txraft.testing.world.cluster import Cluster
 from txraft.testing.world.disk import FakeDisk

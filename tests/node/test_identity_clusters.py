@@ -10,7 +10,7 @@ from tests.support.changes import decided, outcome
 from txraft.core import cluster_id as ids
 from txraft.core.change import Change
 from txraft.core.log import RUN_OVERHEAD_BYTES
-from txraft.node.cluster_identity import REDIAL_S
+from txraft.node.members.cluster_identity import REDIAL_S
 from txraft.testing.world.cluster import Cluster
 from txraft.testing.world.disk import FakeDisk
 

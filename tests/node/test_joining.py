@@ -6,9 +6,9 @@ import pytest
 
 from txraft.core.change import Change
 from txraft.core.membership import Contact, Membership
-from txraft.node import join_rules as rules
-from txraft.node.join_rules import Answer, Applicant, Request
-from txraft.node.joining import MAX_APPLICANTS
+from txraft.node.members import join_rules as rules
+from txraft.node.members.join_rules import Answer, Applicant, Request
+from txraft.node.members.joining import MAX_APPLICANTS
 from txraft.testing.world.cluster import Cluster
 from txraft.testing.world.disk import FakeDisk
 

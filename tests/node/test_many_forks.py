@@ -23,9 +23,9 @@ from txraft.interfaces import Snapshot, SnapshotWay
 from txraft.kv.store.entries import pack_set
 from txraft.kv.store.machine import KeyValueMachine
 from txraft.node.forking import Forker
+from txraft.node.machine.state import State, prepare
 from txraft.node.settings import NodeSettings
 from txraft.node.snapshots.taking import SnapshotTaker
-from txraft.node.state import State, prepare
 from txraft.sessions.table import Opening
 from txraft.storage.files import FileSystem
 from txraft.storage.snapshots import SnapshotStore

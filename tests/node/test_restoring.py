@@ -14,7 +14,7 @@ from txraft.errors import FatalError, MachineError, StorageError
 from txraft.interfaces import IPreparedRestore
 from txraft.kv.store.entries import pack_set
 from txraft.kv.store.machine import KeyValueMachine
-from txraft.node.state import State, prepare
+from txraft.node.machine.state import State, prepare
 from txraft.sessions.table import Opening, SessionTable
 from txraft.testing.workloads.recording import RecordingMachine
 from txraft.testing.world.cluster import Cluster
@@ -119,7 +119,7 @@ class Counting(SessionTable):
 
 def test_each_chunk_of_the_sessions_is_read_in_a_turn_of_its_own(server, monkeypatch):
     """S12: no chunk is left for the turn in which the snapshot becomes the state."""
-    monkeypatch.setattr("txraft.node.state.SessionTable", Counting)
+    monkeypatch.setattr("txraft.node.machine.state.SessionTable", Counting)
     monkeypatch.setattr(Counting, "added", 0)
     table = SessionTable()
     for index in range(1, 20_001):

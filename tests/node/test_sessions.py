@@ -10,7 +10,7 @@ from twisted.python.failure import Failure
 
 from txraft.core.log import EntryKind, EntryRun
 from txraft.errors import AnswerNotKept, FatalError, Overloaded, SessionExpired, SessionShared
-from txraft.node.state import State
+from txraft.node.machine.state import State
 from txraft.sessions import table as sessions
 from txraft.sessions.table import (
     CHUNK_BYTES,

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from txraft.errors import NotLeader
-from txraft.node.applier import Applier
+from txraft.node.machine.applier import Applier
 from txraft.testing.world.cluster import Cluster
 
 SLOW = b"slow"

@@ -11,8 +11,8 @@ from tests.support.snapshot_cases import Server, meta
 from txraft.core.membership import Membership
 from txraft.errors import ProtocolError
 from txraft.interfaces import Snapshot
+from txraft.node.machine.state import State
 from txraft.node.snapshots.transfer import SnapshotReceiver
-from txraft.node.state import State
 from txraft.testing.workloads.recording import RecordingMachine
 
 

@@ -14,9 +14,9 @@ from tests.support.snapshot_cases import Server, meta
 from txraft.errors import ChildFailed, SnapshotRefused, StorageError
 from txraft.interfaces import ISnapshotImage, SnapshotWay
 from txraft.node.forking import IForker
+from txraft.node.machine.state import State
 from txraft.node.settings import NodeSettings
 from txraft.node.snapshots.taking import RETRY_S, SLICE_BYTES, URGENT_RETRY_S, SnapshotTaker
-from txraft.node.state import State
 from txraft.sessions.table import SessionTable
 
 

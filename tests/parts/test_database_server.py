@@ -21,9 +21,9 @@ from txraft import Machine, command, migration, query
 from txraft.core.log import EntryKind
 from txraft.errors import ChildFailed, DatabaseFailed
 from txraft.node import forking
+from txraft.node.machine.state import State
 from txraft.node.settings import NodeSettings
 from txraft.node.snapshots.taking import SnapshotTaker
-from txraft.node.state import State
 from txraft.parts import Database, Locks
 from txraft.parts.database import engine
 from txraft.parts.database.pages import PAGE_BYTES

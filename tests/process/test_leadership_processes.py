@@ -15,7 +15,7 @@ pytestmark = [pytest.mark.process, pytest.mark.long]
 
 SLOW_REPLAY = """
 import os, time
-from txraft.node.state import State
+from txraft.node.machine.state import State
 
 def apply(self, run, *others, apply=State.apply):
     if os.path.exists("slow"):

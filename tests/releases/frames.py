@@ -37,8 +37,8 @@ from txraft.errors import OutcomeUnknown, Overloaded
 from txraft.formats import codec
 from txraft.interfaces import Snapshot
 from txraft.monitoring import reports
-from txraft.node import join_rules
 from txraft.node.diagnosis.reason import Reason
+from txraft.node.members import join_rules
 from txraft.node.requests import tunnels
 from txraft.sessions import comparisons as c
 from txraft.typed.relay import Relayed

@@ -30,7 +30,7 @@ from tests.releases.replaying import digests, replay, unpack
 from tests.releases.serving import contents_of, output_of, serve, serve_kiosk
 from tests.support.processes import DEADLINE_S, RAFTCTL, run, wait_until
 from txraft.deploy.source_archive import archives
-from txraft.node.join_rules import Mark
+from txraft.node.members.join_rules import Mark
 from txraft.storage.files import FileSystem, Syncs
 from txraft.storage.state_file import StateFile
 from txraft.typed.versions.scripts import scripted_in

@@ -24,8 +24,8 @@ from txraft.core.messages import ANSWERS, HardState, Message
 from txraft.formats.codec import PROTOCOL_VERSION, Hello
 from txraft.interfaces import Identity, ITransport, Recovered, Snapshot
 from txraft.net.handshake import Registry
-from txraft.node.cluster_identity import first_membership, known_cluster_id
 from txraft.node.links import contacts, contacts_key
+from txraft.node.members.cluster_identity import first_membership, known_cluster_id
 from txraft.node.settings import NodeSettings
 from txraft.node.startup import raft_from_disk
 from txraft.testing.checks.invariants import ClusterInvariants, check_sent

@@ -15,7 +15,7 @@ import txraft
 from tests.support.storage_cases import run
 from txraft.core.log import EntryKind
 from txraft.machine_extras import extras_of
-from txraft.node.state import State
+from txraft.node.machine.state import State
 from txraft.server.process import hangs
 from txraft.server.process.hangs import Call, call_in
 from txraft.server.process.signals import YIELD_S

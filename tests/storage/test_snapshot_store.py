@@ -12,7 +12,7 @@ from zope.interface.verify import verifyObject
 from tests.support.snapshot_cases import CHUNKS, DIRECTORY, Server, encoded, meta
 from txraft.errors import DamagedSnapshot, ProtocolError, StorageError
 from txraft.interfaces import IPartialSnapshot, ISnapshotReader, ISnapshotStore, ISnapshotWriter, Snapshot
-from txraft.node.state import State, prepare
+from txraft.node.machine.state import State, prepare
 from txraft.storage.snapshot_file import verify
 from txraft.testing.workloads.recording import RecordingMachine
 from txraft.testing.world.disk import Halted

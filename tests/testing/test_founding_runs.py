@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from txraft.core.errors import InvariantBroken
-from txraft.node.cluster_identity import ClusterIdentity
+from txraft.node.members.cluster_identity import ClusterIdentity
 from txraft.testing.faults.schedule import parse_schedule
 from txraft.testing.simulation import Options, Simulation
 

@@ -15,7 +15,7 @@ from txraft.monitoring.monitor import Event, Sample
 from txraft.monitoring.verdict import Verdict
 from txraft.node.diagnosis.machine_status import ComparisonStatus, MachineStatus
 from txraft.node.diagnosis.status import CatchingUp, MemberStatus, NodeStatus
-from txraft.node.dry_run import Constitution
+from txraft.node.members.dry_run import Constitution
 from txraft.node.snapshots.transfer import TransferStatus
 from txraft.storage.history import Reach
 

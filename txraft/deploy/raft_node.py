@@ -15,8 +15,8 @@ from txraft.deploy.rules import Facts
 from txraft.deploy.tracked_state import TrackedState
 from txraft.errors import Refusal
 from txraft.machine_extras import MachineExtras
-from txraft.node.cluster_identity import ClusterIdentity
 from txraft.node.forking import IForker
+from txraft.node.members.cluster_identity import ClusterIdentity
 from txraft.node.node import Node
 from txraft.user_code.fingerprint import code_of
 

@@ -23,7 +23,7 @@ from txraft.deploy.rules import Unconfirmed
 from txraft.deploy.tracked_state import TrackedState
 from txraft.errors import ChildFailed, WrongVersion
 from txraft.interfaces import IStateMachine
-from txraft.node.state import Restoring
+from txraft.node.machine.state import Restoring
 from txraft.seams import ISnapshotStore, Snapshot
 from txraft.sessions.comparisons import Activate, Report, differing_parts
 from txraft.user_code.fingerprint import code_of

@@ -8,7 +8,7 @@ from txraft.deploy import rules
 from txraft.deploy.checksums import Mismatch, ResultChecksums
 from txraft.deploy.rules import Unconfirmed, UnconfirmedRange
 from txraft.interfaces import IStateMachine
-from txraft.node.state import State
+from txraft.node.machine.state import State
 from txraft.seams import Snapshot
 from txraft.sessions.comparisons import Activate, Point
 from txraft.sessions.table import SessionTable

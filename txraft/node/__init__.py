@@ -4,9 +4,9 @@ One server of a cluster, to embed in a program.
 `RaftNode` is the server. A `Session` makes it safe to repeat commands. The other public names are their arguments and
 results.
 
-Start at `node`, which has the flush. `state` applies entries, `leadership` says who should lead, and `cluster_identity`
-says which cluster this server belongs to. `join_rules` decides on `auto_join`. The packages below this one have the
-rest. What isn't Raft is added through `extension`, and you can read this package without it.
+Start at `node`, which has the flush. `leadership` says who should lead. Each package below this one has one subject:
+`requests` of clients, the `machine` that applies them, the cluster's `members`, `snapshots`, and `diagnosis`. What
+isn't Raft is added through `extension`, and you can read this package without it.
 
 A single request needs several flushes on each server, so a flush must be cheap. `tests/node/test_budgets.py` counts its
 calls, messages and syncs.
@@ -32,9 +32,9 @@ from txraft.core.change import Change
 from txraft.core.membership import Membership
 from txraft.node.diagnosis.machine_status import ComparisonStatus, MachineStatus
 from txraft.node.diagnosis.status import CatchingUp, MemberStatus, NodeStatus
-from txraft.node.dry_run import ChangePlan, Constitution
 from txraft.node.forking import IForker
 from txraft.node.local_server import Phase
+from txraft.node.members.dry_run import ChangePlan, Constitution
 from txraft.node.requests.session import Session
 from txraft.node.settings import NodeSettings
 from txraft.node.snapshots.keeper import SnapshotsStatus

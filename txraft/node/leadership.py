@@ -32,10 +32,10 @@ from txraft.core.leader import Leader
 from txraft.core.membership import Membership
 from txraft.core.messages import Readiness
 from txraft.core.raft import Raft
-from txraft.node.applier import Applier
 from txraft.node.local_server import LocalServer, Phase
+from txraft.node.machine.applier import Applier
+from txraft.node.machine.state import State
 from txraft.node.reason import Reason
-from txraft.node.state import State
 
 LOOK_S = 0.1
 """How often a leader checks whether another server should lead."""

@@ -48,21 +48,22 @@ from txraft.errors import (
     Refusal,
 )
 from txraft.interfaces import IStateMachine
-from txraft.node.applier import Applier
-from txraft.node.cluster_identity import ClusterIdentity, PeerDisks
 from txraft.node.diagnosis.disk_space import DiskRoom
 from txraft.node.diagnosis.log_lines import LogLines
 from txraft.node.diagnosis.status import Inspector, NodeStatus
 from txraft.node.diagnosis.why import timing_of
-from txraft.node.dry_run import ChangePlan, plan_change
 from txraft.node.extension import Diversion, Extension
 from txraft.node.forking import IForker
-from txraft.node.joining import Joining
 from txraft.node.leadership import Succession
 from txraft.node.links import Links, contacts_key
 from txraft.node.local_server import LocalServer, Phase
-from txraft.node.machine_timers import can_wait, check_timer
-from txraft.node.membership import PendingChanges
+from txraft.node.machine.applier import Applier
+from txraft.node.machine.state import State
+from txraft.node.machine.timers import can_wait, check_timer
+from txraft.node.members.cluster_identity import ClusterIdentity, PeerDisks
+from txraft.node.members.dry_run import ChangePlan, plan_change
+from txraft.node.members.joining import Joining
+from txraft.node.members.membership import PendingChanges
 from txraft.node.meters import Meters
 from txraft.node.notices import broadcast, peers_with
 from txraft.node.reason import Check, Reason
@@ -81,7 +82,6 @@ from txraft.node.settings import NodeSettings
 from txraft.node.snapshots.keeper import SnapshotKeeper
 from txraft.node.snapshots.purging import Purger
 from txraft.node.startup import raft_from_disk, without_stored_wish
-from txraft.node.state import State
 from txraft.node.ticker import REST_MS, Ticker
 from txraft.node.upgrades import Upgrades
 from txraft.seams import Addresses, Identity, ILogStore, ITransport, Snapshot

@@ -44,8 +44,8 @@ from txraft.net.peers import MIN_HANDSHAKE_S, PeerTransport
 from txraft.net.refused import FILE as REFUSED_FILE
 from txraft.net.tcp import host_endpoint
 from txraft.node import RaftNode
-from txraft.node.cluster_identity import restored_alone
 from txraft.node.forking import Forker
+from txraft.node.members.cluster_identity import restored_alone
 from txraft.node.reason import Reason
 from txraft.node.settings import NodeSettings
 from txraft.server.collector import COUNTING_S, Collector

@@ -28,7 +28,7 @@ from txraft.net.open_files import LimitedFactory, Peers
 from txraft.node import RaftNode
 from txraft.node.diagnosis.memory import recent_memory_reasons
 from txraft.node.diagnosis.replay_watch import SKIP_ADVICE, ReplayWatch
-from txraft.node.state import RESTORE_FAILED
+from txraft.node.machine.state import RESTORE_FAILED
 from txraft.server.process.hangs import HangWatch
 from txraft.server.process.signals import StopSignals
 from txraft.server.process.supervision import notify

@@ -29,7 +29,7 @@ from txraft.deploy.checksums import Checkpoints
 from txraft.deploy.tracked_state import TrackedState
 from txraft.errors import MachineError, TxraftError
 from txraft.interfaces import IStateMachine
-from txraft.node.state import prepare
+from txraft.node.machine.state import prepare
 from txraft.seams import ISnapshotStore, Recovered
 from txraft.sessions.comparisons import Report, decode
 from txraft.sessions.table import Opening, SessionCommand, decode_entry

@@ -43,8 +43,8 @@ from txraft.net.addresses import format_address, parse_address
 from txraft.node import MemberStatus, NodeStatus, RaftNode
 from txraft.node.diagnosis.machine_status import ComparisonStatus
 from txraft.node.diagnosis.status import LINKED
-from txraft.node.dry_run import ChangePlan, Constitution, already_so
 from txraft.node.forking import IForker
+from txraft.node.members.dry_run import ChangePlan, Constitution, already_so
 from txraft.node.snapshots.keeper import HeldSnapshot
 from txraft.seams import REFUSED, LinkState, Snapshot
 from txraft.sessions.passwords import PasswordHash, check_user

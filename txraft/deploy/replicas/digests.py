@@ -20,7 +20,7 @@ from twisted.internet.defer import Deferred, fail, succeed
 from txraft.errors import ChildFailed
 from txraft.interfaces import IComparedMachine, ISnapshotImage, IStreamedSnapshot
 from txraft.node.forking import IForker
-from txraft.node.state import State
+from txraft.node.machine.state import State
 from txraft.sessions.idempotency import PART
 
 INLINE_MS = 10

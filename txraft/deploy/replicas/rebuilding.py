@@ -32,9 +32,9 @@ from txraft.core.raft import Raft
 from txraft.errors import StorageError
 from txraft.node.forking import IForker
 from txraft.node.local_server import LocalServer
+from txraft.node.machine.state import State, prepare
 from txraft.node.snapshots.keeper import SnapshotKeeper
 from txraft.node.snapshots.taking import SnapshotTaker
-from txraft.node.state import State, prepare
 from txraft.seams import ISnapshotArchive, ISnapshotReader, ISnapshotStore, ISnapshotTransfer, Snapshot
 
 RESEND_S = 1.0

@@ -30,7 +30,7 @@ from txraft.deploy.source_archive.shadowing import Shadow
 from txraft.errors import ChildFailed, TxraftError
 from txraft.interfaces import IStateMachine
 from txraft.machine_extras import extras_of
-from txraft.node.state import State
+from txraft.node.machine.state import State
 from txraft.user_code.fingerprint import fingerprint_of, use_archive
 from txraft.user_code.layout import ProjectLayout
 from txraft.user_code.overlay import is_below, mode_of

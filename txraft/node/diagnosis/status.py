@@ -11,11 +11,11 @@ from txraft.core.leader import Leader
 from txraft.core.membership import Membership
 from txraft.core.raft import Raft
 from txraft.errors import HistoryDiffers
-from txraft.node.cluster_identity import ClusterIdentity
 from txraft.node.diagnosis import why
 from txraft.node.diagnosis.machine_status import ComparisonStatus, MachineStatus, MemberCode
-from txraft.node.joining import Joining
 from txraft.node.local_server import LocalServer, Phase
+from txraft.node.members.cluster_identity import ClusterIdentity
+from txraft.node.members.joining import Joining
 from txraft.node.reason import Check, Reason, hide, private_in_failure
 from txraft.node.snapshots.keeper import SnapshotKeeper, SnapshotsStatus
 from txraft.node.upgrades import Upgrades

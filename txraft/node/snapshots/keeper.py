@@ -24,9 +24,9 @@ from txraft.errors import SnapshotRefused
 from txraft.interfaces import IPreparedRestore
 from txraft.node.forking import IForker
 from txraft.node.local_server import LocalServer
+from txraft.node.machine.state import Restore, State, prepare
 from txraft.node.snapshots.taking import SnapshotTaker, TakingStatus
 from txraft.node.snapshots.transfer import SnapshotReceiver, SnapshotSender, TransferStatus
-from txraft.node.state import Restore, State, prepare
 from txraft.seams import ILogStore, ISnapshotReader, ISnapshotStore, Snapshot
 
 _log = Logger()

@@ -21,9 +21,9 @@ from txraft.core.snapshot import SnapshotMeta
 from txraft.errors import ChildFailed, NoSpace, SnapshotRefused, StorageError
 from txraft.interfaces import ISnapshotImage, IStreamedSnapshot, SnapshotWay
 from txraft.node.forking import IForker
+from txraft.node.machine.state import State
 from txraft.node.reason import private_in_failure
 from txraft.node.settings import NodeSettings
-from txraft.node.state import State
 from txraft.seams import ISnapshotStore, ISnapshotWriter, Snapshot
 
 _Write = tuple[Callable[[bytes], Deferred[None]], bytes]

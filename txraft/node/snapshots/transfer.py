@@ -24,7 +24,7 @@ from txraft.core.histories import compare_snapshot
 from txraft.core.leader import Leader
 from txraft.core.raft import Raft
 from txraft.errors import ProtocolError, StorageError
-from txraft.node.state import Restore, State, prepare
+from txraft.node.machine.state import Restore, State, prepare
 from txraft.seams import IPartialSnapshot, ISnapshotReader, ISnapshotStore, ISnapshotTransfer, ITransport, Snapshot
 
 _log = Logger()

@@ -25,7 +25,7 @@ from twisted.logger import Logger
 
 from txraft.machine_extras import extras_of
 from txraft.node import RaftNode
-from txraft.node.state import State
+from txraft.node.machine.state import State
 from txraft.server.process.signals import StopSignals
 from txraft.user_code.ownership import is_stdlib_frame, module_of, package_of
 from txraft.util.clock import Periodic

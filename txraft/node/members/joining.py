@@ -1,4 +1,4 @@
-"""`auto_join`: a new or wiped server asks to join, and the leader adds it. `txraft.node.join_rules` decides."""
+"""`auto_join`: a new or wiped server asks to join, and the leader adds it. `join_rules` decides."""
 
 from __future__ import annotations
 
@@ -17,9 +17,9 @@ from txraft.core.change import Change
 from txraft.core.leader import Leader
 from txraft.core.membership import Membership
 from txraft.core.raft import Raft
-from txraft.node import join_rules as rules
-from txraft.node.join_rules import Answer, Applicant, Mark, Probe, Request
 from txraft.node.local_server import LocalServer, Phase
+from txraft.node.members import join_rules as rules
+from txraft.node.members.join_rules import Answer, Applicant, Mark, Probe, Request
 from txraft.node.reason import Reason
 from txraft.seams import PREDATES_JOINING
 
@@ -34,7 +34,7 @@ MAX_OBSTACLE = 500
 
 _OUTSIDE = reason_codes.NOT_A_MEMBER, reason_codes.OTHER_DATA_DIRECTORY
 
-_log = Logger()
+_log = Logger("txraft.node.joining")
 
 _Said = Request | Answer | Probe
 

@@ -194,4 +194,4 @@ def _why_not_taken_over(leader: Leader, server_id: str) -> str:
     return f"{sentence}: it lacks {lack} entr{'y' if lack == 1 else 'ies'}" if lack else sentence
 
 
-also_has_names_of(__name__, "txraft.node.dry_run", "txraft.node.links", "txraft.node.diagnosis.log_lines")
+also_has_names_of(__name__, "txraft.node.members.dry_run", "txraft.node.links", "txraft.node.diagnosis.log_lines")

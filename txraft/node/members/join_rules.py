@@ -1,5 +1,5 @@
 """
-The decisions of `auto_join`, as pure functions. `txraft.node.joining` gathers their facts, and acts.
+The decisions of `auto_join`, as pure functions. `joining` gathers their facts, and acts.
 
 An empty server asks the listed ones once a second, and they name their leader. The leader probes the applicant at its
 id. When it has met the same data directory there for `STEADY_S`, it does what an operator would do: `add`, and before

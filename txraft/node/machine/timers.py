@@ -11,7 +11,7 @@ from __future__ import annotations
 from txraft.core.leader import Leader
 from txraft.core.log import EntryKind
 from txraft.core.raft import Raft
-from txraft.node.state import State
+from txraft.node.machine.state import State
 
 RETRY_MS = 1000
 """If a machine's timer is still due after `advance`, which is a mistake, the next entry comes after this time."""
