@@ -23,6 +23,7 @@ from tests.rig import slow
 from tests.rig.coverage.watch import observe_simulations
 from tests.support import warm_starts
 from tests.support.processes import ROOT
+from tests.support.projects import Project
 from tests.support.readme import Shell, make_shell
 
 LEFT_OUT = pytest.StashKey[dict[str, int]]()
@@ -179,6 +180,14 @@ def shell(tmp_path: pathlib.Path) -> Shell:
     """Carries out the lines of README.md, in a directory that has raft.conf."""
     shutil.copy(ROOT / "raft.conf", tmp_path)
     return make_shell(tmp_path)
+
+
+@pytest.fixture
+def project(tmp_path: pathlib.Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Project]:
+    """A user's project, whose modules are forgotten after the test."""
+    made = Project(tmp_path, monkeypatch)
+    yield made
+    made.forget()
 
 
 @pytest.fixture

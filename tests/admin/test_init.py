@@ -10,10 +10,10 @@ from cryptography import x509
 from twisted.internet import reactor
 
 from tests.support.processes import free_base_port
-from txraft.admin.cli import dev
 from txraft.admin.cli.connection import target_of
 from txraft.admin.cli.raftctl import main, parse
 from txraft.config.plugins import find_state_machine
+from txraft.dev import command as dev
 from txraft.net.certificates import operator_in
 from txraft.server.assembly import make_server
 from txraft.server.plan import make_plan

@@ -37,7 +37,7 @@ class Tally(Machine):
 
 HANGING = """\
 import os, sys
-if "txraft.server.dev_server" in sys.modules:
+if "txraft.dev.server" in sys.modules:
     os.mkdir("hangs")
     sum(range(1 << 60))
 """

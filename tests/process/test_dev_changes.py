@@ -21,7 +21,8 @@ AFRESH = "raftctl: to start afresh, and lose this cluster's data: rm -r raft-dev
 RAFTCTL_IN_A_TERMINAL = """
 import os, sys
 os.setpgrp()
-from txraft.admin.cli import dev_cluster as dev, raftctl
+from txraft.admin.cli import raftctl
+from txraft.dev import cluster as dev
 dev.SLOW_STOP_S = float(os.environ.get("SLOW_STOP_S", dev.SLOW_STOP_S))
 sys.exit(raftctl.main())
 """

@@ -20,7 +20,7 @@ signal.signal(signal.SIGUSR2, tell)
 """
 NEEDLESS = """
 lupa prometheus_client treq shtab twisted.conch twisted.web.client
-txraft.admin.manhole txraft.client txraft.net.tls txraft.parts txraft.testing txraft.typed
+txraft.admin.manhole txraft.client txraft.dev txraft.net.tls txraft.parts txraft.testing txraft.typed
 """
 
 

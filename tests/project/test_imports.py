@@ -59,7 +59,6 @@ RULES = {
     "parts": "Machine before_sending command helper on_leader query client.Remote compat.moved errors",
     "parts.database": "Machine errors typed.versions.scripts util.breakpoints util.space util.system",
     "parts.database.exporting": "errors parts.database storage.backup_file storage.files typed",
-    "parts.database.carrying": "errors parts.database util.text",
     "parts.database.operators": "errors parts.database typed",
     "parts.database.values": "errors typed.values",
     "parts.jobs": "Machine command helper query client.Remote compat.moved errors parts typed.calls.round_trip "
@@ -85,7 +84,6 @@ RULES = {
     "user_code util.development",
     "admin.cli.copy_code": "admin.cli.active_code admin.cli.mistakes config.plugins errors user_code typed "
     "util.development",
-    "admin.cli.dev_reload": "admin errors user_code.watching util.development",
     "admin.cli.client_port": "admin client errors net.addresses typed",
     "server": "__version__ admin client compat config config_values deploy errors frontend interfaces machine_extras "
     "monitoring net node reason_codes seams storage typed user_code.ownership util",
@@ -95,13 +93,14 @@ RULES = {
     "sessions.comparisons storage.files storage.writer typed user_code util",
     "server.history": "admin.operations.entries config.keys core errors interfaces machine_extras node deploy "
     "server.plan sessions storage user_code util",
-    "server.dev_server": "config.plugins deploy errors interfaces server storage.stopped typed user_code util",
-    "server.carry_over": "core deploy.source_archive errors parts server.history sessions storage typed util",
     "server.collector": "core.leader core.raft deploy.raft_node node util",
     "server.new_version": "config core.log errors server.plan storage typed",
     "server.tap": "__version__ compat.abbreviations config errors net.open_files server storage.writer util",
     "server.assembly": "admin api config deploy errors user_code frontend interfaces "
     "machine_extras monitoring net node reason_codes server storage util.development",
+    "dev": "admin.cli admin.client admin.private_files config deploy.source_archive errors interfaces net.client_tls "
+    "reason_codes server storage.stopped typed user_code util",
+    "dev.carry_over": "core deploy.source_archive dev.channel errors parts server.history sessions storage typed util",
     "testing.memory": "client core.levels errors node.settings parts sessions.results typed machine_extras",
     "testing": "compat config.plugins core deploy errors formats interfaces machine_extras net node seams "
     "sessions storage typed user_code.launching",
@@ -243,6 +242,17 @@ class ImportTests(SynchronousTestCase):
 
     def test_ports_reach_the_server_only_through_the_frontend(self) -> None:
         self.assertEqual(imports_between(("api", "kv", "parts", "typed"), ("node", "deploy", "server")), [])
+
+    def test_only_raftctl_names_the_package_of_raftctl_dev(self) -> None:
+        """Even a string counts, since it could be imported. `compat.moved` has the old paths."""
+        found = [
+            name
+            for name, tree, _ in modules()
+            if not is_within(name, "txraft.dev")
+            for path in [*imported(tree), *(each.value for each in ast.walk(tree) if isinstance(each, ast.Constant))]
+            if isinstance(path, str) and is_within(path, "txraft.dev")
+        ]
+        self.assertEqual({*found}, {"txraft.admin.cli.raftctl", "txraft.compat.moved"})
 
     def test_a_module_that_this_test_does_not_know_is_refused(self) -> None:
         unknown = [

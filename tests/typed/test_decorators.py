@@ -11,10 +11,10 @@ from prometheus_client import Histogram
 
 from tests.support.typed_log import Log
 from txraft import Machine, command, helper, migration, query
-from txraft.admin.cli.dev import find_checked
 from txraft.admin.cli.raftctl import main
 from txraft.client import stale
 from txraft.client.driver import Methods
+from txraft.dev.command import find_checked
 from txraft.errors import ConfigError
 from txraft.parts import Jobs, on_failed
 from txraft.testing import InMemory, simulate

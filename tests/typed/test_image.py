@@ -20,7 +20,7 @@ from hypothesis import strategies as st
 
 from txraft import Machine, query
 from txraft.core.levels import CURRENT, Level
-from txraft.server.carry_over.state import CarriedState
+from txraft.dev.carry_over.state import CarriedState
 from txraft.typed.snapshots import image
 from txraft.typed.state_machine import TypedStateMachine
 

@@ -32,6 +32,14 @@ _MOVES = {
     ("txraft.user_code", "txraft.user_code"): "further>dependencies places>layout survey>import_trace surveyor>tracer",
     ("txraft.admin.cli", "txraft.admin.cli"): "moments>recovery_target",
     ("txraft.admin.cli", "txraft.admin"): "tables",
+    ("txraft.admin.cli", "txraft.dev"): (
+        "dev>command dev_cluster>cluster dev_log>server_logs dev_reload>reloading dev_terminal>terminal"
+    ),
+    ("txraft.server", "txraft.dev"): "dev_server>server",
+    ("txraft.user_code", "txraft.dev"): "watching",
+    ("txraft.server.carry_over", "txraft.dev.carry_over"): "cluster state values",
+    ("txraft.parts.database", "txraft.dev.carry_over"): "carrying>rows",
+    ("txraft.typed.snapshots", "txraft.dev.carry_over"): "classless",
     ("txraft", "txraft.net"): "open_files",
     ("txraft.server", "txraft.net"): "open_files",
     ("txraft", "txraft.sessions"): "results users passwords",
@@ -99,7 +107,12 @@ MOVED = {
 } | {"txraft.images": "txraft.interfaces"}
 """Today's path for each old one."""
 
-_OLD_PACKAGES = ("txraft.node.deployments", "txraft.node.replicas", "txraft.server.kept_source")
+_OLD_PACKAGES = (
+    "txraft.node.deployments",
+    "txraft.node.replicas",
+    "txraft.server.kept_source",
+    "txraft.server.carry_over",
+)
 """Packages whose modules have all moved. Each is imported as an empty package, so that no file is loaded twice."""
 
 _SPLITS = {

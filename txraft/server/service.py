@@ -29,6 +29,7 @@ from txraft.node import RaftNode
 from txraft.node.diagnosis.memory import recent_memory_reasons
 from txraft.node.diagnosis.replay_watch import SKIP_ADVICE, ReplayWatch
 from txraft.node.machine.state import RESTORE_FAILED
+from txraft.server.process.debugger import Breakpoints
 from txraft.server.process.hangs import HangWatch
 from txraft.server.process.signals import StopSignals
 from txraft.server.process.supervision import notify
@@ -157,9 +158,6 @@ class ServerProcess(ServerService):
             # `twist` skips this step.
             self.privilegedStartService()
         if self.handles_breakpoints:
-            # Only now, since this imports pdb.
-            from txraft.server.process.debugger import Breakpoints
-
             Breakpoints(self._node, self._hangs).install()
         self._try(super().startService)
         accepting = [part.accepting for part in self if isinstance(part, FrontEnd)]

@@ -50,7 +50,7 @@ COMMANDS = {
     "jobs": ("txraft.admin.cli.jobs", "show queues, locks and schedules; put or retry jobs"),
     "init": ("txraft.admin.cli.init", "write the configuration of a new cluster"),
     "certs": ("txraft.admin.cli.certs", "make certificates to encrypt a cluster"),
-    "dev": ("txraft.admin.cli.dev", "run a test cluster on this host"),
+    "dev": ("txraft.dev.command", "run a test cluster on this host"),
     "manhole-password": ("txraft.admin.cli.manhole_password", "set a password for telnet"),
     "simulate": ("txraft.testing.command", "test simulated clusters under faults"),
     "completion": ("txraft.admin.cli.raftctl", "print a script for tab completion in a shell"),

@@ -1,4 +1,4 @@
-"""For `raftctl dev --reload`: copies the rows that fit into edited tables, and names the data that doesn't."""
+"""Copies the rows that fit into edited tables, and names the data that doesn't."""
 
 from __future__ import annotations
 

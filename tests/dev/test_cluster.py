@@ -7,8 +7,8 @@ from twisted.internet.error import ProcessTerminated
 from twisted.internet.task import Clock
 from twisted.python.failure import Failure
 
-from txraft.admin.cli.dev import DevCluster, find_checked, plan_servers
-from txraft.admin.cli.dev_cluster import LEADER_TIMEOUT_S
+from txraft.dev.cluster import LEADER_TIMEOUT_S
+from txraft.dev.command import DevCluster, find_checked, plan_servers
 from txraft.errors import ConfigError, TxraftError
 
 

@@ -10,12 +10,12 @@ from typing import Any
 
 import msgspec
 
+from txraft.dev.carry_over.classless import Stored, read_classless
+from txraft.dev.carry_over.values import Constants, Conversion, Unfit, is_empty
 from txraft.parts import Jobs, Locks, Schedule
-from txraft.server.carry_over.values import Constants, Conversion, Unfit, is_empty
 from txraft.typed.model.parts import full_name, set_state
 from txraft.typed.model.stores import SQL, transactions_of
 from txraft.typed.replica.chunks import heads
-from txraft.typed.snapshots.classless import Stored, read_classless
 from txraft.typed.snapshots.image import image_of
 from txraft.typed.state_machine import TypedStateMachine
 from txraft.typed.values.records import Incomplete, complete_all
@@ -89,7 +89,7 @@ class CarriedState:
             (store := own.store).create(sql_in(schemas[own.path]))
         if before is not None:
             # Only a machine with a Database needs apsw.
-            from txraft.parts.database.carrying import carry_rows
+            from txraft.dev.carry_over.rows import carry_rows
 
             self.losses, self.filled = carry_rows(chunks, store, directory)
         return schemas

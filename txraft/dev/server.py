@@ -26,6 +26,10 @@ from twisted.scripts import twistd
 
 from txraft.config.plugins import find_state_machine, id_of
 from txraft.deploy.source_archive.collecting import codes_of, collect
+from txraft.dev.carry_over.classless import read_classless
+from txraft.dev.channel import Carried, Channel, Message, Step, write_files
+from txraft.dev.prompt import Prompt
+from txraft.dev.watching import ImportWatch
 from txraft.errors import ConfigError, TxraftError
 from txraft.interfaces import IStateMachine
 from txraft.server.assembly import build_machine, make_server, read_code
@@ -39,18 +43,15 @@ from txraft.typed.lint.determinism import ALLOWED, require_deterministic
 from txraft.typed.model.machine import make
 from txraft.typed.model.parts import state_of
 from txraft.typed.plugin import TypedPlugin
-from txraft.typed.snapshots.classless import read_classless
 from txraft.typed.snapshots.image import image_of
 from txraft.typed.versions.advice import UnfitClass
 from txraft.typed.versions.migration import version_of
 from txraft.user_code.dependencies import Source, is_secret
 from txraft.user_code.ownership import TXRAFT_DIRECTORY
-from txraft.user_code.watching import ImportWatch
 from txraft.util import breakpoints, development
-from txraft.util.development import Carried, Channel, Message, Step, write_files
 
 if TYPE_CHECKING:
-    from txraft.server.carry_over.cluster import CarryOver
+    from txraft.dev.carry_over.cluster import CarryOver
 
 SLOW_IMPORT_S = 5.0
 _INITIAL = ".initial-state"
@@ -65,7 +66,8 @@ def main() -> None:
     """
     mark, order = sys.argv.pop(1), json.loads(sys.argv.pop(1))
     development.is_on = True
-    channel = debugger.channel = Channel(mark)
+    channel = Channel(mark)
+    debugger.make_debugger = functools.partial(Prompt, channel)
     adopt_logging()
     # For the import. The server handles the later ones.
     advise = functools.cache(lambda: print(f"during the import, {breakpoints.ADVICE}", flush=True))
@@ -167,7 +169,7 @@ def _save_initial_state(machine: Any, directory: str) -> None:
 def _carry_over(options: Any, configs: list[str], last_copy: str) -> CarryOver:
     """:param configs: the raft.conf of each server. `last_copy` has the code that the data fits."""
     # Most reloads don't need these modules.
-    from txraft.server.carry_over.cluster import CarryOver
+    from txraft.dev.carry_over.cluster import CarryOver
 
     plugin, initial = options.plan.plugin, {}
     with contextlib.suppress(OSError, ValueError):

@@ -18,16 +18,16 @@ import redis
 from twisted.trial.unittest import SynchronousTestCase
 
 from tests.support.processes import RAFTCTL, ROOT, ask, free_base_port, leads, run, started, terminate, wait_until
-from txraft.admin.cli.dev import config_text, find_checked, plan_servers, with_api_ports, write_configurations
 from txraft.admin.cli.raftctl import main
 from txraft.config.reading import parse_config
+from txraft.dev.command import config_text, find_checked, plan_servers, with_api_ports, write_configurations
 from txraft.net.client_tls import make_context
 
 KV = find_checked("kv")
 
 
 def test_each_server_gets_the_next_api_port_that_is_free(monkeypatch):
-    monkeypatch.setattr("txraft.admin.cli.dev.why_taken", lambda port: "in use" if port in (8081, 9300) else "")
+    monkeypatch.setattr("txraft.dev.command.why_taken", lambda port: "in use" if port in (8081, 9300) else "")
 
     def ports(base_port, *settings):
         return [server.api_port for server in with_api_ports(plan_servers("d", 3, base_port), settings)]

@@ -2,8 +2,8 @@
 
 import pytest
 
-from txraft.admin.cli import dev_log
-from txraft.admin.cli.dev_log import ServerLogs
+from txraft.dev import server_logs
+from txraft.dev.server_logs import ServerLogs
 
 NODE, VERDICT = "txraft.node.node.RaftNode", "txraft.monitoring.monitor.Monitor"
 
@@ -87,7 +87,7 @@ def test_the_programs_own_format_is_shown_once_and_a_replay_never(logs, shown):
 
 @pytest.mark.parametrize(("source", "count"), [("bank", 2), ("txraft.typed.bugs.BugLog", 2), (NODE, 1)])
 def test_a_later_query_at_another_server_is_no_copy(logs, shown, monkeypatch, source, count):
-    monkeypatch.setattr(dev_log, "monotonic", iter([0, dev_log.COPIES_S + 1]).__next__)
+    monkeypatch.setattr(server_logs, "monotonic", iter([0, server_logs.COPIES_S + 1]).__next__)
     logs.release(is_serving=True)
     for name in ("n1", "n2"):
         logs.add(name, event(source, "warn", "no such account"))

@@ -20,12 +20,12 @@ from twisted.internet.task import deferLater
 from twisted.python.failure import Failure
 
 from txraft import reason_codes
-from txraft.admin.cli import dev_log
-from txraft.admin.cli.dev_terminal import Terminal
 from txraft.admin.client.asking import Answer, Asker
 from txraft.config.sources import PREFIX
+from txraft.dev import server_logs
+from txraft.dev.channel import Carried, Message, Step
+from txraft.dev.terminal import Terminal
 from txraft.errors import TxraftError
-from txraft.util.development import Carried, Message, Step
 
 POLL_S = 0.1
 LEADER_TIMEOUT_S = 30.0
@@ -51,7 +51,7 @@ signal.signal(signal.SIGHUP, signal.SIG_IGN)
 signal.signal(signal.SIGUSR1, signal.SIG_IGN)
 from txraft.util.lifeline import end_with_parent
 end_with_parent({_LIFELINE}, grace_s=30)
-from txraft.server.dev_server import main
+from txraft.dev.server import main
 main()
 """
 
@@ -74,7 +74,7 @@ class Server:
     @property
     def log_path(self) -> str:
         """Where all its log lines go."""
-        return os.path.join(os.path.dirname(self.config_path), dev_log.FILE)
+        return os.path.join(os.path.dirname(self.config_path), server_logs.FILE)
 
 
 def why_taken(port: int) -> str:
@@ -108,7 +108,7 @@ class ServerProcess(ProcessProtocol):
     def __init__(
         self,
         server: Server,
-        logs: dev_log.ServerLogs,
+        logs: server_logs.ServerLogs,
         when_ended: Callable[[ServerProcess], None],
         when_told: Callable[[ServerProcess, list[Any]], None],
     ) -> None:
@@ -235,9 +235,9 @@ class DevCluster:
         self._say = say
         self._is_stopping = False
         self._has_leader = False
-        self._logs = dev_log.ServerLogs({server.name: server.log_path for server in servers}, say, is_verbose)
+        self._logs = server_logs.ServerLogs({server.name: server.log_path for server in servers}, say, is_verbose)
         self._directory = os.path.dirname(os.path.dirname(servers[0].log_path))
-        self._log_files = os.path.join(self._directory, "*", dev_log.FILE)
+        self._log_files = os.path.join(self._directory, "*", server_logs.FILE)
         self._processes = [*map(self._new_process, servers)]
         # Also those that only load code.
         self._spawned: list[ServerProcess] = []
@@ -273,7 +273,7 @@ class DevCluster:
         return ServerProcess(server, self._logs, self._server_ended, self._told)
 
     def _spawn(self, process: ServerProcess, order: dict[str, Any] | None = None) -> None:
-        """:param order: see `txraft.server.dev_server`. None starts the server at once."""
+        """:param order: see `txraft.dev.server`. None starts the server at once."""
         # A variable such as TXRAFT_DATA_DIR would give all servers the same value.
         environment = {name: value for name, value in os.environ.items() if not name.startswith(PREFIX)}
         command = [sys.executable, "-u", "-c", _TWISTD, process.mark, json.dumps(order), *self._arguments(process)]

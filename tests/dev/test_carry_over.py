@@ -11,7 +11,7 @@ from decimal import Decimal
 import pytest
 
 from txraft.core.levels import CURRENT
-from txraft.server.carry_over.state import CarriedState
+from txraft.dev.carry_over.state import CarriedState
 from txraft.typed.state_machine import TypedStateMachine
 
 SOURCE = """

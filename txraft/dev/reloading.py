@@ -2,11 +2,11 @@
 `raftctl dev --reload`: deploy the code after each save.
 
 A reload is an ordinary deployment with all servers at once, so it keeps the data in the same way. New processes first
-load and check the code (`txraft.server.dev_server`). Only then do the old servers stop, with their snapshots. Some code
+load and check the code (`txraft.dev.server`). Only then do the old servers stop, with their snapshots. Some code
 fails only when it reads the state. Then a copy of the old files is deployed again.
 
 If a deployment would refuse the class, one of the new processes converts the data of the stopped servers first
-(`txraft.server.carry_over`). The user has to agree to each loss.
+(`txraft.dev.carry_over`). The user has to agree to each loss.
 """
 
 from __future__ import annotations
@@ -18,7 +18,9 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from txraft.admin.cli.active_code import find_active_code
-from txraft.admin.cli.dev_cluster import (
+from txraft.admin.client.asking import Answer
+from txraft.dev.channel import Carried, Step, write_files
+from txraft.dev.cluster import (
     SLOW_STOP_S,
     DevCluster,
     NotServing,
@@ -27,10 +29,9 @@ from txraft.admin.cli.dev_cluster import (
     failed_migration,
     why_taken,
 )
-from txraft.admin.client.asking import Answer
+from txraft.dev.watching import Digests, stamps_of
 from txraft.errors import TxraftError
-from txraft.user_code.watching import Digests, stamps_of
-from txraft.util.development import COPIES_DIR, Carried, Step, write_files
+from txraft.util.development import COPIES_DIR
 
 PATIENCE_S = 5.0
 """A save interrupts the start of servers only after this time, since a stop in the middle may cost a replay."""

@@ -17,8 +17,8 @@ from typing import Any, NamedTuple
 import msgspec
 from msgspec import inspect as kinds
 
+from txraft.dev.carry_over.classless import Stored, StoredMember, StoredRecord, StoredRow
 from txraft.typed.model.machine import empty_of
-from txraft.typed.snapshots.classless import Stored, StoredMember, StoredRecord, StoredRow
 from txraft.typed.snapshots.conversion import choices_in, item_types, member_of
 from txraft.typed.snapshots.image import shown
 from txraft.typed.values.encoding import type_info

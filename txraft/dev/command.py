@@ -15,17 +15,18 @@ from typing import Any
 
 import attrs
 
-from txraft.admin.cli import connection, dev_log
+from txraft.admin.cli import connection
 from txraft.admin.cli.certs import write_certificates
-from txraft.admin.cli.dev_cluster import DevCluster, Server, afresh_advice, why_taken
-from txraft.admin.cli.dev_reload import ReloadingCluster
-from txraft.admin.cli.dev_terminal import Terminal
 from txraft.admin.client.asking import Asker
 from txraft.admin.private_files import read_token
 from txraft.config.keys import KEYS
 from txraft.config.plugins import declared_keys, find_state_machine
 from txraft.config.reading import load_config
 from txraft.config.sources import plain_name
+from txraft.dev import server_logs
+from txraft.dev.cluster import DevCluster, Server, afresh_advice, why_taken
+from txraft.dev.reloading import ReloadingCluster
+from txraft.dev.terminal import Terminal
 from txraft.errors import ConfigError
 from txraft.interfaces import IStateMachinePlugin
 from txraft.net.client_tls import own_files
@@ -87,7 +88,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--verbose",
         action="store_true",
-        help=f"show all log lines of the servers, and not only those that matter. Each server's {dev_log.FILE} in "
+        help=f"show all log lines of the servers, and not only those that matter. Each server's {server_logs.FILE} in "
         "--dir has them in any case",
     )
 

@@ -27,8 +27,9 @@ from txraft.core.messages import HardState
 from txraft.core.snapshot import SnapshotMeta
 from txraft.deploy.source_archive.channel import Kind
 from txraft.deploy.source_archive.process import Child
+from txraft.dev.carry_over.state import CarriedState
+from txraft.dev.channel import Carried
 from txraft.errors import TxraftError
-from txraft.server.carry_over.state import CarriedState
 from txraft.server.history.replay_plan import RestoreRequest
 from txraft.server.history.replaying import BACKUP
 from txraft.server.history.service import MIN_SILENCE_S, Task
@@ -41,7 +42,6 @@ from txraft.storage.state_file import StateFile
 from txraft.storage.stopped import Paths, StoppedServer
 from txraft.typed.replica.chunks import heads
 from txraft.typed.versions.migration import lineage_of
-from txraft.util.development import Carried
 
 
 class _End(NamedTuple):

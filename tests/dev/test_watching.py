@@ -6,12 +6,12 @@ import py_compile
 import sys
 
 from tests.support.processes import run
-from txraft.user_code.watching import Digests, digest_of
+from txraft.dev.watching import Digests, digest_of
 
 # In a process of its own, since an audit hook stays for ever.
 IMPORT = """
 import contextlib, json
-from txraft.user_code.watching import ImportWatch
+from txraft.dev.watching import ImportWatch
 files = {}
 with ImportWatch(files.__setitem__), contextlib.suppress(ImportError):
     import shop
