@@ -1,4 +1,4 @@
-"""`raftctl log` on a simulated cluster. tests/process/test_log_processes.py has the disk and the child."""
+"""`raftctl log` on a simulated cluster. tests/process/admin/test_log_processes.py has the disk and the child."""
 
 import io
 import json

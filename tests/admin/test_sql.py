@@ -1,4 +1,4 @@
-"""`raftctl sql` and its routes, on simulated servers. tests/process/test_hotel.py has `raftctl export`."""
+"""`raftctl sql` and its routes, on simulated servers. tests/process/manual/test_hotel.py has `raftctl export`."""
 
 import base64
 import contextlib

@@ -1,0 +1,1 @@
+"""macOS and Windows, as far as Linux can imitate them."""

@@ -1,0 +1,1 @@
+"""Rules for the repository itself: imports, docs, generated files and versions."""

@@ -1,4 +1,4 @@
-"""The decisions of examples/deploy/rollout.py. tests/process/test_deploy_examples.py runs it with real servers."""
+"""The decisions of examples/deploy/rollout.py. test_deploy_examples.py runs it with real servers."""
 
 import json
 from subprocess import CompletedProcess

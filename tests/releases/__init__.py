@@ -1,0 +1,1 @@
+"""Programs, files and frames of earlier releases still work."""

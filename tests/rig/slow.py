@@ -30,10 +30,10 @@ BUDGET_S = 270
 """For all quick tests together. Two cores need half of it, and 10 to 20 s to collect the tests."""
 
 ALWAYS = (
-    "tests/process/test_readme.py::test_the_bank_goes_on_without_its_leader",
-    "tests/process/test_readme.py::test_the_counter_counts",
-    "tests/process/test_readme.py::test_a_server_of_the_plugin_is_added_over_telnet",
-    "tests/process/test_kill.py::test_kill_9_of_the_leader_of_a_follower_and_of_all_loses_nothing_acknowledged",
+    "tests/process/manual/test_readme.py::test_the_bank_goes_on_without_its_leader",
+    "tests/process/manual/test_readme.py::test_the_counter_counts",
+    "tests/process/manual/test_readme.py::test_a_server_of_the_plugin_is_added_over_telnet",
+    "tests/process/cluster/test_kill.py::test_kill_9_of_the_leader_of_a_follower_and_of_all_loses_nothing_acknowledged",
 )
 """These stay, however long they take: the README's example, a plugin under twistd, and `kill -9`."""
 

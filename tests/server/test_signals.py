@@ -1,4 +1,4 @@
-"""What SIGHUP reopens and reloads. tests/process/test_signals_process.py sends real signals."""
+"""What SIGHUP reopens and reloads. tests/process/server/test_signals_process.py sends real signals."""
 
 from __future__ import annotations
 

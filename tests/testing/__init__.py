@@ -1,0 +1,1 @@
+"""Tests of `txraft.testing`: the simulator, its checks, and `InMemory`."""

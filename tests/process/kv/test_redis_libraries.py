@@ -261,7 +261,7 @@ def node_program(tmp_path_factory: pytest.TempPathFactory) -> str:
     directory = tmp_path_factory.mktemp("node")
     command = ["npm", "install", "--no-audit", "--no-fund", "--prefix", directory, "ioredis@6", "redis@6"]
     subprocess.run(command, check=True)
-    return shutil.copy(ROOT / "tests/process/redis_clients.mjs", directory)
+    return shutil.copy(ROOT / "tests/process/kv/redis_clients.mjs", directory)
 
 
 # It installs them from the registry of npm, which the gate should not depend on.

@@ -24,7 +24,7 @@ from txraft.admin.cli.certs import write_certificates
 
 pytestmark = [pytest.mark.long, pytest.mark.process]
 
-ROOT = pathlib.Path(__file__).parents[2]
+ROOT = pathlib.Path(__file__).parents[3]
 BANK, SHOP = ROOT / "examples" / "bank", ROOT / "examples" / "shop"
 
 SCHEMATHESIS = """

@@ -1,0 +1,1 @@
+"""What operators use: raftctl, the manhole, the dashboard and Prometheus."""

@@ -1,0 +1,1 @@
+"""Typed and HTTP clients of real servers."""

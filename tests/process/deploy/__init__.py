@@ -1,0 +1,1 @@
+"""Real servers get changed code, classes and tables, and compare their replicas."""

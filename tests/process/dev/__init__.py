@@ -1,0 +1,1 @@
+"""`raftctl dev` in a terminal."""

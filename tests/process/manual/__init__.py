@@ -1,0 +1,1 @@
+"""The README, the manual and the examples do what they say."""

@@ -1,0 +1,1 @@
+"""Locks, jobs, schedules and SQL, with real holders and workers."""

@@ -1,0 +1,1 @@
+"""TLS, users and unknown peers."""

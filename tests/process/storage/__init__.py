@@ -1,0 +1,1 @@
+"""Snapshots, backups and the history, on real disks."""
