@@ -20,7 +20,8 @@ from twisted.internet.task import deferLater
 from txraft.admin.cli import connection
 from txraft.admin.cli.mistakes import WrongUsage, checking_argument, checking_usage
 from txraft.admin.cli.screen import Screen
-from txraft.admin.client.admin_client import PAUSE_S, AdminClient
+from txraft.admin.client.admin_client import AdminClient
+from txraft.admin.client.admin_ports import PAUSE_S
 from txraft.admin.client.asking import Answer, ErrorResponse
 from txraft.admin.private_files import read_private
 from txraft.admin.problems import CLIENT_KINDS, KINDS, BadRequest, Problem, Unauthorized, Unreachable

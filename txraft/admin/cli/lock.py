@@ -25,7 +25,7 @@ from txraft.admin.cli.client_port import Client
 from txraft.admin.cli.connection import duration
 from txraft.admin.cli.screen import Screen
 from txraft.admin.cli.watchdog import ENDING, PASSED_ON, Outcome, Watchdog, now, raise_signal
-from txraft.admin.client.admin_client import PAUSE_S
+from txraft.admin.client.admin_ports import PAUSE_S
 from txraft.admin.client.asking import Answer, problem_in
 from txraft.admin.problems import NoAnswer, has_timed_out
 from txraft.config.sources import TOKEN_VARIABLE

@@ -1,4 +1,9 @@
-"""The client's side of the admin port, for `raftctl` and for programs. Start at `admin_client`."""
+"""
+The client's side of the admin port, for `raftctl` and for programs.
+
+Start at `admin_client`, which has a method for each route. `admin_ports` chooses the server by the rules in `failover`,
+and `asking` sends a single request.
+"""
 
 from typing import TYPE_CHECKING
 
@@ -10,4 +15,4 @@ if TYPE_CHECKING:
 
 __all__ = ["AdminClient", "Asker"]
 
-also_has_names_of(__name__, "txraft.admin.client.admin_client")
+also_has_names_of(__name__, "txraft.admin.client.admin_client", "txraft.admin.client.admin_ports")

@@ -1,5 +1,5 @@
 """
-A single request to a single admin port. `txraft.admin.client.admin_client` chooses the servers, and repeats requests.
+A single request to a single admin port. `txraft.admin.client.admin_ports` chooses the servers, and repeats requests.
 
 `Asker` turns everything that can go wrong into an exception of `txraft.admin.problems`.
 """
@@ -127,7 +127,7 @@ class Asker:
         self.clock = clock
         self._http = http
         self._cluster_ids: dict[str, str] = {}
-        """For `AdminClient`: what each admin port has last said in `CLUSTER_HEADER`."""
+        """For `AdminPorts`: what each admin port has last said in `CLUSTER_HEADER`."""
         self._headers = {"Accept": "application/json"} | ({"Authorization": f"Bearer {token}"} if token else {})
 
     @also_takes(saving="download")

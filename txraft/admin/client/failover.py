@@ -1,5 +1,5 @@
 """
-Which server `AdminClient` asks next after a failure, and when it gives up. There is no I/O here.
+Which server `AdminPorts` asks next after a failure, and when it gives up. There is no I/O here.
 
 The client has one loop. It follows `TheLeader` for a change that only the leader can make, and else `AnyServer`.
 """

@@ -1,0 +1,296 @@
+"""
+Which admin port gets a request of `AdminClient`, and how the request travels there.
+
+`AdminPorts` finds the leader, goes through a follower if the leader's port is out of reach, and repeats requests where
+that is safe. `failover` has the rules for repeating, and `asking` sends each single request.
+"""
+
+from __future__ import annotations
+
+import functools
+import math
+from collections.abc import Awaitable, Callable, Sequence
+
+from twisted.internet.defer import CancelledError, Deferred
+from twisted.internet.task import deferLater
+
+from txraft.admin.client.asking import Answer, Asker, Download, ErrorResponse, read_address
+from txraft.admin.client.failover import (
+    AnyServer,
+    TheLeader,
+    gives_no_results,
+    is_of_one_server,
+)
+from txraft.admin.http import RELAYED
+from txraft.admin.problems import BadAnswer, CallUnknown, Interrupted, NoAnswer, Silence, Unreachable
+from txraft.errors import TxraftError
+
+PAUSE_S = 0.25
+"""Seconds before the same server is asked again. An election takes about as long."""
+
+POLL_S = 0.5
+"""Seconds between two requests for the progress of a change."""
+
+PROBE_S = 1.0
+"""If the leader's admin port is silent for this many seconds, the request goes through a follower."""
+
+REMEMBER_S = 30.0
+"""Seconds for which the client doesn't wait again for an admin port that was silent."""
+
+RELAY = "relay=true"
+"""The parameter that lets a follower pass a request on to the leader."""
+
+
+class AdminPorts:
+    """
+    The admin ports of one cluster, as far as a client knows them. See `AdminClient` for the arguments.
+
+    :ivar given: the ports that the caller has named.
+    :ivar members_seen: the ports of the members. Empty until a change takes long enough to ask for them.
+    :ivar last_asked: the port that got the last request.
+    """
+
+    def __init__(
+        self,
+        asker: Asker,
+        servers: Sequence[str],
+        timeout_s: float,
+        show_progress: Callable[[Answer], None],
+        note: Callable[[str], None],
+    ) -> None:
+        self.given = list(servers)
+        self.members_seen: list[str] = []
+        self.last_asked = servers[0]
+        self._silent_at: dict[tuple[str, float], float] = {}
+        """When `_leads_to` has last waited in vain, by admin port and timeout."""
+        self._unverified: dict[str, tuple[Answer, str]] = {}
+        """For each of `members_seen` that has yet to be used: its member, and the admin port that has listed it."""
+        self._asker = asker
+        self._timeout_s = timeout_s
+        self._show_progress = show_progress
+        self._note = note
+
+    # -- send a request
+
+    async def anywhere(self, path: str) -> Answer:
+        """Return the answer to a GET request from the first server that gives results."""
+
+        def send(server: str) -> Awaitable[Answer]:
+            return self.or_relayed(server, path, functools.partial(self.get, server))
+
+        return await self.each_once(send, gives_no_results)
+
+    async def each_once(
+        self, send: Callable[[str], Awaitable[Answer]], may_repeat: Callable[[TxraftError], bool]
+    ) -> Answer:
+        """Send a request to each server at most once, until one answers."""
+        failover = AnyServer(self._known, may_repeat)
+        try:
+            return await self.ask(failover, send)
+        finally:
+            # This names the server whose answer or failure the caller gets.
+            self.last_asked = failover.server
+
+    async def at_any(
+        self,
+        path: str,
+        body: Answer,
+        download: Download | None = None,
+        show: Callable[[Answer], None] = lambda progress: None,
+        is_once: bool = False,
+    ) -> Answer:
+        """
+        Send a request that every member can answer. Try the others for `timeout_s` if that fails.
+
+        :param is_once: repeat the request only if it is certain that nothing was done.
+        """
+        seconds, give_up_at = self._asker.clock.seconds, math.inf
+
+        async def send(server: str) -> Answer:
+            nonlocal give_up_at
+            try:
+                return await self.or_relayed(server, path, lambda to: self.held_open(server, to, body, download, show))
+            except TxraftError as error:
+                if is_once and isinstance(error, NoAnswer | BadAnswer):
+                    raise CallUnknown(error) from None
+                # Not from the beginning, because a watch or a download may have run for long before it failed.
+                give_up_at = min(give_up_at, seconds() + self._timeout_s)
+                raise
+
+        def may_wait(error: TxraftError) -> bool:
+            return isinstance(error, ErrorResponse) and seconds() < give_up_at
+
+        return await self.ask(AnyServer(self.last_first, is_of_one_server, may_wait), send)
+
+    async def at_leader(self, path: str, body: Answer, download: Download | None = None) -> Answer:
+        """Send a request to the leader. Repeat it until the outcome is known, or the download has begun."""
+        failover = TheLeader(self.last_asked, self._known, self._note)
+
+        def send(to: str) -> Awaitable[Answer]:
+            failover.is_relayed = to != path
+            return self.held_open(failover.server, to, body, download)
+
+        return await self.ask(failover, lambda server: self.or_relayed(server, path, send, failover.is_nothing_done))
+
+    async def ask(self, failover: AnyServer | TheLeader, send: Callable[[str], Awaitable[Answer]]) -> Answer:
+        """Send a request to one server after another, until one answers or `failover` gives up."""
+        while True:
+            try:
+                await self.verify(failover.server)
+                return await send(failover.server)
+            except TxraftError as error:
+                must_pause = failover.go_on(error)
+            if must_pause:
+                await deferLater(self._asker.clock, PAUSE_S)
+
+    def get(self, server: str, path: str) -> Deferred[Answer]:
+        """Send a GET request to this server only."""
+        return self._asker.ask(server, "GET", path, timeout_s=self._timeout_s)
+
+    async def held_open(
+        self,
+        server: str,
+        path: str,
+        body: Answer,
+        download: Download | None = None,
+        show: Callable[[Answer], None] | None = None,
+    ) -> Answer:
+        """Send a request that is answered when its outcome is decided. Give up when the server is silent."""
+        self.last_asked = server
+        answer = self._asker.ask(server, "POST", path, body, download=download)
+        # A download has its own progress bar.
+        show = show or (self._show_progress if download is None else lambda progress: None)
+        watching = Deferred.fromCoroutine(self._watch(server, show, download, path.endswith(RELAY) and not download))
+        is_silent = False
+
+        def give_up(_: object) -> None:
+            nonlocal is_silent
+            is_silent = True
+            answer.cancel()
+
+        watching.addCallbacks(give_up, lambda failure: failure.trap(CancelledError) and None)
+        try:
+            return await answer
+        except CancelledError:
+            if is_silent and download is not None and download.size is not None:
+                raise Interrupted(server, download.received, download.size, Silence.TIMED_OUT) from None
+            if is_silent:
+                raise NoAnswer(server, Silence.TIMED_OUT) from None
+            raise
+        finally:
+            watching.cancel()
+
+    async def _watch(
+        self, server: str, show: Callable[[Answer], None], download: Download | None, is_relayed: bool
+    ) -> None:
+        """Show the progress of a change on `server`. Return when the server stops answering."""
+        while True:
+            await deferLater(self._asker.clock, POLL_S)
+            received = download and download.received
+            try:
+                await self.learn_members(server)
+                show(await self.get(server, f"/v1/progress?{RELAY}" if is_relayed else "/v1/progress"))
+            except ErrorResponse:
+                continue
+            except TxraftError:
+                # A download into a slow pipe may have kept this process from reading the answer in time.
+                if download is None or download.received == received:
+                    return
+
+    # -- go through a follower
+
+    async def or_relayed(
+        self,
+        server: str,
+        path: str,
+        send: Callable[[str], Awaitable[Answer]],
+        may_relay: bool = True,
+        attempt_s: float = 0,
+    ) -> Answer:
+        """
+        Send a request. If `server` refers to a leader that is out of reach, let it pass the request on.
+
+        :param send: gets the path with its parameters.
+        :param attempt_s: replaces `timeout_s`.
+        """
+        try:
+            return await send(path)
+        except ErrorResponse as refusal:
+            may_relay &= path.partition("?")[0] in {*RELAYED, "/v1/backup"}
+            if await self._may_follow(server, refusal, PROBE_S if may_relay else self._timeout_s) or not may_relay:
+                raise
+        try:
+            return await send(f"{path}{'&' if '?' in path else '?'}{RELAY}")
+        except ErrorResponse as refusal:
+            # A leader of release 0.6 takes no such request, and its admin port may only be slow.
+            await self._may_follow(server, refusal, attempt_s or self._timeout_s)
+            raise
+
+    async def _may_follow(self, server: str, refusal: ErrorResponse, timeout_s: float) -> bool:
+        """Return False if a refusal names a leader that is out of reach. Delete its address then, so none uses it."""
+        facts = refusal.problem.facts
+        leader_id, address = facts.get("leader_id"), facts.get("leader_admin_address")
+        if leader_id is None or await self._leads_to(leader_id, address, server, timeout_s):
+            return True
+        facts["leader_admin_address"] = None
+        return False
+
+    async def needs_relay(self, member: Answer, asked: str) -> bool:
+        """Return whether a member that `asked` has listed is the leader, and out of reach."""
+        is_other_leader = member["is_leader"] and member.get("link") != "this server"
+        return is_other_leader and not await self._leads_to(
+            member["server_id"], member["admin_address"], asked, PROBE_S
+        )
+
+    # -- know the ports
+
+    def _known(self) -> list[str]:
+        """Return the servers that the caller named, then the members that these have named."""
+        return [*self.given, *(server for server in self.members_seen if server not in self.given)]
+
+    def last_first(self) -> list[str]:
+        """Return all known admin ports, beginning with `last_asked`."""
+        return [self.last_asked, *self._known()]
+
+    async def learn_members(self, server: str) -> None:
+        """Ask while the server still answers. If it dies, the others know what became of a change."""
+        if not self.members_seen:
+            answer = await self.get(server, "/v1/members")
+            members = {address: each for each in answer["members"] if (address := read_address(each["admin_address"]))}
+            self.members_seen = [*members]
+            self._unverified = {each: (members[each], server) for each in members.keys() - {server, *self.given}}
+
+    async def port_of(self, member: Answer, asked: str) -> str | None:
+        """Return the admin port of a member that `asked` has listed, or None if that is out of reach."""
+        if member["link"] == "this server":
+            return asked
+        is_reached = await self._leads_to(member["server_id"], member["admin_address"], asked, self._timeout_s)
+        return read_address(member["admin_address"]) if is_reached else None
+
+    async def verify(self, server: str) -> None:
+        """:raises Unreachable: a member has advertised this admin port, but doesn't answer there."""
+        if server in self._unverified:
+            member, asked = self._unverified[server]
+            if not await self._leads_to(member.get("server_id"), server, asked, self._timeout_s):
+                raise Unreachable(server, f"{member['server_id']} doesn't answer there")
+            self._unverified.pop(server, None)
+
+    async def _leads_to(self, server_id: object, advertised: object, asked: str, timeout_s: float) -> bool:
+        """
+        Return whether a member answers at the address that `asked` has named. Before 0.7, that is just believed.
+
+        Behind `ssh -L`, the address may lead nowhere, or even to another cluster. This question changes nothing there.
+        """
+        cluster_id, address = self._asker._cluster_ids.get(asked), read_address(advertised)
+        if not cluster_id:
+            return True
+        began = self._asker.clock.seconds()
+        if address is None or began < self._silent_at.get((address, timeout_s), -math.inf) + REMEMBER_S:
+            return False
+        try:
+            status = await self._asker.ask(address, "GET", "/v1/status", timeout_s=timeout_s)
+        except TxraftError:
+            if self._asker.clock.seconds() >= began + PROBE_S:
+                self._silent_at[address, timeout_s] = self._asker.clock.seconds()
+            return False
+        return (status.get("cluster_id"), status.get("server_id")) == (cluster_id, server_id)
