@@ -20,13 +20,13 @@ class Kiosk(txraft.Machine):
     def contents(self) -> list[int]: ...
 
 
-def serve(directory, stack, server_id, machine, port_key="client_port"):
+def serve(directory, stack, server_id, machine, port_key="client_port", paths=()):
     """Start a server for which the frozen history isn't too old. Return the port for clients."""
     ports = dict(zip(["rpc_port", "http_server_port", port_key], free_ports(3), strict=True))
     settings = {"server_id": server_id, "data_dir": "data", "state_machine": machine, **ports}
     twistd = [*TWISTD[:-1], f"{NO_AGEING}; {TWISTD[-1]}"]
     (directory / "raft.conf").write_text("".join(f"{key}={value}\n" for key, value in settings.items()))
-    stack.enter_context(started([*twistd, "-n", "--pidfile=", "raftcore", "-c", "raft.conf"], directory))
+    stack.enter_context(started([*twistd, "-n", "--pidfile=", "raftcore", "-c", "raft.conf"], directory, *paths))
     return ports[port_key]
 
 

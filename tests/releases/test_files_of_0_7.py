@@ -10,6 +10,12 @@ A real server of 0.7 wrote each archive in data/0.7, and was killed. The JSON fi
 - `history`: then the migration, and sales of 5 to 8 at 500. After the kill, the price became 600.
 - `plugin`: a plugin without digests, under `auto_join`, has sold 1 to 4 at 3. Its snapshot has two of these sales.
   After the kill, the price became 100. It imports no library, whose version would count as code.
+- `bakery_*`: each machine of `bakery.py` has taken two orders at 110 before its snapshot, and two after it. The archive
+  also has the installed project.
+
+`deployments.json` has what three real servers wrote and sent for each of these machines. They deployed other source and
+another data file, each after a kill. It has the entries of the kind CHECK by index, the table after them if each
+entry's time is 1000 + its index, and one deployment status of each shape.
 
 These files are never made again. If a test fails, servers in production lose data or differ after an upgrade.
 """
@@ -17,6 +23,7 @@ These files are never made again. If a test fails, servers in production lose da
 from __future__ import annotations
 
 import importlib
+import importlib.metadata
 import json
 import pathlib
 import shutil
@@ -26,19 +33,25 @@ import sys
 import msgspec
 import pytest
 
+from tests.releases import bakery
 from tests.releases.replaying import digests, replay, unpack
 from tests.releases.serving import contents_of, output_of, serve, serve_kiosk
 from tests.support.processes import DEADLINE_S, RAFTCTL, run, wait_until
+from tests.support.rollouts import LOGGED_ALARM
+from txraft.deploy import rules
 from txraft.deploy.source_archive import archives
 from txraft.node.members.join_rules import Mark
+from txraft.sessions import comparisons
 from txraft.storage.files import FileSystem, Syncs
 from txraft.storage.state_file import StateFile
 from txraft.typed.versions.scripts import scripted_in
 
 DATA = pathlib.Path(__file__).parent / "data" / "0.7"
 FACTS = json.loads((DATA / "scripted.json").read_text())
+DEPLOYMENTS = json.loads((DATA / "deployments.json").read_text())
 SERVER_ID = "127.0.0.1:15001"
 SALES = [count * price for count, price in enumerate([300] * 2 + [400] * 2 + [500] * 4, 1)]
+ORDERS = dict.fromkeys(["ann", "bob", "cy", "di"], 110)
 
 
 @pytest.mark.parametrize("start", FACTS["starts"])
@@ -62,6 +75,34 @@ def test_the_mark_of_auto_join_and_the_setup_of_a_plugin_are_read(tmp_path):
     assert not msgspec.json.decode(file.join_mark, type=Mark).is_asking
     [path] = tmp_path.glob("data/kept-source/*.zip")
     assert archives.read(str(path))[0].setup[""] == {"total": "0", "host": "Host"}
+
+
+@pytest.mark.parametrize("kind", DEPLOYMENTS)
+def test_the_entries_of_a_real_deployment_are_read_and_written_as_before(kind):
+    replayed, restored = comparisons.ComparisonTable(), comparisons.ComparisonTable()
+    for index, text in DEPLOYMENTS[kind]["entries"].items():
+        entry = bytes.fromhex(text)
+        assert comparisons.encode(comparisons.decode(entry)) == entry
+        replayed.apply(comparisons.Point(int(index), 1000 + int(index)), entry)
+    records = bytes.fromhex(DEPLOYMENTS[kind]["table"])
+    assert b"".join(replayed.records()) == records, "servers of 0.7 get these in snapshots"
+    assert restored.read(records, restored.read(records, 0)) == len(records)
+    assert (restored.code, restored.last, restored.last.alarms) == (replayed.code, replayed.last, {})
+
+
+@pytest.mark.parametrize("kind", DEPLOYMENTS)
+def test_the_statuses_of_a_real_deployment_are_read_and_tell_the_old_code_from_the_new(kind):
+    entries = (comparisons.decode(bytes.fromhex(text)) for text in DEPLOYMENTS[kind]["entries"].values())
+    old, new = (each for each in entries if isinstance(each, comparisons.Activate))
+    assert (old.level, old.libraries["taxes"], old.lacks_digests is True) == (7, "2.1", kind == "plain")
+    matches = []
+    for payload in map(bytes.fromhex, DEPLOYMENTS[kind]["statuses"]):
+        status = msgspec.msgpack.decode(payload[1:], type=rules.DeploymentStatus)
+        assert rules.PREFIX + msgspec.msgpack.encode(status) == payload
+        assert old.has_libraries(status.libraries, status.builds)
+        matches.append([code.has_source(status.fingerprint, status.further) for code in (old, new)])
+    assert (matches[0], matches[-1], {*map(sum, matches)}) == ([True, False], [False, True], {1})
+    assert not new.has_source(new.fingerprint, old.further), "the data file counts"
 
 
 # -- real processes
@@ -99,3 +140,39 @@ def test_a_plugin_without_digests_is_replayed_with_its_archived_code(tmp_path, s
     with socket.create_connection(("127.0.0.1", port), DEADLINE_S) as client:
         client.sendall(b"5\n")
         assert int(client.makefile().readline()) == (1 + 2 + 3 + 4) * 3 + 5 * 100
+
+
+def serve_bakery(directory, stack, kind):
+    """Start a server with the installed project in this directory. Return a client."""
+    paths = [directory / "site-packages"]
+    port = serve(directory, stack, SERVER_ID, bakery.MACHINES[kind], bakery.port_key(kind), paths)
+    return bakery.client(kind, [port], stack)
+
+
+def activations(directory):
+    return run([*RAFTCTL, "log"], directory).stdout.count("activate code")
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("kind", bakery.MACHINES)
+def test_an_unchanged_project_is_still_the_active_code(tmp_path, stack, kind):
+    """So its source, its data file and its library have the hashes that 0.7 gave them."""
+    if sys.version_info[:2] != (3, 11) or (kind == "digests" and importlib.metadata.version("zope.interface") != "8.7"):
+        pytest.skip("the versions of Python and of the libraries count as code")
+    unpack(DATA / f"bakery_{kind}.tar.xz", tmp_path)
+    shutil.rmtree(tmp_path / "data/kept-source")
+    client = serve_bakery(tmp_path, stack, kind)
+    assert (client.order("eve"), client.book()) == (110, ORDERS | {"eve": 110})
+    assert (activations(tmp_path), LOGGED_ALARM.findall((tmp_path / "output").read_text())) == (1, [])
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("kind", bakery.MACHINES)
+def test_a_changed_project_replays_with_the_archived_source_and_data_file(tmp_path, stack, kind):
+    unpack(DATA / f"bakery_{kind}.tar.xz", tmp_path)
+    package = tmp_path / "site-packages" / "bakery"
+    (package / "prices.json").write_text('{"bread": 200}')
+    (package / "prices.py").write_text((package / "prices.py").read_text().replace("+ 0", "+ 15"))
+    client = serve_bakery(tmp_path, stack, kind)
+    wait_until(lambda: activations(tmp_path) == 2, "the switch")
+    assert (client.order("eve"), client.book()) == (235, ORDERS | {"eve": 235})
