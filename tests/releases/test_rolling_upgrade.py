@@ -16,6 +16,7 @@ from datetime import timedelta
 import pytest
 import redis
 
+from tests.releases import bakery
 from tests.support.processes import (
     DEADLINE_S,
     RAFTCTL,
@@ -28,6 +29,7 @@ from tests.support.processes import (
 )
 from tests.support.real_servers import Writer, assert_all_is_there, three_servers
 from tests.support.releases import RELEASES, check_out, post_with_key, server_command
+from tests.support.rollouts import LOGGED_ALARM
 from txraft.client import connect
 from txraft.parts import Coordinator
 
@@ -42,8 +44,8 @@ def since(first):
     """
     Return the releases from this one on, as parameters. The gate upgrades from the last, and the soak from the rest.
     """
-    *earlier, last = RELEASES
-    return [*(pytest.param(each, marks=pytest.mark.soak) for each in earlier[earlier.index(first) :]), last]
+    *earlier, last = [*RELEASES][[*RELEASES].index(first) :]
+    return [*(pytest.param(each, marks=pytest.mark.soak) for each in earlier), last]
 
 
 @pytest.fixture(scope="module")
@@ -67,7 +69,7 @@ class Servers:
             path.write_text(path.read_text().replace("_port=off", f"_port={self._admin_ports[server.rpc_port]}"))
 
     def start_old(self, server):
-        command = server_command(self._release)
+        command = server_command(self._release, *server.paths)
         server.process = self._stack.enter_context(started(command, server.directory))
 
     def start_new(self, server):
@@ -121,6 +123,16 @@ class Servers:
 
         wait_until(are_equal, "the replicas are found equal")
 
+    def wait_until_all_serve(self):
+        """Wait until each server says that all three run the active code, and that nothing is wrong."""
+
+        def is_well(server):
+            health = self.ask(server, "health") or {"servers": []}
+            serving = [row["has_active_code"] for row in health["servers"]]
+            return serving == [True] * 3 and not health["verdict"]["problems"]
+
+        wait_until(lambda: all(map(is_well, self.all)), "all servers run the active code")
+
     def restart_behind_the_log(self, server, start, writer):
         """Stop a follower, and start it when only a snapshot can help it. Wait until it has caught up."""
         terminate(server.process)
@@ -139,18 +151,24 @@ class Servers:
         wait_until(lambda: self.status(server)["applied_index"] > goal, "the follower restores a snapshot")
 
 
-def upgrade(servers, writer):
-    """Replace the release on each server. Each release leads the other, and sends it a snapshot."""
+def upgrade(servers, writer, while_mixed=lambda: None):
+    """
+    Replace the release on each server. Each release leads the other, and sends it a snapshot.
+
+    :param while_mixed: is called after each of these snapshots.
+    """
     a, b, c = servers.all
     writer.has_gone_on()
     wait_until(lambda: all(servers.status(server)["applied_index"] > 30 for server in servers.all), "all are there")
 
     servers.let_lead(c)
     servers.restart_behind_the_log(a, servers.start_new, writer)
+    while_mixed()
     members = run([*RAFTCTL, "members", "--config", "raft.conf"], c.directory)
     assert (members.returncode, members.stderr) == (0, ""), "today's raftctl understands an old server"
     servers.let_lead(a)
     servers.restart_behind_the_log(b, servers.start_old, writer)
+    while_mixed()
     # Now each write needs both releases.
     c.kill()
     writer.has_gone_on()
@@ -283,6 +301,46 @@ def test_rows_jobs_and_idempotency_keys_count_once_during_an_upgrade(tmp_path, s
     mails = [f"'Thank you, {way} {number}'" for number in range(count // 2) for way in ("call", "key")]
     assert sorted(each for each in machine.contents() if each.startswith("'Thank")) == sorted(mails)
     servers.wait_until_equal()
+
+
+@pytest.mark.parametrize("kind", bakery.MACHINES)
+@pytest.mark.parametrize("release", since("0.7"), indirect=True)
+def test_an_installed_project_stays_active_in_an_upgrade_and_its_next_deployment_keeps_the_past(
+    tmp_path, stack, release, kind
+):
+    machine = f"state_machine={bakery.MACHINES[kind]}"
+    servers = Servers(tmp_path, stack, release, machine, port_key=bakery.port_key(kind))
+    for server in servers.all:
+        server.paths = (bakery.install(server.directory),)
+        servers.start_old(server)
+    servers.wait_until_all_serve()
+    client, names = bakery.client(kind, [server.client_port for server in servers.all], stack), itertools.count()
+    caller = Caller(lambda: client.order(str(next(names))))
+    stack.callback(caller.stop)
+    upgrade(servers, caller, servers.wait_until_all_serve)
+    servers.wait_until_all_serve()
+
+    def deploy(server):
+        bakery.install(server.directory, net=200, fee=15)
+        servers.start_new(server)
+
+    *others, last = servers.all
+    for server in others:
+        terminate(server.process)
+        goal = servers.status(last)["applied_index"]
+        deploy(server)
+        wait_until(lambda server=server, goal=goal: servers.status(server)["applied_index"] > goal, "it has caught up")
+    caller.has_gone_on()
+    assert {*caller.results} == {110}, "a standby passes its calls to the old code"
+    last.kill()
+    deploy(last)
+    servers.wait_until_all_serve()
+    caller.has_gone_on()
+    caller.stop()
+    assert (caller.errors, [price for price, _ in itertools.groupby(caller.results)]) == ([], [110, 235])
+    assert client.book() == {str(name): price for name, price in enumerate(caller.results)}
+    servers.wait_until_equal()
+    assert [LOGGED_ALARM.findall((each.directory / "output").read_text()) for each in servers.all] == [[]] * 3
 
 
 @pytest.mark.soak

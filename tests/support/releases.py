@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import http.client
 import json
+import os
 import pathlib
 import subprocess
 from contextlib import closing
@@ -34,12 +35,14 @@ def check_out(release: str, directory: pathlib.Path) -> pathlib.Path:
     return directory
 
 
-def server_command(directory: pathlib.Path) -> list[str]:
-    """Return the command that starts a server of the release in this directory."""
+def server_command(directory: pathlib.Path, *paths: pathlib.Path) -> list[str]:
+    """Return the command that starts a server of the release in this directory. `paths` have further packages."""
+    paths = (directory, *paths)
     # If this checkout is installed, its plugins are in Twisted's own directory, which would come first.
-    plugins = f"import twisted.plugins as p; p.__path__[:] = [{str(directory / 'twisted' / 'plugins')!r}]"
+    plugins = f"import twisted.plugins as p; p.__path__[:] = {[str(each / 'twisted' / 'plugins') for each in paths]}"
     twistd = [*TWISTD[:-1], f"{plugins}; {TWISTD[-1]}"]
-    return ["env", f"PYTHONPATH={directory}", *twistd, "-n", "--pidfile=", "raftcore", "-c", "raft.conf"]
+    search_path = os.pathsep.join(map(str, paths))
+    return ["env", f"PYTHONPATH={search_path}", *twistd, "-n", "--pidfile=", "raftcore", "-c", "raft.conf"]
 
 
 def post_with_key(
