@@ -87,6 +87,7 @@ RULES = {
     "admin.cli.client_port": "admin client errors net.addresses typed",
     "server": "__version__ admin client compat config config_values deploy errors frontend interfaces machine_extras "
     "monitoring net node reason_codes seams storage typed user_code.ownership util",
+    "server.process.user_logging": "user_code.libraries user_code.ownership util",
     "server.check_config": "core.log errors user_code interfaces deploy.rules deploy.texts server.plan "
     "sessions storage typed",
     "deploy.source_archive": "config.keys config.plugins core.log deploy errors interfaces machine_extras node seams "

@@ -8,15 +8,25 @@ from tests.support.releases import check_out, server_command
 
 pytestmark = [pytest.mark.process, pytest.mark.long]
 
-LINE = 'logging.getLogger("bank").info("deposit", extra={"name": 1} if amount == 1 else {})'
-SOURCE = OLD.replace("if amount < 0:", f"{LINE}\n        if amount < 0:", 1) + "\nimport logging\n"
+LINES = """logging.getLogger("bank").info("deposit", extra={"name": 1} if amount == 1 else {})
+        library.note(amount == 2)"""
+SOURCE = OLD.replace("if amount < 0:", f"{LINES}\n        if amount < 0:", 1) + "\nimport logging, library\n"
+LIBRARY = """
+import logging
+def note(is_faulty):
+    logging.getLogger(__name__).info("a line of the library", extra={"name": 1} if is_faulty else {})
+"""
 
 
 def deploy_old(release, count, tmp_path, stack):
+    (libraries := tmp_path / "site-packages").mkdir()
+    (libraries / "library.py").write_text(LIBRARY)
     command = server_command(check_out(release, tmp_path))
+    command = [f"{each}:{libraries}" if each.startswith("PYTHONPATH=") else each for each in command]
 
     def start(server, source):
         (server.directory / "bank.py").write_text(source)
+        server.paths = (libraries,)
         server.process = stack.enter_context(started(command, server.directory))
 
     with pytest.MonkeyPatch.context() as patch:
@@ -35,27 +45,28 @@ def deposit(*servers, amount=1):
 
 
 @pytest.mark.parametrize("edit", ["", "LIMIT = 5\n"], ids=["same code", "replay in a child"])
-@pytest.mark.parametrize(("release", "total"), [pytest.param("0.5", 13, marks=pytest.mark.soak), ("0.6", 10)])
+@pytest.mark.parametrize(("release", "total"), [pytest.param("0.5", 15, marks=pytest.mark.soak), ("0.6", 10)])
 def test_entries_keep_their_outcomes_after_a_crash_and_an_upgrade(tmp_path, stack, release, total, edit):
     [server] = deploy_old(release, 1, tmp_path, stack)
-    assert sum(deposit(server, amount=each) for each in (1, 1, 10, 1)) == total
+    assert sum(deposit(server, amount=each) for each in (1, 2, 1, 10, 1)) == total
     for added in range(2):
         server.kill()
         server.start(SOURCE + edit)
         server.wait_until_ready()
         assert balance(server) == total + added
         assert deposit(server) == 1
-        assert "than the first time" not in server.output
+        assert "than the first time" not in server.output and "a line of the library" not in server.output
 
 
 @pytest.mark.parametrize(("release", "each"), [pytest.param("0.5", 1, marks=pytest.mark.soak), ("0.6", 0)])
 def test_a_mixed_cluster_acts_as_its_old_release(tmp_path, stack, release, each):
     servers = deploy_old(release, 3, tmp_path, stack)
     for count, server in enumerate(servers, 1):
-        assert [deposit(one) for one in servers] == [each] * 3
+        assert [deposit(one, amount=amount) for one in servers for amount in (1, 2)] == [each, 2 * each] * 3
         stop(server)
         server.start()
         server.wait_until_ready()
-        assert [balance(one) for one in servers] == [3 * count * each] * 3
+        assert [balance(one) for one in servers] == [9 * count * each] * 3
     wait_until(lambda: deposit(*servers), "the cluster uses the new level")
-    assert [balance(one) for one in servers] == [9 * each + 1] * 3
+    assert [balance(one) for one in servers] == [27 * each + 1] * 3
+    assert deposit(*servers, amount=2) == 2

@@ -20,7 +20,6 @@ def log(monkeypatch):
         monkeypatch.setattr(logging.Logger, name, vars(logging.Logger)[name])
     monkeypatch.setattr(logging.LoggerAdapter, "log", logging.LoggerAdapter.log)
     monkeypatch.setattr(logging, "basicConfig", logging.basicConfig)
-    monkeypatch.setattr(logging, "_is_internal_frame", logging._is_internal_frame)
     monkeypatch.setenv(log_levels._ADOPTED, "1")
     monkeypatch.setattr(logging, "lastResort", BufferingHandler(100))
     monkeypatch.setattr(logging, "root", logging.RootLogger(logging.WARNING))
@@ -29,10 +28,10 @@ def log(monkeypatch):
     return logging.getLogger("bank")
 
 
-def enable():
+def enable(is_users=True):
     # pytest adds its handlers after the fixtures.
     logging.root.handlers.clear()
-    log_levels.enable_extra_records()
+    log_levels.enable_extra_records(lambda logger, frame: is_users)
 
 
 class Broken(logging.LoggerAdapter):
@@ -65,13 +64,14 @@ def outcome(call, log, mode=ExtraRecords.GUARDED):
         return repr(error)
 
 
+@pytest.mark.parametrize("is_users", [True, False], ids=["user", "library"])
 @pytest.mark.parametrize("call", CALLS.values(), ids=CALLS)
-def test_a_call_ends_as_with_info_off_except_in_entries_of_0_6(log, call):
+def test_a_call_ends_as_with_info_off_except_in_entries_of_0_6(log, call, is_users):
     logging.root.setLevel(logging.INFO)
     on = outcome(call, log)
     logging.root.setLevel(logging.WARNING)
     off = outcome(call, log)
-    enable()
+    enable(is_users)
     modes = ExtraRecords.RAISING, ExtraRecords.OFF, ExtraRecords.GUARDED, ExtraRecords.RAISING
     assert [outcome(call, log, mode) for mode in modes] == [on, off, off, on]
     logging.root.setLevel(logging.INFO)
@@ -83,9 +83,10 @@ def test_each_record_is_made_once_and_names_its_caller(log):
     for each in (log, logging, logging.LoggerAdapter(logging.LoggerAdapter(log))):
         each.info("i")
         each.warning("w")
+        each.log(logging.ERROR, "e")
     outcome(lambda log: log.info("of 0.5"), log, ExtraRecords.OFF)
     here = sys._getframe().f_code.co_name
-    assert [(each.msg, each.funcName) for each in logging.lastResort.buffer] == [("i", here), ("w", here)] * 3
+    assert [(each.msg, each.funcName) for each in logging.lastResort.buffer] == [(each, here) for each in "iwe" * 3]
 
 
 def test_a_dropped_record_is_reported_once(log):
@@ -94,6 +95,46 @@ def test_a_dropped_record_is_reported_once(log):
         CALLS["key"](log), CALLS["key"](log)
     [text] = map(formatEvent, events)
     assert "logger bank" in text and "overwrite 'name'" in text
+    assert 'log.info("a", extra={"name": 1})' in text
+
+
+@pytest.mark.parametrize("mode", [ExtraRecords.GUARDED, ExtraRecords.RAISING])
+@pytest.mark.parametrize("is_users", [True, False], ids=["user", "library"])
+def test_an_extra_record_reaches_only_the_servers_log_and_only_if_it_is_the_users(log, monkeypatch, mode, is_users):
+    collected = []
+    monkeypatch.setattr(logging.Logger, "callHandlers", lambda logger, record: collected.append(record.msg))
+    enable(is_users)
+    for each in (log, logging, logging.LoggerAdapter(logging.LoggerAdapter(log))):
+        assert outcome(lambda log: log.info("i") or log.log(25, "n") or log.log(30, "w"), each, mode) is None
+    log.setLevel(logging.INFO)
+    outcome(lambda log: log.info("enabled"), log, mode)
+    assert collected == ["w", "w", "w", "enabled"]
+    assert [each.msg for each in logging.lastResort.buffer] == (["i", "n"] * 3 if is_users else [])
+
+
+@pytest.mark.parametrize("place", ["logger", "implicit handler"])
+def test_a_filter_neither_sees_an_extra_record_nor_is_bypassed(log, place):
+    enable()
+    logging.debug("importing")
+    seen = []
+    (log if place == "logger" else logging.root.handlers[0]).addFilter(seen.append)
+    log.info("a secret that the filter would remove")
+    assert seen == logging.lastResort.buffer == []
+
+
+def test_a_level_on_the_implicit_handler_holds(log):
+    enable()
+    logging.debug("importing")
+    logging.root.handlers[0].setLevel(logging.WARNING)
+    log.info("i")
+    assert logging.lastResort.buffer == []
+
+
+def test_no_record_of_a_library_is_made(log):
+    enable(is_users=False)
+    with capturedLogs() as events:
+        CALLS["key"](log), CALLS["process"](log)
+    assert events == []
 
 
 def test_the_implicit_handler_can_be_customized(log):

@@ -47,3 +47,33 @@ def test_a_handler_on_the_stderr_of_twistd_keeps_its_format_the_level_and_the_lo
     program = (PROGRAM % "").replace("IO=False)", "IO=True); logging.basicConfig(level='INFO')")
     lines = run([sys.executable, "-c", program], tmp_path).stdout.splitlines()
     assert lines[2:] == ["- [bank#info] INFO:bank:i", "- [bank#warn] WARNING:bank:w"]
+
+
+LIBRARY = """
+import logging
+def work(given):
+    logging.getLogger("any.name").info("library"), logging.info("library"), logging.getLogger(__name__).info("library")
+    given.info("given")
+"""
+CALLERS = """
+import asyncio.log, library
+class Own(logging.Logger):
+    def info(self, message):
+        super().info(message)
+logging.getLogger("any.name").__class__ = Own
+logging.getLogger("any.name").info("subclass")
+logging.getLogger("library").info("named-like-a-library")
+library.work(logging.getLogger(__name__))
+asyncio.Runner().run(asyncio.to_thread(asyncio.log.logger.info, "python"))
+"""
+
+
+@pytest.mark.parametrize(("directory", "record"), [("site-packages", ""), ("target", "library.py,,")])
+def test_only_the_users_calls_and_loggers_get_info(tmp_path, directory, record):
+    (home := tmp_path / directory).mkdir()
+    (home / "library.py").write_text(LIBRARY)
+    if record:
+        (home / "library-1.0.dist-info").mkdir()
+        (home / "library-1.0.dist-info" / "RECORD").write_text(record)
+    lines = run([sys.executable, "-c", PROGRAM % CALLERS], tmp_path, str(home)).stdout.splitlines()
+    assert [each.split()[-1] for each in lines[2:-2]] == ["subclass", "named-like-a-library", "given"]

@@ -38,7 +38,7 @@ from txraft.server import late_addresses
 from txraft.server.process import logs
 from txraft.server.process.signals import LogFile, Reload, handle_signals, open_log
 from txraft.server.process.supervision import remove_stale_pid_file
-from txraft.server.process.user_logging import adopt_logging
+from txraft.server.process.user_logging import adopt_logging, note_own_code
 from txraft.storage.writer import MAX_WAIT_S
 from txraft.util.streams import open_closed_streams
 
@@ -100,6 +100,7 @@ class Options(usage.Options):
         self.overrides += embedded.machine_overrides(self["config"], self.overrides)
         with _or_exit():
             self.plan = self._make_plan()
+        note_own_code(self.plan.plugin)
         if self["list-keys"]:
             print(render_reference({"state_machine": self.plan.config.state_machine}), end="")
             sys.exit(0)

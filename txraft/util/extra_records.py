@@ -17,7 +17,7 @@ class ExtraRecords(Enum):
     RAISING = auto()
     """Their level counts as enabled, and their exceptions reach the caller, as in release 0.6."""
     GUARDED = auto()
-    """They are made, but their level counts as disabled, and their exceptions are only logged."""
+    """Only the user's are made. Their level counts as disabled, and their exceptions are only logged."""
 
 
 extra_records = ContextVar("extra_records", default=ExtraRecords.GUARDED)

@@ -4,17 +4,22 @@ Makes the records of `log.info` for a program that hasn't set up `logging`, with
 `logging` has no hook for that. A lower level on the root logger would run the code under `isEnabledFor`, and a bad
 record raises before any handler or filter sees it. So this module patches `logging`, for the rest of the process's
 life. See `txraft.util.extra_records`.
+
+Such a record goes straight to `logging.lastResort`, the server's log. It never passes `Logger.callHandlers`, where
+tools such as Sentry collect records.
 """
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import logging
 import os
 import sys
-from collections.abc import Callable
-from types import FrameType, MethodType
-from typing import Any
+from collections.abc import Callable, Iterator
+from contextvars import copy_context
+from types import FrameType, MethodType, TracebackType
+from typing import Any, cast
 
 from twisted.logger import Logger
 
@@ -26,7 +31,7 @@ _ADOPTED = "_TXRAFT_ADOPTED_LOGGING"
 
 _effective_level, _is_enabled = logging.Logger.getEffectiveLevel, logging.Logger.isEnabledFor
 _basic_config = logging.basicConfig
-_is_of_logging: Callable[[FrameType], bool] = vars(logging)["_is_internal_frame"]
+_is_users: Callable[[Any, FrameType], bool]
 _reported: set[tuple[str, type]] = set()
 _log = Logger()
 
@@ -58,13 +63,18 @@ class _ImplicitHandler(logging.StreamHandler):  # type: ignore[type-arg]
             logging.lastResort.handle(record)
 
 
-def enable_extra_records() -> None:
-    """Patch `logging`. Call this once, before the user's code is imported."""
+def enable_extra_records(is_users: Callable[[Any, FrameType], bool]) -> None:
+    """
+    Patch `logging`. Call this once, before the user's code is imported.
+
+    :param is_users: whether a call of this logger or adapter from this frame is the user's, and not a library's.
+    """
+    global _is_users
+    _is_users = is_users
     os.environ[_ADOPTED] = "1"
     logging.Logger.getEffectiveLevel = _get_effective_level  # type: ignore[method-assign]
     logging.Logger.isEnabledFor = _is_enabled_for  # type: ignore[method-assign]
     logging.basicConfig = _configure
-    vars(logging)["_is_internal_frame"] = _is_internal_frame
     _guard(logging.Logger, "info", logging.INFO)
     _guard(logging.Logger, "log")
     _guard(logging.LoggerAdapter, "log")
@@ -73,10 +83,10 @@ def enable_extra_records() -> None:
 
 
 def inherit_logging() -> None:
-    """In a child that replays entries, make the same records as its server, since a record can fail a command."""
+    """In a child that replays entries, let records fail the same commands as in its server. It shows no records."""
     if _ADOPTED in os.environ:
         logging.lastResort = logging.NullHandler()
-        enable_extra_records()
+        enable_extra_records(lambda logger, frame: True)
 
 
 def _configure(**settings: Any) -> None:
@@ -101,12 +111,14 @@ def _configure(**settings: Any) -> None:
 # -- which records are extra
 
 
-def _has_own_handler(logger: logging.Logger | None) -> bool:
+def _handlers_of(logger: logging.Logger | None) -> Iterator[logging.Handler]:
     while logger is not None:
-        if any(type(each) is not _ImplicitHandler for each in logger.handlers):
-            return True
+        yield from logger.handlers
         logger = logger.parent if logger.propagate else None
-    return False
+
+
+def _has_own_handler(logger: logging.Logger) -> bool:
+    return any(type(each) is not _ImplicitHandler for each in _handlers_of(logger))
 
 
 def _extra_level(logger: logging.Logger) -> int | None:
@@ -115,6 +127,18 @@ def _extra_level(logger: logging.Logger) -> int | None:
     if type(level) is not _DefaultLevel:
         return None
     return logging.INFO if level.requested is None and not _has_own_handler(logger) else level.requested
+
+
+def _is_only_ours(logger: logging.Logger, level: object) -> bool:
+    """Return whether records of this level are extra, and the program hasn't asked for them in `basicConfig` either."""
+    own = _effective_level(logger)
+    is_default = type(own) is _DefaultLevel and own.requested is None
+    return is_default and isinstance(level, int) and logging.INFO <= level < own and not _has_own_handler(logger)
+
+
+def _is_filtered(logger: logging.Logger, level: int) -> bool:
+    """Return whether the program restricts a logger's records. Its filter may be there to remove secrets."""
+    return bool(logger.filters) or any(each.filters or each.level > level for each in _handlers_of(logger))
 
 
 def _get_effective_level(self: logging.Logger) -> int:
@@ -144,40 +168,84 @@ class _GuardedMethod:
     """
 
     def __init__(self, method: Callable[..., None], level: int | None) -> None:
-        self._method, self._level = method, level
-
-        @functools.wraps(method)
         def call(logger: Any, /, *arguments: Any, **keywords: Any) -> None:
-            self._call(logger, arguments, keywords)
+            wanted = level or (arguments[0] if arguments else keywords.get("level"))
+            # This raises what Python raises without txraft, as for a missing message.
+            method(_for_raising(logger, wanted), *arguments, **keywords)
+            if extra_records.get() is ExtraRecords.GUARDED and not logger.isEnabledFor(wanted):
+                with _dropping_errors(logger):
+                    if (enabled := _for_guarded(logger, wanted)) is not None:
+                        method(enabled, *arguments, **keywords)
 
-        self._guarded = call
+        # When `logging` looks for the line that has made a record, it skips the frames of its own file.
+        place = logging.addLevelName.__code__
+        call.__code__ = call.__code__.replace(co_filename=place.co_filename, co_firstlineno=place.co_firstlineno)
+        self._method, self._guarded = method, functools.wraps(method)(call)
 
     def __get__(self, logger: Any, kind: type | None = None) -> Any:
-        base = logger
-        while isinstance(base, logging.LoggerAdapter):
-            base = base.logger
+        base = _base_of(logger)
         if not isinstance(base, logging.Logger) or _extra_level(base) is None:
             return self._method.__get__(logger, kind)
         return MethodType(self._guarded, logger)
 
-    def _call(self, logger: Any, arguments: tuple[Any, ...], keywords: dict[str, Any]) -> None:
-        # This raises what Python raises without txraft, as for a missing message. It skips an extra record.
-        self._method(logger, *arguments, **keywords)
-        level = self._level or (arguments[0] if arguments else keywords["level"])
-        if extra_records.get() is not ExtraRecords.GUARDED or logger.isEnabledFor(level):
-            return
-        token = extra_records.set(ExtraRecords.RAISING)
-        try:
-            self._method(logger, *arguments, **keywords)
-        except (Exception, SystemExit) as error:
-            _report(logger.name, error)
-        finally:
-            extra_records.reset(token)
+
+def _base_of(logger: Any) -> Any:
+    return _base_of(logger.logger) if isinstance(logger, logging.LoggerAdapter) else logger
 
 
-def _is_internal_frame(frame: FrameType) -> bool:
-    """Return whether `logging` skips a frame when it looks for the line that has made a record."""
-    return frame.f_globals is globals() or _is_of_logging(frame)
+def _copy_of(logger: Any, **methods: Callable[[Any], object]) -> Any:
+    """Return a copy of a logger with other methods, for one call. The copy of an adapter leads to such a copy."""
+    changed = {"logger": _copy_of(logger.logger, **methods)} if isinstance(logger, logging.LoggerAdapter) else methods
+    copy = object.__new__(type(logger))
+    vars(copy).update(vars(logger), **changed)
+    return copy
+
+
+def _for_raising(logger: Any, level: Any) -> Any:
+    """
+    Return the logger to call. If RAISING, an extra record is made and filtered as in release 0.6, also for a library,
+    since either step may fail the command. Only then does it leave the usual way.
+    """
+    is_raising = extra_records.get() is ExtraRecords.RAISING
+    if not (is_raising and isinstance(logger, logging.Logger) and _is_only_ours(logger, level)):
+        return logger
+    caller = sys._getframe(2)
+
+    def show_if_users(record: logging.LogRecord) -> None:
+        with _dropping_errors(logger):
+            if _is_users(logger, caller):
+                _show(record)
+
+    return _copy_of(logger, callHandlers=show_if_users)
+
+
+def _for_guarded(logger: Any, level: Any) -> Any:
+    """Return a copy of a logger or an adapter that makes the extra record of this level; None to make none."""
+    base, raising = _base_of(logger), copy_context()
+    raising.run(extra_records.set, ExtraRecords.RAISING)
+    if not raising.run(logger.isEnabledFor, level):
+        return None
+    if not _is_only_ours(base, level):
+        return _copy_of(logger, isEnabledFor=lambda level: True, handle=base.handle)
+    if _is_filtered(base, level) or not _is_users(logger, sys._getframe(2)):
+        return None
+    return _copy_of(logger, isEnabledFor=lambda level: True, handle=_show)
+
+
+def _show(record: logging.LogRecord) -> None:
+    if logging.lastResort and record.levelno >= logging.lastResort.level:
+        logging.lastResort.handle(record)
+
+
+@contextlib.contextmanager
+def _dropping_errors(logger: Any) -> Iterator[None]:
+    try:
+        yield
+    except (Exception, SystemExit) as error:
+        # The frame with the `with` has no source of its own. Show its caller instead, which has the faulty call.
+        step = cast(Any, error.__traceback__).tb_next
+        caller = step.tb_frame.f_back
+        _report(logger.name, error.with_traceback(TracebackType(step.tb_next, caller, caller.f_lasti, caller.f_lineno)))
 
 
 def _report(name: str, error: BaseException) -> None:

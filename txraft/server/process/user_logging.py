@@ -2,7 +2,8 @@
 Passes Python's `logging` to the log of `twistd`, wherever the program has set up no handler of its own.
 
 Our handler is `logging.lastResort`, since one on the root logger would turn a later `basicConfig` into a no-op.
-`txraft.util.log_levels` adds the records of the level INFO.
+`txraft.util.log_levels` adds the user's records of the level INFO. Those of libraries stay off: httpx would log each
+URL, with its secrets.
 """
 
 from __future__ import annotations
@@ -12,10 +13,14 @@ import functools
 import logging
 import sys
 from collections.abc import Iterator
+from traceback import walk_stack
+from types import FrameType
 from typing import Any
 
 from twisted.logger import Logger, LoggingFile, LogLevel, globalLogBeginner
 
+from txraft.user_code.libraries import owner_of
+from txraft.user_code.ownership import is_library_path, is_platform_path, module_of, package_of
 from txraft.util.log_levels import enable_extra_records
 from txraft.util.patches import SharedPatch
 from txraft.util.replay import replay
@@ -29,14 +34,58 @@ _LEVELS = {
     logging.WARNING: LogLevel.warn,
     logging.INFO: LogLevel.info,
 }
+_FRONT_ENDS = ("logging", "structlog")
+"""These packages only pass on the calls of others."""
+
+_own_modules: list[str] = []
+"""The modules of the state machine and of its plugin. Empty until they are imported."""
 
 
 @functools.cache
 def adopt_logging() -> None:
     """Call this before the user's code is imported. It changes the whole process."""
     logging.lastResort = _ToTwisted()
-    enable_extra_records()
+    enable_extra_records(_is_users_call)
     _keep_levels_of_streams()
+
+
+def note_own_code(plugin: object) -> None:
+    """Learn which distribution is the user's, since the program may be installed among its libraries."""
+    _own_modules[:] = [getattr(each, "__module__", "") for each in (plugin, getattr(plugin, "machine", None))]
+
+
+def _is_users_call(logger: Any, frame: FrameType) -> bool:
+    """Return whether the user's code calls this logger, or the logger has the name of one of the user's modules."""
+    while frame.f_back is not None and _passes_on(frame, logger):
+        frame = frame.f_back
+    own = {"", *map(_distribution_of, _own_modules or _imported_first(frame))}
+    if _distribution_of(module_of(frame)) in own:
+        return True
+    return logger.name in sys.modules and _distribution_of(logger.name) in own
+
+
+def _passes_on(frame: FrameType, logger: Any) -> bool:
+    """Return whether a frame is a part of the logger, as a method of its class is."""
+    if package_of(frame) in _FRONT_ENDS or module_of(frame) == enable_extra_records.__module__:
+        return True
+    return any(each.__qualname__ == frame.f_code.co_qualname.rpartition(".")[0] for each in type(logger).__mro__)
+
+
+def _imported_first(frame: FrameType) -> list[str]:
+    """Return the module whose import has led to this frame, if any. During the start, that is the user's."""
+    importing = [each for each, _ in walk_stack(frame) if each.f_code.co_name == "<module>"]
+    return [module_of(each) for each in importing if package_of(each) not in ("__main__", "twisted", "txraft")][-1:]
+
+
+@functools.cache
+def _distribution_of(module: str) -> str:
+    """Return who has installed an imported module, such as "httpx" or "python". Empty if it isn't installed."""
+    spec, package = getattr(sys.modules.get(module), "__spec__", None), module.partition(".")[0]
+    if spec is None or package == "txraft":
+        return ""
+    if not spec.has_location or (is_platform_path(spec.origin) and not is_library_path(spec.origin)):
+        return "python"
+    return owner_of(spec) or (package if is_library_path(spec.origin) else "")
 
 
 def _keep_levels_of_streams() -> None:
