@@ -82,8 +82,9 @@ RULES = {
     "admin.operations.watching": "frontend util.presence",
     "admin.cli.active_code": "admin.cli config core.log deploy.source_archive.archives errors sessions storage typed "
     "user_code util.development",
-    "admin.cli.copy_code": "admin.cli.active_code admin.cli.mistakes config.plugins errors user_code typed "
-    "util.development",
+    "admin.cli.copy_code": "admin.cli.active_code admin.cli.copy_imports admin.cli.mistakes config.plugins errors "
+    "user_code typed util.development",
+    "admin.cli.copy_imports": "typed.versions.migration user_code",
     "admin.cli.client_port": "admin client errors net.addresses typed",
     "server": "__version__ admin client compat config config_values deploy errors frontend interfaces machine_extras "
     "monitoring net node reason_codes seams storage typed user_code.ownership util",

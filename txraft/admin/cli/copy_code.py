@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import argparse
 import ast
-import importlib.util
-import io
 import keyword
 import os
 import pathlib
@@ -13,14 +11,14 @@ import re
 import shutil
 import subprocess
 import sys
-import tokenize
 import typing
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Collection, Iterator
 from typing import Any
 
 import attrs
 
 from txraft.admin.cli.active_code import BY_GIT, ActiveCode, active_codes, find_active_code
+from txraft.admin.cli.copy_imports import ImportRewriter, with_optional_migrations
 from txraft.admin.cli.mistakes import checking_usage
 from txraft.config.plugins import find_state_machine
 from txraft.errors import ConfigError, TxraftError
@@ -30,15 +28,9 @@ from txraft.typed.versions.advice import copy_command
 from txraft.typed.versions.migration import Migration, lineage_of, title_of, version_of
 from txraft.user_code.dependencies import OTHERS, Dependencies, gather, hash_of, is_secret
 from txraft.user_code.fingerprint import (
-    OPTIONAL,
-    SUBMODULE,
     Code,
     Module,
-    bound_by,
-    is_optional_block,
-    names_in,
     parse,
-    prune,
     read_module,
     with_imports,
     with_packages,
@@ -77,8 +69,6 @@ for _name in [*sys.modules]:
 _OTHER_FINGERPRINT = "it would have another fingerprint"
 _PROJECT_FILES = ("pyproject.toml", "setup.py", "setup.cfg")
 
-_Edit = Callable[[Any, str], str]
-"""Gets a statement and its text, and returns the new text."""
 _Plan = tuple["_VendoredVersion", dict[str, Module], Module]
 """A copy to make, the modules that it needs, and the project's module that gets the migration."""
 
@@ -447,9 +437,12 @@ class _VendoredVersion:
         The files form a package, unless the code is a single module without data files.
         """
         if (optional := self.optional_migrations) is not None:
-            modules = {name: _with_optional_migrations(each, optional) for name, each in modules.items()}
+            modules = {name: with_optional_migrations(each, optional) for name, each in modules.items()}
         last, only, read = self.name.rpartition(".")[2], modules[self.home], [*self._read_files(modules)]
-        texts = {each.relative_path: _Imports(each, self.name, modules).rewritten() for each in modules.values()}
+        texts = {
+            each.relative_path: ImportRewriter(each, _shown(pathlib.Path(each.path)), self.name, modules).rewritten()
+            for each in modules.values()
+        }
         if texts == {f"{self.home}.py": only.data} and not read:
             return {f"{last}.py": only.data}
         # A command may open such a file again, beside its module.
@@ -518,126 +511,6 @@ def _uncovered_packages(modules: Collection[str]) -> Iterator[Module]:
     for name in sorted({package for each in modules for package in with_packages(each)} - {*modules}):
         if (spec := locate(name)) is not None and spec.has_location:
             yield read_module(spec)
-
-
-def _with_optional_migrations(module: Module, migrations: Collection[Migration]) -> Module:
-    """
-    Rewrite a module so that it can still be imported after the old classes of its migrations have been deleted.
-
-    The imports that only migrations use move into `try` statements at the end. The fingerprint stays the same.
-    """
-    try:
-        tree = parse(module.data)
-    except (SyntaxError, ValueError):
-        return module
-    imports = {node: [*node.names] for node in tree.body if isinstance(node, ast.Import | ast.ImportFrom)}
-    if any(map(is_optional_block, tree.body)):
-        return module
-    methods = [each for each in prune(tree) if isinstance(each, ast.FunctionDef)]
-    hints = [each.annotation for method in methods for each in ast.walk(method.args) if isinstance(each, ast.arg)]
-    edits: dict[Any, _Edit] = {
-        hint: lambda node, text: repr(ast.unparse(node)) for hint in hints if hint and type(hint) is not ast.Constant
-    }
-    # Python evaluates these while it defines the class.
-    heads = [each for method in methods for each in (*method.decorator_list, *method.args.defaults, method.returns)]
-    needed = {"migration", *names_in([*filter(None, heads)])}
-    block = ""
-    for node, names in imports.items():
-        optional = [alias for alias in names if alias not in node.names and bound_by(alias) not in needed]
-        if optional and not any(alias.asname == SUBMODULE for alias in names):
-            for alias in optional:
-                node.names = [alias]
-                block += f"    try:\n        {ast.unparse(node)}\n    except ImportError:\n        pass\n"
-            node.names = [alias for alias in names if alias not in optional]
-            # Unlike `pass`, this doesn't count for the fingerprint.
-            edits[node] = lambda node, text: ast.unparse(node) if node.names else "..."
-    if not block:
-        return module
-    own = [each for each in migrations if each.method.__module__ == module.name]
-    versions = {each.method.__qualname__: version_of(each.old) for each in own}
-    return attrs.evolve(module, data=_edited(module.data, edits, f"\n\nif {OPTIONAL} := {versions}:\n{block}"))
-
-
-def _edited(data: bytes, edits: Mapping[Any, _Edit], ending: str = "") -> bytes:
-    """Return source code with these syntax nodes replaced, and `ending` appended. All other bytes stay."""
-    encoding, _ = tokenize.detect_encoding(io.BytesIO(data).readline)
-    # Python counts columns in UTF-8.
-    text = data.decode(encoding).encode()
-    starts = [0, 0, *(found.end() for found in re.finditer(rb"\r\n|\r|\n", text))]
-    for node in sorted(edits, key=lambda node: (node.lineno, node.col_offset), reverse=True):
-        first, stop = starts[node.lineno] + node.col_offset, starts[node.end_lineno] + node.end_col_offset
-        text = text[:first] + edits[node](node, text[first:stop].decode()).encode() + text[stop:]
-    return (text.decode() + ending).encode(encoding)
-
-
-class _Imports:
-    """Rewrites a module's import statements to use the vendored modules, without changing its fingerprint."""
-
-    def __init__(self, module: Module, prefix: str, copied: Collection[str]) -> None:
-        self._module, self._prefix, self._copied = module, prefix, copied
-        self._packages = {package for each in copied for package in with_packages(each)}
-        self._optional: set[ast.AST] = set()
-
-    def rewritten(self) -> bytes:
-        """Return the module's source with its imports redirected. :raises ValueError: an import can't be redirected."""
-        data = self._module.data
-        try:
-            tree = parse(data)
-        except (SyntaxError, ValueError):
-            return data
-        self._optional = {node for block in filter(is_optional_block, tree.body) for node in ast.walk(block)}
-        edits = {node: self._import for node in ast.walk(tree) if isinstance(node, ast.Import)}
-        return _edited(
-            data, edits | {node: self._import_from for node in ast.walk(tree) if isinstance(node, ast.ImportFrom)}
-        )
-
-    def _import(self, node: Any, text: str) -> str:
-        items = []
-        for alias in node.names:
-            top = alias.name.partition(".")[0]
-            if alias.name not in self._copied:
-                self._require_apart(node, alias.name if alias.asname else top)
-                items.append(ast.unparse(alias))
-            elif alias.asname or top == alias.name:
-                items.append(f"{self._prefix}.{alias.name} as {alias.asname or top}")
-            else:
-                items.append(f"{self._prefix}.{alias.name} as {SUBMODULE}, {self._prefix}.{top} as {top}")
-        return f"import {', '.join(items)}" if any(alias.name in self._copied for alias in node.names) else text
-
-    def _import_from(self, node: Any, text: str) -> str:
-        written = "." * node.level + (node.module or "")
-        try:
-            package = importlib.util.resolve_name(written, self._module.spec.parent)
-        except ImportError:
-            return text
-        sources: dict[str, list[str]] = {}
-        for alias in node.names:
-            full = f"{package}.{alias.name}"
-            target = full if full in self._packages or locate(full) else package
-            if target in self._copied:
-                source = written if node.level else f"{self._prefix}.{package}"
-            elif node.level:
-                # What only a migration imports stays where it is.
-                source = package if target not in self._packages and locate(target) else written
-            else:
-                self._require_apart(node, "" if target == package else target)
-                source = written
-            sources.setdefault(source, []).append(ast.unparse(alias))
-        if len(sources) > 1:
-            return "; ".join(f"from {source} import {', '.join(names)}" for source, names in sources.items())
-        [source] = sources
-        # This keeps the comments in a long statement.
-        return text if source == written else re.sub(r"(?s)^from.*?\bimport\b", f"from {source} import", text)
-
-    def _require_apart(self, node: ast.stmt, bound: str) -> None:
-        """
-        Raise `ValueError` if this unchanged import would give vendored code the current package instead of the old one.
-        """
-        if bound in self._packages and node not in self._optional:
-            raise ValueError(
-                f"{_shown(pathlib.Path(self._module.path))}:{node.lineno}: `{ast.unparse(node)}` would give the copy "
-                f"today's {bound}. Import a module of it with `from` or with `as`, and deploy that first"
-            )
 
 
 def _delete(top: pathlib.Path) -> None:
