@@ -19,10 +19,11 @@ from tests.support.typed_log import Log
 from txraft import migration
 from txraft.admin.cli import connection, raftctl, sql_writing
 from txraft.admin.cli.screen import Screen
+from txraft.admin.operations.sql import Sql
 from txraft.core.levels import Level
 from txraft.errors import ProtocolError
 from txraft.parts import Coordinator
-from txraft.parts.database import store
+from txraft.parts.database import store, trial
 from txraft.parts.database.operators import repair_entry
 from txraft.testing.world.cluster import Cluster
 from txraft.typed.calls.methods import encode_call
@@ -207,6 +208,60 @@ def test_a_dry_run_shows_the_rows_of_a_cascade(site, tmp_path, monkeypatch):
         assert first.startswith("Would change 5 rows") and rest == ["  items: 3 deleted", "  orders: 2 deleted"]
         answer = json.loads(site.raftctl("sql", "--write", *words, "--dry-run", "--json")[1])
         assert (answer["changed"], answer["tables"]["items"]) == (2, {"deleted": 3})
+    first, *real = site.raftctl("sql", "--write", *each)[1].splitlines()
+    assert first.startswith("Changed 5 rows at entries") and real == rest
+
+
+ITEMS = """
+    CREATE TABLE items (a REFERENCES orders ON DELETE CASCADE);
+    CREATE TABLE notes (a REFERENCES orders ON DELETE SET NULL);
+    CREATE TABLE audit (a);
+    CREATE TRIGGER audited AFTER UPDATE ON notes BEGIN INSERT INTO audit VALUES (old.a); END;
+    INSERT INTO items VALUES (1), (1), (2);
+    INSERT INTO notes VALUES (1);
+"""
+REPLACE = "REPLACE INTO orders (id, customer, amount) VALUES (1, 'ann', 5);"
+
+
+@pytest.mark.parametrize("more", ["", "DROP INDEX by_customer"])
+def test_a_real_run_counts_the_same_rows_as_its_dry_run(site, more):
+    site.raftctl("sql", "--write", ITEMS)
+    words = "sql", "--write", f"PRAGMA foreign_keys=ON; {REPLACE} {more}"
+    dry, real = (site.raftctl(*words, *flags)[1].splitlines() for flags in (["--dry-run"], []))
+    tables = ["  audit: 1 inserted", "  items: 2 deleted", "  notes: 1 updated", "  orders: 1 deleted, 1 inserted"]
+    assert " 6 rows, in" in dry[0] and " 6 rows at entry" in real[0] and dry[1:5] == real[1:5] == tables
+    answer = site.admin.post("/v1/sql/write", {"sql": "DELETE FROM orders"}).json
+    assert (answer["changed"], answer["tables"]["items"], answer["skipped_cascades"]) == (2, {"deleted": 1}, [])
+
+
+def test_a_script_names_the_cascades_that_it_skips(site):
+    site.raftctl("sql", "--write", ITEMS)
+    script = f"CREATE TABLE IF NOT EXISTS audit (a);\n{REPLACE}\n{REPLACE}"
+    rest = f"the cascades to audit, items, notes, since foreign keys are off for `{REPLACE[:-1]}` in line 2 and 1 more."
+    for flags, verb in [(["--dry-run"], "Would skip"), ([], "Skipped")]:
+        assert site.raftctl("sql", "--write", script, *flags)[1].splitlines()[-1] == f"{verb} {rest}"
+    skipped = [{"line": line, "sql": REPLACE[:-1], "tables": ["audit", "items", "notes"]} for line in (2, 3)]
+    assert site.admin.post("/v1/sql/write", {"sql": script}).json["skipped_cascades"] == skipped
+    assert site.amounts() == [[5]] * 3 and site.raftctl("sql", "SELECT count(*) FROM items")[1].split()[-1] == "3"
+
+
+def test_a_script_runs_although_its_rows_cannot_be_counted(site, monkeypatch):
+    monkeypatch.setattr(trial.CountingTrial, "_is_late", lambda self: setattr(self, "_was_late", True) or True)
+    status, out, _ = site.raftctl("sql", "--write", "UPDATE orders SET amount = 5; DROP INDEX by_customer")
+    assert (status, site.amounts()) == (0, [[5]] * 3)
+    assert "and 2 rows at" in out and "aren't counted" in out and "hasn't checked whether" in out
+
+
+def test_a_count_that_a_command_has_outdated_is_left_out(site, monkeypatch):
+    propose = Sql._propose
+
+    async def after_an_order(sql, entry):
+        await site.node.propose(encode_call(layout_of(Shop).methods["order"], ("ann", 1), {}))
+        return await propose(sql, entry)
+
+    monkeypatch.setattr(Sql, "_propose", after_an_order)
+    out = site.raftctl("sql", "--write", "DELETE FROM orders")[1]
+    assert out.startswith("Changed 3 rows at") and "aren't counted" in out
 
 
 def test_a_script_names_what_it_drops(site):

@@ -1,4 +1,4 @@
-"""A script does what it does in plain SQLite, or it is refused. Its dry run counts each row."""
+"""A script does what it does in plain SQLite, except that no DROP cascades. Its trial counts each row."""
 
 import contextlib
 import pathlib
@@ -69,6 +69,7 @@ def in_sqlite(text):
         f"DELETE FROM orders; DELETE FROM cards; {BOB} {EVE} {INDEX}",
         f"{ON} BEGIN; {DEFER} {ORPHAN} {EVE} {BOB} COMMIT",
         f"{ON} BEGIN; {DEFER} UPDATE people SET id = id + 5; {INDEX} UPDATE cards SET who = 7; COMMIT",
+        f"{ON} BEGIN; {DEFER} {ORPHAN} DROP TABLE tags; {EVE} {BOB} COMMIT",
         REBUILD,
         pytest.param((DATA / "alembic.sql").read_text(), id="alembic"),
         pytest.param((DATA / "django.sql").read_text(), id="django"),
@@ -82,14 +83,63 @@ def test_a_script_leaves_the_same_rows_as_in_sqlite(text):
         log.call(Base.run, "INSERT INTO orders VALUES (99)")
 
 
+def counted(log, text):
+    tried = operators.tried(log.replica, operators.script_of(log.replica, text), 60, is_child=True, counts=True)
+    assert tried.problem == ""
+    return tried
+
+
+def child(action):
+    return f"CREATE TABLE pets (who NOT NULL REFERENCES people {action}); INSERT INTO pets VALUES (2);"
+
+
+BOTH = ["cards", "orders"]
+NO_CHILDREN = "DELETE FROM orders; DELETE FROM cards;"
+
+
+@pytest.mark.parametrize(
+    ("text", "skipped"),
+    [
+        (BOB + EVE + INDEX, [BOTH]),
+        (OFF + BOB + EVE + INDEX, [BOTH]),
+        (f"{INDEX} REPLACE INTO people VALUES (2, 'eve'); REPLACE INTO people VALUES (1, 'joe')", [BOTH, ["orders"]]),
+        (f"{INDEX} UPDATE OR REPLACE people SET name = 'bob' WHERE id = 1; {EVE}", [BOTH]),
+        (f"{INDEX} {BOB} {NO_CHILDREN}", [BOTH]),
+        (f"BEGIN; {OFF} {BOB} {EVE} {INDEX} COMMIT", [BOTH]),
+        (f"BEGIN; {ON} {BOB} {EVE} {INDEX} COMMIT", [BOTH]),
+        (f"{INDEX} DELETE FROM names WHERE name = 'bob'; {EVE}", [BOTH]),
+        (f"{INDEX} UPDATE people SET id = id - 1; {EVE}", [["orders"]]),
+        (child("ON DELETE RESTRICT") + BOB + EVE, [BOTH]),
+        (child("ON DELETE SET NULL") + NO_CHILDREN + BOB + EVE, []),
+        (NO_CHILDREN + BOB + INDEX, []),
+        (f"{INDEX} UPDATE people SET name = name || '!'", []),
+        (REBUILD, []),
+    ],
+)
+def test_a_script_without_keys_runs_and_names_the_cascades_that_it_skips(text, skipped):
+    log = filled()
+    assert [tables for _, _, tables in counted(log, text).skipped] == skipped
+    run(log, text)
+    assert contents(lambda sql: log.call(Base.run, sql)) == in_sqlite(text)
+
+
+@pytest.mark.parametrize("start", [ON, f"{ON} BEGIN; {OFF}", ON + DEFER])
+@pytest.mark.parametrize("more", ["", child(""), child("DEFERRABLE INITIALLY DEFERRED")])
+def test_a_table_is_replaced_with_its_child_rows_although_keys_are_on(start, more):
+    log, ann = filled(), "DELETE FROM people WHERE id = 1;"
+    text = f"{start} {more} {REBUILD.replace('UPDATE orders SET who = who;', '')} {ann} COMMIT"
+    assert counted(log, text).skipped == [(3, "DROP TABLE people", BOTH)]
+    run(log, text)
+    assert contents(lambda sql: log.call(Base.run, sql)) == in_sqlite(more + REBUILD + ON + ann)
+
+
 @pytest.mark.parametrize(
     ("text", "why"),
     [
-        (BOB + EVE + INDEX, "wouldn't reach cards, orders in"),
-        (f"BEGIN; {ON} {BOB} {EVE} {INDEX} COMMIT", "before any BEGIN"),
-        (f"{INDEX} DELETE FROM names WHERE name = 'bob'; {EVE}", "wouldn't reach"),
-        (f"{INDEX} UPDATE people SET id = id - 1; {EVE}", "wouldn't reach orders in"),
-        (ON + REBUILD, "`DROP TABLE people` would delete or change rows of cards, orders"),
+        (f"{ON} {DEFER} {ORPHAN} DROP TABLE people; {EVE}", "deferred FOREIGN KEY constraint has failed before"),
+        (f"{INDEX} DELETE FROM nobody", "no such table: nobody"),
+        (f"{ON} {DEFER} {ORPHAN} DROP TABLE nobody", "no such table: nobody"),
+        (f"{INDEX} {BOB}", "would refer to a missing row"),
         (ON + ORPHAN + EVE + INDEX, "FOREIGN KEY"),
         (DEFER + ORPHAN, "FOREIGN KEY"),
         (f"{DEFER} {ORPHAN} PRAGMA defer_foreign_keys=OFF; DELETE FROM tags", "FOREIGN KEY"),
@@ -131,6 +181,4 @@ DELETED = {**CASCADED, "people": {"deleted": 1}, "audit": {"inserted": 1}}
     ],
 )
 def test_a_dry_run_counts_all_changed_rows_by_table(text, tables):
-    replica = filled().replica
-    tried = operators.tried(replica, operators.script_of(replica, text), 60, is_child=True, counts=True)
-    assert (tried.problem, tried.tables) == ("", tables)
+    assert counted(filled(), text).tables == tables

@@ -1,4 +1,4 @@
-"""Release 0.6 and today's code apply each other's scripts alike, or 0.6 stops."""
+"""Releases 0.6 and 0.7 and today's code apply each other's scripts alike, or 0.6 stops."""
 
 import json
 import sys
@@ -72,6 +72,11 @@ def old(tmp_path_factory):
     return check_out("0.6", tmp_path_factory.mktemp("release"))
 
 
+@pytest.fixture(scope="module")
+def release_0_7(tmp_path_factory):
+    return check_out("0.7", tmp_path_factory.mktemp("release"))
+
+
 def applied(directory, release, *steps, error=""):
     """Write a log with these steps, or else replay it. Return the outcome, contents and digests after each entry."""
     (directory / "program.py").write_text(PROGRAM)
@@ -91,3 +96,25 @@ def test_release_0_6_applies_our_scripts_alike_and_stops_at_one_that_sets_keys(t
     steps = applied(tmp_path, ROOT, *scripts)
     assert "eve" in steps[2][1] and "eve" not in steps[-1][1]
     assert applied(tmp_path, old, error="ValidationError") == steps[:-1]
+
+
+def test_scripts_that_skip_cascades_are_applied_alike_by_0_6_and_0_7(tmp_path, old, release_0_7):
+    scripts = (
+        BOB.format(""),
+        "CREATE INDEX i ON orders (who); REPLACE INTO people VALUES (1, 'eve')",
+        "BEGIN; PRAGMA foreign_keys=OFF; DROP INDEX i; DELETE FROM people; INSERT INTO people VALUES (1, 'joe'); END",
+    )
+    steps = applied(tmp_path, old, *scripts)
+    assert "eve" in steps[2][1] and "joe" in steps[3][1]
+    assert applied(tmp_path, ROOT, *scripts) == applied(tmp_path, release_0_7) == applied(tmp_path, old) == steps
+
+
+def test_release_0_7_and_we_apply_each_others_scripts_that_set_keys_alike(tmp_path, release_0_7):
+    steps = applied(tmp_path, release_0_7, BOB.format(""), EVE.format("OFF"), "DROP INDEX i", EVE.format("ON"))
+    assert applied(tmp_path, ROOT) == steps
+    rebuild = """
+        PRAGMA foreign_keys=ON; DROP TABLE people; CREATE TABLE people (id INTEGER PRIMARY KEY, name);
+        INSERT INTO people VALUES (1, 'joe')
+    """
+    steps = applied(tmp_path, ROOT, BOB.format(""), rebuild)
+    assert "joe" in steps[-1][1] and applied(tmp_path, release_0_7) == steps

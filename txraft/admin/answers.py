@@ -438,10 +438,25 @@ class SqlRows(TypedDict):
     is_cut: Annotated[bool, about("there are more rows than count, or they are too large for one answer")]
 
 
+class SkippedCascade(TypedDict):
+    line: Annotated[Index, about("where the statement begins; 0 if the script has only one line")]
+    sql: Annotated[str, about("the beginning of the statement")]
+    tables: Annotated[list[str], about("the tables whose rows ON DELETE or ON UPDATE would have changed")]
+
+
 class SqlWritten(TypedDict):
     changed: Annotated[Index, about("the number of rows, without those of triggers, foreign keys and REPLACE")]
     tables: NotRequired[
-        Annotated[dict[str, dict[str, Index]], about("dry run: all rows that are inserted, updated or deleted")]
+        Annotated[
+            dict[str, dict[str, Index]],
+            about(
+                "all rows that are inserted, updated or deleted, as counted just before the entry; absent if counting "
+                "has failed, or if the entry has got another number for changed"
+            ),
+        ]
+    ]
+    skipped_cascades: NotRequired[
+        Annotated[list[SkippedCascade], about("since foreign keys were off; absent if counting has failed")]
     ]
     index: Annotated[int | None, about("of the entry; null for a dry run, and while a member has release 0.5")]
     changes_schema: bool

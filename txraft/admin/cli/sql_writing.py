@@ -102,26 +102,49 @@ async def _send(client: AdminClient, text: str, fields: Answer) -> Answer:
 
 
 async def _run_script(client: AdminClient, screen: Screen, text: str, fields: Answer) -> int:
-    answer = await _send(client, text, fields)
+    answer, is_dry = await _send(client, text, fields), "dry_run" in fields
     what = f"{'the schema and ' if answer.get('changes_schema') else ''}{_rows(_all_changed(answer))}"
-    if "dry_run" in fields:
+    if is_dry:
         line = f"Would change {what}, in about {answer['trial_ms']:,} ms. Nothing was changed."
     else:
         line = f"Changed {what}{_entries(answer.get('index'), answer.get('index'))}."
     # The number of rows leaves out those of a dropped table, and a replaced table loses its indexes without a word.
-    verb = "Would drop or rename" if "dry_run" in fields else "Dropped or renamed"
-    screen.answer(answer, [line, *_by_table(answer), *(f"{verb} the {name}." for name in answer.get("removed", ()))])
+    verb = "Would drop or rename" if is_dry else "Dropped or renamed"
+    removed = (f"{verb} the {name}." for name in answer.get("removed", ()))
+    screen.answer(answer, [line, *_by_table(answer, is_dry), *removed, *_skipped(answer, is_dry)])
     return 0
 
 
 def _all_changed(answer: Answer) -> int:
-    """Return the number of rows. Only a dry run, from release 0.7 on, knows those of triggers and foreign keys."""
+    """Return the number of rows. Only an answer with `tables` has those of triggers, foreign keys and REPLACE."""
     return int(sum(sum(counts.values()) for counts in answer.get("tables", {}).values()) or answer["changed"])
 
 
-def _by_table(answer: Answer) -> Iterator[str]:
-    for table, counts in answer.get("tables", {}).items():
-        yield f"  {table}: {', '.join(f'{count:,} {how}' for how, count in counts.items())}"
+def _by_table(answer: Answer, is_dry: bool) -> Iterator[str]:
+    """Yield what makes up the number of rows. After a real run, do so only if the statements alone don't explain it."""
+    if "tables" not in answer:
+        # Without an index, a member has release 0.5.
+        if is_dry or answer.get("index"):
+            yield "Any rows that triggers, foreign keys or REPLACE change aren't counted."
+    elif is_dry or _all_changed(answer) != answer["changed"]:
+        for table, counts in answer["tables"].items():
+            yield f"  {table}: {', '.join(f'{count:,} {how}' for how, count in counts.items())}"
+
+
+def _skipped(answer: Answer, is_dry: bool) -> Iterator[str]:
+    """Yield a line for each group of statements that skip the cascades to the same tables."""
+    if answer.get("changes_schema") and "skipped_cascades" not in answer:
+        yield "The server hasn't checked whether the script skips a cascade while foreign keys are off."
+    groups = defaultdict[str, list[Answer]](list)
+    for each in answer.get("skipped_cascades", ()):
+        groups[", ".join(each["tables"])].append(each)
+    for tables, (first, *others) in groups.items():
+        line = f" in line {first['line']}" if first["line"] else ""
+        more = f" and {len(others):,} more" if others else ""
+        yield (
+            f"{'Would skip' if is_dry else 'Skipped'} the cascades to {tables}, since foreign keys are off for "
+            f"`{first['sql']}`{line}{more}."
+        )
 
 
 def _rows(count: int) -> str:
@@ -193,13 +216,14 @@ async def _require_fit(client: AdminClient, text: str, size: int, number: int) -
 async def _run_batches(client: AdminClient, screen: Screen, text: str, fields: Answer, batches: _Batches) -> int:
     total, is_dry = batches.total, "dry_run" in fields
     bar, changed, first, last, pending = screen.bar(total, "rows"), 0, None, None, 0
-    tables = defaultdict[str, Counter[str]](Counter)
+    tables, is_counted = defaultdict[str, Counter[str]](Counter), True
     try:
         await _require_fit(client, text, *batches.longest)
         for count, rows in map(bytes.split, batches.file):
             pending = int(count)
             answer = await _send(client, text, fields | {"rows": rows.decode(), "first_row": bar.done + 1})
             changed, first, last = changed + answer["changed"], first or answer["index"], answer["index"]
+            is_counted &= "tables" in answer
             for table, counts in answer.get("tables", {}).items():
                 tables[table].update(counts)
             bar.add(pending)
@@ -213,12 +237,12 @@ async def _run_batches(client: AdminClient, screen: Screen, text: str, fields: A
         batches.file.close()
         bar.clear()
     answer = {"changed": changed, "selected": total, "index": first, "last_index": last}
-    if is_dry:
+    if is_counted:
         answer["tables"] = tables
     changed = _all_changed(answer)
     what = f"{_rows(changed)}{_entries(first, last)}{'' if changed == total > 0 else f', for {total:,} selected'}"
     line = f"Would change {what}. Nothing was changed." if is_dry else f"Changed {what}."
-    screen.answer(answer, [line, *_by_table(answer)])
+    screen.answer(answer, [line, *_by_table(answer, is_dry)])
     return 0
 
 

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 from twisted.internet.defer import Deferred
 
-from txraft.admin.answers import SqlRows, SqlTable, SqlTables, SqlWritten
+from txraft.admin.answers import SkippedCascade, SqlRows, SqlTable, SqlTables, SqlWritten
 from txraft.admin.problems import BadRequest, CallUnknown
 from txraft.core.levels import Level
 from txraft.errors import DatabaseError, OutcomeUnknown
@@ -130,17 +130,30 @@ class Sql:
                     "and schema in separate scripts, without these pragmas"
                 )
             tried = await self._try(script, time_limit_ms / 1000)
+            counted = await self._count(script)
             if script.before:
                 self._require_calm(machine)
             is_ddl, trial_ms = bool(script.before), round(tried.seconds * 1000)
             answer = SqlWritten(
                 changed=tried.changed, index=None, changes_schema=is_ddl, removed=tried.removed, trial_ms=trial_ms
             )
-            if dry_run:
-                answer["tables"] = (await self._try(script, math.inf, counts=True)).tables
-            else:
+            if not dry_run:
                 answer["changed"], answer["index"] = operators.scripted(await self._propose(tried.script.as_entry()))
+        if counted is not None:
+            answer["skipped_cascades"] = [
+                SkippedCascade(line=line, sql=text, tables=tables) for line, text, tables in counted.skipped
+            ]
+            # Otherwise, commands have changed the script's rows since they were counted.
+            if dry_run or counted.changed == answer["changed"]:
+                answer["tables"] = counted.tables
         return answer
+
+    async def _count(self, script: Script) -> Tried | None:
+        """Return a `CountingTrial`, or None if it fails. It is slow, and must not stop a script that could run."""
+        try:
+            return await self._try(script, math.inf, counts=True)
+        except (BadRequest, DatabaseError):
+            return None
 
     async def _try(self, script: Script, limit_s: float, counts: bool = False) -> Tried:
         """Return a trial that has succeeded. A slow one runs again in a child."""

@@ -12,11 +12,9 @@ from txraft.parts.database import schema
 from txraft.parts.database.connection import Connection, Statement
 from txraft.parts.database.counters import Counters
 from txraft.parts.database.tokens import lower, quoted, shown, spans, words
-from txraft.typed.versions.scripts import Keys, Script
+from txraft.typed.versions.scripts import Keys, Script, Step
 
 Execute = Callable[[str, Any], Statement]
-Inspect = Callable[[Connection, str, Keys | None], None]
-"""Sees each statement before it runs. None: the foreign keys are off, although the script hasn't asked for that."""
 
 _CLOCK_ROWS = 16
 _SCHEMA_VERBS = {"create", "alter", "drop", "reindex"}
@@ -36,7 +34,7 @@ _INSTEAD = {
 # -- reading
 
 
-def statements_in(text: str) -> list[tuple[int, str | Keys]]:
+def statements_in(text: str) -> list[Step]:
     """
     Return `Script.statements`. Leave out BEGIN, COMMIT and `foreign_key_check`, since txraft does all that anyway.
 
@@ -44,9 +42,9 @@ def statements_in(text: str) -> list[tuple[int, str | Keys]]:
     """
     if "\0" in text:
         raise InvalidStatement("the script has a NUL character; save it as UTF-8")
-    found, kept, begun = [*_numbered(text)], list[tuple[int, str | Keys]](), None
+    found, kept, begun = [*_numbered(text)], list[Step](), None
     is_ddl, defers = changes_schema(found), False
-    keys = active = None if is_ddl else Keys.ON
+    keys = active = Keys.OFF if is_ddl else Keys.ON
     for line, sql in found:
         tokens = words(sql)
         plain = " ".join(lower(each.strip("'\"")) for each in tokens)
@@ -64,7 +62,7 @@ def statements_in(text: str) -> list[tuple[int, str | Keys]]:
             if why := _why_refused(tokens, is_alone=len(found) == 1):
                 raise InvalidStatement(f"{_at(line)}{why}, in `{shown(sql)}`")
             wanted = Keys.DEFERRED if defers and keys is Keys.ON else keys
-            if wanted is not None and wanted is not active:
+            if wanted is not active:
                 kept.append((line, active := wanted))
             kept.append((line, sql))
     if begun is not None:
@@ -93,7 +91,7 @@ def _why_refused(tokens: list[str], is_alone: bool) -> str:
     return "a repair returns only the number of rows; leave RETURNING out" if is_alone and "returning" in tokens else ""
 
 
-def changes_schema(statements: Iterable[tuple[int, str | Keys]]) -> bool:
+def changes_schema(statements: Iterable[Step]) -> bool:
     """Return whether a script has DDL."""
     return any(words(str(sql))[0] in _SCHEMA_VERBS for _, sql in statements)
 
@@ -105,17 +103,16 @@ def _at(line: int) -> str:
 # -- running. Replays rely on what these functions do
 
 
-def run(connection: Connection, script: Script, execute: Execute, inspect: Inspect) -> int:
+def run(connection: Connection, script: Script, steps: Iterable[Step], execute: Execute) -> int:
     """Pass each statement to `execute`. Return the number of changed rows. An error names the line or the row."""
-    changed, keys = 0, None if script.before else Keys.ON
-    for line, sql in script.statements:
+    changed = 0
+    for line, sql in steps:
         if isinstance(sql, Keys):
-            _set_keys(connection, keys := sql, line)
+            _set_keys(connection, sql, line)
             continue
         for number, row in enumerate(script.rows or [()], script.first_row):
             connection.error_offset = 0
             try:
-                inspect(connection, sql, keys)
                 statement = execute(sql, row)
                 if not statement.writes:
                     raise InvalidStatement(f"`{shown(sql)}` changes nothing; leave out --write to see its rows")

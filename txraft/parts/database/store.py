@@ -12,7 +12,7 @@ import contextlib
 import copy
 import os
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
 from twisted.logger import Logger
@@ -25,7 +25,7 @@ from txraft.parts.database.engine import apsw, forking
 from txraft.parts.database.pages import PAGE_BYTES, File, MemoryFile, Pages, Receiver, descriptors, failure, new_file
 from txraft.parts.database.tokens import shown
 from txraft.parts.database.values import checked
-from txraft.typed.versions.scripts import Keys, Script
+from txraft.typed.versions.scripts import Script, Step
 from txraft.util.breakpoints import running_s
 
 QUERY_S = 0.05
@@ -484,7 +484,8 @@ class Store:
             return self._alter(script)
         self.begin(1)
         try:
-            changed = scripts.run(self.connection, script, lambda sql, row: self.execute(sql, row)[1], self._inspect)
+            steps = self._steps(self.connection, script)
+            changed = scripts.run(self.connection, script, steps, lambda sql, row: self.execute(sql, row)[1])
             self.commit(1)
         except BaseException:
             self.rollback(1)
@@ -498,7 +499,7 @@ class Store:
             with self._guarded(), contextlib.closing(Connection(pages, self._part)) as connection:
                 connection.is_late = self._is_late
                 with scripts.altering(connection, are_keys_on=not script.before) as execute:
-                    changed = scripts.run(connection, script, execute, self._inspect)
+                    changed = scripts.run(connection, script, self._steps(connection, script), execute)
                     if script.before:
                         scripts.require_sound(connection, script.after)
                     self._require_space(connection)
@@ -507,8 +508,9 @@ class Store:
                 self.install(pages)
         return changed
 
-    def _inspect(self, connection: Connection, sql: str, keys: Keys | None) -> None:
-        """Let a `Trial` look at a script's next statement."""
+    def _steps(self, connection: Connection, script: Script) -> Iterable[Step]:
+        """Return what to run. An entry runs as it is written; only a `Trial` adds steps."""
+        return script.statements
 
     # -- snapshots and digests. Their children use only a view, and never the server's connection
 

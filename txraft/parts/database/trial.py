@@ -7,20 +7,22 @@ it without writing to the server's file.
 
 from __future__ import annotations
 
+import contextlib
 import math
 import time
 from collections import Counter, defaultdict
+from collections.abc import Iterator
 
 import msgspec
 
-from txraft.errors import DatabaseError, DatabaseFailed, InvalidStatement
+from txraft.errors import DatabaseError, DatabaseFailed
 from txraft.parts.database import doubts, schema, scripts
-from txraft.parts.database.connection import Connection
+from txraft.parts.database.connection import Connection, Interrupted
 from txraft.parts.database.engine import apsw
 from txraft.parts.database.pages import Draft, new_file
 from txraft.parts.database.store import Store
-from txraft.parts.database.tokens import lower, shown
-from txraft.typed.versions.scripts import Keys, Script
+from txraft.parts.database.tokens import lower, shown, words
+from txraft.typed.versions.scripts import Keys, Script, Step
 
 _CHANGES = {"INSERT": "inserted", "UPDATE": "updated", "DELETE": "deleted"}
 
@@ -29,11 +31,13 @@ class Tried(msgspec.Struct, frozen=True):
     """
     The result of a trial.
 
-    :ivar script: with its `after`.
+    :ivar script: as it has run, with its `after`. This is what to propose.
     :ivar problem: why it has failed; empty if it hasn't.
     :ivar is_late: it was interrupted, so nothing else is known.
     :ivar removed: what the schema no longer has, such as `column orders.note`.
     :ivar tables: from a `CountingTrial`, such as `{"orders": {"deleted": 700}}`.
+    :ivar skipped: from a `CountingTrial`: the line and the text of each statement that has run without foreign keys,
+        and the tables that its cascades would have changed.
     """
 
     script: Script
@@ -43,6 +47,7 @@ class Tried(msgspec.Struct, frozen=True):
     is_late: bool = False
     removed: list[str] = []
     tables: dict[str, dict[str, int]] = {}
+    skipped: list[tuple[int, str, list[str]]] = []
 
 
 class Trial(Store):
@@ -53,6 +58,7 @@ class Trial(Store):
         self.directory, self._max_bytes, self._view = store.directory, store.max_bytes, store.freeze()
         self._limit_s, self._wall_at = limit_s, time.monotonic() + wall_s
         self._started_s, self._was_late = time.thread_time(), False
+        self._ran: list[Step] = []
 
     def run(self, script: Script) -> Tried:
         """Try the script, and close this store."""
@@ -64,7 +70,8 @@ class Trial(Store):
             removed = [name for name, table in had.items() if name not in has and (not table or table in has)]
             problem = min({*doubts.about(after)} - {*doubts.about(before)}, default="")
             seconds = time.thread_time() - self._started_s
-            return Tried(msgspec.structs.replace(script, after=after), changed, seconds, problem, removed=removed)
+            ran = msgspec.structs.replace(script, statements=self._ran, after=after)
+            return Tried(ran, changed, seconds, problem, removed=removed)
         except DatabaseError as error:
             return Tried(script, problem=str(error), is_late=self._was_late)
         except DatabaseFailed as error:
@@ -85,54 +92,90 @@ class Trial(Store):
         self._was_late = time.thread_time() - self._started_s > self._limit_s or time.monotonic() > self._wall_at
         return self._was_late
 
-    def _inspect(self, connection: Connection, sql: str, keys: Keys | None) -> None:
-        """Refuse the two cases in which the setting of foreign keys would silently damage the rows that refer."""
-        if keys is None and not scripts.changes_schema([(0, sql)]):
-            connection.own("PRAGMA defer_foreign_keys=ON")
-            if tables := _cascades(connection, sql):
-                raise InvalidStatement(
-                    f"`{shown(sql)}` wouldn't reach {tables} in a script that changes the schema. For ON DELETE and ON "
-                    "UPDATE, begin with `PRAGMA foreign_keys=ON;`, before any BEGIN. To keep these rows, write OFF"
-                )
-        elif keys and lower(sql[:4]) == "drop":
-            if tables := _cascades(connection, sql):
-                raise InvalidStatement(
-                    f"with foreign keys on, `{shown(sql)}` would delete or change rows of {tables}. To keep them, put "
-                    "`PRAGMA foreign_keys=OFF;` before it, and before any BEGIN. Otherwise, DELETE the rows first"
-                )
-            connection.enforce_keys(True)
+    def _steps(self, connection: Connection, script: Script) -> Iterator[Step]:
+        """Yield the script's steps. Turn foreign keys off for a DROP TABLE, so that the rows that refer to it stay."""
+        keys = Keys.OFF if script.before else Keys.ON
+        for line, sql in script.statements:
+            steps = [(line, sql)]
+            if isinstance(sql, Keys):
+                keys = sql
+            elif keys is Keys.OFF:
+                # That a DROP TABLE doesn't cascade is only worth a note if the script has turned the keys on.
+                if not scripts.changes_schema(steps):
+                    self._before_unenforced(connection, line, sql)
+            elif words(sql)[:2] == ["drop", "table"] and _needs_keys_off(connection, sql):
+                self._before_unenforced(connection, line, sql)
+                steps = [(line, Keys.OFF), (line, sql), (line, keys)]
+            self._ran += steps
+            yield from steps
+
+    def _before_unenforced(self, connection: Connection, line: int, sql: str) -> None:
+        """Let a `CountingTrial` look at a statement that will run without foreign keys."""
 
 
 class CountingTrial(Trial):
-    """Counts all changed rows, also those of triggers, foreign keys and REPLACE. That takes longer than the entry."""
+    """
+    Counts all changed rows, also those of triggers, foreign keys and REPLACE, and finds the cascades that are skipped.
+
+    That takes longer than the entry. The entry can't count them itself: replays must give its outcome as it was, and
+    SQLite runs some statements in another way while it has a hook.
+    """
 
     def run(self, script: Script) -> Tried:
         self._tables = defaultdict[str, Counter[str]](Counter)
-        return msgspec.structs.replace(super().run(script), tables=dict(sorted(self._tables.items())))
+        self._skipped: list[tuple[int, str, list[str]]] = []
+        tried = super().run(script)
+        return msgspec.structs.replace(tried, tables=dict(sorted(self._tables.items())), skipped=self._skipped)
 
-    def _inspect(self, connection: Connection, sql: str, keys: Keys | None) -> None:
-        connection.raw.preupdate_hook(self._count)
+    def _steps(self, connection: Connection, script: Script) -> Iterator[Step]:
+        for step in super()._steps(connection, script):
+            connection.raw.preupdate_hook(self._count)
+            yield step
+
+    def _before_unenforced(self, connection: Connection, line: int, sql: str) -> None:
+        # Otherwise, a key without a cascade could end the probe. The next `Keys` resets this.
+        connection.own("PRAGMA defer_foreign_keys=ON")
+        if tables := _cascades(connection, sql):
+            self._skipped.append((line, shown(sql), tables))
 
     def _count(self, change: apsw.PreUpdate) -> None:
         self._tables[change.table_name][_CHANGES[change.op]] += 1
 
 
-def _cascades(connection: Connection, sql: str) -> str:
+def _needs_keys_off(connection: Connection, drop: str) -> bool:
+    """Return whether to turn foreign keys off for a DROP TABLE. That fails the script if a deferred key is broken."""
+    if not connection.has_broken_keys:
+        return True
+    would_cascade = bool(_cascades(connection, drop))
+    connection.enforce_keys(True)
+    return would_cascade
+
+
+def _cascades(connection: Connection, sql: str) -> list[str]:
     """Return the tables in which a statement changes more rows if foreign keys are on. Leave the keys off."""
-    connection.check(sql, ())
     if _subprograms(connection, sql, True) <= _subprograms(connection, sql, False):
-        return ""
-    return ", ".join(sorted(_side_effects(connection, sql, True) - _side_effects(connection, sql, False)))
+        return []
+    return sorted(_side_effects(connection, sql, True) - _side_effects(connection, sql, False))
 
 
 def _subprograms(connection: Connection, sql: str, are_keys_on: bool) -> int:
-    """Return how many triggers and actions of foreign keys a statement may call."""
+    """Return how many triggers and actions of foreign keys a statement may call. 0 if it is invalid."""
     connection.enforce_keys(are_keys_on)
-    try:
+    with _probing():
+        connection.check(sql, ())
         return sum(row[1] == "Program" for row in connection.run(f"EXPLAIN {sql}", ()))
+    return 0
+
+
+@contextlib.contextmanager
+def _probing() -> Iterator[None]:
+    """Ignore a failure in the body. A statement may fail only with foreign keys on, as for SET NULL in NOT NULL."""
+    try:
+        yield
+    except Interrupted:
+        raise
     except DatabaseError:
-        # While a script replaces a table, a foreign key may refer to nothing.
-        return 0
+        pass
 
 
 def _side_effects(connection: Connection, sql: str, are_keys_on: bool) -> Counter[str]:
@@ -141,7 +184,8 @@ def _side_effects(connection: Connection, sql: str, are_keys_on: bool) -> Counte
     connection.enforce_keys(are_keys_on)
     connection.raw.preupdate_hook(lambda change: tables.update([change.table_name]) if change.depth else None)
     connection.own("SAVEPOINT probe")
-    connection.run(sql, ())
+    with _probing():
+        connection.run(sql, ())
     connection.own("ROLLBACK TO probe; RELEASE probe")
     connection.raw.preupdate_hook(None)
     connection.raw.set_last_insert_rowid(rowid)

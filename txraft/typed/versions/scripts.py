@@ -44,6 +44,10 @@ class Keys(IntEnum):
         return "PRAGMA defer_foreign_keys=ON" if self is Keys.DEFERRED else f"PRAGMA foreign_keys={self.name}"
 
 
+Step = tuple[int, str | Keys]
+"""A line number, and a statement or a setting of the foreign keys."""
+
+
 class Script(msgspec.Struct, frozen=True, omit_defaults=True):
     """
     An entry that runs statements in one transaction.
@@ -55,7 +59,7 @@ class Script(msgspec.Struct, frozen=True, omit_defaults=True):
     :ivar after: the schema that the trial has left. Like `before`, it is empty if the script changes only rows.
     """
 
-    statements: list[tuple[int, str | Keys]]
+    statements: list[Step]
     rows: list[Row] = []
     first_row: int = 1
     before: str = ""
@@ -71,9 +75,7 @@ class Script(msgspec.Struct, frozen=True, omit_defaults=True):
         return any(each in (Keys.ON, Keys.DEFERRED) for _, each in self.statements)
 
     def as_entry(self) -> bytes:
-        # By itself, `Keys.OFF` matters only to the trial.
-        plain = [each for each in self.statements if each[1] is not Keys.OFF]
-        return SCRIPT + encode(self if self.sets_keys else msgspec.structs.replace(self, statements=plain))
+        return SCRIPT + encode(self)
 
 
 def script_in(entry: bytes) -> Script:
