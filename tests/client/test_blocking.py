@@ -100,14 +100,14 @@ def test_a_command_that_is_too_large_does_not_harm_the_next_one(client: _Client)
 def test_an_interrupted_call_does_not_leave_its_result_to_the_next_one(client: _Client) -> None:
     """Ctrl-C may come after the result has arrived. The next command must still be sent."""
     assert _Method(client, Bank.deposit)("ann", 1) == 1
-    received = client._protocol.received
+    received = client.protocol.received
 
     def interrupted(data: bytes, now: float) -> None:
-        client._protocol.received = received  # type: ignore[method-assign]
+        client.protocol.received = received  # type: ignore[method-assign]
         received(data, now)
         raise KeyboardInterrupt
 
-    client._protocol.received = interrupted  # type: ignore[method-assign]
+    client.protocol.received = interrupted  # type: ignore[method-assign]
     with pytest.raises(KeyboardInterrupt):
         _Method(client, Bank.deposit)("ann", 1)
     assert _Method(client, Bank.deposit)("ann", 1) == 1, "the first one of a new connection"
@@ -115,17 +115,17 @@ def test_an_interrupted_call_does_not_leave_its_result_to_the_next_one(client: _
 
 def test_a_call_that_is_interrupted_before_its_data_are_sent_does_not_harm_the_next_one(client: _Client) -> None:
     """Without this, the client waited for a session that it had never asked for."""
-    client._protocol._timeout_s = 2.0
-    ready = client._protocol.ready
+    client.protocol._timeout_s = 2.0
+    ready = client.protocol.ready
 
     def interrupted(now: float) -> Ready:
         result = ready(now)
-        if client._protocol._is_opening:
-            client._protocol.ready = ready  # type: ignore[method-assign]
+        if client.protocol._is_opening:
+            client.protocol.ready = ready  # type: ignore[method-assign]
             raise KeyboardInterrupt
         return result
 
-    client._protocol.ready = interrupted  # type: ignore[method-assign]
+    client.protocol.ready = interrupted  # type: ignore[method-assign]
     with pytest.raises(KeyboardInterrupt):
         _Method(client, Bank.deposit)("ann", 1)
     assert _Method(client, Bank.deposit)("ann", 1) == 1
@@ -198,8 +198,8 @@ def test_a_client_finds_the_server_that_answers_behind_a_host_name(cluster: str)
 
 
 def test_an_attempt_that_a_slow_look_up_has_prolonged_gets_no_more_time(client: _Client) -> None:
-    client._protocol.query(b"query", 0)
-    assert client._protocol.ready(client._protocol.ready(0).wake_at + 0.2).disconnect
+    client.protocol.query(b"query", 0)
+    assert client.protocol.ready(client.protocol.ready(0).wake_at + 0.2).disconnect
 
 
 def test_a_connection_without_with_stays_open(client: _Client) -> None:
@@ -233,16 +233,16 @@ def test_the_timeout_also_counts_while_other_threads_call() -> None:
 def test_a_signal_handler_that_calls_in_the_middle_of_a_call_gets_an_error(client: _Client) -> None:
     """It would wait for the call that it has interrupted, and so for ever."""
     deposit = _Method(client, Bank.deposit)
-    received = client._protocol.received
+    received = client.protocol.received
 
     def interrupted(data: bytes, now: float) -> None:
-        client._protocol.received = received  # type: ignore[method-assign]
+        client.protocol.received = received  # type: ignore[method-assign]
         for use in (lambda: deposit("ann", 1), client.close):
             with pytest.raises(RuntimeError, match="a signal handler needs a client of its own"):
                 use()
         received(data, now)
 
-    client._protocol.received = interrupted  # type: ignore[method-assign]
+    client.protocol.received = interrupted  # type: ignore[method-assign]
     assert deposit("ann", 1) == 1
     assert deposit("ann", 1) == 2
 
@@ -310,7 +310,7 @@ class Slow:
 @pytest.fixture
 def slow(monkeypatch) -> Iterator[Slow]:
     # Otherwise, a thread that nobody wakes would only be late.
-    monkeypatch.setattr("txraft.client.blocking.LOST_S", 60)
+    monkeypatch.setattr("txraft.client.blocking_connection.LOST_S", 60)
     with socket.create_server(("127.0.0.1", 0)) as listener:
         yield Slow(listener)
 
@@ -324,7 +324,7 @@ def in_thread(function, *args) -> Future[Any]:
 
 def test_threads_do_not_wait_for_each_others_calls(slow, monkeypatch):
     # No timer lets the thread with the connection notice the others.
-    monkeypatch.setattr("txraft.client.blocking._wait_s", lambda *_: 15)
+    monkeypatch.setattr("txraft.client.blocking_connection._wait_s", lambda *_: 15)
     bank = connect(Bank, slow.address)
     first = in_thread(bank.deposit, "slow", 1)
     held_first = slow.held.get(timeout=10)
@@ -372,7 +372,7 @@ def test_ctrl_c_in_the_thread_that_has_the_connection_leaves_other_calls_in_thei
 @pytest.mark.parametrize("step", ["begin", "received"])
 def test_a_thread_that_is_interrupted_while_it_handles_another_call_neither_loses_nor_doubles_it(slow, step):
     with connect(Bank, slow.address) as bank:
-        protocol = bank.txraft_client._protocol
+        protocol = bank.txraft_client.protocol
         first = in_thread(bank.deposit, "slow", 1)
         slow.held.get(timeout=10)
 
@@ -388,10 +388,10 @@ def test_a_thread_that_is_interrupted_while_it_handles_another_call_neither_lose
 
 
 def test_a_call_whose_outcome_an_interruption_has_lost_ends_as_unknown(slow, monkeypatch):
-    monkeypatch.setattr("txraft.client.blocking.LOST_S", 0.01)
+    monkeypatch.setattr("txraft.client.blocking_connection.LOST_S", 0.01)
     client = _Client(slow.address, 0.2, None)
-    ready = client._protocol.ready
-    client._protocol.ready = lambda now: msgspec.structs.replace(ready(now), outcomes=())
+    ready = client.protocol.ready
+    client.protocol.ready = lambda now: msgspec.structs.replace(ready(now), outcomes=())
     assert isinstance(client.outcome(Bank.deposit, ("ann", 1), {}), OutcomeUnknown)
     client.close()
 
@@ -435,7 +435,7 @@ def test_a_client_that_no_threads_share_needs_no_file_besides_its_socket(slow, m
 
 def test_a_command_moves_to_a_new_session_if_the_server_has_closed_the_idle_connection(monkeypatch):
     """The session has expired meanwhile, and the server has restarted."""
-    monkeypatch.setattr("txraft.client.blocking.IDLE_S", 0)
+    monkeypatch.setattr("txraft.client.blocking_connection.IDLE_S", 0)
     connections = []
 
     @until_reset()
@@ -471,7 +471,7 @@ def listening(handle) -> Iterator[str]:
 
 @pytest.mark.parametrize("is_background", [False, True])
 def test_calls_go_on_at_a_follower_until_the_leader_answers_and_then_use_that_connection(is_background, monkeypatch):
-    for module in ("protocol", "blocking"):
+    for module in ("protocol", "blocking_connection"):
         monkeypatch.setattr(f"txraft.client.{module}.CONNECT_S", 60)
     accepted, outcomes = SimpleQueue(), SimpleQueue()
 

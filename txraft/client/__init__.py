@@ -3,7 +3,8 @@ Clients of typed state machines.
 
 - `protocol`: decides what to send where, without I/O. Start here. `txraft.typed.calls.wire` has its messages.
 - `server_choice`: which server `protocol` connects to, and when. `scout`: tries a better one meanwhile.
-- `blocking`: `connect`, `disconnect` and `watch`, for ordinary programs.
+- `blocking`: `connect`, `disconnect` and `watch`, for ordinary programs. Its threads share a `blocking_connection`.
+- `blocking_pool`: further blocking connections, for the helpers of a machine.
 - `aio`: `AsyncClient`, for asyncio. `deferred`: `DeferredClient`, for Twisted. They share `driver`.
 - `remote`: `Remote`, with which the helpers of a machine use any of these.
 - `background`: the thread that renews a client's leases, so that its program may block.

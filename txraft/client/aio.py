@@ -10,7 +10,8 @@ import time
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from typing import Any, Generic, TypeVar, cast
 
-from txraft.client.blocking import RECEIVE_BYTES, BlockingPool
+from txraft.client.blocking_connection import RECEIVE_BYTES
+from txraft.client.blocking_pool import BlockingPool
 from txraft.client.driver import Driver, Link, Methods, in_random_order, news_of, result_of
 from txraft.client.protocol import TIMEOUT_S
 from txraft.client.remote import LoopCaller, part_for

@@ -13,7 +13,7 @@ from twisted.internet.task import deferLater
 from twisted.python.failure import Failure
 from twisted.python.threadable import isInIOThread
 
-from txraft.client.blocking import BlockingPool
+from txraft.client.blocking_pool import BlockingPool
 from txraft.client.driver import Driver, Link, Start, news_of, result_of
 from txraft.client.protocol import TIMEOUT_S
 from txraft.client.remote import LoopCaller, part_for

@@ -1,0 +1,467 @@
+"""A blocking connection to a cluster, which any number of threads share. It needs no thread of its own."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import random
+import socket
+import ssl
+import threading
+import time
+import weakref
+from collections import deque
+from collections.abc import Callable
+from functools import partial
+from math import inf
+from time import monotonic
+from typing import Any, Self
+
+import attrs
+
+from txraft.client.background import Bell, wait_for_sockets
+from txraft.client.driver import begin, in_random_order
+from txraft.client.protocol import CONNECT_S, SILENCE_S, ClientProtocol, Ready
+from txraft.client.scout import Scout
+from txraft.errors import OutcomeUnknown, Unavailable
+from txraft.net.client_tls import make_context
+from txraft.typed.calls.methods import encode_call, signature_of
+from txraft.typed.model.numbering import Numbering
+
+RECEIVE_BYTES = 64 << 10
+"""From 128 KiB on, the C library would map and unmap the memory for each `recv`."""
+
+LOST_S = 1.0
+"""
+Ctrl-C may hit a thread just when it passes an outcome or the connection to another one.
+
+So a thread that sleeps looks again this often, and a call without an outcome ends this long after its timeout.
+"""
+
+UNSHARED_S = 0.01
+"""
+A bell takes two files, and a program may have hundreds of clients. So a client gets one only when threads share it.
+
+Until then, a thread that waits for the server looks for other threads this often.
+"""
+
+IDLE_S = 0.01
+"""After a pause of this length, a call first reads what the server has sent meanwhile."""
+
+CLOSED = "the client was closed"
+
+_NOT_NOW = (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError)
+
+
+class _Call:
+    """
+    The call of one thread. Other threads only set `outcome` and `id`, and `wake` it.
+
+    :ivar start: begins the call in the protocol object. None: the thread closes the client instead.
+    :ivar is_serving: whether its thread knows that it has the connection.
+    :ivar is_over: whether its thread has left.
+    """
+
+    __slots__ = ("gate", "id", "is_over", "is_serving", "outcome", "start")
+
+    def __init__(self, start: Callable[[], int] | None) -> None:
+        self.start = start
+        self.id = 0
+        self.outcome: bytes | Exception | None = None
+        self.is_serving = self.is_over = False
+        self.gate = threading.Lock()
+        self.gate.acquire()
+
+    def wake(self) -> None:
+        if not self.is_serving:
+            with contextlib.suppress(RuntimeError):
+                self.gate.release()
+
+
+class BlockingConnection:
+    """
+    Does what the protocol object says, on one socket, for any number of threads.
+
+    The thread with the oldest call serves all: only it touches the protocol object and the socket. The others hand it
+    their calls, which it sends at once, and sleep until they have an outcome or are the oldest. So there is no extra
+    thread, a single caller pays for no switch, and no lock is held that Ctrl-C or a fork could leave behind.
+
+    Each process has its own connection and session. Otherwise, the servers would take a command of one process for a
+    repeated one of the other, and not carry it out. Each call compares the process id, because some programs, such as
+    uWSGI, fork without Python's hooks.
+    """
+
+    def __init__(
+        self,
+        servers: str,
+        timeout_s: float,
+        tls_dir: str | None,
+        login: tuple[str, str] = ("", ""),
+        numbering: Numbering | None = None,
+    ) -> None:
+        self.servers = servers
+        self.timeout_s = timeout_s
+        self.tls = make_context(tls_dir)
+        self.login = login
+        self.tls_dir = tls_dir and os.path.abspath(tls_dir)
+        self._locks: dict[int, threading.Lock] = {}
+        self._socket: socket.socket | None = None
+        self._unsent = b""
+        self._unshared_s = UNSHARED_S
+        self.is_closed = False
+        self._begin(numbering or Numbering())
+
+    def clone(self) -> Self:
+        """Return a client with the same settings, and a connection of its own. It is for one thread."""
+        clone = object.__new__(type(self))
+        vars(clone).update(vars(self), _locks={}, _socket=None, _unshared_s=inf, is_closed=False)
+        clone._begin(self.protocol.numbering)
+        clone.protocol.learn_from(self.protocol)
+        return clone
+
+    def _begin(self, numbering: Numbering) -> None:
+        """Begin without a connection, a session and calls."""
+        self._disconnect()
+        self.protocol = ClientProtocol(self.servers, random.Random(), self.timeout_s, self.login)
+        self.protocol.numbering, self.protocol.max_excuses = numbering, 0
+        if self.is_closed:
+            self.protocol.close(monotonic())
+        self._threads: dict[int, _Call] = {}
+        self._calls: deque[_Call] = deque()  # The oldest first.
+        self._news: deque[_Call] = deque()  # Calls that have come or left, and the protocol object doesn't know it.
+        self._begun: dict[int, _Call] = {}
+        self._bell: Bell | None = None
+        self._outcomes: list[tuple[int, bytes | Exception]] = []
+        self._is_polling = self._is_starting = False
+        self._scouting = _Scouting(None, None)
+        self._read_at = -inf
+        self.on_begin()
+        # This comes last, since it lets other threads pass `notice_fork`.
+        self._pid = os.getpid()
+
+    def on_begin(self) -> None:
+        """For a subclass: `protocol` is new, because this object is new, a clone, or in a forked process."""
+
+    def on_close(self) -> None:
+        """For a subclass: the calls of all threads have ended, and the connection is about to be closed."""
+
+    @property
+    def _lock(self) -> threading.Lock:
+        """The lock of this process. That of the parent may have been held at the fork."""
+        return self._locks.setdefault(os.getpid(), threading.Lock())
+
+    def notice_fork(self) -> None:
+        """Begin anew if this is another process than at the last call."""
+        if self._pid != os.getpid():
+            with self._lock:
+                if self._pid != os.getpid():
+                    self._begin(self.protocol.numbering)
+
+    # -- in any thread
+
+    def outcome(
+        self,
+        method: Callable[..., Any],
+        args: Any,
+        kwargs: Any,
+        seen: bytes | None = None,
+        limit: Limit | None = None,
+    ) -> bytes | Exception:
+        """
+        Call a method, and return its outcome.
+
+        :param seen: see `begin`. This and `limit` are only for a client that no other thread uses meanwhile.
+        """
+        request = encode_call(method, args, kwargs)
+        self.notice_fork()
+        if self.is_closed:
+            return Unavailable(CLOSED)
+        now = monotonic()
+        call = _Call(partial(begin, self.protocol, method, request, seen, now))
+        self._take_part(call, limit, now + self.timeout_s + LOST_S if seen is None else inf)
+        if call.outcome is None:
+            why = f"no answer within {self.timeout_s:g} s"
+            return OutcomeUnknown(0, why) if signature_of(method).is_command else Unavailable(why)
+        return call.outcome
+
+    def close(self) -> None:
+        """Refuse further calls, wait for those of other threads, and end the connection."""
+        self.notice_fork()
+        self._require_no_call()
+        self.is_closed = True
+        self._take_part(_Call(None), None, inf)
+
+    def wake(self) -> None:
+        """Let the thread that waits for the server look at the new calls, and at its limit."""
+        if self._is_polling and (bell := self._bell) is not None:
+            self._is_polling = False
+            bell.ring()
+
+    def _require_no_call(self) -> None:
+        """:raises RuntimeError: this thread is in the middle of a call. To wait for its end would take for ever."""
+        if threading.get_ident() in self._threads:
+            raise RuntimeError(
+                "this interrupts another call of the same client; a signal handler needs a client of its own"
+            )
+
+    def _take_part(self, call: _Call, limit: Limit | None, end: float) -> None:
+        """Wait until the call has an outcome. While it is the oldest, serve all calls, until `end` at most."""
+        self._require_no_call()
+        thread, threads, calls = threading.get_ident(), self._threads, self._calls
+        # Python handles signals only in calls and loops. So Ctrl-C can't come between these lines and their undoing.
+        threads[thread] = call
+        try:
+            calls.append(call)
+            self._news.append(call)
+            if calls[0] is not call:
+                self.wake()
+                while calls[0] is not call and call.outcome is None:
+                    call.gate.acquire(timeout=LOST_S)
+            if call.outcome is None:
+                self._serve(call, limit, end)
+        finally:
+            call.is_over = True
+            del threads[thread]
+            try:
+                calls.remove(call)
+            finally:
+                if call.outcome is None:
+                    self._news.append(call)
+                try:
+                    if calls:
+                        calls[0].wake()
+                except IndexError:
+                    pass  # That thread has just left.
+
+    # -- in the thread with the oldest call
+
+    def _serve(self, call: _Call, limit: Limit | None, end: float) -> None:
+        call.is_serving = True
+        if call.start is None:
+            self._close()
+            return
+        try:
+            if monotonic() > self._read_at + IDLE_S:
+                self._catch_up()
+            now = -inf
+            while call.outcome is None and now < end:
+                self._take_news()
+                now = monotonic()
+                if limit is not None:
+                    self._apply_limit(call, limit, now)
+                ready, scouted = self._act(now), None
+                if ready.scout is not self._scouting.scout:
+                    scouted, self._scouting = self._scouting.take(ready.connect), _Scouting(ready.scout, self.tls)
+                try:
+                    if ready.connect is not None:
+                        # Also if this call is over, since the protocol object waits for the attempt.
+                        self._socket = scouted or _connect(ready.connect, self.tls, _wait_s(ready.wake_at, limit))
+                        self._socket.setblocking(False)
+                        self.protocol.connected(monotonic())
+                    elif call.outcome is None:
+                        self._exchange(_wait_s(min(ready.wake_at, end), limit), limit)
+                    elif self._unsent:
+                        self._send()
+                except TimeoutError:
+                    continue
+                except OSError as error:
+                    self.protocol.disconnected(str(error), monotonic(), error)
+                    self._disconnect()
+        except BaseException:
+            # Such as Ctrl-C. It may have come between any two steps. The next thread sends all calls again.
+            self.protocol.interrupted(monotonic())
+            self._disconnect()
+            raise
+
+    def _take_news(self) -> None:
+        """Tell the protocol object of calls that have come or left. The next thread goes on if this is interrupted."""
+        news = self._news
+        if self._is_starting:
+            # The protocol object may have the interrupted call, but hasn't sent it yet.
+            self.protocol.give_up_all_but(self._begun)
+        while news:
+            call = news[0]
+            if call.is_over:
+                self.protocol.give_up(call.id)
+                self._begun.pop(call.id, None)
+            elif call.start is not None and not call.id:
+                self._is_starting = True
+                try:
+                    call.id = call.start()
+                    self._begun[call.id] = call
+                except TypeError as error:
+                    call.outcome = error
+                    call.wake()
+            news.popleft()
+        self._is_starting = False
+
+    def _apply_limit(self, call: _Call, limit: Limit, now: float) -> None:
+        if limit.closed.is_set:
+            self.protocol.expire(call.id, CLOSED)
+            self.protocol.interrupted(now)
+        elif now >= limit.deadline:
+            self.protocol.end_late(call.id, limit.timeout_s)
+
+    def _act(self, now: float) -> Ready:
+        """Ask the protocol object, and hand out the outcomes."""
+        ready = self.protocol.ready(now)
+        # They stay here until all are handed out, in case this thread is interrupted.
+        self._outcomes += ready.outcomes
+        for call_id, outcome in self._outcomes:
+            if (call := self._begun.get(call_id)) is not None:
+                call.outcome = outcome
+                call.wake()
+                del self._begun[call_id]
+        self._outcomes = []
+        if ready.disconnect:
+            self._disconnect()
+        self._unsent += ready.data
+        return ready
+
+    def _catch_up(self) -> None:
+        """
+        Read what has come between two calls. The server may have closed the connection.
+
+        A command that was sent there would count as possibly executed, so it couldn't move to a new session.
+        """
+        try:
+            while self._socket is not None and self.protocol.is_connected and self._receive(self._socket):
+                pass
+        except OSError as error:
+            self.protocol.disconnected(str(error), monotonic(), error)
+
+    def _exchange(self, wait_s: float, limit: Limit | None) -> None:
+        """Send what is possible. Then wait for the server or for another thread, for `wait_s` at most."""
+        connection = self._socket
+        if connection is None:
+            # Looked up now, since gevent may have replaced it after the import.
+            (time.sleep if limit is None else limit.closed.wait)(wait_s)
+            return
+        if self._unsent:
+            self._send()
+        if self._bell is None and (limit is not None or len(self._calls) > 1):
+            with contextlib.suppress(OSError):
+                self._bell = Bell()
+        if (bell := self._bell) is None:
+            wait_s = min(wait_s, self._unshared_s)
+        if self._scouting.scout is not None:
+            wait_s = min(wait_s, UNSHARED_S)
+        # First this, then the look at the news. So each of them is either seen, or rings the bell.
+        self._is_polling = True
+        has_news = self._news or (limit is not None and limit.closed.is_set)
+        ready = wait_for_sockets({connection.fileno(): bool(self._unsent)}, bell, 0 if has_news else wait_s)
+        self._is_polling = False
+        if connection.fileno() in ready:
+            self._receive(connection)
+
+    def _receive(self, connection: socket.socket) -> bool:
+        """Return whether the server has sent something."""
+        try:
+            data = connection.recv(RECEIVE_BYTES)
+        except _NOT_NOW:
+            return False
+        if not data:
+            raise ConnectionError("the server has closed the connection")
+        self._read_at = monotonic()
+        self.protocol.received(data, self._read_at)
+        return True
+
+    def _send(self) -> None:
+        assert self._socket is not None
+        try:
+            self._unsent = self._unsent[self._socket.send(self._unsent) :]
+        except _NOT_NOW:
+            return
+
+    def _close(self) -> None:
+        self.on_close()
+        self.protocol.close(monotonic())
+        self._disconnect()
+        self._bell, self._scouting = None, _Scouting(None, None)
+
+    def _disconnect(self) -> None:
+        self._unsent = b""
+        connection, self._socket = self._socket, None
+        if connection is not None:
+            connection.close()
+
+
+class _Scouting:
+    """Runs a scout in a thread. The socket is closed when both that thread and the client have dropped this object."""
+
+    def __init__(self, scout: Scout | None, tls: ssl.SSLContext | None) -> None:
+        self.scout = scout
+        if scout is not None:
+            try:
+                threading.Thread(target=self._run, args=(scout, tls), name="txraft scout", daemon=True).start()
+            except RuntimeError:
+                scout.is_lost = True
+
+    def _run(self, scout: Scout, tls: ssl.SSLContext | None) -> None:
+        with contextlib.suppress(OSError):
+            self._socket = _connect(scout.host_and_port, tls, CONNECT_S)
+            self._closing = weakref.finalize(self, self._socket.close)
+            scout.is_made = True
+            self._socket.settimeout(SILENCE_S)
+            self._socket.sendall(scout.hello)
+            while not (scout.welcome or scout.is_lost) and (data := self._socket.recv(RECEIVE_BYTES)):
+                scout.received(data)
+        scout.is_lost |= scout.welcome is None
+
+    def take(self, server: tuple[str, int] | None) -> socket.socket | None:
+        """Return the socket if it leads to this server. Then the caller owns it."""
+        return self._socket if self.scout and self.scout.has_reached(server) and self._closing.detach() else None
+
+
+def _wait_s(wake_at: float, limit: Limit | None) -> float:
+    return max(0.001, (wake_at if limit is None else min(wake_at, limit.deadline)) - monotonic())
+
+
+class Flag:
+    """Like `threading.Event`, but a signal handler may set it while its own thread waits."""
+
+    def __init__(self) -> None:
+        self.is_set = False
+        self._gate = threading.Lock()
+        self._gate.acquire()
+
+    def set(self) -> None:
+        """Set the flag, and wake all threads that wait."""
+        self.is_set = True
+        with contextlib.suppress(RuntimeError):
+            self._gate.release()
+
+    def wait(self, seconds: float) -> bool:
+        """Wait for the flag, for `seconds` at most. Return whether it is set."""
+        if not self.is_set and self._gate.acquire(timeout=min(max(0.0, seconds), threading.TIMEOUT_MAX)):
+            # For the next thread that waits.
+            self.set()
+        return self.is_set
+
+
+@attrs.frozen
+class Limit:
+    """What ends a call of a `BlockingCaller` before the client's timeout."""
+
+    closed: Flag
+    timeout_s: float
+    deadline: float
+
+
+def _connect(server: tuple[str, int], tls: ssl.SSLContext | None, wait_s: float) -> socket.socket:
+    connection = _open(*server, wait_s)
+    connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+    return connection if tls is None else tls.wrap_socket(connection)
+
+
+def _open(host: str, port: int, wait_s: float) -> socket.socket:
+    """:raises OSError: no address of the host can be reached, or the time is over."""
+    problem = OSError(f"{host} has no address")
+    for address in in_random_order(socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)):
+        try:
+            return socket.create_connection(address, wait_s)
+        except TimeoutError:
+            raise
+        except OSError as error:
+            problem = error
+    raise problem
