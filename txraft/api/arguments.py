@@ -20,8 +20,10 @@ from txraft.api.exchange import BaseExchange
 from txraft.api.problems import Kind, Problem
 from txraft.typed.json.description import MethodInfo
 from txraft.typed.json.json_calls import arguments_from_body, arguments_from_texts
+from txraft.typed.json.json_forms import DICTS, RECORDS, SETS, alternatives, is_array
 from txraft.typed.json.json_schemas import flat_array
-from txraft.typed.json.json_types import DICTS, RECORDS, SETS, alternatives, fits, from_text, is_array
+from txraft.typed.json.json_texts import from_text
+from txraft.typed.json.json_types import fits
 from txraft.typed.json.json_values import MAX_DIGITS, dumps, loads
 
 MAX_VALUES = 5000

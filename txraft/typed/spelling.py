@@ -14,7 +14,7 @@ from txraft.typed.calls.packs import calls_in
 from txraft.typed.calls.prefixes import FLOOR, FROM_LEADER, REPAIR, SCRIPT, SWITCH, UPGRADE
 from txraft.typed.json.description import describe_machine
 from txraft.typed.json.json_calls import read_call
-from txraft.typed.json.json_types import DICTS, RECORDS, alternatives, is_array
+from txraft.typed.json.json_forms import DICTS, RECORDS, alternatives, is_array
 from txraft.typed.json.json_values import dumps, readable
 from txraft.typed.versions.schemas import upgrades
 from txraft.typed.versions.scripts import script_in

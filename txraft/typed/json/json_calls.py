@@ -15,7 +15,9 @@ from txraft.typed.calls.narrowing import narrow
 from txraft.typed.calls.packs import calls_in
 from txraft.typed.calls.prefixes import FROM_LEADER
 from txraft.typed.json.description import MethodInfo, ParameterInfo, quoted, suggestion
-from txraft.typed.json.json_types import Mismatch, from_json, from_text, given_twice
+from txraft.typed.json.json_mismatches import Mismatch, given_twice
+from txraft.typed.json.json_texts import from_text
+from txraft.typed.json.json_types import from_json
 from txraft.typed.json.json_values import dumps, loads, printable, readable
 from txraft.typed.model.machine import EPOCH
 from txraft.typed.model.numbering import marked
@@ -124,7 +126,7 @@ def arguments_from_texts(
     """
     Return the arguments for `call_from_json` that texts stand for, as from a query string or a shell.
 
-    :param by_hand: see `json_types.from_text`.
+    :param by_hand: see `json_texts.from_text`.
     :raises WrongArguments:
     """
     places = [each.name for each in method.parameters if not each.is_keyword]

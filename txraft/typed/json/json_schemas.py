@@ -15,7 +15,7 @@ from msgspec import inspect as kinds
 
 from txraft.typed.json.computed_fields import computed_fields
 from txraft.typed.json.description import MethodInfo, ParameterInfo, own_doc
-from txraft.typed.json.json_types import (
+from txraft.typed.json.json_forms import (
     BYTES,
     DICTS,
     MAX_SECONDS,
@@ -23,12 +23,12 @@ from txraft.typed.json.json_types import (
     SETS,
     alternatives,
     choices_of,
-    fits,
-    from_text,
     is_array,
     is_plain,
     pattern_of,
 )
+from txraft.typed.json.json_texts import from_text
+from txraft.typed.json.json_types import fits
 from txraft.typed.json.json_values import NOT_FINITE, dumps, name_of
 from txraft.typed.values.encoding import type_info
 from txraft.typed.values.generics import class_of

@@ -1,0 +1,105 @@
+"""The form that each type has in JSON, and what a value looks like. A `kind` comes from `msgspec.inspect`."""
+
+from __future__ import annotations
+
+import enum
+import math
+import re
+from decimal import Decimal
+from typing import Any
+
+from msgspec import inspect as kinds
+
+from txraft.typed.json.json_values import MAX_DIGITS
+
+_LEAP_YEAR = "(?:[0-9]{2}(?:0[48]|[2468][048]|[13579][26])|(?:0[48]|[2468][048]|[13579][26])00)"
+_YEAR = "(?:[1-9][0-9]{3}|0[1-9][0-9]{2}|00[1-9][0-9]|000[1-9])"
+_DAY = "(?:(?:0[1-9]|1[0-2])-(?:0[1-9]|1[0-9]|2[0-8])|(?:0[13-9]|1[0-2])-(?:29|30)|(?:0[13578]|1[02])-31)"
+_DATE = f"(?:{_YEAR}-{_DAY}|{_LEAP_YEAR}-02-29)"
+_TIME = r"(?:[01][0-9]|2[0-3]):[0-5][0-9]:[0-5][0-9](?:\.[0-9]{1,9})?"
+_OFFSETS = {True: "(?:[Zz]|[+-](?:[01][0-9]|2[0-3]):[0-5][0-9])", False: ""}
+# With an offset, these two days may lie outside of what Python has in UTC.
+_IN_RANGE = "(?!(?:0001-01-01|9999-12-31).*[+-])"
+_BASE64 = "[A-Za-z0-9+/]"
+
+NUMBER = re.compile(r"[+-]?(?:[0-9]+\.?[0-9]*|\.[0-9]+)(?:[eE][+-]?[0-9]{1,4})?")
+
+MAX_SECONDS = 86400 * 999_999_999
+"""The longest `timedelta`."""
+
+BYTES = kinds.BytesType | kinds.ByteArrayType | kinds.MemoryViewType
+SETS = kinds.SetType | kinds.FrozenSetType
+RECORDS = kinds.StructType | kinds.DataclassType | kinds.TypedDictType | kinds.NamedTupleType
+DICTS = (kinds.DictType, getattr(kinds, "FrozenDictType", kinds.DictType))
+COMPOUND = (RECORDS, *DICTS, kinds.CollectionType, kinds.TupleType, kinds.AnyType)
+
+
+def alternatives(kind: Any) -> list[Any]:
+    """Return the members of a union, or else the type itself, without their metadata."""
+    while isinstance(kind, kinds.Metadata):
+        kind = kind.type
+    return [one for each in kind.types for one in alternatives(each)] if isinstance(kind, kinds.UnionType) else [kind]
+
+
+def is_plain(kind: kinds.Type) -> bool:
+    """Return whether no value of a type is an array or an object. Its text in a query string needs no quotes then."""
+    return not any(isinstance(each, COMPOUND) for each in alternatives(kind))
+
+
+def is_array(kind: Any) -> bool:
+    """Return whether a record is an array in JSON."""
+    return isinstance(kind, kinds.NamedTupleType) or getattr(kind, "array_like", False)
+
+
+def choices_of(kind: Any) -> list[Any] | None:
+    """Return the values of an enum or a literal. None for flags, whose members can be combined."""
+    if isinstance(kind, kinds.LiteralType):
+        return [*kind.values]
+    return None if issubclass(kind.cls, enum.Flag) else [member.value for member in kind.cls]
+
+
+def pattern_of(kind: Any) -> str:
+    """Return the regular expression for a type that is a text in JSON. Empty for other types, and for `str`."""
+    offset = _OFFSETS.get(getattr(kind, "tz", False), f"{_OFFSETS[True]}?")
+    match kind:
+        case kinds.DateTimeType():
+            return f"{_IN_RANGE}{_DATE}[Tt]{_TIME}{offset}"
+        case kinds.TimeType():
+            return _TIME + offset
+        case kinds.DateType():
+            return _DATE
+        case kinds.UUIDType():
+            return "[0-9a-fA-F]{8}(?:-[0-9a-fA-F]{4}){3}-[0-9a-fA-F]{12}"
+        case kinds.DecimalType():
+            return r"[+-]?[0-9]+(?:\.[0-9]+)?(?:[eE][+-]?[0-9]{1,3})?"
+    return base64_pattern(kind.min_length or 0, kind.max_length) if isinstance(kind, BYTES) else ""
+
+
+def base64_pattern(least: int, most: int | None) -> str:
+    """Return the regular expression for `least` to `most` bytes in base64. None means no limit."""
+    forms = []
+    for rest, end in enumerate(["", f"{_BASE64}{{2}}==", f"{_BASE64}{{3}}="]):
+        low, high = max(0, -((rest - least) // 3)), None if most is None else (most - rest) // 3
+        if high is None or low <= high:
+            forms.append(f"(?:{_BASE64}{{4}}){{{low},{'' if high is None else high}}}{end}")
+    return f"(?:{'|'.join(forms)})"
+
+
+def is_number(value: object) -> bool:
+    """Return whether a value from a parser is a finite number of acceptable length. A `bool` is none."""
+    if type(value) is Decimal:
+        return value.is_finite() and abs(value.adjusted()) < MAX_DIGITS
+    return type(value) is int or (type(value) is float and math.isfinite(value))
+
+
+def readings_of(text: str) -> list[Any]:
+    """Return what a program may mean by a text, the most likely first. For `bytes`, `null` is base64."""
+    return [*literal_in(text), text, *([None] if text in ("null", "None") else [])]
+
+
+def literal_in(text: str) -> list[Any]:
+    """Return the number or the boolean that a text looks like, if any."""
+    if NUMBER.fullmatch(text) and len(text) <= MAX_DIGITS:
+        return [int(text) if text.lstrip("+-").isdigit() else Decimal(text)]
+    # With a capital, as `requests` and `urlencode` write them.
+    return [text in ("true", "True")] if text in ("true", "false", "True", "False") else []

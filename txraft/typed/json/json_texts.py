@@ -1,0 +1,63 @@
+"""The JSON that a text from a query string or a shell stands for. `json_types` then makes the value."""
+
+from __future__ import annotations
+
+import re
+from decimal import Decimal
+from typing import Any
+
+from msgspec import inspect as kinds
+
+from txraft.typed.json.json_forms import (
+    NUMBER,
+    alternatives,
+    is_plain,
+    literal_in,
+    readings_of,
+)
+from txraft.typed.json.json_mismatches import Mismatch, expected, given_twice, shown
+from txraft.typed.json.json_types import fits
+from txraft.typed.json.json_values import loads
+from txraft.util.duplicates import DuplicateName
+
+_UNITS: dict[str, Any] = {"ms": Decimal("0.001"), "s": 1, "m": 60, "h": 3600, "d": 86400}
+_SPAN = r"([0-9]{1,15}(?:\.[0-9]{1,9})?)(ms|s|m|h|d)"
+
+
+def from_text(text: str, kind: kinds.Type, by_hand: bool = False) -> Any:
+    """
+    Return the JSON that a text from a query string or a shell stands for. The type decides: `20` may be a text.
+
+    :param by_hand: a person has typed it. Also accept `5m`, `yes`, the name of an enum's member, and a text
+        without quotes where arrays or objects are possible, too.
+    :raises Mismatch: the text must be JSON, and isn't.
+    """
+    members = [each for each in alternatives(kind) if not isinstance(each, kinds.NoneType)]
+    if not is_plain(kind):
+        try:
+            value = loads(text[1:] if text[:1] == "\ufeff" and not fits(text, kind) else text)
+            if not by_hand or fits(value, kind) or not fits(text, kind):
+                return value
+        except DuplicateName as error:
+            raise given_twice(error.path) from None
+        except ValueError as error:
+            if not by_hand or not any(fits(each, kind) for each in _meanings(text, members)):
+                raise Mismatch(f"expected {expected(members)} as JSON, got {shown(text)}: {error}") from None
+    if any(isinstance(each, kinds.StrType) for each in members) and len(members) == 1:
+        return text
+    meanings = _meanings(text, members) if by_hand else readings_of(text)
+    return next((each for each in meanings if fits(each, kind)), meanings[0] if NUMBER.fullmatch(text) else text)
+
+
+def _meanings(text: str, members: list[Any]) -> list[Any]:
+    """Return what a person may mean by a text, the most likely first."""
+    found = [*literal_in(text), text]
+    words = {"true": True, "yes": True, "false": False, "no": False, "null": None, "none": None}
+    found += [words[text.lower()]] if text.lower() in words else []
+    for each in members:
+        if isinstance(each, kinds.EnumType) and text in each.cls.__members__:
+            found.append(each.cls[text].value)
+        elif isinstance(each, kinds.TimeDeltaType) and re.fullmatch(f"-?(?:{_SPAN})+", text):
+            seconds = sum(Decimal(count) * _UNITS[unit] for count, unit in re.findall(_SPAN, text))
+            found.append(-seconds if text.startswith("-") else seconds)
+    return found
