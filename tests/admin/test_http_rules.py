@@ -208,7 +208,7 @@ def test_an_endless_body_is_discarded_and_closes_the_connection():
         exchange.channel.dataReceived(chunk)
         sent += 0x8000
         assert sent <= MAX_BODY_BYTES + MAX_DISCARDED_BYTES + 0x8000
-        assert exchange.channel._channel.requests[0].content.tell() <= MAX_BODY_BYTES + 1
+        assert exchange.channel.requests[0].content.tell() <= MAX_BODY_BYTES + 1
 
 
 def test_endless_headers_close_the_connection():

@@ -349,7 +349,7 @@ def test_only_an_operator_can_make_the_server_keep_a_long_body(site):
     for token, kept in [(b"right", 90_000), (b"wrong", (64 << 10) + 1)]:
         exchange = admin.send(head + b"Authorization: Bearer %s\r\nContent-Length: 99000\r\n\r\n" % token)
         exchange.channel.dataReceived(bytes(90_000))
-        assert exchange.channel._channel.requests[0].content.tell() == kept
+        assert exchange.channel.requests[0].content.tell() == kept
 
 
 def test_a_dump_keeps_the_carriage_returns_in_its_values(site, tmp_path):

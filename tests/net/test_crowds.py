@@ -5,9 +5,11 @@ import socket
 from contextlib import ExitStack
 
 import pytest
+from twisted.internet.interfaces import IHalfCloseableProtocol
 from twisted.internet.pollreactor import PollReactor
 from twisted.internet.protocol import Factory, Protocol
 from twisted.logger import capturedLogs
+from zope.interface import directlyProvides
 
 from txraft.net.crowds import DIRECT, MAX_ACCEPTS, READS_PER_ACCEPT
 from txraft.net.listening import ReservedPort
@@ -93,6 +95,15 @@ def test_closed_connections_leave_nothing_in_the_reactor(server, closing):
         client.close() if closing == "clients" else protocol.transport.loseConnection()
     server.run_until(lambda: not server.open)
     assert {*server.reactor.getReaders()} <= {server.port, server.reactor.waker}
+
+
+def test_a_client_that_closes_only_its_side_still_gets_an_answer(server):
+    protocol, client = server.open[-1], server.clients[-1]
+    directlyProvides(protocol, IHalfCloseableProtocol)
+    protocol.readConnectionLost = lambda: (protocol.transport.write(b"bye"), protocol.transport.loseConnection())
+    client.shutdown(socket.SHUT_WR)
+    server.run_until(lambda: protocol not in server.open)
+    assert client.recv(9) == b"bye"
 
 
 def test_paused_connections_are_not_read_and_keep_no_client_out(server):

@@ -6,6 +6,7 @@ import asyncio
 import socket
 import sys
 
+from twisted.internet.error import ConnectionDone
 from twisted.internet.protocol import Factory, Protocol
 from twisted.logger import capturedLogs
 
@@ -80,3 +81,21 @@ async def test_system_exit_in_a_timer_or_a_read_is_logged_and_does_not_end_the_p
         theirs.send(b"data")
         assert await seen.get() == b"data"
     assert [event["log_failure"].type for event in events if "log_failure" in event] == [SystemExit] * 2
+
+
+@with_reactor
+async def test_a_connection_ends_when_its_peer_leaves_or_its_protocol_raises(reactor, seen):
+    class Failing(Protocol):
+        def dataReceived(self, data):
+            raise ValueError(data)
+
+        def connectionLost(self, reason):
+            seen.put_nowait(reason.type)
+
+    for end, expected in [(lambda peer: peer.close(), ConnectionDone), (lambda peer: peer.send(b"x"), ValueError)]:
+        ours, theirs = socket.socketpair()
+        with ours, theirs, capturedLogs():
+            reactor.adoptStreamConnection(ours.fileno(), socket.AF_UNIX, Factory.forProtocol(Failing))
+            end(theirs)
+            assert await seen.get() is expected
+    assert reactor.getReaders() == []

@@ -60,8 +60,7 @@ class HomeLoop:
 
         :raises RuntimeError: this is the thread of the home loop.
         """
-        if asyncio._get_running_loop() is self.loop:
-            raise RuntimeError("call_blocking would block the event loop for ever; in `async def`, use `await call`")
+        require_other_thread(self.loop)
         self._require_running()
         outcomes: SimpleQueue[bytes | Exception] = SimpleQueue()
 
@@ -79,3 +78,13 @@ class HomeLoop:
             raise RuntimeError(FORKED)
         if not self.loop.is_running():
             raise Stopped("the event loop of this client or server has ended; call it inside of its `async with`")
+
+
+def require_other_thread(loop: asyncio.AbstractEventLoop | None) -> None:
+    """:raises RuntimeError: this thread runs the loop, so a call that blocks it would never end."""
+    try:
+        running = asyncio.get_running_loop()
+    except RuntimeError:
+        return
+    if running is loop:
+        raise RuntimeError("call_blocking would block the event loop for ever; in `async def`, use `await call`")

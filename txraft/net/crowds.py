@@ -18,6 +18,7 @@ from twisted.internet import tcp
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 
+from txraft.net.tcp import disconnect
 from txraft.util.slices import SLICE_S
 
 DIRECT = 4
@@ -135,7 +136,7 @@ class _Crowd:
             why = error
         if why:
             self.remove(transport)
-            self._reactor._disconnectSelectable(transport, why, self._is_reading)
+            disconnect(self._reactor, transport, why, self._is_reading)
 
     def connectionLost(self, reason: Failure) -> None:
         """The reactor stops, and closes all connections."""

@@ -13,10 +13,11 @@ from typing import Any
 
 from twisted.internet.abstract import isIPAddress
 from twisted.internet.endpoints import HostnameEndpoint, TCP4ClientEndpoint
-from twisted.internet.error import ConnectError, UnknownHostError
+from twisted.internet.error import ConnectError, ConnectionDone, ConnectionLost, UnknownHostError
 from twisted.internet.error import TimeoutError as ConnectTimeout
 from twisted.internet.interfaces import (
     IAddress,
+    IHalfCloseableDescriptor,
     IListeningPort,
     ISSLTransport,
     IStreamClientEndpoint,
@@ -214,6 +215,18 @@ def write_now(transport: Any, data: bytes) -> None:
         data = data[sent:]
     if data:
         transport.write(data)
+
+
+def disconnect(reactor: Any, transport: Any, why: BaseException, is_reading: bool) -> None:
+    """Do what a reactor does when `doRead` or `doWrite` has returned or raised `why`."""
+    reactor.removeReader(transport)
+    # Transports return shared instances of these two. A protocol that raises one would add to its traceback for good.
+    reason = Failure(type(why)() if type(why) in (ConnectionDone, ConnectionLost) else why)
+    if is_reading and type(why) is ConnectionDone and IHalfCloseableDescriptor.providedBy(transport):
+        transport.readConnectionLost(reason)
+    else:
+        reactor.removeWriter(transport)
+        transport.connectionLost(reason)
 
 
 def why_not_connected(error: BaseException | None) -> str:

@@ -315,7 +315,11 @@ def _gevent() -> Any:
 
 def require_may_block(remote: Remote, keyword: str) -> None:
     """Refuse `with` or `for` on the loop of an asynchronous client. Other threads may use them."""
-    if not remote.is_blocking and asyncio._get_running_loop() is not None:
+    try:
+        asyncio.get_running_loop()
+    except RuntimeError:
+        return
+    if not remote.is_blocking:
         raise RuntimeError(f"`{keyword}` would block the event loop; write `async {keyword}`")
 
 

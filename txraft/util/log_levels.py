@@ -63,7 +63,7 @@ class _ImplicitHandler(logging.StreamHandler):  # type: ignore[type-arg]
             logging.lastResort.handle(record)
 
 
-def enable_extra_records(is_users: Callable[[Any, FrameType], bool]) -> None:
+def enable_extra_records(is_users: Callable[[Any, FrameType], bool] = lambda logger, frame: True) -> None:
     """
     Patch `logging`. Call this once, before the user's code is imported.
 
@@ -86,7 +86,7 @@ def inherit_logging() -> None:
     """In a child that replays entries, let records fail the same commands as in its server. It shows no records."""
     if _ADOPTED in os.environ:
         logging.lastResort = logging.NullHandler()
-        enable_extra_records(lambda logger, frame: True)
+        enable_extra_records()
 
 
 def _configure(**settings: Any) -> None:

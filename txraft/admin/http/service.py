@@ -22,7 +22,7 @@ from twisted.internet.interfaces import (
 from twisted.logger import Logger
 from twisted.protocols.policies import ProtocolWrapper
 from twisted.python.failure import Failure
-from twisted.web.http import Request
+from twisted.web.http import HTTPChannel, Request
 from twisted.web.resource import Resource
 from twisted.web.server import NOT_DONE_YET, Site
 from twisted.web.server import Request as SiteRequest
@@ -292,6 +292,18 @@ class MetricsResource(AdminResource):
         pass
 
 
+class _Channel(HTTPChannel):
+    """Remembers the first line of the newest request. Twisted tells a request its path only after the body."""
+
+    request_line = b""
+
+    def lineReceived(self, line: bytes) -> None:
+        count = len(self.requests)
+        super().lineReceived(line)
+        if len(self.requests) > count:
+            self.request_line = line
+
+
 class _Request(SiteRequest):
     """A request that follows RFC 9112, and keeps only as much of its body as our endpoints accept."""
 
@@ -300,7 +312,7 @@ class _Request(SiteRequest):
     def gotLength(self, length: int | None) -> None:
         """Keep the body in memory: Twisted would write a long one to a file. Only the channel knows the path yet."""
         channel: Any = self.channel
-        path = split_target(channel._path)[1].partition(b"?")[0]
+        path = split_target(channel.request_line.split(b" ")[1])[1].partition(b"?")[0]
         self.content, self._max_bytes = io.BytesIO(), channel.site.resource.max_body_bytes(self, path)
 
     def requestReceived(self, command: bytes, path: bytes, version: bytes) -> None:
@@ -328,6 +340,7 @@ class _Request(SiteRequest):
 class AdminSite(Site):
     """Serves an `AdminResource`, which does the logging."""
 
+    protocol = _Channel  # type: ignore[assignment]
     displayTracebacks = False
     noisy = False
 

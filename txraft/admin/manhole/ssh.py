@@ -409,18 +409,21 @@ class UserAuth(userauth.SSHUserAuthServer):
         self.clock = self.transport.factory.clock
         super().serviceStarted()
 
-    def _cbFinishedAuth(self, result: Any) -> None:
-        super()._cbFinishedAuth(result)
+    def tryAuth(self, kind: bytes, user: bytes, data: bytes) -> Any:
+        return super().tryAuth(kind, user, data).addCallbacks(self._log_login, self._log_refusal)
+
+    def _log_login(self, result: Any) -> Any:
         user, peer = result[1].name, peer_name(self.transport.transport.getPeer())
         self._logger.info("manhole: {user} has logged in by ssh from {peer}", user=user, peer=peer)
+        return result
 
-    def _ebBadAuth(self, reason: Failure) -> None:
+    def _log_refusal(self, reason: Failure) -> Failure:
         if reason.check(UnauthorizedLogin):
             # Don't log the user name, which may be anything.
             self._logger.warn(
                 "manhole: a key from {peer} was refused", peer=peer_name(self.transport.transport.getPeer())
             )
-        super()._ebBadAuth(reason)
+        return reason
 
 
 class Transport(transport.SSHServerTransport):

@@ -75,5 +75,7 @@ class Orders:
 
 
 def _current_task() -> asyncio.Task[object] | None:
-    loop = asyncio._get_running_loop()
-    return None if loop is None else asyncio.current_task(loop)
+    try:
+        return asyncio.current_task()
+    except RuntimeError:
+        return None  # No loop runs in this thread.

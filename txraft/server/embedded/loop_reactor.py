@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
@@ -11,7 +12,10 @@ from typing import Any, TypeVar
 import msgspec
 from twisted.internet.asyncioreactor import AsyncioSelectorReactor
 from twisted.internet.base import DelayedCall, ReactorBase
+from twisted.internet.error import ConnectionFdescWentAway
 from twisted.logger import Logger
+
+from txraft.net.tcp import disconnect
 
 R = TypeVar("R")
 
@@ -87,8 +91,18 @@ class LoopReactor(AsyncioSelectorReactor):
     def addReader(self, reader: Any) -> None:
         """Watch a socket. Twisted's own callback would make a context for its old logging at each read."""
         super().addReader(reader)
-        if reader in self._readers:
-            self.loop.add_reader(self._readers[reader], self._handle, self._readOrWrite, reader, True)
+        # epoll refuses a regular file. Twisted polls that itself.
+        with contextlib.suppress(PermissionError):
+            self.loop.add_reader(reader.fileno(), self._handle, self._read, reader)
+
+    def _read(self, reader: Any) -> None:
+        try:
+            why = ConnectionFdescWentAway() if reader.fileno() == -1 else reader.doRead()
+        except Exception as error:
+            _log.failure("closing a connection after an unexpected error")
+            why = error
+        if why:
+            disconnect(self, reader, why, is_reading=True)
 
     def callFromThread(self, f: Callable[..., Any], *args: Any, **kwargs: Any) -> None:  # type: ignore[override]
         """Call a function in the loop's thread, in its next turn. Twisted's own method takes two turns."""

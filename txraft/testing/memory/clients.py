@@ -17,6 +17,7 @@ from txraft.client.aio import AsyncClient
 from txraft.client.background import Background
 from txraft.client.driver import Methods, OnOutcome, result_of
 from txraft.client.remote import LoopCaller, part_for
+from txraft.client.threads import require_other_thread
 from txraft.errors import Stopped, Unavailable
 from txraft.parts.arguments import MAX_DURATION
 from txraft.parts.jobs import working
@@ -268,8 +269,7 @@ class Server(AsyncClient[Any]):
 
     def call_blocking(self, method: Method, /, *args: Any, **kwargs: Any) -> Any:
         """See `txraft.AsyncServer.call_blocking`."""
-        if self._entered is not None and asyncio._get_running_loop() is self._entered:
-            raise RuntimeError("call_blocking would block the event loop for ever; in `async def`, use `await call`")
+        require_other_thread(self._entered)
         method = self._methods[method]
         return result_of(method, self._running().outcome(method, args, kwargs))
 

@@ -348,8 +348,8 @@ def _decode_error(method: Method, data: bytes) -> Exception:
 
 def _means_cancelled(kind: type) -> bool:
     """Return whether a caller would take this exception for the cancellation of its own call."""
-    names = {f"{base.__module__}.{base.__name__}" for base in kind.__mro__}
-    return not names.isdisjoint({"twisted.internet.defer.CancelledError", "concurrent.futures._base.CancelledError"})
+    packages = {str(base.__module__).partition(".")[0] for base in kind.__mro__ if base.__name__ == "CancelledError"}
+    return not packages.isdisjoint({"twisted", "concurrent"})
 
 
 def _find(method: Method, path: list[str]) -> object:

@@ -18,6 +18,7 @@ from txraft.typed.calls.methods import is_command
 from txraft.typed.model.machine import Machine, attributes_of, lost_timers, untyped_parts, why_untyped
 from txraft.typed.model.parts import layout_of
 from txraft.typed.values.records import fields_of, is_attrs, is_dataclass, post_init_of
+from txraft.typed.values.substitutes import package_of
 from txraft.user_code.fingerprint import has_libraries, parse
 from txraft.user_code.libraries import directory_of
 from txraft.util.decorators import functions_of, undecorated
@@ -55,7 +56,7 @@ CHANGING_ALONE = {
 """Methods that change a container. Those in `CHANGING` always count, and the others only if their result isn't used."""
 
 CONSTANTS = (int, float, str, bytes, tuple, datetime.timedelta, type(None))
-_MAKERS = ("dataclasses", "msgspec", "attr._make", "attr._next_gen")
+_MAKERS = ("dataclasses", "msgspec", "attr")
 _DATA = (*CONSTANTS, list, dict, set)
 
 View = Callable[[Iterable[object]], list[types.FunctionType]]
@@ -149,7 +150,7 @@ def outside_names(expression: ast.expr, space: dict[str, Any]) -> Iterator[str]:
             root, _, rest = ast.unparse(node).partition(".")
             if root in names and _advice(name := f"{_full_name(names[root])}.{rest}".rstrip(".")):
                 yield name
-            elif inspect.isfunction(value := names.get(root)) and value.__module__ not in _MAKERS:
+            elif inspect.isfunction(value := names.get(root)) and package_of(value) not in _MAKERS:
                 functions += _written([value])
     used = (name for function in _helpers(functions) for _, name in _names(function))
     yield from (name for name in used if _advice(name) and not name.startswith("the default"))

@@ -39,15 +39,15 @@ _SUBSTITUTES = {
     "random.Random": "use self.random, which is the same on every server",
     "datetime.tzinfo": "use str, such as 'Europe/Berlin'",
     "pathlib.PurePath": _TEXT,
-    "ipaddress._IPAddressBase": _TEXT,
+    **{f"ipaddress.IPv{version}{kind}": _TEXT for version in (4, 6) for kind in ("Address", "Network")},
     "re.Pattern": _TEXT,
     "types.SimpleNamespace": _DATACLASS,
 }
 """By the package and the name of a class, or of one of its base classes."""
 
 
-def package_of(kind: type) -> str:
-    """Return `pydantic` for a class in `pydantic.main`."""
+def package_of(kind: object) -> str:
+    """Return `pydantic` for a class or a function in `pydantic.main`."""
     return str(kind.__module__).partition(".")[0]
 
 
