@@ -1,7 +1,7 @@
 """
 Replays a frozen data directory without a server, and describes each step in a way that later releases can repeat.
 
-Releases 0.4 to 0.6 ran this to make the `steps` in data/*/*.json. So the texts that it makes must never change.
+Releases 0.4 to 0.7 ran this to make the `steps` in data/*/*.json. So the texts that it makes must never change.
 """
 
 from __future__ import annotations

@@ -49,9 +49,10 @@ def test_an_archive_fits_an_entry_by_the_hashes_of_that_entrys_release():
     assert not archive.has(replace(ACTIVE, further={}, level=7))
 
 
+@pytest.mark.soak
 @pytest.mark.long
 @pytest.mark.process
-@pytest.mark.parametrize("upgrade", [Cluster.rolling_restart, pytest.param(Cluster.crash, marks=pytest.mark.soak)])
+@pytest.mark.parametrize("upgrade", [Cluster.rolling_restart, Cluster.crash])
 def test_the_upgrade_is_no_deployment_and_then_the_late_file_counts(tmp_path, tmp_path_factory, upgrade):
     def backup_has_plain_hash(name):
         assert cluster.hosts[0].raftctl("backup", str(tmp_path / name)).returncode == 0

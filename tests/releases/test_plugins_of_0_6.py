@@ -14,6 +14,7 @@ def release(*arguments, **options):
     return Release({"app/shop.py": plugin_shop(*arguments, is_ordered=False, **options)})
 
 
+@pytest.mark.soak
 @pytest.mark.long
 @pytest.mark.process
 def test_it_stays_as_it_is_until_the_plugin_asks_for_protection(tmp_path, tmp_path_factory):
