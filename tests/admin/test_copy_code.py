@@ -84,7 +84,7 @@ def test_the_copy_has_the_same_fingerprint_and_needs_no_original(project, capsys
     assert (project.directory / made).exists()
     copy = project.load(f"{name}:Bank", dict.fromkeys(files, ""))
     after = whole_code(copy)
-    assert after.further == before.further
+    assert after.dependencies == before.dependencies
     assert after.fingerprint == before.fingerprint == fingerprint_of(after.recipe, after.files)
     assert copy().add(0) == 7
 
@@ -312,7 +312,7 @@ async def test_the_copy_reads_and_loads_what_the_original_did(project):
     files = release("old") | {"shop/bank.py": adding("[*READ, *NAMES].count('old')", READING), "gone/b.txt": "old"}
     old = project.load("shop.bank:Bank", files)
     before, read, functions = whole_code(old), sys.modules["shop.bank"].READ, (builtins.open, os.stat)
-    assert {"shop/a.txt", "shop/plugin.py"} < before.further.keys()
+    assert {"shop/a.txt", "shop/plugin.py"} < before.dependencies.keys()
     assert main(["copy-code", "shop.bank:Bank"]) == 0
     # A wheel has only the data files that its project lists.
     project.write({str(path): None for path in (project.directory / "shop/bank_v1").rglob("*.[ts][xq][tl]")})
@@ -325,8 +325,8 @@ async def test_the_copy_reads_and_loads_what_the_original_did(project):
     assert [read, ["old"], ["new"] * 3] == [copy.READ, copy.NAMES, copy.TODAY]
     assert (builtins.open, os.stat) == functions
     assert not gather([(each, code_of(each)) for each in (new, copy.Bank)]).failure
-    assert (code_of(copy.Bank), code_of(copy.Bank).further) == (before, before.further)
-    assert not any("bank_v1" in name for name in code_of(new).further)
+    assert (code_of(copy.Bank), code_of(copy.Bank).dependencies) == (before, before.dependencies)
+    assert not any("bank_v1" in name for name in code_of(new).dependencies)
     async with project.serving(new) as server:
         await server.call(new.add, 1)
         await replay_all(server, new)
@@ -354,8 +354,11 @@ def test_each_class_in_a_chain_of_copies_reads_its_own_file(project):
 def test_an_edited_further_module_of_a_copy_counts_as_changed(project):
     before = whole_code(project.load("shop.bank:Bank", {"shop/__init__.py": "A = 1", "shop/bank.py": bank()}))
     assert main(["copy-code", "shop.bank:Bank"]) == 0
-    assert whole_code(project.load("shop_v1:Bank")).further == before.further
-    assert whole_code(project.load("shop_v1:Bank", {"shop_v1/shop/__init__.py": "A = 2"})).further != before.further
+    assert whole_code(project.load("shop_v1:Bank")).dependencies == before.dependencies
+    assert (
+        whole_code(project.load("shop_v1:Bank", {"shop_v1/shop/__init__.py": "A = 2"})).dependencies
+        != before.dependencies
+    )
 
 
 @pytest.mark.long
@@ -367,7 +370,7 @@ def test_a_package_that_cannot_be_loaded_twice_is_left_out_with_a_note(project, 
     shown = capsys.readouterr().out
     assert "AssertionError: twice" in shown and "note: the copy of shop/__init__.py is empty" in shown
     after = whole_code(project.load("shop_v1:Bank"))
-    assert after == before and after.further != before.further
+    assert after == before and after.dependencies != before.dependencies
 
 
 @pytest.mark.process
@@ -388,10 +391,10 @@ db.close()
         assert main(["copy-code", "shop.bank:Bank"]) == 0
         db.executescript("UPDATE t SET a = 20")
     copy = project.load("shop_v1:Bank")
-    assert (copy().add(0), whole_code(copy).further) == (17, before.further)
+    assert (copy().add(0), whole_code(copy).dependencies) == (17, before.dependencies)
     assert ("no mode marks a secret" if is_all_private else "the copy lacks shop/key") in capsys.readouterr().out
     written = repr([path.read_bytes() for path in project.directory.glob("shop_v1/**/*") if path.is_file()])
-    secrets = "hunter2", before.further["shop/key"], before.further_of_0_6["shop/key"]
+    secrets = "hunter2", before.dependencies["shop/key"], before.dependencies_of_0_6["shop/key"]
     assert is_all_private or not any(each in written for each in secrets)
 
 
@@ -423,7 +426,7 @@ def test_after_an_edit_the_copy_is_the_active_code_and_is_not_run(project, capsy
     monkeypatch.delenv("FORBIDDEN")
     assert "the copy lacks shop/key" in capsys.readouterr().out
     copy = project.load("shop_v1:Bank")
-    assert (copy().add(0), whole_code(copy), code_of(copy).further) == (7, before, before.further)
+    assert (copy().add(0), whole_code(copy), code_of(copy).dependencies) == (7, before, before.dependencies)
 
 
 def test_an_archived_data_file_is_copied_only_with_a_mode_and_the_active_hash(project, capsys):
@@ -445,7 +448,7 @@ def test_an_archived_data_file_is_copied_only_with_a_mode_and_the_active_hash(pr
 
     files = [DataFile("key", *manifest.data, b"other")]
     for claimed in b"hunter2", b"other":
-        manifest.further[next(iter(manifest.codes))]["key"] = hash_of("key", claimed)
+        manifest.dependencies[next(iter(manifest.codes))]["key"] = hash_of("key", claimed)
         path.write_bytes(archives.pack(manifest, manifest.modules(contents), files))
         assert main(["copy-code", "bank:Bank", "other", "--config", "raft.conf"]) == 2
 

@@ -24,7 +24,7 @@ def shop(size=3, files=THREE, **settings):
 
 
 def recorded(world):
-    return world.node("s1").sessions.comparisons.code.further
+    return world.node("s1").sessions.comparisons.code.dependencies
 
 
 def deploy(world, name, files):

@@ -7,7 +7,7 @@ import pytest
 from txraft.core.membership import Membership
 from txraft.deploy import rules
 from txraft.deploy.rules import MAY, DeploymentStatus, Facts, OverrideReason, Replay, Stage, Step, Unconfirmed
-from txraft.sessions.comparisons import Activate
+from txraft.sessions.active_code import Activate, CodeId
 
 THREE = Membership("c", ("s1", "s2", "s3"))
 OLD = Activate("old", {}, 1, {"": 1}, {"rates": "1"})
@@ -16,7 +16,9 @@ UNCONFIRMED = {"unconfirmed": Unconfirmed.SOURCE, "unconfirmed_index": 10}
 
 def peer(fingerprint="new", confirmed=False, served_index=20, rates="1", **more):
     serves = confirmed and (fingerprint, rates) == ("old", "1")
-    return DeploymentStatus(fingerprint, serves, confirmed, False, served_index, "", False, {"rates": rates}, **more)
+    return DeploymentStatus(
+        CodeId(fingerprint, {"rates": rates}), serves, confirmed, False, served_index, "", False, **more
+    )
 
 
 def leader(fingerprint="new", rates="1", **facts):
@@ -24,7 +26,7 @@ def leader(fingerprint="new", rates="1", **facts):
     others = {name: facts.pop(name) for name in ("s2", "s3") if name in facts}
     usual = {"membership": THREE, "served_index": 20, "last_index": 20, "is_current": True, "level": 5, "active": OLD}
     has_inactive_code = (fingerprint, rates) != ("old", "1")
-    own = {"fingerprint": fingerprint, "libraries": {"rates": rates}, "has_inactive_code": has_inactive_code}
+    own = {"code": CodeId(fingerprint, {"rates": rates}), "has_inactive_code": has_inactive_code}
     return Facts(server_id="s1", leader_id="s1", others=others, **own, **usual | facts)
 
 

@@ -11,7 +11,8 @@ from txraft.deploy.tracked_state import TrackedState
 from txraft.errors import DatabaseFailed
 from txraft.parts import Database
 from txraft.parts.database import indexes, store
-from txraft.sessions.comparisons import Activate, encode
+from txraft.sessions.active_code import Activate
+from txraft.sessions.comparisons import encode
 
 TABLE = "CREATE TABLE t (v, computed AS (lower(v)), kept AS (lower(v)) STORED)"
 FILL = "WITH n(i) AS (SELECT 1 UNION SELECT i + 1 FROM n LIMIT 2000) INSERT INTO t SELECT hex(randomblob(30)) FROM n"

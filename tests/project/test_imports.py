@@ -32,7 +32,7 @@ RULES = {
     "seams": "core.levels core.log core.membership core.messages core.snapshot",
     "formats": "_proto core.log core.machine_id core.messages core.snapshot errors seams",
     "formats.framing": "",
-    "sessions": "compat.moved errors",
+    "sessions": "compat.moved core.levels errors",
     "storage": "core.cluster_id core.log core.machine_id core.messages core.snapshot errors formats seams util",
     "net": "__version__ compat.moved core.cluster_id core.levels core.machine_id core.membership core.messages "
     "errors formats seams util",
@@ -91,8 +91,8 @@ RULES = {
     "server.process.user_logging": "user_code.libraries user_code.ownership util",
     "server.check_config": "core.log errors user_code interfaces deploy.rules deploy.texts server.plan "
     "sessions storage typed",
-    "deploy.source_archive": "config.keys config.plugins core.log deploy errors interfaces machine_extras node seams "
-    "sessions.comparisons storage.files storage.writer typed user_code util",
+    "deploy.source_archive": "config.keys config.plugins core.levels core.log deploy errors interfaces machine_extras "
+    "node seams sessions storage.files storage.writer typed user_code util",
     "server.history": "admin.operations.entries config.keys core errors interfaces machine_extras node deploy "
     "server.plan sessions storage user_code util",
     "server.collector": "core.leader core.raft deploy.raft_node node util",

@@ -41,6 +41,7 @@ from txraft.node.diagnosis.reason import Reason
 from txraft.node.members import join_rules
 from txraft.node.requests import tunnels
 from txraft.sessions import comparisons as c
+from txraft.sessions.active_code import Activate, CodeId
 from txraft.typed.relay import Relayed
 from txraft.user_code.fingerprint import OVERWRITTEN
 
@@ -171,13 +172,13 @@ REPLIES_0_4 = {
     "Welcome 0.4": wire.Welcome(1, ("a:1",), "", 4096, True, cluster_id="name.0.0a1b2c3d", answers_stale=True),
     "Costs": wire.Costs({"deposit": 73, "mails.put": 74}),
 }
-STANDING = DeploymentStatus("9fa1b47655bc", False, True, False, 75, "snapshot", True)
+STANDING = DeploymentStatus(CodeId("9fa1b47655bc"), False, True, False, 75, "snapshot", True)
 DEPLOYMENT = {
-    "Activate": c.Activate("9fa1b47655bc", {"bank": "0123456789ab"}, 1),
+    "Activate": Activate("9fa1b47655bc", {"bank": "0123456789ab"}, 1),
     "Check 0.4": _CHECK,
     "partial Report": c.Report(2, "s1", 1, 0, "typed 2, version 1", {"balances": b"same"}, is_partial=True),
     "Report of changed code": c.Report(2, "s2", 2, problem="changed code", changed_parts=("balances",)),
-    "second Activate": c.Activate("5bc9fa1b4765", {"bank": "ba9876543210"}, 3),
+    "second Activate": Activate("5bc9fa1b4765", {"bank": "ba9876543210"}, 3),
 }
 """The entries 1 to 5 of a log. The frame "deployment" is the table after them, as a snapshot has it."""
 
@@ -196,10 +197,15 @@ SERVER_REPORT_0_5 = attrs.evolve(
     is_stopping=True,
 )
 STANDING_0_5 = msgspec.structs.replace(
-    STANDING, libraries={"attrs": "25.1.0"}, wanted_index=82, has_copy=True, may_replay=True, lacks_room=True
+    STANDING,
+    code=CodeId("9fa1b47655bc", {"attrs": "25.1.0"}),
+    wanted_index=82,
+    has_copy=True,
+    may_replay=True,
+    lacks_room=True,
 )
 DEPLOYMENT_0_5 = DEPLOYMENT | {
-    "Activate 0.5": c.Activate("5bc9fa1b4765", {"bank": "ba9876543210"}, 7, {"": 2, "db": 1}, {"attrs": "25.1.0"}),
+    "Activate 0.5": Activate("5bc9fa1b4765", {"bank": "ba9876543210"}, 7, {"": 2, "db": 1}, {"attrs": "25.1.0"}),
 }
 TUNNEL = tunnels._Frame(2**63, 83, 84, 85, [b"whole", b"be"], True, True)
 PASSED = {
@@ -223,9 +229,13 @@ HELLOS_0_6 = {
     "Hello 0.6": codec.Hello(1, "", "s1", "s2", 7, machine="shop/2,db=1,txraft-parts=4", level=6, version="0.6.0"),
 }
 SERVER_REPORT_0_6 = attrs.evolve(SERVER_REPORT_0_5, distribution="shop 1.2")
-_FILES = {"further": {"prices.json": "0a1b2c3d4e5f"}, "builds": {"Python": "3.11", "attrs": "5f4e3d2c1b0a"}}
+_FILES = {"dependencies": {"prices.json": "0a1b2c3d4e5f"}, "builds": {"Python": "3.11", "attrs": "5f4e3d2c1b0a"}}
 STANDING_0_6 = msgspec.structs.replace(
-    STANDING_0_5, **_FILES, unproven=(93, 94), agrees={"s2": 95}, has_host_files=True
+    STANDING_0_5,
+    code=msgspec.structs.replace(STANDING_0_5.code, **_FILES),
+    unproven=(93, 94),
+    agrees={"s2": 95},
+    has_host_files=True,
 )
 DEPLOYMENT_0_6 = DEPLOYMENT_0_5 | {
     "exact Report": c.Report(2, "s3", 3, 0, "typed 2, version 1", {"balances": b"same"}, exact=b"exact"),
@@ -247,7 +257,10 @@ REQUESTS_0_7 = {"client Hello 0.7": wire.Hello(1, True, scouts=True)}
 REPLIES_0_7 = {"Welcome 0.7": wire.Welcome(1, ("a:1",), "", 4096, True, is_cut_off=True)}
 _SALTED = {"prices.json": "1b2c3d4e5f6a", "saved.json": OVERWRITTEN + "2c3d4e5f6a7b"}
 STANDING_0_7 = msgspec.structs.replace(
-    STANDING_0_6, is_verifying=True, dispute=Mismatch(True, 106, 107, ("balances",)), next_further=_SALTED
+    STANDING_0_6,
+    code=msgspec.structs.replace(STANDING_0_6.code, next_dependencies=_SALTED),
+    is_verifying=True,
+    dispute=Mismatch(True, 106, 107, ("balances",)),
 )
 NO_CODE = c.NoActiveCode(10)
 """The frame "no code" is this entry, and "table without code" is the table after it."""
@@ -255,7 +268,7 @@ DEPLOYMENT_0_7 = DEPLOYMENT_0_6 | {
     "no code": NO_CODE,
     "Report of a snapshot": c.Report(2, "s1", 1, digests={"snapshot": b"same"}, problem=NO_DIGEST),
     "Activate 0.7": msgspec.structs.replace(
-        DEPLOYMENT_0_6["Activate 0.6"], first_index=10, further=_SALTED, level=7, lacks_digests=True
+        DEPLOYMENT_0_6["Activate 0.6"], first_index=10, dependencies=_SALTED, stated_level=7, lacks_digests=True
     ),
 }
 PASSED_0_7 = {

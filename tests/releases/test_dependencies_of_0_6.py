@@ -4,7 +4,6 @@ import contextlib
 
 import attrs
 import pytest
-from msgspec import UNSET
 from msgspec.structs import replace
 
 from tests.support.releases import check_out
@@ -12,7 +11,7 @@ from tests.support.rollouts import KEPT, Cluster, Release, shop
 from txraft.core.membership import Membership
 from txraft.deploy import rules
 from txraft.deploy.source_archive.archives import SALTED, Archive
-from txraft.sessions.comparisons import UNCOUNTED, Activate
+from txraft.sessions.active_code import UNCOUNTED, Activate, CodeId
 from txraft.user_code.dependencies import hash_of
 
 TOP = """
@@ -29,24 +28,23 @@ ACTIVE = Activate("f", {}, 1, {}, {}, {"key": "plain"}, BUILDS)
 
 def test_the_new_hashes_count_once_all_members_have_shown_theirs():
     def code(host):
-        old = {"fingerprint": "f", "libraries": {}, "builds": BUILDS, "further": ACTIVE.further}
-        return old | {"next_further": {"key": "salted", "host": host}}
+        return CodeId("f", {}, ACTIVE.dependencies, BUILDS, next_dependencies={"key": "salted", "host": host})
 
     def recorded(facts):
         return rules.level_to_record(facts), rules.hashes_to_record(facts)[0]
 
-    peer = replace(rules.DeploymentStatus("f", True, True, False, 0, "", False), **code("b"))
+    peer = rules.DeploymentStatus(code("b"), True, True, False, 0, "", False)
     members = Membership("c", ("a", "b"))
-    facts = rules.Facts(server_id="a", membership=members, active=ACTIVE, level=7, others={"b": peer}, **code("a"))
+    facts = rules.Facts(server_id="a", membership=members, active=ACTIVE, level=7, others={"b": peer}, code=code("a"))
     assert recorded(facts) == (7, {"key": "salted", "host": UNCOUNTED})
-    assert recorded(replace(facts, level=6)) == recorded(replace(facts, others={})) == (UNSET, ACTIVE.further)
+    assert recorded(replace(facts, level=6)) == recorded(replace(facts, others={})) == (None, ACTIVE.dependencies)
 
 
 def test_an_archive_fits_an_entry_by_the_hashes_of_that_entrys_release():
     archive = Archive("", 1, "", {"f": {}, "f" + SALTED: {"late": "1"}})
-    assert archive.has(replace(ACTIVE, further={}))
-    assert archive.has(replace(ACTIVE, further={"late": "1"}, level=7))
-    assert not archive.has(replace(ACTIVE, further={}, level=7))
+    assert archive.has(replace(ACTIVE, dependencies={}))
+    assert archive.has(replace(ACTIVE, dependencies={"late": "1"}, stated_level=7))
+    assert not archive.has(replace(ACTIVE, dependencies={}, stated_level=7))
 
 
 @pytest.mark.soak

@@ -130,7 +130,8 @@ def test_the_report_of_a_server_is_read(release, report):
 )
 def test_what_a_server_says_about_its_code_is_read(release, standing):
     payload = FRAMES[release]["Standing"]
-    assert (payload[:1], msgspec.msgpack.decode(payload[1:], type=rules.DeploymentStatus)) == (rules.PREFIX, standing)
+    assert (payload[:1], rules.decode_status(payload[1:])) == (rules.PREFIX, standing)
+    assert rules.encode_status(standing) == payload[1:]
 
 
 def test_result_checksums_are_read_and_written_as_before():

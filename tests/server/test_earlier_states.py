@@ -16,7 +16,8 @@ from txraft.errors import ChildFailed, WrongVersion
 from txraft.server.history.replay_plan import Refused, ReplayPlan, RestoreRequest, code_in
 from txraft.server.history.replaying import BACKUP, Replayer
 from txraft.server.history.service import CATCH_UP_S, HistoryService
-from txraft.sessions.comparisons import Activate, Rebuild, encode
+from txraft.sessions.active_code import Activate
+from txraft.sessions.comparisons import Rebuild, encode
 from txraft.storage.files import Syncs
 from txraft.storage.history import History
 from txraft.storage.history_reader import LogArchive

@@ -93,7 +93,7 @@ def test_each_change_of_a_further_file_has_its_copy_until_no_code_needs_it(tmp_p
     folder, known = archives.ArchiveFolder(tmp_path, Syncs(FileSystem(), False)), []
     for price in "1234567":
         known = folder.store(price.encode(), {"f": {"prices.json": price}}, known)
-    needed = [entry_of("f", further={"prices.json": price}) for price in "26"]
+    needed = [entry_of("f", dependencies={"prices.json": price}) for price in "26"]
     assert [copy.number for copy in archives.superfluous(known, needed)] == [7, 5, 4, 3, 1]
 
 

@@ -248,7 +248,7 @@ async def test_cancelling_kills_the_child(project, tmp_path):
 
 SCRIPT = """
 import asyncio, txraft
-from txraft.sessions.comparisons import Activate
+from txraft.sessions.active_code import Activate
 async def main():
     async with txraft.serve(Bank, data_dir="data", rpc_port={}, client_port={}, http_server_port=None) as server:
         probing = server.node.kept_code.probe(Activate(server.node.machine.code.fingerprint, dict(), 1))

@@ -10,7 +10,7 @@ import textwrap
 import txraft
 from tests.support.processes import free_ports
 from txraft.deploy.replay_job import ReplayRequest
-from txraft.sessions.comparisons import Activate
+from txraft.sessions.active_code import Activate
 from txraft.typed.model.stores import fingerprinted
 
 BROKEN = "raise SystemExit('a file of today has run')"

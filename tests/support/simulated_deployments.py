@@ -20,6 +20,7 @@ from txraft.deploy.replay_job import ISourceArchive
 from txraft.deploy.replicas.digests import Digester
 from txraft.errors import ChildFailed, WrongVersion
 from txraft.interfaces import SnapshotWay
+from txraft.sessions.active_code import CodeId
 from txraft.testing.checks.machine_truth import Witness
 from txraft.testing.world.cluster import Cluster
 from txraft.typed.model.stores import fingerprinted
@@ -75,7 +76,7 @@ class KeptCode:
         return self._key_of(code) is not None
 
     def _key_of(self, code):
-        return next((key for key in reversed(self.copies) if code.has_source(key[0], dict(key[1]))), None)
+        return next((key for key in reversed(self.copies) if code.has_source(CodeId(key[0], None, dict(key[1])))), None)
 
     def keep_only(self, codes):
         keys = {*map(self._key_of, codes), self._world.key_of(self._name)}
@@ -109,7 +110,7 @@ class KeptCode:
         if self.copies[key] is self.lacks_library:
             raise ChildFailed("No module named 'rates'", "ModuleNotFoundError")
         machine = self._world.new_machine(self._name, self.copies[key])
-        machine.installed["further"] = dict(key[1])
+        machine.installed["dependencies"] = dict(key[1])
         child = Witness(attrs.evolve(server, machine=machine, apply_seconds=0), server.witness._record, WAY)
         try:
             state = replay_job.replay(child, order, sessions, chunks, runs, lambda: None)
@@ -178,13 +179,13 @@ class World:
         machine = self.build(code or self.codes[name])
         machine.installed = {
             "libraries": self.libraries.get(name, {"rates": "1.0"}),
-            "further": self.files.get(name, {}),
+            "dependencies": self.files.get(name, {}),
             "builds": self.builds.get(name, {"Python": "3.11"}),
         }
         apply, environment = machine.apply, self.environment.get(name, {})
 
         def apply_here(*arguments):
-            host.SEEN = machine.installed["further"] | environment
+            host.SEEN = machine.installed["dependencies"] | environment
             return apply(*arguments)
 
         machine.apply = apply_here

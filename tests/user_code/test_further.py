@@ -44,7 +44,7 @@ MIGRATION = "    @migration\n    def from_1(self, old: v1.shop.bank.Bank) -> Non
 def hashes_of(machine):
     source = source_of(machine)
     assert (source.failure, source.stale) == ("", "")
-    return code_of(machine).further
+    return code_of(machine).dependencies
 
 
 def test_further_files_are_the_same_on_each_host_and_ignore_what_cannot_matter(project, tmp_path, monkeypatch):
@@ -68,8 +68,8 @@ def test_an_old_class_has_the_names_that_it_had_and_adds_none_to_the_new_one(pro
     files["shop/bank.py"] = bank(top=reads.format("new.sql") + "import v1.shop.bank", version=2) + MIGRATION
     new, old = project.load("shop.bank:Bank", files), sys.modules["v1.shop.bank"].Bank
     gather([(new, code_of(new)), (old, code_of(old))])
-    assert code_of(old).further == before
-    assert [*code_of(new).further] == ["shop/__init__.py", "shop/new.sql"]
+    assert code_of(old).dependencies == before
+    assert [*code_of(new).dependencies] == ["shop/__init__.py", "shop/new.sql"]
 
 
 def test_a_module_beside_a_library_is_the_users(project, tmp_path, monkeypatch):
@@ -139,7 +139,7 @@ importlib.import_module("la" + "te")
     machine = project.load("bank:Bank", {"bank.py": bank(top=top), "before": "1", "after": "2", "late.py": "A = 1"})
     project.write({"before": "1"})
     assert [*hashes_of(machine)] == (["before"] if "_exit" in ending else ["after", "before", "late.py"])
-    assert code_of(machine).further_of_0_6 == {"before": dependencies.hash_of("before", b"1")}
+    assert code_of(machine).dependencies_of_0_6 == {"before": dependencies.hash_of("before", b"1")}
     assert (project.directory / "ran").read_text() == "once\n"
 
 
@@ -166,7 +166,7 @@ for name, statement in ("prices.db", "SELECT * FROM t"), ("cache.db", "CREATE TA
         with contextlib.closing(sqlite3.connect(project.directory / name)) as db:
             db.execute("CREATE TABLE t (a)")
     machine = project.load("bank:Bank", {"bank.py": bank(top=top)})
-    assert ([*hashes_of(machine)], code_of(machine).further_of_0_6) == (["prices.db"], {})
+    assert ([*hashes_of(machine)], code_of(machine).dependencies_of_0_6) == (["prices.db"], {})
 
 
 def test_the_hash_of_a_file_depends_on_the_source_and_not_on_its_mode(project):
@@ -185,7 +185,7 @@ def test_too_many_and_too_large_files_get_warnings(project):
     machine = project.load("bank:Bank", files | {"bank.py": bank(top=reads)})
     large, many = source_of(machine).warnings
     assert "tables/huge" in large and OTHERS in many
-    assert len(code_of(machine).further) == MAX_NAMES + 1
+    assert len(code_of(machine).dependencies) == MAX_NAMES + 1
 
 
 @pytest.mark.parametrize(
@@ -230,8 +230,8 @@ def test_a_program_that_saves_its_settings_may_start_but_does_not_pass_for_one_w
     manifest, source = collect(TypedPlugin(machine), [code_of(machine)], {})
     assert source.stale == ""
     assert manifest.machine is not None and "settings.json has changed" in source.warnings[0]
-    assert code_of(machine).further_of_0_6["settings.json"] != dependencies.hash_of("settings.json", b"5")
-    assert code_of(machine).further["settings.json"].startswith("?")
+    assert code_of(machine).dependencies_of_0_6["settings.json"] != dependencies.hash_of("settings.json", b"5")
+    assert code_of(machine).dependencies["settings.json"].startswith("?")
 
 
 @pytest.mark.parametrize("column", ["a", "b"])
@@ -295,5 +295,5 @@ def test_a_plugin_has_what_its_build_reads_and_must_run_its_files(project, monke
     project.write({"counting.py": counter.format(factor)})
     code = code_of(sys.modules["counting"].Counter)
     source = gather([(plugin, code)], {"count_steps": "steps.txt"})
-    assert [*code.further] == ["plug.py", "steps.txt"]
+    assert [*code.dependencies] == ["plug.py", "steps.txt"]
     assert bool(source.stale) == (factor != 1)

@@ -36,5 +36,5 @@ Read `rules` first: its pure functions decide who serves, which state counts, an
 their facts and acts, and `reporter` tells operators. `protection` connects all of this to the hooks of a node, and
 `raft_node` makes the public class of both.
 
-Some stored fields and all loggers keep the names of earlier releases. The field `further` has the code's dependencies.
+All loggers keep the names that they had in earlier releases.
 """

@@ -5,7 +5,6 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Collection
 
-from msgspec import UNSET
 from twisted.logger import Logger
 
 from txraft.core.change import Change
@@ -26,7 +25,8 @@ from txraft.errors import ChangeRefused, Quarantined, Refusal
 from txraft.node.local_server import LocalServer
 from txraft.node.snapshots.keeper import SnapshotKeeper
 from txraft.node.upgrades import Upgrades
-from txraft.sessions.comparisons import Activate, NoActiveCode, encode
+from txraft.sessions.active_code import Activate
+from txraft.sessions.comparisons import NoActiveCode, encode
 
 IDLE_POLL_S = 0.1
 """While all servers serve, a server evaluates the rules at this interval, and whenever a status arrives."""
@@ -160,11 +160,7 @@ class Deployments:
             unheard=tuple(each for each in self._peers_up(raft) if each not in others),
             active=self._table.code,
             level=level,
-            fingerprint=state.fingerprint,
-            libraries=state.libraries,
-            further=state.further,
-            next_further=None if state.further == state.further_for(None) else state.further_for(None),
-            builds=state.builds,
+            code=state.code_id,
             has_inactive_code=state.has_inactive_code,
             unconfirmed=state.unconfirmed,
             unconfirmed_index=state.unconfirmed_index,
@@ -206,7 +202,7 @@ class Deployments:
 
     @property
     def _is_accepted(self) -> bool:
-        return self._accepted_code == self._state.fingerprint
+        return self._accepted_code == self._state.code_id.fingerprint
 
     @property
     def _has_migrated(self) -> bool:
@@ -250,7 +246,7 @@ class Deployments:
         Servers then exchange extra hashes to verify each other's states. Always False until all members run txraft 0.6.
         """
         active = self._table.code
-        if active is None or active.further is UNSET:
+        if active is None or not active.counts_files:
             return False
         return not (self._state.is_trusted and all(each.serves for each in self.statuses.others(raft).values()))
 
@@ -267,7 +263,7 @@ class Deployments:
         serves = is_confirmed and not facts.has_inactive_code
         has_copy = self._replays.why_no_copy == "" and not (active and self._replays.lacks_libraries_of(active))
         return DeploymentStatus(
-            fingerprint=facts.fingerprint,
+            code=facts.code,
             serves=serves,
             is_confirmed=is_confirmed,
             is_leaving=self.is_leaving,
@@ -275,14 +271,10 @@ class Deployments:
             wants=request,
             # A leader of release 0.4 sends no snapshot to a server that says `differs`.
             differs=self.differs and not request,
-            libraries=facts.libraries,
             wanted_index=self._wanted_index,
             has_copy=has_copy,
             may_replay=rules.may_replay(facts),
             lacks_room=not raft.has_room,
-            further=facts.further,
-            next_further=facts.next_further,
-            builds=facts.builds,
             unproven=self.verifier.unproven,
             agrees=self.verifier.agreeing([name for name, each in facts.others.items() if not each.is_confirmed]),
             has_host_files=rules.has_host_files(facts, self._equal_s if self.was_compared else 0.0),
@@ -328,7 +320,8 @@ class Deployments:
         if state.is_trusted:
             if self._served_under not in (None, self._table.code):
                 # More files may count than under 0.6. A replay of its entries wouldn't get their old content.
-                self._needs_snapshot |= state.further.keys() != state.further_for(self._served_under).keys()
+                before = rules.id_of(state.code, self._served_under)
+                self._needs_snapshot |= state.code_id.dependencies.keys() != before.dependencies.keys()
             self._served_index, self._served_under = facts.served_index, self._table.code
         if leader is not None and not self._awaits_own_entry(raft):
             self._take(rules.next_step(facts), leader, facts)
@@ -403,15 +396,15 @@ class Deployments:
         if facts.has_inactive_code and rules.lacks_evidence(facts.active):
             self.has_minority_code = rules.is_in_minority(facts)
         entry = Activate(
-            state.fingerprint,
+            facts.code.fingerprint,
             state.code.modules if state.code else {},
             first_index,
-            dict(state.extras.class_versions) if facts.level >= Level.V0_5 else UNSET,
-            facts.libraries if rules.records_libraries(facts) else UNSET,
+            dict(state.extras.class_versions) if facts.level >= Level.V0_5 else None,
+            facts.code.libraries if rules.records_libraries(facts) else None,
             *rules.hashes_to_record(facts),
-            keeps_writes=rules.keeps_writes(facts) or UNSET,
-            level=level,
-            lacks_digests=(level is not UNSET and not facts.has_digests) or UNSET,
+            keeps_writes=rules.keeps_writes(facts),
+            stated_level=level,
+            lacks_digests=level is not None and not facts.has_digests,
         )
         leader.append_unreserved(EntryKind.CHECK, encode(entry))
         if state.lacks_versions_of(entry):
@@ -518,7 +511,7 @@ class Deployments:
         self._exchange(raft, facts)
         self.has_minority_code = self.has_minority_code and rules.is_in_minority(facts)
         if active is not None:
-            self._upgrades.found(rules.level_of(active))
+            self._upgrades.found(active.level)
         if self._needs_snapshot and state.is_trusted and not self._server.is_replaying:
             # Take a snapshot, so that a restart need not replay entries of the old code.
             self._needs_snapshot = False

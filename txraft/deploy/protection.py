@@ -16,9 +16,10 @@ from txraft.deploy.deployments import Deployments
 from txraft.deploy.migrations import Migrations
 from txraft.deploy.replays import Replays
 from txraft.deploy.replicas.comparison import Replicas
-from txraft.deploy.replicas.confirmation import awaits_other_code
+from txraft.deploy.replicas.confirmation import unapplied
 from txraft.deploy.replicas.status import differences
 from txraft.deploy.reporter import Reporter
+from txraft.deploy.rules import id_of
 from txraft.deploy.stopping import Stopping
 from txraft.deploy.tracked_state import TrackedState
 from txraft.deploy.verifier import ReplayVerifier
@@ -32,6 +33,8 @@ from txraft.node.requests.pending import Proposals
 from txraft.node.snapshots.keeper import SnapshotKeeper
 from txraft.node.upgrades import Upgrades
 from txraft.seams import ILogStore, Snapshot
+from txraft.sessions.active_code import Activate
+from txraft.user_code.fingerprint import Code
 
 
 class Protection(Extension):
@@ -199,3 +202,14 @@ class Protection(Extension):
     def close(self) -> None:
         self.stopping.record_served()
         self.verifier.stop()
+
+
+def awaits_other_code(raft: Raft, code: Code, changed_index: int) -> bool:
+    """
+    Return whether this server has applied entries with the wrong code, as a later `Activate` entry in its log shows.
+
+    An `Activate` entry names the code that must apply the log, and may do so for entries before itself, too.
+    `changed_index` is the last entry that this server has applied with `code`.
+    """
+    activations = (entry for _, entry in unapplied(raft) if isinstance(entry, Activate))
+    return not all(each.has_source(id_of(code, each)) for each in activations if each.covers(changed_index))

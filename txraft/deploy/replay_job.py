@@ -25,7 +25,8 @@ from txraft.errors import ChildFailed, WrongVersion
 from txraft.interfaces import IStateMachine
 from txraft.node.machine.state import Restoring
 from txraft.seams import ISnapshotStore, Snapshot
-from txraft.sessions.comparisons import Activate, Report, differing_parts
+from txraft.sessions.active_code import Activate
+from txraft.sessions.comparisons import Report, differing_parts
 from txraft.user_code.fingerprint import code_of
 
 CAUSES = "A command may depend on the environment, a file, a clock, or a module that the class doesn't import"

@@ -32,13 +32,13 @@ from txraft.deploy.control_run import InChild, are_random, run_control
 from txraft.deploy.replay_job import FailedAtEntry, ISourceArchive, OtherExceptions, OtherResults, ReplayRequest
 from txraft.deploy.replicas.confirmation import last_digest, unapplied
 from txraft.deploy.replicas.digests import Digester
-from txraft.deploy.rules import Replay, Unconfirmed, lacks_evidence
+from txraft.deploy.rules import Replay, Unconfirmed, id_of, lacks_evidence
 from txraft.deploy.tracked_state import TrackedState
 from txraft.deploy.verifier import ReplayVerifier
 from txraft.node.local_server import LocalServer
 from txraft.node.snapshots.keeper import SnapshotKeeper
 from txraft.seams import ISnapshotStore, Snapshot
-from txraft.sessions.comparisons import Activate, differing_names
+from txraft.sessions.active_code import Activate, differing_names
 from txraft.user_code.fingerprint import OVERWRITTEN
 
 _log = Logger("txraft.node.deployments.replays")
@@ -126,8 +126,8 @@ class Replays:
 
     def lacks_libraries_of(self, code: Activate) -> bool:
         """Return whether a library on this host is known to have another version than the entry `code` records."""
-        state = self._state
-        pairs = (code.libraries or {}, state.libraries), (code.builds or {}, state.builds)
+        installed = self._state.code_id
+        pairs = (code.libraries or {}, installed.libraries or {}), (code.builds or {}, installed.builds)
         return any(name in old and name in own for old, own in pairs for name in differing_names(old, own))
 
     def tick(self, raft: Raft, is_current: bool) -> None:
@@ -235,7 +235,7 @@ class Replays:
 
     def _control(self, raft: Raft, archive: ISourceArchive, snapshot: Snapshot | None, last_index: int) -> InChild:
         """Return a function that replays up to `last_index` with this server's code in a child, and stores nothing."""
-        code = Activate(self._state.fingerprint, {}, 0, further=self._state.further)
+        code = Activate.naming(self._state.code_id)
         request = ReplayRequest(
             code, snapshot, self._snapshots.describe(last_index), is_substitute=True, is_control=True
         )
@@ -273,7 +273,7 @@ class Replays:
         A replay begins with the code that the cluster ran at that entry, so older code needn't be in the archive.
         """
         state = self._state
-        if (code := self._codes_from(first_index)[0]).has_source(state.fingerprint, state.further_for(code)):
+        if (code := self._codes_from(first_index)[0]).has_source(id_of(state.code, code)):
             # This server's own code was active, so the entries at which timers fired aren't known.
             return first_index
         unconfirmed_index = max(first_index, state.unconfirmed_index)
@@ -302,7 +302,7 @@ class Replays:
     def _next_tolerance(self, failed: ReplayRequest, raised: str) -> Tolerance:
         if raised == OtherResults.__name__:
             return Tolerance.NONE if _lacks_old_content(failed.code) else Tolerance.RESULTS
-        may_be_gone = not {*(failed.code.libraries or ())} <= {*self._state.libraries}
+        may_be_gone = not {*(failed.code.libraries or ())} <= {*(self._state.code_id.libraries or ())}
         if not failed.ignores_libraries and (may_be_gone or self.lacks_libraries_of(failed.code)):
             return Tolerance.LIBRARIES
         return Tolerance.NONE
@@ -326,9 +326,9 @@ def _first_source(codes: list[Activate]) -> tuple[Activate, list[int]]:
     """
     code, *later = codes
     while later:
-        if code.has_source(later[0].fingerprint, later[0].further or {}):
+        if code.has_source(later[0]):
             code = later[0]
-        elif not later[0].has_source(code.fingerprint, code.further or {}):
+        elif not later[0].has_source(code):
             break
         del later[0]
     return code, [each.first_index - 1 for each in later]
@@ -336,7 +336,7 @@ def _first_source(codes: list[Activate]) -> tuple[Activate, list[int]]:
 
 def _lacks_old_content(code: Activate) -> bool:
     """Return whether a file was overwritten after this code had read it, so that its archive has other content."""
-    return any(each.startswith(OVERWRITTEN) for each in (code.further or {}).values())
+    return any(each.startswith(OVERWRITTEN) for each in (code.dependencies or {}).values())
 
 
 def _no_copy(fingerprint: str) -> str:

@@ -20,7 +20,7 @@ from txraft.errors import WrongVersion
 from txraft.node.diagnosis.machine_status import MemberCode
 from txraft.node.local_server import LocalServer, Phase
 from txraft.node.reason import USUAL_WAIT_S, Reason
-from txraft.sessions.comparisons import Activate
+from txraft.sessions.active_code import Activate
 
 _log = Logger("txraft.node.deployments.reporter.Reporter")
 
@@ -64,7 +64,7 @@ class Reporter:
         active, statuses = self._table.code, self._deployments.statuses.others(raft)
         statuses[raft.server_id] = self._deployments.status(raft, self._deployments.facts(raft))
         return {
-            name: MemberCode(each.fingerprint, rules.is_active(active, each) if active else None, each.differs)
+            name: MemberCode(each.code.fingerprint, rules.is_active(active, each) if active else None, each.differs)
             for name, each in statuses.items()
         }
 
@@ -103,7 +103,7 @@ class Reporter:
             facts = self._deployments.facts(raft)
             if not (facts.has_digests or facts.knows_members):
                 yield Reason(reason_codes.UNPROTECTED, texts.never_heard(facts), grace_s=math.inf)
-            if odd := [each for each, one in facts.others.items() if one.fingerprint != state.fingerprint]:
+            if odd := [each for each, one in facts.others.items() if one.code.fingerprint != facts.code.fingerprint]:
                 yield Reason(reason_codes.CHANGED_CODE, texts.never_alike(odd), grace_s=texts.USUAL_ROLLOUT_S)
         elif reason := self._why_not_serving(raft, self._deployments.facts(raft)):
             yield reason

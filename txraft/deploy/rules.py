@@ -34,9 +34,10 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Mapping
 from enum import Enum, IntEnum, auto
 from itertools import combinations
-from typing import NamedTuple, Protocol
+from typing import Any, NamedTuple
 
-from msgspec import UNSET, Struct, UnsetType
+import msgspec
+from msgspec import Struct
 
 from txraft.core.levels import Level
 from txraft.core.membership import Membership
@@ -44,7 +45,8 @@ from txraft.core.quorum import is_quorum
 from txraft.deploy.checksums import Mismatch
 from txraft.deploy.replicas.confirmation import Result
 from txraft.interfaces import IComparedMachine, IStateMachine, IVersionedMachine
-from txraft.sessions.comparisons import UNCOUNTED, Activate, differing_names
+from txraft.sessions.active_code import UNCOUNTED, Activate, CodeId, Hashes, differing_names, uncounted
+from txraft.user_code.fingerprint import Code
 from txraft.util.extra_records import ExtraRecords
 
 PREFIX = b"\xc1"
@@ -79,14 +81,10 @@ class DeploymentStatus(Struct, frozen=True, omit_defaults=True):
         snapshots. 0 while `serves` holds.
     :ivar wants: what the sender asks of the leader: `CHECK` to compare states, `SNAPSHOT` to replace its own, or "".
     :ivar differs: the sender's new code has computed a different state than the active code.
-    :ivar libraries: the version of each library that the code imports. None from txraft 0.4.
     :ivar wanted_index: the entry that a snapshot must include to repair the sender's state; 0 if none is needed now.
     :ivar has_copy: the sender has a working archive of the active code, and the libraries to replay its log with it.
     :ivar may_replay: such a replay is running or about to start, and may yet repair the sender's state.
     :ivar lacks_room: the sender's log is full, so no leader transfers the leadership to it or waits for it.
-    :ivar further: a hash of each other module or file that importing the code loads or reads.
-    :ivar next_further: what replaces `further` once the log records level 7; None if that changes nothing.
-    :ivar builds: Python's minor version, and a hash of each library's files.
     :ivar unproven: the range (after, last) of entries that the sender caught up on without checksums to verify them.
     :ivar agrees: for each peer, the index up to which the sender has reproduced that peer's checksums of results.
     :ivar has_host_files: the sender differs from the active code only in files that seem specific to its host.
@@ -94,26 +92,48 @@ class DeploymentStatus(Struct, frozen=True, omit_defaults=True):
     :ivar dispute: how the sender's replay went wrong, while `is_disputed` holds.
     """
 
-    fingerprint: str
+    code: CodeId
     serves: bool
     is_confirmed: bool
     is_leaving: bool
     served_index: int
     wants: str
     differs: bool
-    libraries: dict[str, str] | None = None
     wanted_index: int = 0
     has_copy: bool = False
     may_replay: bool = False
     lacks_room: bool = False
-    further: dict[str, str] = {}
-    builds: dict[str, str] = {}
     unproven: tuple[int, int] = (0, 0)
     agrees: dict[str, int] = {}
     has_host_files: bool = False
     is_verifying: bool = False
     dispute: Mismatch | None = None
-    next_further: dict[str, str] | None = None
+
+    @property
+    def is_of_0_4(self) -> bool:
+        """Whether the sender runs txraft 0.4, which accepts a snapshot only after a `Rebuild` entry."""
+        return self.code.libraries is None
+
+
+_SENT_FIELDS = (
+    "fingerprint", "serves", "is_confirmed", "is_leaving", "served_index", "wants", "differs", "libraries",
+    "wanted_index", "has_copy", "may_replay", "lacks_room", "further", "builds", "unproven", "agrees", "has_host_files",
+    "is_verifying", "dispute", "next_further",
+)  # fmt: skip
+"""A status travels as one msgpack map, in which the fields of `CodeId` stand among the others."""
+
+
+def encode_status(status: DeploymentStatus) -> bytes:
+    """Return the bytes that follow `PREFIX`."""
+    fields = msgspec.to_builtins(status)
+    fields |= fields.pop("code")
+    return msgspec.msgpack.encode({name: fields[name] for name in sorted(fields, key=_SENT_FIELDS.index)})
+
+
+def decode_status(data: bytes) -> DeploymentStatus:
+    """Return the status that a server of any release has sent. :raises msgspec.DecodeError: it is damaged."""
+    fields = msgspec.msgpack.decode(data, type=dict[str, Any])
+    return msgspec.convert(fields | {"code": fields}, DeploymentStatus)
 
 
 class Replay(Enum):
@@ -152,6 +172,7 @@ class Facts(Struct, frozen=True, kw_only=True):
     :ivar others: the statuses of the other members that are up.
     :ivar unheard: the members that are up, but have sent no status. On a follower, this lists at most the leader.
     :ivar active: the entry that names the active code, which is the version that may answer clients; None if none yet.
+    :ivar code: this server's code, in the form that can be compared with `active`.
     :ivar has_inactive_code: this server's code differs from the active code.
     :ivar unconfirmed: why the state may be wrong, from entry `unconfirmed_index` on.
     :ivar verdict: how the unconfirmed state compares with the evidence.
@@ -186,11 +207,7 @@ class Facts(Struct, frozen=True, kw_only=True):
     unheard: tuple[str, ...] = ()
     active: Activate | None = None
     level: int = 0
-    fingerprint: str
-    libraries: dict[str, str] = {}
-    further: dict[str, str] = {}
-    next_further: dict[str, str] | None = None
-    builds: dict[str, str] = {}
+    code: CodeId
     has_inactive_code: bool = False
     unconfirmed: Unconfirmed = Unconfirmed.NONE
     unconfirmed_index: int = 0
@@ -252,26 +269,20 @@ class Facts(Struct, frozen=True, kw_only=True):
 # -- whether a state is confirmed
 
 
-class ServerCode(Protocol):
-    """
-    Identifies one server's code: hashes of its source (`fingerprint`) and dependencies (`further`), its libraries'
-    versions, and Python's version with hashes of the libraries' files (`builds`).
-    """
-
-    @property
-    def fingerprint(self) -> str: ...
-
-    @property
-    def further(self) -> dict[str, str]: ...
-
-    @property
-    def libraries(self) -> dict[str, str] | None: ...
-
-    @property
-    def builds(self) -> dict[str, str]: ...
+UNKNOWN_CODE = "0" * 12
+"""The fingerprint of a machine without source."""
 
 
-def difference_from(active: Activate | None, own: ServerCode, ignored: Collection[Unconfirmed] = ()) -> Unconfirmed:
+def id_of(code: Code | None, active: Activate | None) -> CodeId:
+    """Return what identifies this server's code, in the form that can be compared with `active`. None: today's form."""
+    if code is None:
+        return CodeId(UNKNOWN_CODE, {})
+    if active is not None and active.is_of_0_6 and (old := code.dependencies_of_0_6) != code.dependencies:
+        return CodeId(code.fingerprint, code.libraries, old, code.builds, next_dependencies=code.dependencies)
+    return CodeId(code.fingerprint, code.libraries, code.dependencies, code.builds)
+
+
+def difference_from(active: Activate | None, own: CodeId, ignored: Collection[Unconfirmed] = ()) -> Unconfirmed:
     """
     Return how a server's code differs from the cluster's active code: in source, dependencies, libraries, or `NONE`.
 
@@ -281,8 +292,8 @@ def difference_from(active: Activate | None, own: ServerCode, ignored: Collectio
         return Unconfirmed.NONE
     is_same = {
         Unconfirmed.SOURCE: active.fingerprint == own.fingerprint,
-        Unconfirmed.FILES: not differing_names(active.further, own.further),
-        Unconfirmed.LIBRARIES: active.has_libraries(own.libraries, own.builds),
+        Unconfirmed.FILES: active.has_dependencies(own),
+        Unconfirmed.LIBRARIES: active.has_libraries(own),
     }
     return next((way for way in is_same if not is_same[way] and way not in ignored), Unconfirmed.NONE)
 
@@ -309,15 +320,6 @@ def is_confirmed_by(snapshot_index: int, unconfirmed_index: int, origin: int) ->
     return 0 < unconfirmed_index <= snapshot_index and snapshot_index > origin
 
 
-def covers(activation: Activate, index: int) -> bool:
-    """
-    Return whether the code that `activation` names is responsible for applying the log entry at `index`.
-
-    An activation can be retroactive: the one at entry 60 may name the code for all entries from 50 on.
-    """
-    return index >= activation.first_index
-
-
 def unconfirmed_by(
     activation: Activate, index: int, is_first: bool, difference: Unconfirmed, origin: int, changed_index: int
 ) -> UnconfirmedRange:
@@ -332,10 +334,10 @@ def unconfirmed_by(
     :param changed_index: the last entry that may have changed the state since that snapshot; 0 if none.
     """
     found = UnconfirmedRange()
-    if not is_first and covers(activation, origin):
+    if not is_first and activation.covers(origin):
         # The old code has applied the entries that are in the snapshot.
         found = found.including(index, Unconfirmed.SOURCE)
-    if difference and covers(activation, changed_index):
+    if difference and activation.covers(changed_index):
         found = found.including(max(activation.first_index, origin + 1), difference)
     return found
 
@@ -351,16 +353,9 @@ def may_lack_writes(active: Activate | None, has_inactive_code: bool, lacked_fie
     return active is not None and not active.versions and not has_inactive_code and lacked_fields
 
 
-def level_of(active: Activate) -> Level:
-    """Return the txraft release that all members supported when this entry was written, judging by its fields."""
-    if active.level is not UNSET:
-        return Level.V0_7
-    return Level.V0_4 if active.versions is UNSET else Level.V0_5 if active.further is UNSET else Level.V0_6
-
-
 def lacks_evidence(active: Activate | None) -> bool:
     """Return whether the active code leaves neither digests nor result checksums to compare another state with."""
-    return active is not None and active.lacks_digests is True
+    return active is not None and active.lacks_digests
 
 
 def collects_writes(active: Activate | None) -> bool:
@@ -369,7 +364,7 @@ def collects_writes(active: Activate | None) -> bool:
 
     The writes are kept or dropped when the new code takes over. Buffering begins once all members run txraft 0.6.
     """
-    return active is not None and level_of(active) >= Level.V0_6
+    return active is not None and active.level >= Level.V0_6
 
 
 def extra_records_under(active: Activate | None) -> ExtraRecords:
@@ -378,9 +373,9 @@ def extra_records_under(active: Activate | None) -> ExtraRecords:
     command's result, so all members must behave like the oldest txraft release among them, which `active` shows.
     """
     # Without active code, the log doesn't tell which release has applied an entry.
-    if active is None or level_of(active) >= Level.V0_7:
+    if active is None or active.level >= Level.V0_7:
         return ExtraRecords.GUARDED
-    return ExtraRecords.OFF if level_of(active) < Level.V0_6 else ExtraRecords.RAISING
+    return ExtraRecords.OFF if active.level < Level.V0_6 else ExtraRecords.RAISING
 
 
 # -- what a server may do
@@ -695,37 +690,21 @@ def wants_protection(plugin: object, machine: IStateMachine) -> bool | None:
 
 def is_active(active: Activate | None, status: DeploymentStatus) -> bool:
     """Return whether the sender of `status` runs the source and libraries that the log prescribes in `active`."""
-    return (
-        active is not None
-        and active.has_source(status.fingerprint, status.further)
-        and active.has_libraries(status.libraries, status.builds)
-    )
+    return active is not None and active.names(status.code)
 
 
 def is_alike(facts: Facts, status: DeploymentStatus) -> bool:
     """Return whether another server has this server's code."""
-    return _code_of(facts.active, status) == _code_of(facts.active, facts)
+    return _counted(facts.active, status.code) == _counted(facts.active, facts.code)
 
 
-def _counts_libraries(facts: Facts) -> bool:
-    return facts.active is not None and facts.active.libraries is not UNSET
+def _counted(active: Activate | None, code: CodeId) -> CodeId:
+    """Return a key for grouping servers by their code. Without active code, only the fingerprint counts."""
+    return CodeId(code.fingerprint) if active is None else active.counted(code)
 
 
-def _code_of(active: Activate | None, server: ServerCode) -> tuple[object, ...]:
-    """Return a key for grouping servers by their code. Libraries and files count only if `active` tracks them."""
-    if active is None:
-        return (server.fingerprint,)
-    libraries = None if active.libraries is UNSET else server.libraries
-    return (
-        server.fingerprint,
-        libraries,
-        _changes(active.further, server.further),
-        _changes(active.builds, server.builds),
-    )
-
-
-def _changes(recorded: Hashes, found: dict[str, str]) -> dict[str, str | None]:
-    return {name: found.get(name) for name in differing_names(recorded, found)}
+def _without_files(codes: Mapping[str, CodeId]) -> dict[str, CodeId]:
+    return {name: CodeId(code.fingerprint, code.libraries) for name, code in codes.items()}
 
 
 def majority(facts: Facts) -> list[str]:
@@ -734,25 +713,25 @@ def majority(facts: Facts) -> list[str]:
 
     As the last resort of a plugin without digests, any quorum will do. The leader's code then becomes active.
     """
-    codes = {name: _code_of(facts.active, each) for name, each in facts.staying.items()}
+    codes = {name: _counted(facts.active, each.code) for name, each in facts.staying.items()}
     if not facts.is_leaving:
-        codes[facts.server_id] = _code_of(facts.active, facts)
+        codes[facts.server_id] = _counted(facts.active, facts.code)
     if found := _quorum_among(facts.membership, codes):
         return found
     if not facts.has_inactive_code or any(is_active(facts.active, each) for each in facts.staying.values()):
         return []
     # No voter has the active code, and no majority has the same. The files that differ may belong to the hosts.
-    found = _quorum_among(facts.membership, {name: code[:2] for name, code in codes.items()})
+    found = _quorum_among(facts.membership, _without_files(codes))
     if found or not (_awaits_no_voter(facts) or lacks_evidence(facts.active)):
         return found
     # An unattended update may have given each host other libraries.
-    found = _quorum_among(facts.membership, {name: code[0] for name, code in codes.items()})
+    found = _quorum_among(facts.membership, {name: code.fingerprint for name, code in codes.items()})
     return found if found or not lacks_evidence(facts.active) else _quorum_among(facts.membership, dict.fromkeys(codes))
 
 
 def is_in_minority(facts: Facts) -> bool:
     """Return whether the running voters with this server's fingerprint are no quorum."""
-    alike = [name for name, each in facts.voters.items() if each.fingerprint == facts.fingerprint]
+    alike = [name for name, each in facts.voters.items() if each.code.fingerprint == facts.code.fingerprint]
     return not is_quorum(facts.membership, [facts.server_id, *alike])
 
 
@@ -829,29 +808,29 @@ def _may_protect(facts: Facts) -> bool:
     if facts.active is None:
         # Wait until all servers have the same code. If each had its own, only one of them could ever serve.
         return facts.level >= 4 and not facts.unheard and all(is_alike(facts, each) for each in facts.others.values())
-    if facts.active.versions is UNSET:
+    if facts.active.versions is None:
         return facts.level >= 5 and has_majority(facts)
-    if facts.active.libraries is UNSET and records_libraries(facts):
+    if not facts.active.counts_libraries and records_libraries(facts):
         return True
-    if facts.active.level != level_to_record(facts):
+    if facts.active.stated_level != level_to_record(facts):
         return True
-    return hashes_to_record(facts) != (facts.active.further, facts.active.builds)
+    return hashes_to_record(facts) != (facts.active.dependencies, facts.active.builds)
 
 
-def level_to_record(facts: Facts) -> int | UnsetType:
+def level_to_record(facts: Facts) -> int | None:
     """
-    Return the txraft release that all members support (7 for 0.7), to record in the next `Activate` entry; `UNSET`
+    Return the txraft release that all members support (7 for 0.7), to record in the next `Activate` entry; None
     before 0.7. A value that the log already has is kept.
     """
-    if facts.active is not None and facts.active.level is not UNSET:
-        return facts.active.level
-    return 7 if _may_leave_0_6(facts) and hashes_to_record(facts)[0] is not UNSET else UNSET
+    if facts.active is not None and facts.active.stated_level is not None:
+        return facts.active.stated_level
+    return 7 if _may_leave_0_6(facts) and hashes_to_record(facts)[0] is not None else None
 
 
 def _may_leave_0_6(facts: Facts) -> bool:
-    """Return whether `next_further` may count. It may cover more files, so all members must show theirs first."""
+    """Return whether `next_dependencies` may count. They may cover more files, so members show theirs first."""
     others = facts.others.values()
-    is_same = facts.next_further is None and all(each.next_further is None for each in others)
+    is_same = facts.code.next_dependencies is None and all(each.code.next_dependencies is None for each in others)
     is_settled = facts.is_trusted and facts.knows_members and all(is_active(facts.active, each) for each in others)
     return facts.level >= 7 and (is_same or is_settled)
 
@@ -862,55 +841,47 @@ def records_libraries(facts: Facts) -> bool:
 
     That begins once all members have the same versions. From then on, updating a library counts as a code change.
     """
-    if _counts_libraries(facts):
+    if facts.active is not None and facts.active.counts_libraries:
         return True
     others = [facts.others.get(each) for each in facts.membership.members if each != facts.server_id]
-    own = facts.fingerprint, facts.libraries
-    return facts.level >= 5 and all(each and (each.fingerprint, each.libraries) == own for each in others)
+    own = facts.code.fingerprint, facts.code.libraries
+    return facts.level >= 5 and all(each and (each.code.fingerprint, each.code.libraries) == own for each in others)
 
 
-Hashes = dict[str, str] | UnsetType
-
-
-def hashes_to_record(facts: Facts) -> tuple[Hashes, Hashes]:
+def hashes_to_record(facts: Facts) -> tuple[Hashes | None, Hashes | None]:
     """
     Return the hashes that the leader logs as part of the cluster's code: (dependency files, Python and libraries).
 
     A server whose hashes differ from these stops answering clients. But some files, such as local configuration, differ
     on each host. So a file is recorded only once all members have the same hash. A file is marked as ignored if it
-    differs between the servers that must answer clients.
+    differs between the servers that must answer clients. None: files don't count yet.
     """
-    further, builds = (facts.active.further, facts.active.builds) if facts.active else (UNSET, UNSET)
+    dependencies, builds = (facts.active.dependencies, facts.active.builds) if facts.active else (None, None)
     # At a switch, the majority is to serve. Otherwise, a server that differs is part of a rollout.
     chosen = majority(facts) if facts.has_inactive_code else ()
-    servers = [
-        each
+    codes = [
+        each.code
         for name, each in facts.others.items()
-        if each.fingerprint == facts.fingerprint
+        if each.code.fingerprint == facts.code.fingerprint
         if name in chosen or is_alike(facts, each) or (each.has_host_files and not facts.has_inactive_code)
     ]
-    are_all = len(servers) == len({*facts.membership.members} - {facts.server_id})
-    if further is UNSET and not (are_all and facts.level >= 6 and all(each.builds for each in servers)):
-        return UNSET, UNSET
+    are_all = len(codes) == len({*facts.membership.members} - {facts.server_id})
+    if dependencies is None and not (are_all and facts.level >= 6 and all(each.builds for each in codes)):
+        return None, None
     is_next = facts.active is not None and facts.active.is_of_0_6 and _may_leave_0_6(facts)
 
-    def files_of(server: Facts | DeploymentStatus) -> dict[str, str]:
-        return server.next_further if is_next and server.next_further is not None else server.further
+    def files_of(code: CodeId) -> Hashes:
+        return code.next_dependencies if is_next and code.next_dependencies is not None else code.dependencies
 
     return (
-        _common(files_of(facts), [*map(files_of, servers)], {} if are_all else further),
-        _common(facts.builds, [each.builds for each in servers], {} if are_all else builds),
+        _common(files_of(facts.code), [*map(files_of, codes)], {} if are_all else dependencies),
+        _common(facts.code.builds, [each.builds for each in codes], {} if are_all else builds),
     )
 
 
-def _common(own: dict[str, str], others: list[dict[str, str]], before: Hashes) -> dict[str, str]:
+def _common(own: Hashes, others: list[Hashes], before: Hashes | None) -> Hashes:
     odd = [name for each in others for name in differing_names(own, each)] + uncounted(before)
     return own | dict.fromkeys(sorted(odd), UNCOUNTED)
-
-
-def uncounted(recorded: Hashes) -> list[str]:
-    """Return the files that the log marks as host-specific. Editing them doesn't count as a change of the code."""
-    return [name for name, value in (recorded or {}).items() if value == UNCOUNTED]
 
 
 HOST_FILES_S = 600.0
@@ -926,7 +897,7 @@ def differs_only_in_files(facts: Facts) -> bool:
     active = facts.active
     if active is None or not facts.has_inactive_code:
         return False
-    return active.fingerprint == facts.fingerprint and active.libraries in (UNSET, facts.libraries)
+    return active.fingerprint == facts.code.fingerprint and active.has_library_versions(facts.code)
 
 
 def has_host_files(facts: Facts, equal_s: float) -> bool:
@@ -970,7 +941,7 @@ def help_of(facts: Facts, changed_index: int) -> Help:
     return Help(
         {name: max(each.wanted_index, least_index) for name, each in needy.items() if each.wanted_index},
         is_serving and any(each.wants == CHECK for each in others.values()),
-        [name for name, each in needy.items() if is_serving and each.libraries is None],
+        [name for name, each in needy.items() if is_serving and each.is_of_0_4],
     )
 
 
@@ -1017,7 +988,7 @@ def is_hand_over_impossible(facts: Facts) -> bool:
 
     That happens if all remaining voters have diverged and run txraft 0.4, which accepts no snapshot in that case.
     """
-    return all(each.differs and each.libraries is None for each in facts.staying.values())
+    return all(each.differs and each.is_of_0_4 for each in facts.staying.values())
 
 
 def last_with_active_code(facts: Facts, ending: Collection[str]) -> list[str]:
@@ -1098,7 +1069,7 @@ def failures_survived(membership: Membership, active: Activate, up: Mapping[str,
 def _can_serve(membership: Membership, active: Activate, up: Mapping[str, DeploymentStatus]) -> bool:
     if any(each.serves for each in up.values()):
         return True
-    codes = {name: _code_of(active, each)[:2] for name, each in up.items()}
+    codes = _without_files({name: active.counted(each.code) for name, each in up.items()})
     has_code = any(is_active(active, each) for each in up.values()) or _quorum_among(membership, codes)
     return bool(has_code) and any(each.has_copy for each in up.values())
 

@@ -2,17 +2,15 @@
 
 from __future__ import annotations
 
-import msgspec
-
 from txraft.core.leader import Leader
 from txraft.core.levels import Level
 from txraft.core.raft import Raft
-from txraft.deploy.rules import PREFIX, DeploymentStatus
+from txraft.deploy.rules import PREFIX, DeploymentStatus, decode_status, encode_status
 from txraft.node.diagnosis.why import silent_voters
 from txraft.node.local_server import LocalServer
 from txraft.node.notices import NoticeKind, Notices, peers_with
 
-_KIND = NoticeKind(PREFIX, Level.V0_4, repeat_s=1.0, decode=msgspec.msgpack.Decoder(DeploymentStatus).decode)
+_KIND = NoticeKind(PREFIX, Level.V0_4, repeat_s=1.0, decode=decode_status, encode=encode_status)
 
 
 class PeerStatuses:

@@ -5,14 +5,12 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple
 
-from msgspec import UNSET
-
 from txraft import reason_codes
 from txraft.deploy import rules
 from txraft.deploy.checksums import Mismatch
 from txraft.deploy.rules import Facts, Replay, Unconfirmed
 from txraft.node.reason import Reason
-from txraft.sessions.comparisons import Activate, differing_names
+from txraft.sessions.active_code import Activate, differing_names
 from txraft.user_code.fingerprint import Code
 
 USUAL_ROLLOUT_S = 600.0
@@ -120,17 +118,18 @@ def _outage(facts: Facts, found: Found) -> Reason | None:
 
 def changes(own: Code | None, active: Activate) -> str:
     """Return the modules and libraries in which `own` differs from the active code, in parentheses; else empty."""
-    known = {*active.modules.values()}
-    names = [name for name, digest in own.modules.items() if digest not in known] if own else []
-    if own is not None and active.libraries is not UNSET:
+    if own is None:
+        return ""
+    known, code = {*active.modules.values()}, rules.id_of(own, active)
+    names = [name for name, digest in own.modules.items() if digest not in known]
+    if active.libraries is not None:
         names += _other_libraries(own.libraries, active.libraries)
-    if own is not None:
-        files = differing_names(active.further, own.further_of_0_6 if active.is_of_0_6 else own.further)
-        if own.fingerprint != active.fingerprint and not active.is_of_0_6:
-            # The source salts the hashes of data files, so those of different sources can't be compared.
-            shared = own.further.keys() & (active.further or {})
-            files = [name for name in files if name.endswith(".py") or name not in shared]
-        names += [*files, *_other_builds(own, active)]
+    files = differing_names(active.dependencies, code.dependencies)
+    if code.fingerprint != active.fingerprint and not active.is_of_0_6:
+        # The source salts the hashes of data files, so those of different sources can't be compared.
+        shared = code.dependencies.keys() & (active.dependencies or {})
+        files = [name for name in files if name.endswith(".py") or name not in shared]
+    names += [*files, *_other_builds(own, active)]
     return f" (in {_some(names)})" if names else ""
 
 
@@ -143,7 +142,7 @@ def _other_builds(own: Code, active: Activate) -> Iterator[str]:
     for name in differing_names(active.builds, own.builds):
         if name == "Python":
             yield f"Python {own.builds.get(name)} instead of {(active.builds or {}).get(name)}"
-        elif active.libraries is UNSET or active.libraries.get(name) == own.libraries.get(name):
+        elif active.libraries is None or active.libraries.get(name) == own.libraries.get(name):
             yield f"the files of {name}"
 
 
@@ -208,7 +207,8 @@ def _down(facts: Facts) -> list[str]:
 
 
 def _no_majority(facts: Facts) -> str:
-    codes = {name: each.fingerprint for name, each in facts.voters.items()} | {facts.server_id: facts.fingerprint}
+    codes = {name: each.code.fingerprint for name, each in facts.voters.items()}
+    codes[facts.server_id] = facts.code.fingerprint
     down = ", ".join(filter(facts.membership.is_voter, _down(facts)))
     if len({*codes.values()}) == 1:
         wait = f"or {rules.LIBRARY_WAIT_S / 60:g} minutes have passed"
@@ -234,7 +234,7 @@ def _refusal(facts: Facts, found: Found) -> Reason:
     others = f"Starting {', '.join(_down(facts))} may be enough. " if _down(facts) else ""
     if (facts.may_accept or facts.accepted_entry) and not rules.is_accepted(facts):
         others += "The present value of accept_changed_code doesn't cover these entries. "
-    value = f"{facts.fingerprint}@{index}" if (index := rules.entry_to_accept(facts)) else facts.fingerprint
+    value = facts.code.fingerprint + (f"@{index}" if (index := rules.entry_to_accept(facts)) else "")
     flag = f'`--set accept_changed_code={value}` (embedded: `accept_changed_code="{value}"`)'
     if facts.dispute is not None and rules.is_served(facts):
         sentence = _left_behind(facts.dispute, flag)
@@ -318,7 +318,7 @@ def never_heard(facts: Facts) -> str:
 
 def uncounted(active: Activate | None) -> str:
     """Return the warning that some files differ between the hosts, so that their changes go unnoticed; else empty."""
-    if active is None or not (names := rules.uncounted(active.further) + rules.uncounted(active.builds)):
+    if active is None or not (names := active.uncounted):
         return ""
     return (
         f"The servers differ in {_some(names)}, so a change there doesn't count as a deployment. If commands depend on "
@@ -328,14 +328,15 @@ def uncounted(active: Activate | None) -> str:
 
 def libraries_never_alike(facts: Facts) -> str:
     """Return a warning if library updates can't be tracked yet, as the members' versions never matched; else ""."""
-    if facts.active is None or facts.active.libraries is not UNSET:
+    if facts.active is None or facts.active.counts_libraries:
         return ""
+    own = facts.code
     for name, each in facts.others.items():
-        if each.fingerprint == facts.fingerprint and each.libraries not in (None, facts.libraries):
+        if each.code.fingerprint == own.fingerprint and not each.is_of_0_4 and each.code.libraries != own.libraries:
             return (
                 f"{name} has other libraries than this server: "
-                f"{', '.join(_other_libraries(each.libraries or {}, facts.libraries))}. An update of a library counts "
-                "as a deployment only after all members have had the same versions"
+                f"{', '.join(_other_libraries(each.code.libraries or {}, own.libraries or {}))}. An update of a "
+                "library counts as a deployment only after all members have had the same versions"
             )
     return ""
 

@@ -10,13 +10,11 @@ from txraft.deploy.rules import Unconfirmed, UnconfirmedRange
 from txraft.interfaces import IStateMachine
 from txraft.node.machine.state import State
 from txraft.seams import Snapshot
-from txraft.sessions.comparisons import Activate, Point
+from txraft.sessions.active_code import Activate, CodeId
+from txraft.sessions.comparisons import Point
 from txraft.sessions.table import SessionTable
 from txraft.user_code.fingerprint import Code
 from txraft.util.extra_records import extra_records
-
-UNKNOWN_CODE = "0" * 12
-"""The fingerprint of a machine without source."""
 
 
 class TrackedState(State):
@@ -65,30 +63,9 @@ class TrackedState(State):
     # -- this server's code
 
     @property
-    def fingerprint(self) -> str:
-        """The hash of this server's source; `UNKNOWN_CODE` if the machine has none."""
-        return self.code.fingerprint if self.code else UNKNOWN_CODE
-
-    @property
-    def libraries(self) -> dict[str, str]:
-        """The versions of the libraries that `code` uses, by name."""
-        return self.code.libraries if self.code else {}
-
-    @property
-    def further(self) -> dict[str, str]:
-        """The hashes of the code's dependencies by name: the other modules and files that its import loads or reads."""
-        return self.further_for(self._comparisons.code)
-
-    def further_for(self, entry: Activate | None) -> dict[str, str]:
-        """Return `further` in the form that can be compared with this entry's. None: in this release's form."""
-        if self.code is None:
-            return {}
-        return self.code.further_of_0_6 if entry and entry.is_of_0_6 else self.code.further
-
-    @property
-    def builds(self) -> dict[str, str]:
-        """Python's minor version, and a hash of each library's files, by name."""
-        return self.code.builds if self.code else {}
+    def code_id(self) -> CodeId:
+        """What identifies `code`, in the form that can be compared with the active code."""
+        return rules.id_of(self.code, self._comparisons.code)
 
     @property
     def has_new_versions(self) -> bool:
@@ -119,7 +96,7 @@ class TrackedState(State):
         A snapshot would lose these writes, so none may be taken meanwhile.
         """
         active = self._comparisons.code
-        return active is not None and active.keeps_writes is True and self.lacks_versions_of(active)
+        return active is not None and active.keeps_writes and self.lacks_versions_of(active)
 
     def _update_code(self) -> None:
         """Compare this server's code with the active code. Call this whenever either may have changed."""
@@ -127,7 +104,7 @@ class TrackedState(State):
         self.code = own if isinstance(own, Code) else self._code
         if self._compared[0] is not self.code or self._compared[1] is not active:
             self._compared = self.code, active
-            self._difference = rules.difference_from(active, self, self.ignored)
+            self._difference = rules.difference_from(active, self.code_id, self.ignored)
             self.run(extra_records.set, rules.extra_records_under(active))
         self.has_inactive_code = bool(self._difference)
         self.is_trusted = not (self.has_inactive_code or self.unconfirmed)
@@ -243,9 +220,9 @@ class TrackedState(State):
         if not is_first and self.extras.txraft_files is not None:
             self.extras.txraft_files.on_switch(self.activations[-1].modules, code.modules)
         self.activations.append(code)
-        if rules.covers(code, self.unconfirmed_index):
+        if code.covers(self.unconfirmed_index):
             self.confirm(index)
-        elif rules.covers(code, self.unequal_index):
+        elif code.covers(self.unequal_index):
             self.mark_equal(index)
         self._update_code()
         found = rules.unconfirmed_by(code, index, is_first, self._difference, self.origin, self.changed_index)

@@ -134,7 +134,7 @@ def _load(
         _, source = collect(plan.plugin, codes, plan.config.machine_options)
         watch.add_source(source)
         _require_syntax(source)
-        identity = f"{codes[0].fingerprint} {sorted(codes[0].further.items())}"
+        identity = f"{codes[0].fingerprint} {sorted(codes[0].dependencies.items())}"
         if copy_to:
             _copy(source, copy_to)
     if not isinstance(plan.plugin, TypedPlugin):

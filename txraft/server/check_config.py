@@ -12,7 +12,7 @@ from txraft.deploy.texts import NEEDS_OPT_IN, changes
 from txraft.errors import ConfigError, StorageError, WrongVersion
 from txraft.interfaces import IStateMachine
 from txraft.server.plan import Plan
-from txraft.sessions.comparisons import Activate
+from txraft.sessions.active_code import Activate
 from txraft.sessions.table import comparisons_after
 from txraft.storage.peeking import peek
 from txraft.storage.stopped import Paths, ReadOnlyFiles

@@ -1,5 +1,6 @@
 """
-Replicated state that isn't the machine's: client sessions with their results, users, and comparisons of replicas.
+Replicated state that isn't the machine's: client sessions with their results, users, comparisons of replicas, and the
+active code.
 
 All of it changes by log entries only, and is part of each snapshot. So it is the same on every server. Start at
 `table`.

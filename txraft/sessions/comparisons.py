@@ -7,7 +7,7 @@ The comparison of replicas, as the log records it.
 
 The table is part of the replicated state. So an alarm survives restarts, snapshots and changes of the leader.
 
-The table also knows which code is active, see `Activate`.
+The table also knows which code is active, see `txraft.sessions.active_code`.
 
 **Log entries** of the kind CHECK are msgpack maps with a field `type`. In a snapshot, the table is a record of the
 session table: the letter "k", 4 bytes length (big-endian), and a msgpack map. It is there from the first check on.
@@ -21,12 +21,11 @@ from collections.abc import Iterable, Mapping
 import msgspec
 from msgspec import UNSET, Struct, UnsetType
 
+from txraft.sessions.active_code import Activate
+
 LETTER = b"k"
 CODE_LETTER = b"f"
 _LENGTH_BYTES = 4
-
-UNCOUNTED = ""
-"""In `Activate`, this replaces the hash of something that differs from host to host, and so isn't part of the code."""
 
 
 class Point(Struct, frozen=True, order=True):
@@ -96,47 +95,6 @@ class Rebuild(Struct, frozen=True, tag="rebuild"):
     kept: str = ""
 
 
-class Activate(Struct, frozen=True, tag="activate"):
-    """
-    An entry after which commands mean what this code does. See `txraft.deploy.rules`, and `Code` for the
-    fields.
-
-    :ivar first_index: the entries from here on are this code's, even if they come before this entry.
-    :ivar versions: those of this code's class, by path. If they aren't active, the next entry activates them. It is
-        set once all members run release 0.5.
-    :ivar libraries: it is set once all members have had the same versions.
-    :ivar further: it is set once all members run release 0.6, like `builds`. A value may be `UNCOUNTED`.
-    :ivar keeps_writes: what the entries since `first_index` have written to new attributes stays there when `versions`
-        become active. See `txraft.typed.versions.additions`.
-    :ivar level: the feature level that all members have. It is set from release 0.7 on, and only with `further`.
-    :ivar lacks_digests: this code can't hash its state, so nothing can verify a replay. It is set only with `level`.
-    """
-
-    fingerprint: str
-    modules: dict[str, str]
-    first_index: int
-    versions: dict[str, int] | UnsetType = UNSET
-    libraries: dict[str, str] | UnsetType = UNSET
-    further: dict[str, str] | UnsetType = UNSET
-    builds: dict[str, str] | UnsetType = UNSET
-    keeps_writes: bool | UnsetType = UNSET
-    level: int | UnsetType = UNSET
-    lacks_digests: bool | UnsetType = UNSET
-
-    @property
-    def is_of_0_6(self) -> bool:
-        """Whether `further` has the hashes of release 0.6, which are unsalted and cover fewer files."""
-        return self.further is not UNSET and self.level is UNSET
-
-    def has_source(self, fingerprint: str, further: Mapping[str, str]) -> bool:
-        """Return whether a server or a copy with this fingerprint and these dependencies has this code's source."""
-        return self.fingerprint == fingerprint and not differing_names(self.further, further)
-
-    def has_libraries(self, libraries: Mapping[str, str] | None, builds: Mapping[str, str]) -> bool:
-        """Return whether a server with these libraries and builds has this code's."""
-        return (self.libraries is UNSET or self.libraries == libraries) and not differing_names(self.builds, builds)
-
-
 class NoActiveCode(Struct, frozen=True, tag="no code"):
     """
     An entry after which no code is active, and a plugin's code may become active without `protected = True`.
@@ -148,13 +106,6 @@ class NoActiveCode(Struct, frozen=True, tag="no code"):
     """
 
     first_index: int
-
-
-def differing_names(recorded: Mapping[str, str] | UnsetType, found: Mapping[str, str]) -> list[str]:
-    """Return the files or builds that count, and that were changed, added or removed since they were recorded."""
-    if recorded is UNSET or recorded == found:
-        return []
-    return sorted(name for name in {*recorded, *found} if recorded.get(name) not in (UNCOUNTED, found.get(name)))
 
 
 class Alarm(Struct, frozen=True):

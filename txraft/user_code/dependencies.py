@@ -74,9 +74,9 @@ class Dependencies:
 
     def record_in(self, code: Code) -> None:
         """Give `code` the hashes by which servers compare these files."""
-        further = {name: _salted(name, digest, code.salt) for name, digest in self.hashes.items()}
-        changes = dict.fromkeys(further, "") | self.hashes_of_0_6
-        for known, wanted in (code.further, further), (code.changes_for_0_6, changes):
+        salted = {name: _salted(name, digest, code.salt) for name, digest in self.hashes.items()}
+        changes = dict.fromkeys(salted, "") | self.hashes_of_0_6
+        for known, wanted in (code.dependencies, salted), (code.changes_for_0_6, changes):
             if known != wanted:
                 known.clear()
                 known.update(wanted)
@@ -157,9 +157,9 @@ def gather(
         modules, files, hashes = needs(code, trace)
         old_hashes = needs(code, early)[2] if trace.early else hashes
         dependencies[code.fingerprint] = Dependencies(modules, files, hashes, old_hashes)
-        if not code.further:
+        if not code.dependencies:
             dependencies[code.fingerprint].record_in(code)
-    if OTHERS in newest.further:
+    if OTHERS in newest.dependencies:
         warnings.append(_TOO_MANY)
     other_modules = {name: each for name, each in trace.modules.items() if name not in graph.modules}
     absent = frozenset(graph.absent - graph.modules.keys())

@@ -50,7 +50,7 @@ methods read, so that such data can be refused after the old class has been dele
 """
 OVERWRITTEN = "?"
 """
-Begins the hash of a data file in `Code.further` if the file was saved between its import and the server's start.
+Begins the hash of a data file in `Code.dependencies` if the file was saved between its import and the server's start.
 
 The hash is then of the values that the import has got, so that this process doesn't pass for one with the new content.
 The source archive has only the new content, so a replay with it ends with a warning.
@@ -125,10 +125,10 @@ class Code:
     :ivar libraries: the version of each installed distribution that these modules import, by name. A new version counts
         as a change of the code, although the fingerprint stays the same.
     :ivar files: the modules that the fingerprint was made from. The first one has the class.
-    :ivar further: a hash of each other module or data file that importing the class uses, by its path in the project.
+    :ivar dependencies: a hash of each other module or data file that importing the class uses, by its relative path.
     :ivar builds: Python's minor version, and a hash of the files of each of `libraries`, by name.
     :ivar release: the distribution that has the class, such as "shop 1.4.0", or empty. It is only shown to people.
-    :ivar changes_for_0_6: the unsalted hashes that txraft 0.6 has instead of `further`; "" for a file that it misses.
+    :ivar changes_for_0_6: the unsalted hashes that txraft 0.6 has instead; "" for a file that it misses.
     :ivar salt: another hash of what the fingerprint covers. It is never stored or sent, so only the source gives it.
     """
 
@@ -137,16 +137,16 @@ class Code:
     libraries: dict[str, str] = attrs.field(eq=False, factory=dict)
     files: tuple[Module, ...] = attrs.field(eq=False, default=(), repr=False)
     recipe: Recipe = attrs.field(eq=False, factory=Recipe, repr=False)
-    further: dict[str, str] = attrs.field(eq=False, factory=dict)
+    dependencies: dict[str, str] = attrs.field(eq=False, factory=dict)
     builds: dict[str, str] = attrs.field(eq=False, factory=dict)
     release: str = attrs.field(eq=False, default="")
     changes_for_0_6: dict[str, str] = attrs.field(eq=False, factory=dict, repr=False)
     salt: bytes = attrs.field(eq=False, default=b"", repr=False)
 
     @property
-    def further_of_0_6(self) -> dict[str, str]:
-        """`further` as txraft 0.6 computes it, for comparisons with the servers and the log entries of that release."""
-        return {name: digest for name, digest in (self.further | self.changes_for_0_6).items() if digest}
+    def dependencies_of_0_6(self) -> dict[str, str]:
+        """`dependencies` as txraft 0.6 computes them, for comparisons with its servers and log entries."""
+        return {name: digest for name, digest in (self.dependencies | self.changes_for_0_6).items() if digest}
 
 
 def parse(source: str | bytes) -> ast.Module:

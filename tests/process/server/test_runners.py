@@ -172,7 +172,7 @@ def test_a_server_keeps_its_data_and_its_old_code_wherever_it_starts(tmp_path):
         with started([*TWISTD, "-n", "--pidfile=", *options, "raftcore", "-c", str(home / "raft.conf")], directory):
             total = run([sys.executable, "-c", add], home).stdout.split()[-1]
         manifest, _ = archives.read(str(max(home.glob("raft-data/**/*.zip"))))
-        return total, manifest.further
+        return total, manifest.dependencies
 
     _, hashes = add_and_crash(home)
     assert add_and_crash(tmp_path) == ("10", hashes)

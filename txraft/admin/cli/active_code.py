@@ -23,7 +23,7 @@ from txraft.config.sources import DEFAULT_FILE, FILE_VARIABLE, default_file
 from txraft.core.log import EntryKind
 from txraft.deploy.source_archive import archives
 from txraft.errors import TxraftError
-from txraft.sessions.comparisons import Activate
+from txraft.sessions.active_code import Activate, CodeId
 from txraft.sessions.table import comparisons_after
 from txraft.storage.files import Syncs
 from txraft.storage.peeking import peek
@@ -56,7 +56,8 @@ class ActiveCode:
 
     def matches(self, code: Code) -> bool:
         """Return whether `code` has the active source and dependencies."""
-        return any(self.entry.has_source(code.fingerprint, each) for each in (code.further, code.further_of_0_6))
+        forms = code.dependencies, code.dependencies_of_0_6
+        return any(self.entry.has_source(CodeId(code.fingerprint, dependencies=each)) for each in forms)
 
     def unpack(self) -> tuple[Code, Dependencies]:
         """Return what an import of the code would find. :raises ValueError: the archive is unfit for a copy."""
@@ -84,8 +85,8 @@ class ActiveCode:
         reached = {name for each in used.values() for name in (*with_packages(each.name), *with_imports(each).imports)}
         empty = hash_of(".py", b"")
         used |= {name: each for name, each in modules.items() if name in reached and hash_of(".py", each.data) == empty}
-        further = {name: each for name, each in used.items() if name not in own}
-        dependencies = Dependencies(further, files, hashes, hashes_of_0_6)
+        others = {name: each for name, each in used.items() if name not in own}
+        dependencies = Dependencies(others, files, hashes, hashes_of_0_6)
         dependencies.record_in(code)
         # These names become paths.
         are_plain = all(re.fullmatch(r"[^./]+(\.[^./]+)*", name) for name in modules)

@@ -19,7 +19,8 @@ from txraft.config.reading import load_config
 from txraft.config.sources import default_file, from_environment
 from txraft.core.log import EntryKind, EntryRun
 from txraft.errors import StorageError
-from txraft.sessions.comparisons import Activate, decode
+from txraft.sessions.active_code import Activate
+from txraft.sessions.comparisons import decode
 from txraft.sessions.table import SessionPack, decode_entry
 from txraft.storage.files import IFileSystem
 from txraft.storage.stopped import Paths, ReadOnlyFiles, StoppedLog, StoppedServer

@@ -10,6 +10,7 @@ from txraft.core.log import EntryKind
 from txraft.core.membership import Membership
 from txraft.interfaces import IMachineWithParts
 from txraft.sessions import comparisons
+from txraft.sessions.active_code import Activate
 from txraft.sessions.table import Opening, decode_entry
 from txraft.sessions.users import LETTER, UserChange
 
@@ -108,7 +109,7 @@ _ROLES = ("voters", "old voters", "learners", "next voters", "next learners")
 
 def _of_replicas(data: bytes, with_routine: bool) -> list[str]:
     match entry := comparisons.decode(data):
-        case comparisons.Activate():
+        case Activate():
             return [f"activate code {entry.fingerprint} from entry {entry.first_index}"]
         case comparisons.Rebuild():
             return [f"rebuild {', '.join(entry.servers)}"]

@@ -19,8 +19,8 @@ import attrs
 
 from txraft.core.log import EntryKind
 from txraft.core.raft import Raft
-from txraft.sessions.comparisons import Activate, Check, Entry, Findings, Report, decode, differing_parts
-from txraft.user_code.fingerprint import Code
+from txraft.sessions.active_code import Activate
+from txraft.sessions.comparisons import Check, Entry, Findings, Report, decode, differing_parts
 
 NO_DIGEST = "the state machine doesn't provide IComparedMachine"
 
@@ -105,20 +105,6 @@ def confirm(
         return Confirmation(own.index, Result.FAILED if own.problem not in ("", NO_DIGEST) else Result.INCOMPARABLE)
     has_failed = any(each.server_id in verified_replicas and not each.asks_again for each in reports)
     return Confirmation(own.index, Result.FAILED if has_failed else Result.NO_REFERENCE)
-
-
-def awaits_other_code(raft: Raft, code: Code, changed_index: int) -> bool:
-    """
-    Return whether this server has applied entries with the wrong code, as a later `Activate` entry in its log shows.
-
-    An `Activate` entry names the code that must apply the log, and may do so for entries before itself, too.
-    `changed_index` is the last entry that this server has applied with `code`.
-    """
-    activations = (entry for _, entry in unapplied(raft) if isinstance(entry, Activate))
-    covering = (each for each in activations if each.first_index <= changed_index)
-    return not all(
-        each.has_source(code.fingerprint, code.further_of_0_6 if each.is_of_0_6 else code.further) for each in covering
-    )
 
 
 def last_own_digest(raft: Raft, first_index: int, last_index: int) -> Report | None:

@@ -20,8 +20,9 @@ from collections.abc import Collection, Iterable, Sequence
 import attrs
 import msgspec
 
+from txraft.core.levels import Level
 from txraft.errors import StorageError
-from txraft.sessions.comparisons import Activate
+from txraft.sessions.active_code import Activate, CodeId
 from txraft.storage.files import Syncs, closing_handle, make_directory
 from txraft.user_code.fingerprint import Module, Recipe
 from txraft.user_code.import_trace import DataFile, FileManifest
@@ -37,7 +38,7 @@ Begins the name of a file that is being written, and of a directory into which a
 FORMAT = 1
 
 Sources = dict[str, dict[str, str]]
-"""The codes in a source archive: `Code.further_of_0_6` by fingerprint, and `Code.further` by that plus `SALTED`."""
+"""The hashes of the dependencies by fingerprint, as txraft 0.6 has them. Today's are under that plus `SALTED`."""
 SALTED = " salted"
 
 _MANIFEST = "txraft.json"
@@ -57,7 +58,7 @@ class Manifest(msgspec.Struct, frozen=True):
     :ivar files: the path in the zip file of each module.
     :ivar home: the name and the original path of the machine's module.
     :ivar absent: imported names for which no module existed, such as a missing optional library.
-    :ivar further: for each fingerprint, the hashes of the other modules and data files that the class depends on. An
+    :ivar dependencies: for each fingerprint, the hashes of the other modules and data files that the class needs. An
         archive by txraft 0.5 lacks this field and the following fields.
     :ivar paths: the original path of each module.
     :ivar data: the path in the zip file of each data file, by its original path.
@@ -74,7 +75,7 @@ class Manifest(msgspec.Struct, frozen=True):
     files: dict[str, str]
     home: tuple[str, str]
     absent: list[str]
-    further: Sources = {}
+    dependencies: Sources = msgspec.field(default_factory=dict, name="further")
     paths: dict[str, str] = {}
     data: dict[str, str] = {}
     surroundings: FileManifest | None = None
@@ -93,7 +94,7 @@ class Manifest(msgspec.Struct, frozen=True):
     @property
     def sources(self) -> Sources:
         """The code versions in this archive. Maps each version's source hash to the hashes of its dependencies."""
-        return {fingerprint: {} for fingerprint in self.codes} | self.further
+        return {fingerprint: {} for fingerprint in self.codes} | self.dependencies
 
 
 @attrs.frozen
@@ -111,8 +112,9 @@ class Archive:
         """Return whether this archive contains the version of the user's code that the log entry `code` names."""
         if (old := self.sources.get(code.fingerprint)) is None:
             return False
-        is_old = code.level is msgspec.UNSET and code.has_source(code.fingerprint, old)
-        return is_old or code.has_source(code.fingerprint, self.sources.get(code.fingerprint + SALTED, old))
+        salted = self.sources.get(code.fingerprint + SALTED, old)
+        forms = [salted] if code.level >= Level.V0_7 else [old, salted]
+        return any(code.has_source(CodeId(code.fingerprint, dependencies=each)) for each in forms)
 
 
 def module_at(name: str, path: str, data: bytes = b"") -> Module:

@@ -20,7 +20,7 @@ import msgspec
 
 from txraft.core.log import EntryKind, EntryRun
 from txraft.deploy.replay_job import ReplayRequest
-from txraft.sessions.comparisons import Activate
+from txraft.sessions.active_code import Activate
 from txraft.user_code.references import Reference
 
 PIECE_BYTES = 256 << 10

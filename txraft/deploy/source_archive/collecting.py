@@ -91,8 +91,8 @@ def collect(plugin: object, codes: list[Code], options: dict[str, str]) -> tuple
         files={name: each.relative_path for name, each in modules},
         home=(home.name, home.path),
         absent=sorted(source.absent),
-        further={code.fingerprint: code.further_of_0_6 for code in codes}
-        | {code.fingerprint + SALTED: dict(code.further) for code in codes},
+        dependencies={code.fingerprint: code.dependencies_of_0_6 for code in codes}
+        | {code.fingerprint + SALTED: dict(code.dependencies) for code in codes},
         paths={name: real_path(each) for name, each in modules},
         data={each.path: f"txraft.data/{at}/{os.path.basename(each.path)}" for at, each in enumerate(source.files)},
         surroundings=source.file_manifest,

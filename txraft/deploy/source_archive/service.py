@@ -24,7 +24,7 @@ from txraft.deploy.source_archive.process import Child, Process
 from txraft.errors import ChildFailed, StorageError
 from txraft.node.reason import Reason
 from txraft.seams import ISnapshotReader, ISnapshotStore, ISnapshotWriter, Snapshot
-from txraft.sessions.comparisons import Activate
+from txraft.sessions.active_code import Activate
 from txraft.storage.files import FileSystem, Syncs
 from txraft.storage.writer import WriterThread
 from txraft.user_code.launching import search_path

@@ -16,17 +16,8 @@ import msgspec
 from txraft.core.log import EntryKind, EntryRun
 from txraft.core.membership import Membership
 from txraft.core.snapshot import SnapshotMeta
-from txraft.sessions.comparisons import (
-    CODE_LETTER,
-    Activate,
-    Check,
-    NoActiveCode,
-    Point,
-    Rebuild,
-    Report,
-    Round,
-    decode,
-)
+from txraft.sessions.active_code import Activate
+from txraft.sessions.comparisons import CODE_LETTER, Check, NoActiveCode, Point, Rebuild, Report, Round, decode
 from txraft.sessions.comparisons import LETTER as COMPARISONS
 from txraft.sessions.table import SessionTable
 from txraft.sessions.users import LETTER as USER
@@ -260,7 +251,7 @@ class ReplayPlan:
 
     def _record_activation(self, at: Point, code: Activate) -> None:
         first_index, ranges = max(code.first_index, self.start.index + 1), self.ranges
-        if code.keeps_writes is True and code.first_index < self.index <= at.index + 1:
+        if code.keeps_writes and code.first_index < self.index <= at.index + 1:
             raise Refused(
                 "a new version was becoming active then, and no backup can hold that state",
                 Point(code.first_index, at.time_ms),
@@ -270,7 +261,7 @@ class ReplayPlan:
         if ranges and ranges[-1].call_index >= first_index:
             ranges[-1].call_index = 0
         last = ranges[-1].code if ranges else None
-        if last is None or (last.fingerprint, last.further) != (code.fingerprint, code.further):
+        if last is None or (last.fingerprint, last.dependencies) != (code.fingerprint, code.dependencies):
             ranges.append(LogRange(code, first_index))
         if first_index < at.index:
             ranges[-1].call_index = ranges[-1].call_index or first_index

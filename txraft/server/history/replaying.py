@@ -19,7 +19,8 @@ from txraft.core.snapshot import SnapshotMeta
 from txraft.deploy.replay_job import CAUSES, FailedAtEntry
 from txraft.errors import ChildFailed, DamagedSnapshot, StorageError
 from txraft.server.history.replay_plan import Checkpoint, LogRange, Refused, ReplayPlan, RestoreRequest, target_after
-from txraft.sessions.comparisons import Activate, Point, Report, differing_parts
+from txraft.sessions.active_code import Activate
+from txraft.sessions.comparisons import Point, Report, differing_parts
 from txraft.storage.history_reader import LogArchive
 from txraft.storage.snapshot_file import SnapshotFileReader, SnapshotFileWriter
 
@@ -151,7 +152,7 @@ class Replayer:
     def _substitute(self, why: ChildFailed, paths: Sequence[str], log_range: LogRange, last_index: int) -> bool:
         """Replay a range with the running code, since its own code can't run. Return whether that has succeeded."""
         own = self.request.code
-        if own and log_range.code and not log_range.code.has_source(own.fingerprint, own.further or {}):
+        if own and log_range.code and not log_range.code.has_source(own):
             self._substitution = f"the old code can't run ({why}), so the running code has replayed its entries, and "
             with suppress(ChildFailed):
                 self._with_any(self.replicas(own, None), paths, log_range, last_index)

@@ -25,6 +25,7 @@ from twisted.python.failure import Failure
 from txraft.admin.operations.entries import describe, spelling_of
 from txraft.config.keys import Config
 from txraft.core.log import EntryRun
+from txraft.deploy.rules import id_of
 from txraft.errors import SnapshotRefused, Stopped, StorageError, TxraftError
 from txraft.interfaces import IComparedMachine
 from txraft.machine_extras import extras_of
@@ -33,7 +34,7 @@ from txraft.node.snapshots.keeper import HeldSnapshot
 from txraft.server.history.replay_plan import RestoreRequest, code_in
 from txraft.server.history.replaying import BACKUP
 from txraft.server.plan import Plan
-from txraft.sessions.comparisons import Activate
+from txraft.sessions.active_code import Activate
 from txraft.storage.files import FileSystem, Syncs
 from txraft.storage.history import History, Reach
 from txraft.storage.history_reader import LogArchive
@@ -278,7 +279,7 @@ class HistoryService(MultiService):
         if node.replicas.is_quarantined:
             raise SnapshotRefused("it is quarantined, since its state differs from the others'")
         own = extras_of(node.machine).code or code_of(type(node.machine))
-        code = Activate(own.fingerprint, {}, 0, further=own.further) if own else None
+        code = Activate.naming(id_of(own, None)) if own else None
         meta = node.snapshots.describe(max(head, raft.log.base_index))
         last = meta.last_index, meta.last_term
         return RestoreRequest(index, time_ms, unverified, raft.server_id, last, meta, code, complete_ms)

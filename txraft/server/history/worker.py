@@ -29,7 +29,8 @@ from txraft.errors import StorageError
 from txraft.server.history.replay_plan import Refused, ReplayPlan, code_in
 from txraft.server.history.replaying import Replayer
 from txraft.server.history.service import Task
-from txraft.sessions.comparisons import Activate, Report
+from txraft.sessions.active_code import Activate
+from txraft.sessions.comparisons import Report
 from txraft.storage.files import FileSystem, Syncs
 from txraft.storage.history_reader import LogArchive
 from txraft.storage.snapshot_file import SnapshotFileReader, SnapshotFileWriter
