@@ -5,7 +5,7 @@ import pytest
 from tests.support.simulated_deployments import World, show_code
 from tests.support.tills import priced
 from txraft.core.change import Change
-from txraft.deploy import rules
+from txraft.deploy.rules import recording
 from txraft.testing.world import server as simulated
 
 THREE, FIVE = {"price": "3"}, {"price": "5"}
@@ -102,7 +102,7 @@ def test_an_initial_member_that_has_missed_the_switch_is_no_new_member():
 
 @pytest.mark.parametrize(("files", "serves"), [(THREE | {"host": "b"}, True), (FIVE, False)])
 def test_a_file_that_stays_different_stops_counting_unless_it_changes_the_state(monkeypatch, files, serves):
-    monkeypatch.setattr(rules, "HOST_FILES_S", 5)
+    monkeypatch.setattr(recording, "HOST_FILES_S", 5)
     world = shop(check_percent=0)
     deploy(world, "s2", files)
     world.sell(1)

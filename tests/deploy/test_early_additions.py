@@ -193,7 +193,7 @@ def test_the_operator_hears_of_a_dropped_write_while_the_old_code_still_answers(
 
 
 def test_a_log_without_an_active_code_replays_as_in_release_0_3(monkeypatch):
-    monkeypatch.setattr("txraft.deploy.rules._may_protect", lambda *_: False)
+    monkeypatch.setattr("txraft.deploy.rules.switch.may_protect", lambda *_: False)
     monkeypatch.setattr(World, "active", lambda *_: True)
     world = World(size=1, code=listing)
     world.sell(20)

@@ -8,7 +8,7 @@ from tests.support.simulated_plugins import PluginWorld
 from tests.support.tills import plain, plain_capped, plain_tight
 from txraft.core.change import Change
 from txraft.core.levels import Level
-from txraft.deploy import rules
+from txraft.deploy.rules import recording, recovery
 from txraft.testing.world import server as simulated
 
 
@@ -141,7 +141,7 @@ def test_another_library_causes_a_warning_and_only_a_short_wait_for_a_voter(code
     world = with_a_past()
     world.libraries = {name: {"rates": "2.0"} for name in world.ids}
     crash_into(world, code, ["s1", "s2"])
-    world.wait(lambda: world.all_serve(code), rules.RESULTS_WAIT_S + 5)
+    world.wait(lambda: world.all_serve(code), recovery.RESULTS_WAIT_S + 5)
     assert world.sell(1) == 5021
     assert "libraries" in world.alarms()[0]
 
@@ -160,7 +160,7 @@ def test_without_a_majority_one_code_goes_on_and_health_warns_until_there_is_one
 
 
 def test_a_changed_dependency_never_becomes_a_file_of_its_host(monkeypatch):
-    monkeypatch.setattr(rules, "HOST_FILES_S", 1)
+    monkeypatch.setattr(recording, "HOST_FILES_S", 1)
     world = with_a_past(files={name: {"prices": "old"} for name in ("s1", "s2", "s3")})
     world.files["s1"] = {"prices": "new"}
     world.deploy("s1", plain)

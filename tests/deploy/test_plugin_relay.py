@@ -13,7 +13,7 @@ from tests.support.simulated_plugins import PluginWorld
 from tests.support.tills import first, plain_capped
 from txraft.core.change import Change
 from txraft.deploy import plugin_relay
-from txraft.deploy.rules import Unconfirmed
+from txraft.deploy.rules.facts import Unconfirmed
 from txraft.errors import CommandTooLarge, FatalError, OutcomeUnknown, Overloaded, Quarantined, SessionExpired, Stopped
 from txraft.frontend import Host
 from txraft.interfaces import IStateMachine

@@ -6,8 +6,8 @@ from twisted.logger import formatEvent
 from tests.support.simulated_deployments import World, show_code
 from tests.support.tills import capped, first, listing, third, unguarded
 from txraft.core.change import Change
-from txraft.deploy import rules
-from txraft.deploy.rules import Unconfirmed
+from txraft.deploy.rules import recovery
+from txraft.deploy.rules.facts import Unconfirmed
 from txraft.errors import WrongVersion
 from txraft.monitoring.health import Health
 from txraft.testing.world import server as simulated
@@ -383,7 +383,7 @@ def test_an_update_and_a_power_cut_stop_nothing_and_health_warns(size, code):
 
 
 def test_the_cluster_waits_for_a_server_that_may_have_the_old_libraries(monkeypatch):
-    monkeypatch.setattr(rules, "LIBRARY_WAIT_S", 10)
+    monkeypatch.setattr(recovery, "LIBRARY_WAIT_S", 10)
     world = with_a_past()
     world.kill(*world.ids)
     for name in ("s1", "s2"):
@@ -394,7 +394,7 @@ def test_the_cluster_waits_for_a_server_that_may_have_the_old_libraries(monkeypa
 
 
 def test_the_time_without_a_leader_does_not_count_as_a_wait_for_the_old_libraries(monkeypatch):
-    monkeypatch.setattr(rules, "LIBRARY_WAIT_S", 4)
+    monkeypatch.setattr(recovery, "LIBRARY_WAIT_S", 4)
     world = with_a_past(check_percent=0)
     for name in ("s1", "s2"):
         world.stop(name)

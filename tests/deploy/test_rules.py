@@ -5,8 +5,11 @@ import itertools
 import pytest
 
 from txraft.core.membership import Membership
-from txraft.deploy import rules
-from txraft.deploy.rules import MAY, DeploymentStatus, Facts, OverrideReason, Replay, Stage, Step, Unconfirmed
+from txraft.deploy.rules import peer_codes, recovery, switch
+from txraft.deploy.rules.facts import Facts, Replay, Unconfirmed
+from txraft.deploy.rules.peer_status import DeploymentStatus
+from txraft.deploy.rules.recovery import OverrideReason
+from txraft.deploy.rules.switch import MAY, Stage, Step
 from txraft.sessions.active_code import Activate, CodeId
 
 THREE = Membership("c", ("s1", "s2", "s3"))
@@ -41,7 +44,7 @@ def test_only_a_confirmed_server_with_the_active_code_and_its_versions_serves_or
             awaits_versions=awaits,
             may_accept=accepts,
         )
-        may = MAY[rules.stage_of(facts)]
+        may = MAY[switch.stage_of(facts)]
         assert may.serve == may.append == may.count_time == (fingerprint == "old" and not unconfirmed and not awaits)
 
 
@@ -67,13 +70,13 @@ def test_only_a_confirmed_server_with_the_active_code_and_its_versions_serves_or
     ],
 )
 def test_code_becomes_active_only_with_a_majority_and_when_no_voter_serves(facts, step):
-    assert rules.next_step(facts) is step
+    assert switch.next_step(facts) is step
 
 
 @pytest.mark.parametrize(("replay", "is_due"), [(Replay.POSSIBLE, True), (Replay.LACKS_LIBRARIES, False)])
 def test_only_a_child_with_the_active_libraries_replaces_a_server_with_a_full_disk(replay, is_due):
     full = peer("old", confirmed=True, lacks_room=True)
-    assert rules.is_replay_due(leader(s2=peer(), s3=full, replay=replay, **UNCONFIRMED)) is is_due
+    assert recovery.is_replay_due(leader(s2=peer(), s3=full, replay=replay, **UNCONFIRMED)) is is_due
 
 
 def after_a_clean_stop(served_index=9, **facts):
@@ -102,8 +105,8 @@ def after_a_clean_stop(served_index=9, **facts):
     ],
 )
 def test_an_unconfirmed_state_is_kept_only_with_an_excuse(facts, excuse):
-    assert rules.override_reason(facts) is excuse
-    assert rules.stage_of(facts) is (Stage.OVERRIDDEN if excuse else Stage.UNCONFIRMED)
+    assert recovery.override_reason(facts) is excuse
+    assert switch.stage_of(facts) is (Stage.OVERRIDDEN if excuse else Stage.UNCONFIRMED)
 
 
 @pytest.mark.parametrize(
@@ -120,10 +123,10 @@ def test_an_unconfirmed_state_is_kept_only_with_an_excuse(facts, excuse):
 )
 def test_the_failures_that_a_deployment_survives(codes, has_copy, survived):
     up = {f"s{at}": peer(code, code == "old", has_copy=has_copy) for at, code in enumerate(codes.split())}
-    assert rules.failures_survived(Membership("c", tuple(up)), OLD, up, len(up) // 2) == survived
+    assert peer_codes.failures_survived(Membership("c", tuple(up)), OLD, up, len(up) // 2) == survived
 
 
 @pytest.mark.parametrize(("index", "is_verified"), [(10, True), (11, False), (15, False), (16, True)])
 def test_a_peer_vouches_for_no_entry_that_it_has_replayed_without_evidence(index, is_verified):
     facts = leader("old", s2=peer("old", confirmed=True, unproven=(10, 15)))
-    assert rules.is_verified_by_peer(facts, index, 0) is is_verified
+    assert recovery.is_verified_by_peer(facts, index, 0) is is_verified

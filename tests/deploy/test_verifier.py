@@ -5,8 +5,8 @@ import pytest
 
 from tests.support.simulated_deployments import World, show_code
 from tests.support.tills import priced, reordered
-from txraft.deploy import rules
 from txraft.deploy.checksums import MAX_CHECKPOINTS, decode
+from txraft.deploy.rules import recovery
 from txraft.deploy.verifier import OWN, RECEIVED
 from txraft.errors import SnapshotRefused
 from txraft.testing.world import server as simulated
@@ -274,7 +274,7 @@ def test_an_election_does_not_end_the_hand_over_of_the_last_old_server():
 
 
 def test_other_results_cost_only_a_short_wait(monkeypatch):
-    monkeypatch.setattr(rules, "RESULTS_WAIT_S", 2)
+    monkeypatch.setattr(recovery, "RESULTS_WAIT_S", 2)
     world = midway(OTHER_RESULT)
     world.sell(20)
     world.run(0.1)

@@ -1,4 +1,4 @@
-"""The rows of `rules.AFTER_REPLAY` in a simulated cluster: a replay that is known to be wrong overwrites nothing."""
+"""The rows of `recovery.AFTER_REPLAY` in a simulated cluster: a replay that is known to be wrong overwrites nothing."""
 
 import re
 
@@ -6,7 +6,8 @@ import pytest
 
 from tests.support.simulated_deployments import World, show_code
 from tests.support.tills import priced, reordered, stamped
-from txraft.deploy import rules, texts
+from txraft.deploy import texts
+from txraft.deploy.rules import recovery
 from txraft.errors import SnapshotRefused
 from txraft.testing.world import server as simulated
 from txraft.user_code.fingerprint import OVERWRITTEN
@@ -292,7 +293,7 @@ def test_without_a_copy_the_installed_code_serves_only_if_each_call_is_proven(la
 
 
 def test_new_hosts_with_a_harmless_release_go_on_when_the_last_old_one_dies(monkeypatch):
-    monkeypatch.setattr(rules, "RESULTS_WAIT_S", 3)
+    monkeypatch.setattr(recovery, "RESULTS_WAIT_S", 3)
     world = shop(has_copies=False)
     world.sell(1)
     for name in ("s1", "s2"):

@@ -32,7 +32,7 @@ from txraft.core.snapshot import SnapshotMeta
 from txraft.deploy import plugin_relay
 from txraft.deploy.checksums import Checkpoints, Mismatch
 from txraft.deploy.replicas.confirmation import NO_DIGEST
-from txraft.deploy.rules import DeploymentStatus
+from txraft.deploy.rules.peer_status import DeploymentStatus
 from txraft.errors import OutcomeUnknown, Overloaded
 from txraft.formats import codec
 from txraft.interfaces import Snapshot

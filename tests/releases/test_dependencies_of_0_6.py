@@ -9,7 +9,8 @@ from msgspec.structs import replace
 from tests.support.releases import check_out
 from tests.support.rollouts import KEPT, Cluster, Release, shop
 from txraft.core.membership import Membership
-from txraft.deploy import rules
+from txraft.deploy.rules import peer_status, recording
+from txraft.deploy.rules.facts import Facts
 from txraft.deploy.source_archive.archives import SALTED, Archive
 from txraft.sessions.active_code import UNCOUNTED, Activate, CodeId
 from txraft.user_code.dependencies import hash_of
@@ -31,11 +32,11 @@ def test_the_new_hashes_count_once_all_members_have_shown_theirs():
         return CodeId("f", {}, ACTIVE.dependencies, BUILDS, next_dependencies={"key": "salted", "host": host})
 
     def recorded(facts):
-        return rules.level_to_record(facts), rules.hashes_to_record(facts)[0]
+        return recording.level_to_record(facts), recording.hashes_to_record(facts)[0]
 
-    peer = rules.DeploymentStatus(code("b"), True, True, False, 0, "", False)
+    peer = peer_status.DeploymentStatus(code("b"), True, True, False, 0, "", False)
     members = Membership("c", ("a", "b"))
-    facts = rules.Facts(server_id="a", membership=members, active=ACTIVE, level=7, others={"b": peer}, code=code("a"))
+    facts = Facts(server_id="a", membership=members, active=ACTIVE, level=7, others={"b": peer}, code=code("a"))
     assert recorded(facts) == (7, {"key": "salted", "host": UNCOUNTED})
     assert recorded(replace(facts, level=6)) == recorded(replace(facts, others={})) == (None, ACTIVE.dependencies)
 

@@ -15,8 +15,9 @@ from txraft._proto import raft_pb2
 from txraft.admin.operations import relay
 from txraft.api import passing
 from txraft.core.log import LogSlice
-from txraft.deploy import checksums, rules, verifier
+from txraft.deploy import checksums, verifier
 from txraft.deploy.result_codec import decode_result
+from txraft.deploy.rules import peer_status
 from txraft.formats import codec
 from txraft.formats.framing import Splitter, frame
 from txraft.monitoring import reports
@@ -130,8 +131,8 @@ def test_the_report_of_a_server_is_read(release, report):
 )
 def test_what_a_server_says_about_its_code_is_read(release, standing):
     payload = FRAMES[release]["Standing"]
-    assert (payload[:1], rules.decode_status(payload[1:])) == (rules.PREFIX, standing)
-    assert rules.encode_status(standing) == payload[1:]
+    assert (payload[:1], peer_status.decode_status(payload[1:])) == (peer_status.PREFIX, standing)
+    assert peer_status.encode_status(standing) == payload[1:]
 
 
 def test_result_checksums_are_read_and_written_as_before():

@@ -3,7 +3,7 @@
 import pytest
 
 from tests.rig.deployments import search
-from txraft.deploy import rules
+from txraft.deploy.rules import recovery
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
 
@@ -20,13 +20,13 @@ def test_each_step_before_the_last_restart_keeps_the_results(change):
 
 
 def test_the_search_finds_an_outage_that_needs_an_operator(monkeypatch):
-    monkeypatch.setattr(rules, "is_replay_due", lambda facts: False)
+    monkeypatch.setattr(recovery, "is_replay_due", lambda facts: False)
     with pytest.raises(AssertionError, match="after sell: a majority is up, and doesn't serve"):
         search(3, "fix", depth=1, begin=[*LAST_RESTART, "kill s3"])
 
 
 def test_the_search_finds_a_changed_result(monkeypatch):
-    monkeypatch.setattr(rules, "_is_unserved", lambda facts: True)
+    monkeypatch.setattr(recovery, "_is_unserved", lambda facts: True)
     with pytest.raises(AssertionError, match=r"after sell, kill s1, start s1 new: s1 has \{0: 1000\}"):
         search(1, "fix", depth=3)
 

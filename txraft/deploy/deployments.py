@@ -12,11 +12,15 @@ from txraft.core.leader import Leader
 from txraft.core.levels import Level
 from txraft.core.log import EntryKind
 from txraft.core.raft import Raft
-from txraft.deploy import rules, texts
+from txraft.deploy import texts
 from txraft.deploy.replays import Replays
 from txraft.deploy.replicas.comparison import Replicas
 from txraft.deploy.replicas.confirmation import Confirmation, Result, unapplied
-from txraft.deploy.rules import MAY, DeploymentStatus, Facts, Leaving, OverrideReason, Step, Unconfirmed, Verdict
+from txraft.deploy.rules import own_code, peer_codes, peer_status, recording, recovery, switch
+from txraft.deploy.rules.facts import Facts, Unconfirmed, Verdict
+from txraft.deploy.rules.peer_status import DeploymentStatus
+from txraft.deploy.rules.recovery import OverrideReason
+from txraft.deploy.rules.switch import MAY, Leaving, Step
 from txraft.deploy.statuses import PeerStatuses
 from txraft.deploy.table_check import TableCheck
 from txraft.deploy.tracked_state import TrackedState
@@ -75,7 +79,7 @@ class Deployments:
         self._served_under: Activate | None = None
         self.verifier, self._table_check = verifier, TableCheck(state)
         self._equal_s = 0.0
-        """See `rules.has_host_files`."""
+        """See `recording.has_host_files`."""
         self._is_new = False
         """Whether this server has started empty, and has yet to get the cluster's state."""
         self._appended: tuple[Leader | None, int] = None, 0
@@ -180,7 +184,7 @@ class Deployments:
             is_handing_over=self._is_handing_over,
             may_accept=self._is_accepted and max(1, state.changed_index) <= self._accepted_index,
             accepted_entry=self._accepted_entry if self._is_accepted else 0,
-            has_waited=self._waited_s >= rules.wait_s(self._replays.progress, state.unconfirmed, self._table.code),
+            has_waited=self._waited_s >= recovery.wait_s(self._replays.progress, state.unconfirmed, self._table.code),
             has_digests=self._has_digests,
             can_compare=self._can_compare,
             opts_out=self.is_wanted is False,
@@ -198,7 +202,7 @@ class Deployments:
 
     @property
     def _can_compare(self) -> bool:
-        return self._has_digests and not rules.lacks_evidence(self._table.code)
+        return self._has_digests and not own_code.lacks_evidence(self._table.code)
 
     @property
     def _is_accepted(self) -> bool:
@@ -231,13 +235,13 @@ class Deployments:
         return [server_id for server_id, each in self.statuses.others(raft).items() if each.is_confirmed]
 
     def is_disputed(self, raft: Raft) -> bool:
-        """See `rules.is_disputed`."""
-        return rules.is_disputed(self.facts(raft))
+        """See `recovery.is_disputed`."""
+        return recovery.is_disputed(self.facts(raft))
 
     def awaits_evidence(self, raft: Raft) -> bool:
         """Return whether a snapshot must wait, since a connected peer may yet prove this server's replay wrong."""
         facts = self.facts(raft)
-        return rules.awaits_evidence(facts, all(each in facts.others for each in self.statuses.connected()))
+        return recovery.awaits_evidence(facts, all(each in facts.others for each in self.statuses.connected()))
 
     def is_rolling(self, raft: Raft) -> bool:
         """
@@ -257,7 +261,7 @@ class Deployments:
         # A new member with new code has applied the whole past with it, and has no archive to repair that.
         needs_snapshot |= not facts.can_compare and not self._state.origin and bool(self._replays.why_no_copy)
         request = (
-            "" if self._replicas.rebuild_index else rules.request_of(facts, last, self.was_compared, needs_snapshot)
+            "" if self._replicas.rebuild_index else switch.request_of(facts, last, self.was_compared, needs_snapshot)
         )
         is_confirmed = not (facts.unconfirmed or facts.is_quarantined)
         serves = is_confirmed and not facts.has_inactive_code
@@ -273,13 +277,13 @@ class Deployments:
             differs=self.differs and not request,
             wanted_index=self._wanted_index,
             has_copy=has_copy,
-            may_replay=rules.may_replay(facts),
+            may_replay=recovery.may_replay(facts),
             lacks_room=not raft.has_room,
             unproven=self.verifier.unproven,
             agrees=self.verifier.agreeing([name for name, each in facts.others.items() if not each.is_confirmed]),
-            has_host_files=rules.has_host_files(facts, self._equal_s if self.was_compared else 0.0),
+            has_host_files=recording.has_host_files(facts, self._equal_s if self.was_compared else 0.0),
             is_verifying=self.verifier.is_verifying,
-            dispute=facts.dispute if rules.is_disputed(facts) else None,
+            dispute=facts.dispute if recovery.is_disputed(facts) else None,
         )
 
     # -- what this server may do
@@ -320,12 +324,12 @@ class Deployments:
         if state.is_trusted:
             if self._served_under not in (None, self._table.code):
                 # More files may count than under 0.6. A replay of its entries wouldn't get their old content.
-                before = rules.id_of(state.code, self._served_under)
+                before = own_code.id_of(state.code, self._served_under)
                 self._needs_snapshot |= state.code_id.dependencies.keys() != before.dependencies.keys()
             self._served_index, self._served_under = facts.served_index, self._table.code
         if leader is not None and not self._awaits_own_entry(raft):
-            self._take(rules.next_step(facts), leader, facts)
-        may, held, was_on_standby = MAY[rules.stage_of(facts)], server.holds_commands, server.refuses_clients
+            self._take(switch.next_step(facts), leader, facts)
+        may, held, was_on_standby = MAY[switch.stage_of(facts)], server.holds_commands, server.refuses_clients
         server.holds_commands = not (may.append and leader is not None and facts.is_current)
         server.hold_time(raft, self, server.holds_commands or not may.count_time)
         server.refuses_clients, server.must_not_lead = not may.serve, not may.lead
@@ -364,7 +368,7 @@ class Deployments:
         next_index = leader.raft.log.last_index + 1
         if step in (Step.NOTHING, Step.SHARE_STATE) or leader.reconfiguration.transfer_to is not None:
             return
-        reason = rules.override_reason(facts) if facts.unconfirmed else None
+        reason = recovery.override_reason(facts) if facts.unconfirmed else None
         if reason not in (None, OverrideReason.UNSERVED):
             # The followers must take this state, whatever their evidence says.
             self.verifier.record_verified(leader.raft.applied_index)
@@ -392,17 +396,17 @@ class Deployments:
         self._server.arm_flush()
 
     def _activate(self, leader: Leader, facts: Facts, first_index: int) -> None:
-        state, level = self._state, rules.level_to_record(facts)
-        if facts.has_inactive_code and rules.lacks_evidence(facts.active):
-            self.has_minority_code = rules.is_in_minority(facts)
+        state, level = self._state, recording.level_to_record(facts)
+        if facts.has_inactive_code and own_code.lacks_evidence(facts.active):
+            self.has_minority_code = peer_codes.is_in_minority(facts)
         entry = Activate(
             facts.code.fingerprint,
             state.code.modules if state.code else {},
             first_index,
             dict(state.extras.class_versions) if facts.level >= Level.V0_5 else None,
-            facts.code.libraries if rules.records_libraries(facts) else None,
-            *rules.hashes_to_record(facts),
-            keeps_writes=rules.keeps_writes(facts),
+            facts.code.libraries if recording.records_libraries(facts) else None,
+            *recording.hashes_to_record(facts),
+            keeps_writes=recovery.keeps_writes(facts),
             stated_level=level,
             lacks_digests=level is not None and not facts.has_digests,
         )
@@ -416,7 +420,7 @@ class Deployments:
         if raft is None or self._table.code is None or self._awaits_own_entry(raft):
             return None
         own = [raft.server_id] if self._state.is_trusted or self._has_migrated else []
-        return own + rules.serving(self.statuses.others(raft).items())
+        return own + peer_status.serving(self.statuses.others(raft).items())
 
     def confirmed(self) -> Collection[str] | None:
         """Return the servers whose state is verified, as fallback leaders during a deployment. None: no preference."""
@@ -431,11 +435,11 @@ class Deployments:
         to that code. None: no preference.
         """
         raft = self._server.raft
-        return None if raft is None or not self._state.has_inactive_code else rules.majority(self.facts(raft))
+        return None if raft is None or not self._state.has_inactive_code else peer_codes.majority(self.facts(raft))
 
     def require_successor(self, raft: Raft, change: Change) -> None:
         """Raise `ChangeRefused` if a membership change during a rollout would leave no voter with the old code."""
-        if serving := rules.last_with_active_code(self.facts(raft), {*change.removed, *change.learners}):
+        if serving := switch.last_with_active_code(self.facts(raft), {*change.removed, *change.learners}):
             raise ChangeRefused(texts.last_with_active_code(serving))
 
     def hand_over(self) -> bool:
@@ -451,22 +455,22 @@ class Deployments:
             return True
         facts = self.facts(raft)
         self.statuses.tell(raft, self.status(raft, facts))
-        leaving = rules.leaving_of(facts)
+        leaving = switch.leaving_of(facts)
         if leaving is not Leaving.HAND_OVER:
             return leaving is Leaving.NOW or (leaving is Leaving.SOON and now >= self._leaves_at)
         if not self._is_handing_over:
             _log.info("this is the last server with the active code; it lets the others confirm their states")
             self._is_handing_over = True
             self.evaluate(raft)
-        if rules.lacks_evidence(facts.active):
+        if own_code.lacks_evidence(facts.active):
             is_idle = raft.applied_index == raft.log.last_index
-            return is_idle and rules.has_successor(facts, raft.leader().successors(), self._state.changed_index)
+            return is_idle and switch.has_successor(facts, raft.leader().successors(), self._state.changed_index)
         if not self._replicas.check_at_once(raft):
             return False
-        if rules.is_hand_over_impossible(facts):
+        if switch.is_hand_over_impossible(facts):
             _log.warn(texts.LAST_CONFIRMED_STATE)
             return True
-        return rules.has_successor(facts, raft.leader().successors())
+        return switch.has_successor(facts, raft.leader().successors())
 
     # -- each tick
 
@@ -492,12 +496,12 @@ class Deployments:
             self._replicas.restore_confirmed(raft)
         self._check_tentative(raft)
         facts = self.facts(raft)
-        if rules.settles_for_equal(facts) and state.settle_for_equal():
+        if recovery.settles_for_equal(facts) and state.settle_for_equal():
             facts = self.facts(raft)
         self._follow(raft, facts)
         self._settle_mismatch(facts)
         self._update_standby_time(facts)
-        if facts.is_current and (state.is_trusted or rules.is_served(facts)) and not rules.is_disputed(facts):
+        if facts.is_current and (state.is_trusted or peer_codes.is_served(facts)) and not recovery.is_disputed(facts):
             # New commands may come now. `accept_changed_code` was only meant for the entries before the start.
             self._waited_s, self._accepted_index = 0.0, 0
             # Forget why the last child failed. The cause may be gone when a child is needed again.
@@ -506,10 +510,10 @@ class Deployments:
             # Count the wait only with a current leader. A server that is paused or cut off can't tell whether another
             # one serves.
             self._waited_s += self._server.settings.tick_s
-        if rules.is_replay_due(facts):
+        if recovery.is_replay_due(facts):
             self._replays.begin(raft)
         self._exchange(raft, facts)
-        self.has_minority_code = self.has_minority_code and rules.is_in_minority(facts)
+        self.has_minority_code = self.has_minority_code and peer_codes.is_in_minority(facts)
         if active is not None:
             self._upgrades.found(active.level)
         if self._needs_snapshot and state.is_trusted and not self._server.is_replaying:
@@ -530,7 +534,7 @@ class Deployments:
         if verifier.mismatch is None:
             return
         checkpoint_index = verifier.disputed.index if verifier.disputed is not None else 0
-        is_right = not verifier.is_wrong_state_kept and rules.is_verified_by_peer(
+        is_right = not verifier.is_wrong_state_kept and recovery.is_verified_by_peer(
             facts, verifier.mismatch.last_index, checkpoint_index
         )
         if is_right:
@@ -542,15 +546,15 @@ class Deployments:
         """
         Count how long this server has had different data files than the cluster, yet has computed the same state.
 
-        After `rules.HOST_FILES_S`, the files count as local configuration, and not as an unfinished deployment.
+        After `recording.HOST_FILES_S`, the files count as local configuration, and not as an unfinished deployment.
         """
-        if not rules.differs_only_in_files(facts):
+        if not recording.differs_only_in_files(facts):
             self._equal_s = 0.0
         elif self.differs:
             self._equal_s = -math.inf
-        elif facts.is_current and rules.is_served(facts) and self._equal_s < rules.HOST_FILES_S:
+        elif facts.is_current and peer_codes.is_served(facts) and self._equal_s < recording.HOST_FILES_S:
             self._equal_s += self._server.settings.tick_s
-            if self._equal_s >= rules.HOST_FILES_S:
+            if self._equal_s >= recording.HOST_FILES_S:
                 # The last check may be old, so ask for another one.
                 self.was_compared, self._replicas.confirmation = False, Confirmation()
 
@@ -573,12 +577,12 @@ class Deployments:
         state, status = self._state, self.status(raft, facts)
         self.verifier.tell(raft, [*self.statuses.connected(), *facts.others], self.is_rolling(raft), facts.is_current)
         self.statuses.tell(raft, status)
-        if not rules.takes_snapshot(facts, status.wants):
+        if not switch.takes_snapshot(facts, status.wants):
             self._wanted_index = 0
         elif self._wanted_index <= state.origin:
             # Keep the index until a snapshot arrives. If it grew with each command, no snapshot would be new enough.
             self._wanted_index = max(state.changed_index, state.unconfirmed_index, state.origin + 1)
-        given = rules.help_of(facts, state.changed_index)
+        given = switch.help_of(facts, state.changed_index)
         self._replicas.share(given.snapshots)
         if given.checks:
             self._replicas.hurry()

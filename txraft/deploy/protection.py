@@ -19,7 +19,7 @@ from txraft.deploy.replicas.comparison import Replicas
 from txraft.deploy.replicas.confirmation import unapplied
 from txraft.deploy.replicas.status import differences
 from txraft.deploy.reporter import Reporter
-from txraft.deploy.rules import id_of
+from txraft.deploy.rules.own_code import id_of
 from txraft.deploy.stopping import Stopping
 from txraft.deploy.tracked_state import TrackedState
 from txraft.deploy.verifier import ReplayVerifier

@@ -11,7 +11,7 @@ from twisted.internet.defer import Deferred
 from txraft.core.raft import Raft
 from txraft.deploy.protection import Protection
 from txraft.deploy.replay_job import ISourceArchive
-from txraft.deploy.rules import Facts
+from txraft.deploy.rules.facts import Facts
 from txraft.deploy.tracked_state import TrackedState
 from txraft.errors import Refusal
 from txraft.machine_extras import MachineExtras

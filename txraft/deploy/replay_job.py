@@ -19,7 +19,7 @@ from txraft.core.log import EntryRun
 from txraft.core.snapshot import SnapshotMeta
 from txraft.deploy.checksums import Checkpoints, ResultChecksums
 from txraft.deploy.replicas.digests import Digester
-from txraft.deploy.rules import Unconfirmed
+from txraft.deploy.rules.facts import Unconfirmed
 from txraft.deploy.tracked_state import TrackedState
 from txraft.errors import ChildFailed, WrongVersion
 from txraft.interfaces import IStateMachine

@@ -32,7 +32,8 @@ from txraft.deploy.control_run import InChild, are_random, run_control
 from txraft.deploy.replay_job import FailedAtEntry, ISourceArchive, OtherExceptions, OtherResults, ReplayRequest
 from txraft.deploy.replicas.confirmation import last_digest, unapplied
 from txraft.deploy.replicas.digests import Digester
-from txraft.deploy.rules import Replay, Unconfirmed, id_of, lacks_evidence
+from txraft.deploy.rules.facts import Replay, Unconfirmed
+from txraft.deploy.rules.own_code import id_of, lacks_evidence
 from txraft.deploy.tracked_state import TrackedState
 from txraft.deploy.verifier import ReplayVerifier
 from txraft.node.local_server import LocalServer

@@ -9,12 +9,13 @@ from twisted.logger import Logger
 
 from txraft import reason_codes
 from txraft.core.raft import Raft
-from txraft.deploy import rules, texts
+from txraft.deploy import texts
 from txraft.deploy.deployments import Deployments
 from txraft.deploy.replays import Replays
 from txraft.deploy.replicas.comparison import Replicas
 from txraft.deploy.replicas.confirmation import Result
-from txraft.deploy.rules import Facts
+from txraft.deploy.rules import peer_codes, peer_status
+from txraft.deploy.rules.facts import Facts
 from txraft.deploy.tracked_state import TrackedState
 from txraft.errors import WrongVersion
 from txraft.node.diagnosis.machine_status import MemberCode
@@ -64,7 +65,9 @@ class Reporter:
         active, statuses = self._table.code, self._deployments.statuses.others(raft)
         statuses[raft.server_id] = self._deployments.status(raft, self._deployments.facts(raft))
         return {
-            name: MemberCode(each.code.fingerprint, rules.is_active(active, each) if active else None, each.differs)
+            name: MemberCode(
+                each.code.fingerprint, peer_codes.is_active(active, each) if active else None, each.differs
+            )
             for name, each in statuses.items()
         }
 
@@ -81,10 +84,10 @@ class Reporter:
         up = facts.voters
         if raft.membership.is_voter(raft.server_id):
             up[raft.server_id] = self._deployments.status(raft, facts)
-        serving = rules.serving(up.items())
-        if not serving or all(rules.is_active(facts.active, each) for each in up.values()):
+        serving = peer_status.serving(up.items())
+        if not serving or all(peer_codes.is_active(facts.active, each) for each in up.values()):
             return spare, serving
-        return rules.failures_survived(raft.membership, self._table.code, up, spare), serving
+        return peer_codes.failures_survived(raft.membership, self._table.code, up, spare), serving
 
     def reasons(self) -> Iterator[Reason]:
         """Yield messages about problems with this server's code or deployment, for `raftctl why` and health checks."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 from txraft.core.leader import Leader
 from txraft.core.levels import Level
 from txraft.core.raft import Raft
-from txraft.deploy.rules import PREFIX, DeploymentStatus, decode_status, encode_status
+from txraft.deploy.rules.peer_status import PREFIX, DeploymentStatus, decode_status, encode_status
 from txraft.node.diagnosis.why import silent_voters
 from txraft.node.local_server import LocalServer
 from txraft.node.notices import NoticeKind, Notices, peers_with

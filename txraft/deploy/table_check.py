@@ -10,7 +10,8 @@ from __future__ import annotations
 from txraft.core.follower import Follower
 from txraft.core.log import EntryKind
 from txraft.core.raft import Raft
-from txraft.deploy.rules import Facts, Step, next_step
+from txraft.deploy.rules.facts import Facts
+from txraft.deploy.rules.switch import Step, next_step
 from txraft.deploy.tracked_state import TrackedState
 from txraft.errors import WrongVersion
 

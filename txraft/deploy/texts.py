@@ -6,9 +6,9 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 from txraft import reason_codes
-from txraft.deploy import rules
 from txraft.deploy.checksums import Mismatch
-from txraft.deploy.rules import Facts, Replay, Unconfirmed
+from txraft.deploy.rules import own_code, peer_codes, recovery
+from txraft.deploy.rules.facts import Facts, Replay, Unconfirmed
 from txraft.node.reason import Reason
 from txraft.sessions.active_code import Activate, differing_names
 from txraft.user_code.fingerprint import Code
@@ -85,11 +85,11 @@ class Found(NamedTuple):
 def reason_of(facts: Facts, found: Found) -> Reason:
     """Return the message that tells operators why a deployment keeps this server from answering, and what to do."""
     is_final = facts.knows_voters and not any(each.is_verifying for each in facts.others.values())
-    if rules.is_disputed(facts) and rules.is_served(facts) and is_final and facts.replay is not Replay.RUNNING:
+    if recovery.is_disputed(facts) and peer_codes.is_served(facts) and is_final and facts.replay is not Replay.RUNNING:
         return _refusal(facts, found)
     if found.is_proven:
         code = reason_codes.STANDBY_DIFFERS if found.differs else reason_codes.CHANGED_CODE
-        risk = found.why_no_copy if found.why_no_copy and rules.lacks_evidence(facts.active) else ""
+        risk = found.why_no_copy if found.why_no_copy and own_code.lacks_evidence(facts.active) else ""
         return Reason(code, _standby(found, risk), grace_s=USUAL_ROLLOUT_S, private=risk)
     voters = facts.voters.values()
     if facts.knows_voters and not facts.is_paused and not any(each.serves for each in voters):
@@ -102,25 +102,27 @@ def reason_of(facts: Facts, found: Found) -> Reason:
 
 def _outage(facts: Facts, found: Found) -> Reason | None:
     """Return why no server can answer clients until an operator acts; None if the cluster will soon recover alone."""
-    if rules.lacks_evidence(facts.active):
+    if own_code.lacks_evidence(facts.active):
         return None
-    has_code = not facts.has_inactive_code or any(rules.is_active(facts.active, each) for each in facts.voters.values())
-    if not has_code and not rules.majority(facts):
+    has_code = not facts.has_inactive_code or any(
+        peer_codes.is_active(facts.active, each) for each in facts.voters.values()
+    )
+    if not has_code and not peer_codes.majority(facts):
         return Reason(reason_codes.NO_COMMON_CODE, _no_majority(facts), is_out=True)
     if not facts.unconfirmed or any(each.is_confirmed for each in facts.voters.values()):
         return None
-    if rules.is_replay_expected(facts) or rules.override_reason(facts):
+    if recovery.is_replay_expected(facts) or recovery.override_reason(facts):
         return None
-    if rules.lacks_libraries(facts) and (rules.after_replay(facts) or facts.replay is Replay.LACKS_LIBRARIES):
+    if recovery.lacks_libraries(facts) and (recovery.after_replay(facts) or facts.replay is Replay.LACKS_LIBRARIES):
         return Reason(reason_codes.PAST_UNCONFIRMED, _awaiting_libraries(facts, found), is_out=True)
-    return None if rules.after_replay(facts) else _refusal(facts, found)
+    return None if recovery.after_replay(facts) else _refusal(facts, found)
 
 
 def changes(own: Code | None, active: Activate) -> str:
     """Return the modules and libraries in which `own` differs from the active code, in parentheses; else empty."""
     if own is None:
         return ""
-    known, code = {*active.modules.values()}, rules.id_of(own, active)
+    known, code = {*active.modules.values()}, own_code.id_of(own, active)
     names = [name for name, digest in own.modules.items() if digest not in known]
     if active.libraries is not None:
         names += _other_libraries(own.libraries, active.libraries)
@@ -171,22 +173,22 @@ def _confirming(facts: Facts, found: Found) -> str:
             "A replay of the log differs from what was computed before the restart. This server gives clients no "
             "results until its state is confirmed or replaced."
         )
-    if facts.replay is Replay.OTHER_RESULTS and _down(facts) and not rules.is_served(facts):
+    if facts.replay is Replay.OTHER_RESULTS and _down(facts) and not peer_codes.is_served(facts):
         return (
             f"The code has changed{found.changes}, and the copy of the old code gives other results than the first "
             f"time. To keep them, start {', '.join(_down(facts))} as it was, with the old code and environment. After "
-            f"{rules.RESULTS_WAIT_S:g} s, the cluster goes on with a warning."
+            f"{recovery.RESULTS_WAIT_S:g} s, the cluster goes on with a warning."
         )
-    if facts.replay is Replay.RUNNING and not rules.is_served(facts):
+    if facts.replay is Replay.RUNNING and not peer_codes.is_served(facts):
         return (
             f"The code has changed{found.changes}, and no running server has a confirmed state. So this server replays "
             "its log with its copy of the old code. Commands wait until then."
         )
-    if rules.after_replay(facts) and found.why_no_replay and _down(facts) and not rules.is_served(facts):
+    if recovery.after_replay(facts) and found.why_no_replay and _down(facts) and not peer_codes.is_served(facts):
         return (
             f"The code has changed{found.changes}, and the old code can't replay the last commands here. To keep their "
-            f"results, start {', '.join(_down(facts))} as it was. After {rules.RESULTS_WAIT_S:g} s, the cluster goes "
-            "on with a warning."
+            f"results, start {', '.join(_down(facts))} as it was. After {recovery.RESULTS_WAIT_S:g} s, the cluster "
+            "goes on with a warning."
         )
     awaited = "its code is active" if not facts.unconfirmed else "another server has confirmed its state"
     return f"The code has changed{found.changes}. This server gives clients no results until {awaited}."
@@ -211,7 +213,7 @@ def _no_majority(facts: Facts) -> str:
     codes[facts.server_id] = facts.code.fingerprint
     down = ", ".join(filter(facts.membership.is_voter, _down(facts)))
     if len({*codes.values()}) == 1:
-        wait = f"or {rules.LIBRARY_WAIT_S / 60:g} minutes have passed"
+        wait = f"or {recovery.LIBRARY_WAIT_S / 60:g} minutes have passed"
         return f"The servers have different libraries, so nothing is served until {down} is back, {wait}. {_PAGE}"
     listed = ", ".join(f"{name} has {code}" for name, code in sorted(codes.items()))
     advice = f"Start {down}, or deploy" if down else "Deploy"
@@ -225,18 +227,18 @@ def _awaiting_libraries(facts: Facts, found: Found) -> str:
     return (
         f"The libraries have changed{found.changes}, and no running server has a confirmed state, so nothing is "
         f"served. Start {', '.join(_down(facts)) or 'a server'} with the old libraries. After "
-        f"{rules.LIBRARY_WAIT_S / 60:g} minutes, the cluster goes on without them, which can change acknowledged "
+        f"{recovery.LIBRARY_WAIT_S / 60:g} minutes, the cluster goes on without them, which can change acknowledged "
         f"results. {_PAGE}"
     )
 
 
 def _refusal(facts: Facts, found: Found) -> Reason:
     others = f"Starting {', '.join(_down(facts))} may be enough. " if _down(facts) else ""
-    if (facts.may_accept or facts.accepted_entry) and not rules.is_accepted(facts):
+    if (facts.may_accept or facts.accepted_entry) and not recovery.is_accepted(facts):
         others += "The present value of accept_changed_code doesn't cover these entries. "
-    value = facts.code.fingerprint + (f"@{index}" if (index := rules.entry_to_accept(facts)) else "")
+    value = facts.code.fingerprint + (f"@{index}" if (index := recovery.entry_to_accept(facts)) else "")
     flag = f'`--set accept_changed_code={value}` (embedded: `accept_changed_code="{value}"`)'
-    if facts.dispute is not None and rules.is_served(facts):
+    if facts.dispute is not None and peer_codes.is_served(facts):
         sentence = _left_behind(facts.dispute, flag)
     elif facts.unconfirmed >= Unconfirmed.FILES:
         sentence = _other_code(facts, found, others, flag)

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Collection
 
-from txraft.deploy import rules
 from txraft.deploy.checksums import Mismatch, ResultChecksums
-from txraft.deploy.rules import Unconfirmed, UnconfirmedRange
+from txraft.deploy.rules import own_code
+from txraft.deploy.rules.facts import Unconfirmed
+from txraft.deploy.rules.own_code import UnconfirmedRange
 from txraft.interfaces import IStateMachine
 from txraft.node.machine.state import State
 from txraft.seams import Snapshot
@@ -34,7 +35,7 @@ class TrackedState(State):
         the same hash there. 0: no such comparison is pending.
     :ivar other_state: how the state has first differed from a trusted digest, unless it has matched one since.
     :ivar dispute: how a replay by the active code went wrong, unless the state has been repaired since. Peers may have
-        made the same mistake, see `rules.is_disputed`.
+        made the same mistake, see `recovery.is_disputed`.
     """
 
     def __init__(self, machine: IStateMachine, sessions: SessionTable | None = None, code: Code | None = None) -> None:
@@ -65,7 +66,7 @@ class TrackedState(State):
     @property
     def code_id(self) -> CodeId:
         """What identifies `code`, in the form that can be compared with the active code."""
-        return rules.id_of(self.code, self._comparisons.code)
+        return own_code.id_of(self.code, self._comparisons.code)
 
     @property
     def has_new_versions(self) -> bool:
@@ -104,13 +105,13 @@ class TrackedState(State):
         self.code = own if isinstance(own, Code) else self._code
         if self._compared[0] is not self.code or self._compared[1] is not active:
             self._compared = self.code, active
-            self._difference = rules.difference_from(active, self.code_id, self.ignored)
-            self.run(extra_records.set, rules.extra_records_under(active))
+            self._difference = own_code.difference_from(active, self.code_id, self.ignored)
+            self.run(extra_records.set, own_code.extra_records_under(active))
         self.has_inactive_code = bool(self._difference)
         self.is_trusted = not (self.has_inactive_code or self.unconfirmed)
         if additions is None:
             return
-        additions.collects_writes = self.has_inactive_code and rules.collects_writes(active)
+        additions.collects_writes = self.has_inactive_code and own_code.collects_writes(active)
         additions.keeps_writes = self.keeps_writes
         if additions.is_protected is (active is None):
             self.run(additions.protect, active is not None)
@@ -129,7 +130,7 @@ class TrackedState(State):
 
     def is_confirmed_by(self, snapshot_index: int) -> bool:
         """Return whether restoring the snapshot that ends at this entry would undo what the wrong code has computed."""
-        return rules.is_confirmed_by(snapshot_index, self.unconfirmed_index, self.origin)
+        return own_code.is_confirmed_by(snapshot_index, self.unconfirmed_index, self.origin)
 
     def mark_equal(self, index: int) -> None:
         """Record that the state at entry `index` is `==` to a trusted peer's. The order of dicts may still differ."""
@@ -183,7 +184,7 @@ class TrackedState(State):
         self.checksums.restored(self.origin)
         if self.origin >= self.unchecked_index:
             self.unchecked_index = 0
-        if additions and rules.may_lack_writes(active, self.has_inactive_code, additions.lacked_fields):
+        if additions and own_code.may_lack_writes(active, self.has_inactive_code, additions.lacked_fields):
             self.mark_unconfirmed(self.origin, Unconfirmed.SOURCE)
 
     def _before_change(self, first_index: int) -> None:
@@ -225,6 +226,6 @@ class TrackedState(State):
         elif code.covers(self.unequal_index):
             self.mark_equal(index)
         self._update_code()
-        found = rules.unconfirmed_by(code, index, is_first, self._difference, self.origin, self.changed_index)
+        found = own_code.unconfirmed_by(code, index, is_first, self._difference, self.origin, self.changed_index)
         if found.cause:
             self.mark_unconfirmed(found.first_index, found.cause)

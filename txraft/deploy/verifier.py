@@ -24,7 +24,7 @@ from txraft.core.log import EntryKind, EntryRun
 from txraft.core.raft import Raft
 from txraft.core.snapshot import SnapshotMeta
 from txraft.deploy.checksums import Checkpoints, Mismatch, decode, verifiable_index
-from txraft.deploy.rules import Unconfirmed, Verdict
+from txraft.deploy.rules.facts import Unconfirmed, Verdict
 from txraft.deploy.tracked_state import TrackedState
 from txraft.node.local_server import LocalServer
 from txraft.node.notices import NoticeKind, Notices

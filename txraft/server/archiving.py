@@ -11,7 +11,7 @@ from twisted.application.service import Service
 from txraft import reason_codes
 from txraft.admin.operations.entries import call_in
 from txraft.deploy.control_run import setup_of
-from txraft.deploy.rules import wants_protection
+from txraft.deploy.rules.own_code import wants_protection
 from txraft.deploy.source_archive import archives
 from txraft.deploy.source_archive.collecting import codes_of, collect
 from txraft.deploy.source_archive.late_imports import LateImports

@@ -7,7 +7,7 @@ from itertools import chain
 from typing import Any
 
 from txraft.core.log import EntryKind
-from txraft.deploy.rules import wants_protection
+from txraft.deploy.rules.own_code import wants_protection
 from txraft.deploy.texts import NEEDS_OPT_IN, changes
 from txraft.errors import ConfigError, StorageError, WrongVersion
 from txraft.interfaces import IStateMachine

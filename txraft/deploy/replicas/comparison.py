@@ -43,7 +43,7 @@ from txraft.deploy.replicas.confirmation import (
 from txraft.deploy.replicas.digests import Digest, Digester
 from txraft.deploy.replicas.rebuilding import Rebuilder, RebuildSender, can_take
 from txraft.deploy.replicas.status import alarm_of, describe_findings
-from txraft.deploy.rules import Unconfirmed
+from txraft.deploy.rules.facts import Unconfirmed
 from txraft.deploy.tracked_state import TrackedState
 from txraft.errors import CheckRefused, Quarantined, Refusal, Stopped
 from txraft.node.diagnosis.machine_status import ComparisonStatus
@@ -85,7 +85,7 @@ class Replicas:
     :ivar confirmation: the result of the last check at which this server's state was in doubt, as after a code change.
     :ivar verified_replicas: returns the running peers whose state is known to be right.
     :ivar is_rolling: returns whether a rollout is under way. Checks then also hash details such as the order of dicts.
-    :ivar is_disputed: returns whether the peers' states may be as wrong as this server's. See `rules.is_disputed`.
+    :ivar is_disputed: returns whether the peers' states may be as wrong as this server's. See `recovery.is_disputed`.
     :ivar is_starting: returns `ReplayVerifier.is_starting`.
     :ivar on_same_replay: called with the index of a digest from before the restart that the replay has reached.
     :ivar on_other_replay: called when replaying the log has given a different state than before the restart.

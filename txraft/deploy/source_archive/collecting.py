@@ -7,7 +7,7 @@ import os
 from typing import Any
 
 from txraft.config.keys import Config
-from txraft.deploy.rules import wants_protection
+from txraft.deploy.rules.own_code import wants_protection
 from txraft.deploy.source_archive.archives import FORMAT, SALTED, Manifest
 from txraft.errors import CannotStart
 from txraft.interfaces import IComparedMachine, IStateMachine

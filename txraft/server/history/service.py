@@ -25,7 +25,7 @@ from twisted.python.failure import Failure
 from txraft.admin.operations.entries import describe, spelling_of
 from txraft.config.keys import Config
 from txraft.core.log import EntryRun
-from txraft.deploy.rules import id_of
+from txraft.deploy.rules.own_code import id_of
 from txraft.errors import SnapshotRefused, Stopped, StorageError, TxraftError
 from txraft.interfaces import IComparedMachine
 from txraft.machine_extras import extras_of

@@ -17,7 +17,7 @@ from zope.interface.verify import verifyObject
 from txraft.config.plugins import find_state_machine, id_of
 from txraft.core.levels import Level
 from txraft.deploy.result_codec import CannotTravel, decode_result, encode_result
-from txraft.deploy.rules import wants_protection
+from txraft.deploy.rules.own_code import wants_protection
 from txraft.errors import ConfigError
 from txraft.interfaces import ILeveledMachine, ISimulatedPlugin
 from txraft.machine_extras import MachineExtras

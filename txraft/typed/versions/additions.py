@@ -11,7 +11,7 @@ writes must never become part of the cluster's state:
   their defaults (`txraft.deploy.replicas.confirmation`). That server gets a snapshot of the active code's state
   instead.
 - The old class drops new fields from its snapshots. So once the new code is active, a server isn't confirmed by
-  restoring a snapshot of the old class (`rules.may_lack_writes`).
+  restoring a snapshot of the old class (`own_code.may_lack_writes`).
 
 There is one exception. A stop may leave calls in the log that no server has answered. If the old code can't run any
 more, the new code applies these calls, and answers them later. So their writes must stay (`Activate.keeps_writes`).

@@ -1,0 +1,167 @@
+"""What a server knows when it decides about a deployment. `txraft.deploy.deployments` gathers it."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from enum import Enum, IntEnum, auto
+
+from msgspec import Struct
+
+from txraft.core.membership import Membership
+from txraft.deploy.checksums import Mismatch
+from txraft.deploy.rules.peer_status import DeploymentStatus
+from txraft.sessions.active_code import Activate, CodeId
+
+
+class Unconfirmed(IntEnum):
+    """Why a server's state may be wrong, such as after a code change. Of several causes, the highest value is kept."""
+
+    NONE = 0
+    DIGEST = 1
+    """The active code has replayed the log, and has given another digest or other results than before the restart."""
+    LIBRARIES = 2
+    """The active source has applied an entry, but with other libraries or another Python."""
+    FILES = 3
+    """Code with the active fingerprint has applied an entry, but with other dependencies."""
+    SOURCE = 4
+    """Source that wasn't the active source has applied an entry."""
+
+
+class Replay(Enum):
+    """Whether this server can recompute its state with the archived old code, after new code has replayed the log."""
+
+    NO = auto()
+    """There is no need, no copy, or the child has failed."""
+    POSSIBLE = auto()
+    RUNNING = auto()
+    LACKS_LIBRARIES = auto()
+    """The archived code could confirm it, but the installed libraries differ from those of the active code."""
+    OTHER_RESULTS = auto()
+    """The archived code could confirm it, but gives other results than the first time."""
+
+
+class Verdict(Enum):
+    """How a server's own replay compares with the evidence: the last digest, and the checksums of the later calls."""
+
+    SAME_OUTCOMES = auto()
+    """Each call since the last equal digest is known to have its first outcome, and none has returned None."""
+    UNPROVEN = auto()
+    """No difference is known. But a call has returned None, or has no checksum."""
+    OTHER_RESULTS = auto()
+    RANDOM = auto()
+    """The same calls raise. The state differs, but only in parts that also differ between two fresh interpreters."""
+    WRONG = auto()
+    """The state differs, or other calls raise."""
+
+
+class Facts(Struct, frozen=True, kw_only=True):
+    """
+    The input of all deployment decisions: this server's code and state, and what its peers have reported.
+
+    :ivar membership_index: the entry of the last change of the members.
+    :ivar is_current: this server has applied an entry of its leader's term, and so all entries of earlier leaders.
+    :ivar others: the statuses of the other members that are up.
+    :ivar unheard: the members that are up, but have sent no status. On a follower, this lists at most the leader.
+    :ivar active: the entry that names the active code, which is the version that may answer clients; None if none yet.
+    :ivar code: this server's code, in the form that can be compared with `active`.
+    :ivar has_inactive_code: this server's code differs from the active code.
+    :ivar unconfirmed: why the state may be wrong, from entry `unconfirmed_index` on.
+    :ivar verdict: how the unconfirmed state compares with the evidence.
+    :ivar dispute: how the active code's replay went wrong; else None.
+    :ivar tentative_index: the first tentative entry, or 0; see `txraft.deploy.verifier`.
+    :ivar changed_index: the last entry that may have changed the state.
+    :ivar has_new_versions: this server's class declares another `version` than the cluster uses.
+    :ivar awaits_versions: this server's code is active, but the entry that raises `version` has yet to come.
+    :ivar level: the txraft release that all members support, 4 to 7 for 0.4 to 0.7; else 0. Set only on a leader.
+    :ivar served_index: the last entry whose effect this server's clients may have seen, or that is in its snapshots.
+    :ivar has_migrated: a migration has just replaced the class, as it does on all servers at the same entry.
+    :ivar is_paused: no entries are applied, since the state is being compared or saved.
+    :ivar is_log_full: this follower stores no entries until it has a newer snapshot.
+    :ivar is_handing_over: this server is stopping, and is the last voter with the active code.
+    :ivar may_accept: the operator has approved this code with `accept_changed_code`, and no command has come since the
+        server started.
+    :ivar accepted_entry: the entry that this setting names after the fingerprint; else 0.
+    :ivar has_waited: there has been a leader for `wait_s` seconds, but no voter has answered clients.
+    :ivar has_digests: this server's machine can hash its state.
+    :ivar can_compare: so can the active code. Otherwise, no check can confirm this server's state.
+    :ivar opts_out: this server's plugin wants no protection.
+    :ivar is_unmarked: the plugin is protected only in a new cluster, and this one is new, but its log doesn't say so.
+    """
+
+    server_id: str
+    membership: Membership
+    membership_index: int = 0
+    last_index: int = 0
+    leader_id: str | None = None
+    is_current: bool = False
+    others: Mapping[str, DeploymentStatus] = {}
+    unheard: tuple[str, ...] = ()
+    active: Activate | None = None
+    level: int = 0
+    code: CodeId
+    has_inactive_code: bool = False
+    unconfirmed: Unconfirmed = Unconfirmed.NONE
+    unconfirmed_index: int = 0
+    verdict: Verdict = Verdict.UNPROVEN
+    dispute: Mismatch | None = None
+    tentative_index: int = 0
+    changed_index: int = 0
+    awaits_versions: bool = False
+    has_new_versions: bool = False
+    served_index: int = 0
+    replay: Replay = Replay.NO
+    has_migrated: bool = False
+    is_quarantined: bool = False
+    is_paused: bool = False
+    is_log_full: bool = False
+    is_leaving: bool = False
+    is_handing_over: bool = False
+    may_accept: bool = False
+    accepted_entry: int = 0
+    has_waited: bool = False
+    has_digests: bool = True
+    can_compare: bool = True
+    opts_out: bool = False
+    is_unmarked: bool = False
+
+    @property
+    def is_trusted(self) -> bool:
+        """
+        Whether clients may see this server's results: it runs the active code, and its state is known to be right.
+        """
+        return not (self.has_inactive_code or self.unconfirmed)
+
+    @property
+    def voters(self) -> dict[str, DeploymentStatus]:
+        """The deployment status of each other voter that is up, by server id."""
+        return {name: each for name, each in self.others.items() if self.membership.is_voter(name)}
+
+    @property
+    def staying(self) -> dict[str, DeploymentStatus]:
+        """The deployment status of each other voter that is up and isn't shutting down."""
+        return {name: each for name, each in self.voters.items() if not each.is_leaving}
+
+    @property
+    def knows_voters(self) -> bool:
+        """Whether this server has caught up and has each running voter's status, as deployment decisions require."""
+        return self.is_current and not any(map(self.membership.is_voter, self.unheard))
+
+    @property
+    def knows_members(self) -> bool:
+        """Whether each other member, also a learner, is up and has sent its status."""
+        return all(each in self.others for each in self.membership.members if each != self.server_id)
+
+    @property
+    def are_all_up(self) -> bool:
+        """Whether each voter is up."""
+        return all(each in self.others or each == self.server_id for half in self.membership.halves for each in half)
+
+    @property
+    def awaits_no_voter(self) -> bool:
+        """Whether each voter is up, or the cluster has waited long enough for the others."""
+        return self.are_all_up or self.has_waited
+
+    @property
+    def has_verified_replica(self) -> bool:
+        """Whether another running voter has a confirmed state, and has space in its log, so that it can lead."""
+        return any(each.is_confirmed and not each.lacks_room for each in self.voters.values())

@@ -1,0 +1,141 @@
+"""
+How this server's code relates to the active code, and which entries that leaves unconfirmed.
+
+These rules run while entries are applied, also in a child. So they need no `Facts`, and ask no peer.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from typing import NamedTuple
+
+from txraft.core.levels import Level
+from txraft.deploy.rules.facts import Unconfirmed
+from txraft.interfaces import IComparedMachine, IStateMachine, IVersionedMachine
+from txraft.sessions.active_code import Activate, CodeId
+from txraft.user_code.fingerprint import Code
+from txraft.util.extra_records import ExtraRecords
+
+UNKNOWN_CODE = "0" * 12
+"""The fingerprint of a machine without source."""
+
+
+def wants_protection(plugin: object, machine: IStateMachine) -> bool | None:
+    """Return whether deployments of this plugin's code are to be protected. None: only in a new cluster."""
+    # An older plugin may have an attribute of this name for another purpose.
+    if isinstance(protected := getattr(plugin, "protected", None), bool):
+        return protected
+    if IComparedMachine.providedBy(machine):
+        return True
+    return False if IVersionedMachine.providedBy(machine) else None
+
+
+def id_of(code: Code | None, active: Activate | None) -> CodeId:
+    """Return what identifies this server's code, in the form that can be compared with `active`. None: today's form."""
+    if code is None:
+        return CodeId(UNKNOWN_CODE, {})
+    if active is not None and active.is_of_0_6 and (old := code.dependencies_of_0_6) != code.dependencies:
+        return CodeId(code.fingerprint, code.libraries, old, code.builds, next_dependencies=code.dependencies)
+    return CodeId(code.fingerprint, code.libraries, code.dependencies, code.builds)
+
+
+def difference_from(active: Activate | None, own: CodeId, ignored: Collection[Unconfirmed] = ()) -> Unconfirmed:
+    """
+    Return how a server's code differs from the cluster's active code: in source, dependencies, libraries, or `NONE`.
+
+    If several differ, the first in that list is returned. The kinds of difference in `ignored` are skipped.
+    """
+    if active is None:
+        return Unconfirmed.NONE
+    is_same = {
+        Unconfirmed.SOURCE: active.fingerprint == own.fingerprint,
+        Unconfirmed.FILES: active.has_dependencies(own),
+        Unconfirmed.LIBRARIES: active.has_libraries(own),
+    }
+    return next((way for way in is_same if not is_same[way] and way not in ignored), Unconfirmed.NONE)
+
+
+# -- unconfirmed entries
+
+
+class UnconfirmedRange(NamedTuple):
+    """The entries whose effect on a state may be wrong: all from `first_index` on. The default has no entries."""
+
+    cause: Unconfirmed = Unconfirmed.NONE
+    first_index: int = 0
+
+    def including(self, index: int, cause: Unconfirmed) -> UnconfirmedRange:
+        """
+        Return this range of possibly wrong entries, widened to include `index`, with the more serious of both causes.
+        """
+        return UnconfirmedRange(max(self.cause, cause), min(self.first_index or index, index))
+
+
+def is_confirmed_by(snapshot_index: int, unconfirmed_index: int, origin: int) -> bool:
+    """
+    Return whether restoring a snapshot would repair a state that may be wrong from `unconfirmed_index` on.
+
+    The snapshot must include that entry, and be newer than `origin`, the snapshot from which the state was computed.
+    """
+    return 0 < unconfirmed_index <= snapshot_index and snapshot_index > origin
+
+
+def unconfirmed_by(
+    activation: Activate, index: int, is_first: bool, difference: Unconfirmed, origin: int, changed_index: int
+) -> UnconfirmedRange:
+    """
+    Return the entries that turn out to have been applied by the wrong code, after a retroactive `Activate` entry.
+
+    For example, entry 60 activates new code from entry 50 on, but this server has applied entry 55 with the old code.
+
+    :param is_first: whether no code was active before.
+    :param difference: how this server's code differs from the activated code.
+    :param origin: the last entry of the snapshot that this server's state was restored from; 0 if none.
+    :param changed_index: the last entry that may have changed the state since that snapshot; 0 if none.
+    """
+    found = UnconfirmedRange()
+    if not is_first and activation.covers(origin):
+        # The old code has applied the entries that are in the snapshot.
+        found = found.including(index, Unconfirmed.SOURCE)
+    if difference and activation.covers(changed_index):
+        found = found.including(max(activation.first_index, origin + 1), difference)
+    return found
+
+
+def may_lack_writes(active: Activate | None, has_inactive_code: bool, lacked_fields: bool) -> bool:
+    """
+    Return whether a restored snapshot may have lost data, because an older version of the user's class wrote it.
+
+    Under txraft 0.4, commands could fill new fields during a rollout, and old servers left those out of snapshots.
+
+    :param lacked_fields: whether the snapshot lacks fields that this server's class has.
+    """
+    return active is not None and not active.versions and not has_inactive_code and lacked_fields
+
+
+# -- what the active code's release implies
+
+
+def lacks_evidence(active: Activate | None) -> bool:
+    """Return whether the active code leaves neither digests nor result checksums to compare another state with."""
+    return active is not None and active.lacks_digests
+
+
+def collects_writes(active: Activate | None) -> bool:
+    """
+    Return whether, during a rollout, the new code buffers its writes to attributes that the old class lacks.
+
+    The writes are kept or dropped when the new code takes over. Buffering begins once all members run txraft 0.6.
+    """
+    return active is not None and active.level >= Level.V0_6
+
+
+def extra_records_under(active: Activate | None) -> ExtraRecords:
+    """
+    Return how to treat a command's `logging` calls below the enabled level. Such a call can raise and so change the
+    command's result, so all members must behave like the oldest txraft release among them, which `active` shows.
+    """
+    # Without active code, the log doesn't tell which release has applied an entry.
+    if active is None or active.level >= Level.V0_7:
+        return ExtraRecords.GUARDED
+    return ExtraRecords.OFF if active.level < Level.V0_6 else ExtraRecords.RAISING

@@ -1,0 +1,99 @@
+"""Which servers run which code: the active code, this server's, or that of a majority."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from itertools import combinations
+
+from txraft.core.membership import Membership
+from txraft.core.quorum import is_quorum
+from txraft.deploy.rules.facts import Facts
+from txraft.deploy.rules.own_code import lacks_evidence
+from txraft.deploy.rules.peer_status import DeploymentStatus
+from txraft.sessions.active_code import Activate, CodeId
+
+
+def is_active(active: Activate | None, status: DeploymentStatus) -> bool:
+    """Return whether the sender of `status` runs the source and libraries that the log prescribes in `active`."""
+    return active is not None and active.names(status.code)
+
+
+def is_served(facts: Facts) -> bool:
+    """Return whether another voter answers clients with the active code, and is neither stopping nor out of space."""
+    # Check the code, too. A server that has just started claims to serve, until its snapshot or its log tells it which
+    # code is active.
+    able = (each for each in facts.staying.values() if each.serves and not each.lacks_room)
+    return any(facts.active is None or is_active(facts.active, each) for each in able)
+
+
+def is_alike(facts: Facts, status: DeploymentStatus) -> bool:
+    """Return whether another server has this server's code."""
+    return _counted(facts.active, status.code) == _counted(facts.active, facts.code)
+
+
+def _counted(active: Activate | None, code: CodeId) -> CodeId:
+    """Return a key for grouping servers by their code. Without active code, only the fingerprint counts."""
+    return CodeId(code.fingerprint) if active is None else active.counted(code)
+
+
+def _without_files(codes: Mapping[str, CodeId]) -> dict[str, CodeId]:
+    return {name: CodeId(code.fingerprint, code.libraries) for name, code in codes.items()}
+
+
+def majority(facts: Facts) -> list[str]:
+    """
+    Return a quorum of voters with identical code, which the cluster needs to adopt that code; else empty.
+
+    As the last resort of a plugin without digests, any quorum will do. The leader's code then becomes active.
+    """
+    codes = {name: _counted(facts.active, each.code) for name, each in facts.staying.items()}
+    if not facts.is_leaving:
+        codes[facts.server_id] = _counted(facts.active, facts.code)
+    if found := _quorum_among(facts.membership, codes):
+        return found
+    if not facts.has_inactive_code or any(is_active(facts.active, each) for each in facts.staying.values()):
+        return []
+    # No voter has the active code, and no majority has the same. The files that differ may belong to the hosts.
+    found = _quorum_among(facts.membership, _without_files(codes))
+    if found or not (facts.awaits_no_voter or lacks_evidence(facts.active)):
+        return found
+    # An unattended update may have given each host other libraries.
+    found = _quorum_among(facts.membership, {name: code.fingerprint for name, code in codes.items()})
+    return found if found or not lacks_evidence(facts.active) else _quorum_among(facts.membership, dict.fromkeys(codes))
+
+
+def is_in_minority(facts: Facts) -> bool:
+    """Return whether the running voters with this server's fingerprint are no quorum."""
+    alike = [name for name, each in facts.voters.items() if each.code.fingerprint == facts.code.fingerprint]
+    return not is_quorum(facts.membership, [facts.server_id, *alike])
+
+
+def has_majority(facts: Facts) -> bool:
+    """Return whether a quorum of the voters has this server's code, so that the cluster may adopt that code."""
+    return facts.server_id in majority(facts)
+
+
+def _quorum_among(membership: Membership, codes: Mapping[str, object]) -> list[str]:
+    groups = ([name for name in sorted(codes) if codes[name] == code] for code in codes.values())
+    return next((group for group in groups if is_quorum(membership, group)), [])
+
+
+def failures_survived(membership: Membership, active: Activate, up: Mapping[str, DeploymentStatus], most: int) -> int:
+    """
+    Return how many voters may fail during a rollout, up to `most`, so that the rest can still answer clients.
+
+    :param up: the statuses of the running voters. At least one of them must be answering clients now.
+    """
+    for count in range(1, most + 1):
+        for failed in combinations(sorted(up), count):
+            if not _can_serve(membership, active, {name: up[name] for name in up if name not in failed}):
+                return count - 1
+    return most
+
+
+def _can_serve(membership: Membership, active: Activate, up: Mapping[str, DeploymentStatus]) -> bool:
+    if any(each.serves for each in up.values()):
+        return True
+    codes = _without_files({name: active.counted(each.code) for name, each in up.items()})
+    has_code = any(is_active(active, each) for each in up.values()) or _quorum_among(membership, codes)
+    return bool(has_code) and any(each.has_copy for each in up.values())

@@ -1,0 +1,94 @@
+"""
+What servers tell each other about their code and state, and its bytes. `txraft.deploy.statuses` sends them.
+
+Leaders use these messages for their decisions. The effect of an entry never depends on them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Any
+
+import msgspec
+from msgspec import Struct
+
+from txraft.deploy.checksums import Mismatch
+from txraft.sessions.active_code import CodeId
+
+PREFIX = b"\xc1"
+"""How the payload of a `Report` begins if it is a `DeploymentStatus`."""
+
+
+CHECK, SNAPSHOT = "check", "snapshot"
+
+
+class DeploymentStatus(Struct, frozen=True, omit_defaults=True):
+    """
+    What a server tells its peers about its code and state, so that the leader can decide when new code takes over.
+
+    The active code is the version that the log says must apply entries. txraft 0.4 sends only the required fields.
+
+    :ivar serves: the sender answers clients, since it runs the active code and `is_confirmed` holds.
+    :ivar is_confirmed: the sender's state is known to be what the active code computes, and hasn't diverged.
+    :ivar served_index: the last entry whose effect the sender's clients may have seen, or that is in one of its
+        snapshots. 0 while `serves` holds.
+    :ivar wants: what the sender asks of the leader: `CHECK` to compare states, `SNAPSHOT` to replace its own, or "".
+    :ivar differs: the sender's new code has computed a different state than the active code.
+    :ivar wanted_index: the entry that a snapshot must include to repair the sender's state; 0 if none is needed now.
+    :ivar has_copy: the sender has a working archive of the active code, and the libraries to replay its log with it.
+    :ivar may_replay: such a replay is running or about to start, and may yet repair the sender's state.
+    :ivar lacks_room: the sender's log is full, so no leader transfers the leadership to it or waits for it.
+    :ivar unproven: the range (after, last) of entries that the sender caught up on without checksums to verify them.
+    :ivar agrees: for each peer, the index up to which the sender has reproduced that peer's checksums of results.
+    :ivar has_host_files: the sender differs from the active code only in files that seem specific to its host.
+    :ivar is_verifying: the sender's replay has yet to reach the evidence from before its restart.
+    :ivar dispute: how the sender's replay went wrong, while `is_disputed` holds.
+    """
+
+    code: CodeId
+    serves: bool
+    is_confirmed: bool
+    is_leaving: bool
+    served_index: int
+    wants: str
+    differs: bool
+    wanted_index: int = 0
+    has_copy: bool = False
+    may_replay: bool = False
+    lacks_room: bool = False
+    unproven: tuple[int, int] = (0, 0)
+    agrees: dict[str, int] = {}
+    has_host_files: bool = False
+    is_verifying: bool = False
+    dispute: Mismatch | None = None
+
+    @property
+    def is_of_0_4(self) -> bool:
+        """Whether the sender runs txraft 0.4, which accepts a snapshot only after a `Rebuild` entry."""
+        return self.code.libraries is None
+
+
+_SENT_FIELDS = (
+    "fingerprint", "serves", "is_confirmed", "is_leaving", "served_index", "wants", "differs", "libraries",
+    "wanted_index", "has_copy", "may_replay", "lacks_room", "further", "builds", "unproven", "agrees", "has_host_files",
+    "is_verifying", "dispute", "next_further",
+)  # fmt: skip
+"""A status travels as one msgpack map, in which the fields of `CodeId` stand among the others."""
+
+
+def encode_status(status: DeploymentStatus) -> bytes:
+    """Return the bytes that follow `PREFIX`."""
+    fields = msgspec.to_builtins(status)
+    fields |= fields.pop("code")
+    return msgspec.msgpack.encode({name: fields[name] for name in sorted(fields, key=_SENT_FIELDS.index)})
+
+
+def decode_status(data: bytes) -> DeploymentStatus:
+    """Return the status that a server of any release has sent. :raises msgspec.DecodeError: it is damaged."""
+    fields = msgspec.msgpack.decode(data, type=dict[str, Any])
+    return msgspec.convert(fields | {"code": fields}, DeploymentStatus)
+
+
+def serving(statuses: Iterable[tuple[str, DeploymentStatus]]) -> list[str]:
+    """Return the ids of the servers that answer clients, sorted."""
+    return sorted(name for name, each in statuses if each.serves)

@@ -1,0 +1,127 @@
+"""
+What the leader records in an `Activate` entry, and so what counts as a change of the code from then on.
+
+Each part begins to count once all members know it and agree on it. A file that belongs to its host stops counting.
+"""
+
+from __future__ import annotations
+
+from txraft.deploy.rules.facts import Facts
+from txraft.deploy.rules.peer_codes import has_majority, is_active, is_alike, is_served, majority
+from txraft.sessions.active_code import UNCOUNTED, CodeId, Hashes, differing_names, uncounted
+
+
+def may_protect(facts: Facts) -> bool:
+    """Return whether a serving leader should record its code, for the first time or because more of it counts."""
+    if facts.active is None and not facts.has_digests and not (facts.level >= 7 and facts.knows_members):
+        # A member sends its status only if its plugin wants the protection.
+        return False
+    if facts.active is None:
+        # Wait until all servers have the same code. If each had its own, only one of them could ever serve.
+        return facts.level >= 4 and not facts.unheard and all(is_alike(facts, each) for each in facts.others.values())
+    if facts.active.versions is None:
+        return facts.level >= 5 and has_majority(facts)
+    if not facts.active.counts_libraries and records_libraries(facts):
+        return True
+    if facts.active.stated_level != level_to_record(facts):
+        return True
+    return hashes_to_record(facts) != (facts.active.dependencies, facts.active.builds)
+
+
+def level_to_record(facts: Facts) -> int | None:
+    """
+    Return the txraft release that all members support (7 for 0.7), to record in the next `Activate` entry; None
+    before 0.7. A value that the log already has is kept.
+    """
+    if facts.active is not None and facts.active.stated_level is not None:
+        return facts.active.stated_level
+    return 7 if _may_leave_0_6(facts) and hashes_to_record(facts)[0] is not None else None
+
+
+def _may_leave_0_6(facts: Facts) -> bool:
+    """Return whether `next_dependencies` may count. They may cover more files, so members show theirs first."""
+    others = facts.others.values()
+    is_same = facts.code.next_dependencies is None and all(each.code.next_dependencies is None for each in others)
+    is_settled = facts.is_trusted and facts.knows_members and all(is_active(facts.active, each) for each in others)
+    return facts.level >= 7 and (is_same or is_settled)
+
+
+def records_libraries(facts: Facts) -> bool:
+    """
+    Return whether the leader includes the libraries' versions when it next records the cluster's code in the log.
+
+    That begins once all members have the same versions. From then on, updating a library counts as a code change.
+    """
+    if facts.active is not None and facts.active.counts_libraries:
+        return True
+    others = [facts.others.get(each) for each in facts.membership.members if each != facts.server_id]
+    own = facts.code.fingerprint, facts.code.libraries
+    return facts.level >= 5 and all(each and (each.code.fingerprint, each.code.libraries) == own for each in others)
+
+
+def hashes_to_record(facts: Facts) -> tuple[Hashes | None, Hashes | None]:
+    """
+    Return the hashes that the leader logs as part of the cluster's code: (dependency files, Python and libraries).
+
+    A server whose hashes differ from these stops answering clients. But some files, such as local configuration, differ
+    on each host. So a file is recorded only once all members have the same hash. A file is marked as ignored if it
+    differs between the servers that must answer clients. None: files don't count yet.
+    """
+    dependencies, builds = (facts.active.dependencies, facts.active.builds) if facts.active else (None, None)
+    # At a switch, the majority is to serve. Otherwise, a server that differs is part of a rollout.
+    chosen = majority(facts) if facts.has_inactive_code else ()
+    codes = [
+        each.code
+        for name, each in facts.others.items()
+        if each.code.fingerprint == facts.code.fingerprint
+        if name in chosen or is_alike(facts, each) or (each.has_host_files and not facts.has_inactive_code)
+    ]
+    are_all = len(codes) == len({*facts.membership.members} - {facts.server_id})
+    if dependencies is None and not (are_all and facts.level >= 6 and all(each.builds for each in codes)):
+        return None, None
+    is_next = facts.active is not None and facts.active.is_of_0_6 and _may_leave_0_6(facts)
+
+    def files_of(code: CodeId) -> Hashes:
+        return code.next_dependencies if is_next and code.next_dependencies is not None else code.dependencies
+
+    return (
+        _common(files_of(facts.code), [*map(files_of, codes)], {} if are_all else dependencies),
+        _common(facts.code.builds, [each.builds for each in codes], {} if are_all else builds),
+    )
+
+
+def _common(own: Hashes, others: list[Hashes], before: Hashes | None) -> Hashes:
+    odd = [name for each in others for name in differing_names(own, each)] + uncounted(before)
+    return own | dict.fromkeys(sorted(odd), UNCOUNTED)
+
+
+# -- files that belong to a host
+
+
+HOST_FILES_S = 600.0
+"""A file that still differs after this time is no part of a rollout."""
+
+
+def differs_only_in_files(facts: Facts) -> bool:
+    """
+    Return whether this server's code differs from the active code only in files that may belong to its host.
+
+    These are dependencies, such as a data file, and the builds of Python and of the libraries.
+    """
+    active = facts.active
+    if active is None or not facts.has_inactive_code:
+        return False
+    return active.fingerprint == facts.code.fingerprint and active.has_library_versions(facts.code)
+
+
+def has_host_files(facts: Facts, equal_s: float) -> bool:
+    """
+    Return whether the files in which this server differs from the cluster seem host-specific, and not a rollout.
+
+    The leader then marks these files as ignored, so that this server can answer clients.
+
+    :param equal_s: for how many seconds it has computed the same state as its peers despite these files. A file that
+        affects the state must never be ignored, or clients would get different results here.
+    """
+    is_compared = facts.is_current and facts.can_compare and equal_s >= HOST_FILES_S
+    return is_compared and differs_only_in_files(facts) and is_served(facts)

@@ -1,0 +1,250 @@
+"""
+How an unconfirmed state is repaired if no verified replica can give the right one, as after a crash.
+
+A child replays the log with the archived code if it can. If no state can be confirmed, the table `AFTER_REPLAY` decides
+whether the cluster goes on with a warning, or waits for an operator. It also waits while no code has a majority. A
+server that knows its replay to be wrong takes a peer's state only if that peer has evidence for the same entries, see
+`is_disputed`.
+"""
+
+from __future__ import annotations
+
+from enum import Enum, auto
+
+from txraft.deploy.rules.facts import Facts, Replay, Unconfirmed, Verdict
+from txraft.deploy.rules.own_code import collects_writes, lacks_evidence
+from txraft.deploy.rules.peer_codes import has_majority
+from txraft.sessions.active_code import Activate
+
+# -- a replay by a child
+
+
+def may_replay(facts: Facts) -> bool:
+    """Return whether this server may still get the right state, by replaying its log with the archived old code."""
+    if facts.replay in (Replay.LACKS_LIBRARIES, Replay.OTHER_RESULTS):
+        has_better = any(each.may_replay or each.is_confirmed for each in facts.voters.values())
+        return facts.awaits_no_voter and not has_better
+    return facts.replay is not Replay.NO
+
+
+def is_replay_expected(facts: Facts) -> bool:
+    """
+    Return whether any voter may still recompute the right state with the archived old code. The cluster then waits.
+    """
+    is_possible = may_replay(facts) or facts.replay is Replay.OTHER_RESULTS
+    return is_possible or any(each.may_replay for each in facts.voters.values())
+
+
+def is_replay_due(facts: Facts) -> bool:
+    """
+    Return whether to replay the log with the archived old code now, because no running voter has the right state.
+
+    Each voter runs its own replay, so that none waits for the transfer of a snapshot.
+    """
+    if facts.replay is Replay.RUNNING or not may_replay(facts) or not facts.knows_voters or facts.is_leaving:
+        return False
+    return (
+        (not facts.has_verified_replica or is_disputed(facts))
+        and override_reason(facts) is None
+        and facts.membership.is_voter(facts.server_id)
+    )
+
+
+def settles_for_equal(facts: Facts) -> bool:
+    """
+    Return whether to trust a state that is `==` to a verified replica's, although its dicts may have another order.
+
+    This is the last resort, when no verified replica and no replay can give the exact state.
+    """
+    if not facts.unconfirmed or not facts.knows_voters or facts.is_paused or facts.has_verified_replica:
+        return False
+    has_child = facts.replay in (Replay.POSSIBLE, Replay.RUNNING) or any(
+        each.may_replay for each in facts.voters.values()
+    )
+    return not has_child and facts.membership.is_voter(facts.server_id)
+
+
+# -- evidence from peers
+
+
+def awaits_evidence(facts: Facts, knows_peers: bool) -> bool:
+    """Return whether a running peer may yet prove this server's tentative entries wrong."""
+    if not (facts.tentative_index and facts.active and facts.can_compare) or _has_witness(facts, facts.changed_index):
+        return False
+    # A server sends its checksums before its status. If they couldn't be compared here, its own replay must tell.
+    is_pending = any(each.is_verifying and each.unproven[0] >= facts.tentative_index for each in facts.voters.values())
+    return is_pending or not knows_peers
+
+
+def is_disputed(facts: Facts) -> bool:
+    """
+    Return whether this server must keep its log and take no peer's state, although its replay went wrong.
+
+    That is so if no running peer has evidence for those entries. The peers may have made the same mistake unnoticed.
+    """
+    if facts.dispute is None or after_replay(facts) or is_accepted(facts):
+        return False
+    return not _has_witness(facts, facts.dispute.last_index)
+
+
+def _has_witness(facts: Facts, index: int) -> bool:
+    """Return whether a confirmed peer has applied this entry when it was new, or has verified its replay of it."""
+    peers = (each for each in facts.others.values() if each.is_confirmed and not each.is_verifying)
+    return any(not each.unproven[0] < index <= each.unproven[1] for each in peers)
+
+
+def is_verified_by_peer(facts: Facts, index: int, checkpoint_index: int) -> bool | None:
+    """
+    Return whether a peer has verified its state at entry `index` against the original results. None: not yet known.
+
+    A server whose replay went wrong takes a peer's state, and warns the operator if this returns False. The peer may
+    have made the same mistake unnoticed: after all servers crash, only the leader may have checksums of the last
+    results.
+
+    :param checkpoint_index: unless 0, the peer must also have reproduced this server's stored result checksums up to
+        this entry. A peer with a different environment may never have had the results that this server's clients got.
+    """
+    verified_replicas = [each for each in facts.others.values() if each.is_confirmed]
+    if facts.unconfirmed or not facts.knows_voters or not verified_replicas:
+        return None
+    ranges = [each.unproven for each in verified_replicas if checkpoint_index in (0, each.agrees.get(facts.server_id))]
+    return any(not first < index <= last for first, last in ranges)
+
+
+# -- going on without a confirmation
+
+
+LIBRARY_WAIT_S = 300.0
+"""How long the cluster waits for a voter that is down, since that one may still have the active libraries."""
+
+
+RESULTS_WAIT_S = 15.0
+"""The same if no child can repeat the results, or without digests. It is short, since the state may well be right."""
+
+
+def wait_s(replay: Replay, unconfirmed: Unconfirmed, active: Activate | None) -> float:
+    """
+    Return how many seconds to wait for a stopped voter, which may be the only one left with the right state.
+
+    After that, the cluster accepts a state that it couldn't verify, and warns.
+    """
+    is_short = replay is Replay.OTHER_RESULTS or (replay is Replay.NO and unconfirmed >= Unconfirmed.FILES)
+    return RESULTS_WAIT_S if is_short or lacks_evidence(active) else LIBRARY_WAIT_S
+
+
+def lacks_libraries(facts: Facts) -> bool:
+    """
+    Return whether a replay of the log might give different results here, because libraries have been updated.
+
+    The cluster then waits for a while, since a voter that is down may still have the old versions.
+    """
+    return facts.unconfirmed is Unconfirmed.LIBRARIES or facts.replay is Replay.LACKS_LIBRARIES
+
+
+class OverrideReason(Enum):
+    """
+    Why the cluster may go on with a state that it couldn't verify after a change of code, instead of staying down.
+
+    Acknowledged results may then change, except with `UNSERVED`, where no client has seen the unverified entries.
+    """
+
+    UNSERVED = auto()
+    """All members have stopped cleanly, and the unconfirmed entries came later. No client has seen their effect."""
+    SAME_SOURCE = auto()
+    """The source and its dependencies are unchanged. But libraries differ, or a replay does. Health then warns."""
+    SAME_OUTCOMES = auto()
+    """No server can replay with the old code, but the new code has repeated each outcome. Health then warns."""
+    NO_EVIDENCE = auto()
+    """The active code has no digests, and no server can replay with it. Health then warns."""
+    ACCEPTED = auto()
+    """All else has failed, and the operator has set `accept_changed_code`."""
+
+
+AFTER_REPLAY: dict[Verdict, tuple[OverrideReason | None, OverrideReason | None]] = {
+    Verdict.SAME_OUTCOMES: (OverrideReason.SAME_SOURCE, OverrideReason.SAME_OUTCOMES),
+    Verdict.UNPROVEN: (OverrideReason.SAME_SOURCE, None),
+    Verdict.OTHER_RESULTS: (OverrideReason.SAME_SOURCE, None),
+    Verdict.RANDOM: (OverrideReason.SAME_SOURCE, None),
+    Verdict.WRONG: (None, None),
+}
+"""
+What becomes of a server's own replay if neither a peer nor a child can confirm it: (with the active source and
+dependencies, with others). None: the server serves nothing and overwrites nothing.
+"""
+
+
+def after_replay(facts: Facts) -> OverrideReason | None:
+    """Return why this server's replay may count once all better ways have failed, or None if it needs an operator."""
+    if lacks_evidence(facts.active):
+        return OverrideReason.NO_EVIDENCE
+    if facts.active is None:
+        # The cluster is unprotected, and its code may have changed.
+        return OverrideReason.SAME_SOURCE
+    return AFTER_REPLAY[facts.verdict][facts.unconfirmed >= Unconfirmed.FILES]
+
+
+def override_reason(facts: Facts) -> OverrideReason | None:
+    """
+    Return why the cluster may go on with this server's state, although nothing proves that the old code agrees with it.
+
+    None: the cluster must wait for a server or a replay that has the right state.
+    """
+    # Don't require `knows_voters` here. It is false just after an election, so a new leader would lose its override,
+    # and the leadership would go back and forth.
+    if any(each.is_confirmed for each in facts.staying.values()):
+        return None
+    may_activate = not facts.has_inactive_code or has_majority(facts)
+    # Prefer a replay if this code has new versions. A client may yet fetch the results of these entries, and new code
+    # lacks its new tables while the old version is active. See also `keeps_writes`.
+    prefers_replay = facts.has_new_versions and facts.replay in (Replay.POSSIBLE, Replay.RUNNING)
+    if may_activate and _is_unserved(facts) and not prefers_replay:
+        return OverrideReason.UNSERVED
+    if is_replay_expected(facts) or any(each.is_confirmed for each in facts.voters.values()):
+        return None
+    reason = after_replay(facts)
+    if reason is OverrideReason.SAME_SOURCE and (not lacks_libraries(facts) or facts.awaits_no_voter):
+        return reason
+    if reason is not None and may_activate and facts.awaits_no_voter:
+        return reason
+    return OverrideReason.ACCEPTED if may_activate and is_accepted(facts) else None
+
+
+def _is_unserved(facts: Facts) -> bool:
+    """Return whether the entries that changed code has applied here are all newer than any result that a client saw."""
+    if facts.unconfirmed is Unconfirmed.DIGEST or facts.dispute is not None:
+        # The difference was seen at `unconfirmed_index`, but has begun earlier.
+        return False
+    if not facts.knows_members:
+        return False
+    # A removed server may have served until its removal.
+    served = [facts.served_index, facts.membership_index]
+    served += [facts.last_index if each.serves else each.served_index for each in facts.others.values()]
+    return facts.unconfirmed_index > max(served)
+
+
+def keeps_writes(facts: Facts) -> bool:
+    """
+    Return whether to keep what the new code has written to newly added attributes, when this leader activates it.
+
+    Such writes are usually dropped, since clients got their results from the old code, which lacks these attributes.
+    But commands left unanswered at a clean stop get their results from the new code, so their writes must stay.
+    """
+    has_collected = facts.has_new_versions and collects_writes(facts.active)
+    return has_collected and override_reason(facts) is OverrideReason.UNSERVED
+
+
+def entry_to_accept(facts: Facts) -> int:
+    """
+    Return the entry that `accept_changed_code` must name; 0 if the fingerprint is enough.
+
+    An unchanged fingerprint doesn't tell one crash from the next, so a forgotten setting would excuse them all.
+    """
+    if facts.dispute is not None and facts.unconfirmed is Unconfirmed.DIGEST:
+        return facts.dispute.last_index
+    return 0 if facts.unconfirmed is Unconfirmed.SOURCE or after_replay(facts) else facts.changed_index
+
+
+def is_accepted(facts: Facts) -> bool:
+    """Return whether the operator has agreed to give up the results that this server can't repeat."""
+    index = entry_to_accept(facts)
+    return index <= facts.accepted_entry <= facts.last_index if index else facts.may_accept

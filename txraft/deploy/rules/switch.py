@@ -1,0 +1,269 @@
+"""
+The switch from the old code to the new one: what each server may do meanwhile, and what the leader does next.
+
+While a voter with the active code is up and has space in its log, it leads and answers each call. When no such voter is
+left, a confirmed leader activates its own code, but only if a majority of the voters has that code. The versions of its
+class follow in the next entry, and no server serves in between. Until then the leader appends no commands, and its
+entries stop the clock, so that no timer fires during the switch.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from enum import Enum, auto
+from typing import NamedTuple
+
+from txraft.core.quorum import is_quorum
+from txraft.deploy.replicas.confirmation import Result
+from txraft.deploy.rules.facts import Facts, Replay, Unconfirmed
+from txraft.deploy.rules.peer_codes import has_majority, is_active, is_alike, is_served
+from txraft.deploy.rules.peer_status import CHECK, SNAPSHOT, serving
+from txraft.deploy.rules.recording import may_protect
+from txraft.deploy.rules.recovery import OverrideReason, awaits_evidence, is_disputed, override_reason
+
+# -- what a server may do
+
+
+class Stage(Enum):
+    """Where one server is in a deployment."""
+
+    SERVING = auto()
+    """It has the active code and a confirmed state. Without a deployment, each server is here."""
+    TENTATIVE = auto()
+    """It has applied calls of an earlier term without evidence, and has yet to hear a peer that may have some."""
+    HANDING_OVER = auto()
+    """It is the last voter that serves, and is stopping. It stays the leader until another voter is confirmed."""
+    SWITCHING = auto()
+    """Its code has become active, and the entry with that code's versions has yet to come."""
+    STANDBY = auto()
+    """Its code isn't the active code, but its state is confirmed."""
+    UNCONFIRMED = auto()
+    """Its state may not be what the active code has made."""
+    OVERRIDDEN = auto()
+    """It is unconfirmed, but its state may become the cluster's. See `OverrideReason`."""
+
+
+class May(NamedTuple):
+    """
+    What a server is allowed to do in one stage of a deployment.
+
+    :ivar serve: give results to its clients.
+    :ivar append: as the leader, append commands, and entries that compare the replicas.
+    :ivar count_time: as the leader, advance the replicated clock, so that the state machine's timers fire.
+    :ivar lead: receive a leadership transfer, and stay the leader.
+    """
+
+    serve: bool
+    append: bool
+    count_time: bool
+    lead: bool
+
+
+MAY = {
+    Stage.SERVING: May(serve=True, append=True, count_time=True, lead=True),
+    Stage.TENTATIVE: May(serve=True, append=False, count_time=False, lead=True),
+    Stage.HANDING_OVER: May(serve=False, append=True, count_time=False, lead=True),
+    Stage.SWITCHING: May(serve=False, append=False, count_time=False, lead=True),
+    Stage.STANDBY: May(serve=False, append=False, count_time=False, lead=True),
+    Stage.UNCONFIRMED: May(serve=False, append=False, count_time=False, lead=False),
+    Stage.OVERRIDDEN: May(serve=False, append=False, count_time=False, lead=True),
+}
+"""What each stage allows. Snapshots are allowed in all stages except `UNCONFIRMED` and `OVERRIDDEN`."""
+
+
+def stage_of(facts: Facts) -> Stage:
+    """Return the server's stage in a deployment."""
+    if facts.unconfirmed:
+        return Stage.UNCONFIRMED if override_reason(facts) is None else Stage.OVERRIDDEN
+    if facts.has_inactive_code:
+        return Stage.STANDBY
+    if facts.awaits_versions:
+        return Stage.SWITCHING
+    if facts.is_handing_over:
+        return Stage.HANDING_OVER
+    return Stage.TENTATIVE if awaits_evidence(facts, facts.knows_voters) else Stage.SERVING
+
+
+# -- the leader
+
+
+class Step(Enum):
+    """What the leader does next to advance a deployment."""
+
+    NOTHING = auto()
+    PROTECT = auto()
+    """Record the serving code as active: for the first time, or again because more or less of it counts now."""
+    RECORD_NO_CODE = auto()
+    """Append `NoActiveCode`: the plugin has opted out, or the cluster is new and can't be protected yet."""
+    ACTIVATE = auto()
+    """Activate its code for the entries that follow."""
+    CLAIM = auto()
+    """Activate its code also for the entries that have left its state unconfirmed."""
+    GO_ON = auto()
+    """Count its state as confirmed, and warn that the past may have changed."""
+    ADD_VERSIONS = auto()
+    """Append the entry with the versions. An earlier leader has activated the code, but that second entry was lost."""
+    SHARE_STATE = auto()
+    """Send its snapshot to each unconfirmed server, so that one with the majority's code can lead."""
+
+
+def next_step(facts: Facts) -> Step:
+    """Return what the leader must do next to advance a deployment. For any other server, that is `NOTHING`."""
+    if facts.leader_id != facts.server_id or not facts.is_current:
+        return Step.NOTHING
+    stage = stage_of(facts)
+    if stage is Stage.SERVING:
+        return _step_while_serving(facts)
+    if facts.is_leaving or facts.is_quarantined or facts.is_paused:
+        return Step.NOTHING
+    if stage is Stage.SWITCHING:
+        return Step.ADD_VERSIONS
+    if stage is Stage.OVERRIDDEN and facts.knows_voters:
+        is_same = facts.unconfirmed is Unconfirmed.DIGEST or override_reason(facts) is OverrideReason.SAME_SOURCE
+        return Step.GO_ON if is_same else Step.CLAIM
+    if stage is Stage.STANDBY and facts.has_migrated:
+        return Step.ACTIVATE
+    if stage is not Stage.STANDBY or not facts.knows_voters or is_served(facts):
+        return Step.NOTHING
+    return Step.ACTIVATE if has_majority(facts) else Step.SHARE_STATE
+
+
+def _step_while_serving(facts: Facts) -> Step:
+    if facts.opts_out:
+        # Finish the deployment first. Afterwards, nothing would repair the state of a standby.
+        all_serve = all(each.serves and is_active(facts.active, each) for each in facts.others.values())
+        is_due = facts.active is not None and facts.knows_members and all_serve
+    elif may_protect(facts):
+        return Step.PROTECT
+    else:
+        is_due = facts.is_unmarked
+    return Step.RECORD_NO_CODE if is_due and facts.level >= 7 else Step.NOTHING
+
+
+class Help(NamedTuple):
+    """
+    What the leader does for followers whose state may be wrong, since they run changed code.
+
+    :ivar snapshots: the followers to send a snapshot to, each with the log index that the snapshot must include.
+    :ivar checks: whether to compare the replicas' states soon.
+    :ivar rebuilds: the followers on txraft 0.4, which accept such a snapshot only after a `Rebuild` entry orders it.
+    """
+
+    snapshots: dict[str, int]
+    checks: bool
+    rebuilds: list[str]
+
+
+def help_of(facts: Facts, changed_index: int) -> Help:
+    """
+    Return which snapshots and comparisons this leader must provide, to repair or verify followers with changed code.
+
+    `changed_index` is the last entry that has changed the leader's state.
+    """
+    is_sharing, is_serving = next_step(facts) is Step.SHARE_STATE, facts.is_trusted
+    others = facts.others if facts.leader_id == facts.server_id and (is_sharing or is_serving) else {}
+    needy = {name: each for name, each in others.items() if is_sharing or each.wants == SNAPSHOT}
+    # At a hand-over, the snapshot must have the last command.
+    least_index = changed_index if facts.is_handing_over else 0
+    return Help(
+        {name: max(each.wanted_index, least_index) for name, each in needy.items() if each.wanted_index},
+        is_serving and any(each.wants == CHECK for each in others.values()),
+        [name for name, each in needy.items() if is_serving and each.is_of_0_4],
+    )
+
+
+# -- an unconfirmed follower
+
+
+def request_of(facts: Facts, last: Result, was_compared: bool, needs_snapshot: bool) -> str:
+    """
+    Return what a follower whose state may be wrong asks of the leader.
+
+    That is `CHECK` to compare hashes of the states, `SNAPSHOT` to replace the follower's state, or "" for nothing.
+
+    :param last: the result of the follower's last comparison.
+    :param was_compared: whether the follower has passed a comparison since it caught up.
+    :param needs_snapshot: whether the follower needs a right state soon, for example to compact its log.
+    """
+    if not facts.unconfirmed or facts.replay is Replay.RUNNING or is_disputed(facts):
+        return ""
+    if facts.is_log_full:
+        # It couldn't store a check. If the majority's logs are full, none would even be committed.
+        return SNAPSHOT
+    if facts.is_paused:
+        return ""
+    leader = facts.others.get(facts.leader_id or "")
+    is_switch_near = leader is not None and leader.is_leaving and not is_served(facts)
+    is_urgent = not facts.has_inactive_code or needs_snapshot or is_switch_near
+    if last is Result.DIFFERS or not facts.can_compare:
+        return SNAPSHOT if is_urgent else ""
+    if is_urgent and last in (Result.INCOMPARABLE, Result.FAILED):
+        return SNAPSHOT
+    return CHECK if is_urgent or not was_compared else ""
+
+
+def takes_snapshot(facts: Facts, request: str) -> bool:
+    """
+    Return whether to replace this server's possibly wrong state by the leader's snapshot.
+
+    The server does so if it has asked for a snapshot, or if no server can answer clients.
+    """
+    is_stuck = facts.is_current and facts.replay is not Replay.RUNNING and not is_served(facts)
+    return bool(facts.unconfirmed) and (request == SNAPSHOT or is_stuck) and not is_disputed(facts)
+
+
+# -- a server that stops or is removed
+
+
+class Leaving(Enum):
+    """When a server that is asked to stop may give up the leadership."""
+
+    NOW = auto()
+    SOON = auto()
+    """After a moment. Another server with the active code may be about to stop, too, and one must hand over."""
+    NOT_YET = auto()
+    """It has to hand over, but an election has come between. The others will let it lead again."""
+    HAND_OVER = auto()
+    """When another voter has a confirmed state, since this is the last one with the active code."""
+
+
+def leaving_of(facts: Facts) -> Leaving:
+    """Return when this stopping server may exit. The last server with the old code must first pass its state on."""
+    if all(is_alike(facts, each) for each in facts.staying.values()) or not facts.is_trusted:
+        return Leaving.NOW
+    if facts.leader_id == facts.server_id:
+        return Leaving.SOON if is_served(facts) else Leaving.HAND_OVER
+    can_lead = facts.membership.is_voter(facts.server_id) and is_quorum(
+        facts.membership, [facts.server_id, *facts.staying]
+    )
+    return Leaving.NOT_YET if can_lead and not facts.has_verified_replica else Leaving.SOON
+
+
+def has_successor(facts: Facts, caught_up: Collection[str], snapshot_index: int = 0) -> bool:
+    """
+    Return whether the last server with the old code may stop: a voter in `caught_up` has the same state by now.
+
+    :param snapshot_index: an entry that this voter's snapshot must include. Its status may be older than that entry.
+    """
+    confirmed = [each for name, each in facts.staying.items() if each.is_confirmed and name in caught_up]
+    return any(each.served_index >= snapshot_index for each in confirmed)
+
+
+def is_hand_over_impossible(facts: Facts) -> bool:
+    """
+    Return whether the stopping leader can't pass its state on to any voter, so that waiting is useless.
+
+    That happens if all remaining voters have diverged and run txraft 0.4, which accepts no snapshot in that case.
+    """
+    return all(each.differs and each.is_of_0_4 for each in facts.staying.values())
+
+
+def last_with_active_code(facts: Facts, ending: Collection[str]) -> list[str]:
+    """
+    Return the voters that still run the old code in a rollout, if a membership change removes them all; else empty.
+
+    The leader refuses such a change. `ending` has the servers that would lose their vote.
+    """
+    names = [facts.server_id] * facts.is_trusted + serving(facts.voters.items())
+    is_deploying = not all(is_alike(facts, each) for each in facts.voters.values())
+    return names if facts.active and is_deploying and all(name in ending for name in names) else []
