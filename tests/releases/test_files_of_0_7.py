@@ -38,7 +38,7 @@ from tests.releases.replaying import digests, replay, unpack
 from tests.releases.serving import contents_of, output_of, serve, serve_kiosk
 from tests.support.processes import DEADLINE_S, RAFTCTL, run, wait_until
 from tests.support.rollouts import LOGGED_ALARM
-from txraft.deploy import rules
+from txraft.deploy.rules import peer_status
 from txraft.deploy.source_archive import archives
 from txraft.node.members.join_rules import Mark
 from txraft.sessions import comparisons
@@ -94,15 +94,15 @@ def test_the_entries_of_a_real_deployment_are_read_and_written_as_before(kind):
 def test_the_statuses_of_a_real_deployment_are_read_and_tell_the_old_code_from_the_new(kind):
     entries = (comparisons.decode(bytes.fromhex(text)) for text in DEPLOYMENTS[kind]["entries"].values())
     old, new = (each for each in entries if isinstance(each, comparisons.Activate))
-    assert (old.level, old.libraries["taxes"], old.lacks_digests is True) == (7, "2.1", kind == "plain")
+    assert (old.level, old.libraries["taxes"], old.lacks_digests) == (7, "2.1", kind == "plain")
     matches = []
     for payload in map(bytes.fromhex, DEPLOYMENTS[kind]["statuses"]):
-        status = msgspec.msgpack.decode(payload[1:], type=rules.DeploymentStatus)
-        assert rules.PREFIX + msgspec.msgpack.encode(status) == payload
-        assert old.has_libraries(status.libraries, status.builds)
-        matches.append([code.has_source(status.fingerprint, status.further) for code in (old, new)])
+        status = peer_status.decode_status(payload[1:])
+        assert peer_status.PREFIX + peer_status.encode_status(status) == payload
+        assert old.has_libraries(status.code)
+        matches.append([code.has_source(status.code) for code in (old, new)])
     assert (matches[0], matches[-1], {*map(sum, matches)}) == ([True, False], [False, True], {1})
-    assert not new.has_source(new.fingerprint, old.further), "the data file counts"
+    assert not new.has_dependencies(old), "the data file counts"
 
 
 # -- real processes

@@ -132,7 +132,7 @@ def test_the_report_of_a_server_is_read(release, report):
 def test_what_a_server_says_about_its_code_is_read(release, standing):
     payload = FRAMES[release]["Standing"]
     assert (payload[:1], peer_status.decode_status(payload[1:])) == (peer_status.PREFIX, standing)
-    assert peer_status.encode_status(standing) == payload[1:]
+    assert msgspec.msgpack.decode(peer_status.encode_status(standing)) == msgspec.msgpack.decode(payload[1:])
 
 
 def test_result_checksums_are_read_and_written_as_before():

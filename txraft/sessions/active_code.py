@@ -20,7 +20,7 @@ UNCOUNTED = ""
 """In `Activate`, this replaces the hash of something that differs from host to host, and so isn't part of the code."""
 
 
-class CodeId(Struct, frozen=True, omit_defaults=True):
+class CodeId(Struct, frozen=True):
     """
     Identifies the code that a server runs, or that a source archive has.
 
@@ -33,9 +33,9 @@ class CodeId(Struct, frozen=True, omit_defaults=True):
 
     fingerprint: str
     libraries: dict[str, str] | None = None
-    dependencies: Hashes = field(default_factory=dict, name="further")
+    dependencies: Hashes = {}
     builds: Hashes = {}
-    next_dependencies: Hashes | None = field(default=None, name="next_further")
+    next_dependencies: Hashes | None = None
 
 
 class Activate(Struct, frozen=True, omit_defaults=True, tag="activate"):

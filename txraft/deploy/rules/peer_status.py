@@ -7,13 +7,12 @@ Leaders use these messages for their decisions. The effect of an entry never dep
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Any
 
-import msgspec
-from msgspec import Struct
+from msgspec import Struct, field, msgpack
+from msgspec.structs import asdict
 
 from txraft.deploy.checksums import Mismatch
-from txraft.sessions.active_code import CodeId
+from txraft.sessions.active_code import CodeId, Hashes
 
 PREFIX = b"\xc1"
 """How the payload of a `Report` begins if it is a `DeploymentStatus`."""
@@ -22,7 +21,7 @@ PREFIX = b"\xc1"
 CHECK, SNAPSHOT = "check", "snapshot"
 
 
-class DeploymentStatus(Struct, frozen=True, omit_defaults=True):
+class DeploymentStatus(Struct, frozen=True):
     """
     What a server tells its peers about its code and state, so that the leader can decide when new code takes over.
 
@@ -68,25 +67,46 @@ class DeploymentStatus(Struct, frozen=True, omit_defaults=True):
         return self.code.libraries is None
 
 
-_SENT_FIELDS = (
-    "fingerprint", "serves", "is_confirmed", "is_leaving", "served_index", "wants", "differs", "libraries",
-    "wanted_index", "has_copy", "may_replay", "lacks_room", "further", "builds", "unproven", "agrees", "has_host_files",
-    "is_verifying", "dispute", "next_further",
-)  # fmt: skip
-"""A status travels as one msgpack map, in which the fields of `CodeId` stand among the others."""
+class _Sent(Struct, omit_defaults=True):
+    """A status as it travels. Each release has added fields at the end, so those of the code stand among the others."""
+
+    fingerprint: str
+    serves: bool
+    is_confirmed: bool
+    is_leaving: bool
+    served_index: int
+    wants: str
+    differs: bool
+    libraries: dict[str, str] | None = None
+    wanted_index: int = 0
+    has_copy: bool = False
+    may_replay: bool = False
+    lacks_room: bool = False
+    dependencies: Hashes = field(default_factory=dict, name="further")
+    builds: Hashes = {}
+    unproven: tuple[int, int] = (0, 0)
+    agrees: dict[str, int] = {}
+    has_host_files: bool = False
+    is_verifying: bool = False
+    dispute: Mismatch | None = None
+    next_dependencies: Hashes | None = field(default=None, name="next_further")
+
+
+_decoder = msgpack.Decoder(_Sent)
 
 
 def encode_status(status: DeploymentStatus) -> bytes:
     """Return the bytes that follow `PREFIX`."""
-    fields = msgspec.to_builtins(status)
-    fields |= fields.pop("code")
-    return msgspec.msgpack.encode({name: fields[name] for name in sorted(fields, key=_SENT_FIELDS.index)})
+    fields = asdict(status)
+    code = asdict(fields.pop("code"))
+    return msgpack.encode(_Sent(**fields, **code))
 
 
 def decode_status(data: bytes) -> DeploymentStatus:
     """Return the status that a server of any release has sent. :raises msgspec.DecodeError: it is damaged."""
-    fields = msgspec.msgpack.decode(data, type=dict[str, Any])
-    return msgspec.convert(fields | {"code": fields}, DeploymentStatus)
+    fields = asdict(_decoder.decode(data))
+    code = CodeId(*map(fields.pop, CodeId.__struct_fields__))
+    return DeploymentStatus(code, **fields)
 
 
 def serving(statuses: Iterable[tuple[str, DeploymentStatus]]) -> list[str]:
