@@ -25,6 +25,7 @@ from txraft.net.addresses import (
     is_wildcard,
     parse_address,
 )
+from txraft.util.durations import UNITS_MS
 
 _WHOLE = re.compile(r"[+-]?(\d{1,18}|[1-9]\d{0,2}([_, ]\d{3}){1,5})", re.ASCII)
 _AMOUNT = re.compile(r"(-?\d{1,15}(?:\.\d{1,9})?|\.\d{1,9})\s*([a-z]+)", re.ASCII)
@@ -32,17 +33,6 @@ _BYTES = {"b": 1, "bytes": 1} | {
     letter + ending: base**power
     for power, letter in enumerate("kmgt", start=1)
     for ending, base in (("b", 1000), ("ib", 1024), ("i", 1024))
-}
-_MILLISECONDS = {
-    unit: factor
-    for units, factor in (
-        ("ms msec millisecond milliseconds", 1),
-        ("s sec secs second seconds", 1000),
-        ("m min mins minute minutes", 60_000),
-        ("h hr hour hours", 3_600_000),
-        ("d day days", 86_400_000),
-    )
-    for unit in units.split()
 }
 _YES = ("yes", "y", "true", "on", "1")
 _NO = ("no", "n", "false", "off", "0")
@@ -222,7 +212,7 @@ def milliseconds(maximum: int = 3_600_000, minimum: int = 1, plausible_ms: int =
     allowed = f"{show_time(minimum)} to {show_time(maximum)}"
 
     def parse(text: str) -> int:
-        value = _amount(text, _MILLISECONDS)
+        value = _amount(text, UNITS_MS)
         if value is None or value != int(value):
             raise ValueError(f"is not a time in whole milliseconds; use {allowed}, such as 150ms, 1.5s or 2min")
         return _in_range(int(value), minimum, maximum, allowed)
@@ -232,8 +222,8 @@ def milliseconds(maximum: int = 3_600_000, minimum: int = 1, plausible_ms: int =
 
 def show_time(ms: int) -> str:
     """Return a time as raft.conf spells it, in the largest unit that divides it: 120000 is "2min"."""
-    unit = next(unit for unit in ("d", "h", "min", "s", "ms") if ms % _MILLISECONDS[unit] == 0)
-    return f"{ms // _MILLISECONDS[unit]}{unit}" if ms else "0"
+    unit = next(unit for unit in ("d", "h", "min", "s", "ms") if ms % UNITS_MS[unit] == 0)
+    return f"{ms // UNITS_MS[unit]}{unit}" if ms else "0"
 
 
 def size(minimum: int, maximum: int = 1 << 40) -> Kind:

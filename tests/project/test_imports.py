@@ -43,13 +43,13 @@ RULES = {
     "node.child_output": "",
     "node.forking": "errors node.child_output util.breakpoints util.system",
     "monitoring": "__version__ compat core deploy interfaces machine_extras reason_codes seams node util",
-    "config_values": "errors net.addresses",
+    "config_values": "errors net.addresses util.durations",
     "frontend": "config_values core.levels errors interfaces net.addresses net.listening net.open_files net.tcp node "
     "reason_codes sessions util",
     "client": "errors formats.framing net.addresses net.client_tls net.tcp net.tls typed.calls typed.model.machine "
     "typed.model.numbering typed.model.parts typed.values.generics",
     "typed": "compat.moved core.levels errors user_code interfaces machine_extras util.development util.duplicates "
-    "util.decorators util.replay util.tracebacks",
+    "util.decorators util.durations util.replay util.tracebacks",
     "typed.backups": "core.machine_id errors interfaces storage.backup_file typed",
     "typed.plugin": "errors frontend interfaces typed",
     "typed.port": "errors frontend sessions.table typed.calls typed.relay util.presence util.slices",

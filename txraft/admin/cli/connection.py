@@ -11,7 +11,6 @@ import functools
 import glob
 import ipaddress
 import os
-import re
 import socket
 import sys
 from collections.abc import Awaitable, Callable, Sequence
@@ -36,12 +35,10 @@ from txraft.errors import ConfigError, TxraftError
 from txraft.net.addresses import format_address, is_wildcard, parse_address
 from txraft.net.client_tls import has_only_authority
 from txraft.util.clock import use_monotonic_clock
+from txraft.util.durations import parse_duration
 
 DEV_DIR = "raft-dev"
 """Where `raftctl dev` keeps its cluster by default."""
-
-_UNITS_S = {"ms": 0.001, "s": 1, "m": 60, "min": 60, "h": 3600, "d": 86_400}
-_DURATION = r"(\d+\.?\d*|\.\d+)(ms|s|min|m|h|d)"
 
 
 def add_arguments(parser: argparse.ArgumentParser, has_json: bool = True) -> None:
@@ -144,12 +141,11 @@ def duration(least_s: float) -> Callable[[str], float]:
     """Return a function for argparse that turns a text such as 1h30m into seconds."""
 
     def seconds(text: str) -> float:
-        if len(text) > 30 or not re.fullmatch(f"({_DURATION})+", text):
+        if len(text) > 30 or (value := parse_duration(text)) is None:
             raise argparse.ArgumentTypeError(f"{text!r} is not a time with a unit; write it like 30s, 5m, 1h30m or 1d")
-        value = sum(float(number) * _UNITS_S[unit] for number, unit in re.findall(_DURATION, text))
-        if not least_s <= value <= 366 * _UNITS_S["d"]:
+        if not least_s <= float(value) <= 366 * 86_400:
             raise argparse.ArgumentTypeError(f"{text!r} is out of range; use {least_s}s to 366d")
-        return value
+        return float(value)
 
     return seconds
 

@@ -10,23 +10,12 @@ from datetime import UTC, datetime, timedelta, timezone, tzinfo
 import attrs
 
 from txraft.admin.cli.mistakes import checking_argument
+from txraft.util.durations import UNITS_MS
 
 EXAMPLES = "51234, 1h, '10 minutes ago', 12:00, 'yesterday 14:30' or 2030-01-01T12:00:00Z"
 
-_UNITS = {
-    name: seconds
-    for seconds, names in {
-        0.001: "ms",
-        1: "s sec secs second seconds",
-        60: "m min mins minute minutes",
-        3600: "h hr hrs hour hours",
-        86_400: "d day days",
-        604_800: "w week weeks",
-    }.items()
-    for name in names.split()
-}
 _INDEX = re.compile(r"\d+|\d{1,3}(?:[,_]\d{3})+", re.ASCII)
-_AMOUNT = re.compile(rf"(\d+(?:\.\d+)?|an? ) ?({'|'.join(_UNITS)})(?![a-z])(?:,? (?:and )?)?", re.ASCII)
+_AMOUNT = re.compile(rf"(\d+(?:\.\d+)?|an? ) ?({'|'.join(UNITS_MS)})(?![a-z])(?:,? (?:and )?)?", re.ASCII)
 _MONTHS = "january february march april may june july august september october november december"
 _WEEKDAYS = "monday tuesday wednesday thursday friday saturday sunday"
 _NUMBERS = {
@@ -117,7 +106,8 @@ def _seconds(text: str, now_s: float) -> float:
         return float(text[1:])
     age = text.removeprefix("-").removesuffix(" ago")
     if age and not _AMOUNT.sub("", age):
-        return now_s - sum((1 if count[0] == "a" else float(count)) * _UNITS[u] for count, u in _AMOUNT.findall(age))
+        amounts = [(1 if count[0] == "a" else float(count), unit) for count, unit in _AMOUNT.findall(age)]
+        return now_s - sum(count * (UNITS_MS[unit] / 1000) for count, unit in amounts)
     found = _pieces_of(_COMPACT.sub(r"\1-\2-\3t\4:\5:\6", text))
     offset, name = _offset(found["offset"]) if "offset" in found else None, found.get("abbreviation", "")
     for zone in _zones(found.get("place", ""), offset, name):

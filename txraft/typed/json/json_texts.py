@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import re
-from decimal import Decimal
 from typing import Any
 
 from msgspec import inspect as kinds
@@ -19,9 +17,7 @@ from txraft.typed.json.json_mismatches import Mismatch, expected, given_twice, s
 from txraft.typed.json.json_types import fits
 from txraft.typed.json.json_values import loads
 from txraft.util.duplicates import DuplicateName
-
-_UNITS: dict[str, Any] = {"ms": Decimal("0.001"), "s": 1, "m": 60, "h": 3600, "d": 86400}
-_SPAN = r"([0-9]{1,15}(?:\.[0-9]{1,9})?)(ms|s|m|h|d)"
+from txraft.util.durations import parse_duration
 
 
 def from_text(text: str, kind: kinds.Type, by_hand: bool = False) -> Any:
@@ -57,7 +53,6 @@ def _meanings(text: str, members: list[Any]) -> list[Any]:
     for each in members:
         if isinstance(each, kinds.EnumType) and text in each.cls.__members__:
             found.append(each.cls[text].value)
-        elif isinstance(each, kinds.TimeDeltaType) and re.fullmatch(f"-?(?:{_SPAN})+", text):
-            seconds = sum(Decimal(count) * _UNITS[unit] for count, unit in re.findall(_SPAN, text))
+        elif isinstance(each, kinds.TimeDeltaType) and (seconds := parse_duration(text.removeprefix("-"))) is not None:
             found.append(-seconds if text.startswith("-") else seconds)
     return found

@@ -1,0 +1,33 @@
+"""
+Lengths of time as people write them. A unit means the same in raft.conf, in a flag, and in the argument of a call.
+
+Two places have their own grammar for these units: raft.conf takes only one amount, and `--before` takes English.
+"""
+
+from __future__ import annotations
+
+import re
+from decimal import Decimal
+
+UNITS_MS = {
+    unit: length
+    for units, length in (
+        ("ms msec millisecond milliseconds", 1),
+        ("s sec secs second seconds", 1000),
+        ("m min mins minute minutes", 60_000),
+        ("h hr hrs hour hours", 3_600_000),
+        ("d day days", 86_400_000),
+        ("w week weeks", 604_800_000),
+    )
+    for unit in units.split()
+}
+"""The length of each unit."""
+
+_AMOUNT = rf"(\d{{1,30}}(?:\.\d{{0,30}})?|\.\d{{1,30}})({'|'.join(UNITS_MS)})(?![a-z])"
+
+
+def parse_duration(text: str) -> Decimal | None:
+    """Return the seconds in a text such as `1.5s` or `1h30m`, or None if it isn't a duration."""
+    if not re.fullmatch(f"(?:{_AMOUNT})+", text):
+        return None
+    return Decimal(sum(Decimal(count) * UNITS_MS[unit] for count, unit in re.findall(_AMOUNT, text))) / 1000
