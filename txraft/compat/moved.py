@@ -37,6 +37,7 @@ _MOVES = {
     ),
     ("txraft.server", "txraft.dev"): "dev_server>server",
     ("txraft.user_code", "txraft.dev"): "watching",
+    ("txraft.util", "txraft.dev"): "lifeline",
     ("txraft.server.carry_over", "txraft.dev.carry_over"): "cluster state values",
     ("txraft.parts.database", "txraft.dev.carry_over"): "carrying>rows",
     ("txraft.typed.snapshots", "txraft.dev.carry_over"): "classless",

@@ -8,4 +8,5 @@ each save. `server_logs` and `terminal` have what the developer sees and types.
 
 Each server's process runs `server`, and talks to the command through `channel`. There, `prompt` is the debugger, and
 `carry_over` converts the data for a class that a deployment would refuse. `watching` finds the files to watch.
+`lifeline` stops the server and its children if the command is killed.
 """

@@ -49,7 +49,7 @@ _TWISTD = f"""
 import signal
 signal.signal(signal.SIGHUP, signal.SIG_IGN)
 signal.signal(signal.SIGUSR1, signal.SIG_IGN)
-from txraft.util.lifeline import end_with_parent
+from txraft.dev.lifeline import end_with_parent
 end_with_parent({_LIFELINE}, grace_s=30)
 from txraft.dev.server import main
 main()

@@ -18,7 +18,7 @@ def start(stack, setup, work, grace_s):
     """Return a process that has run `setup`, and our end of its lifeline."""
     theirs, ours = os.pipe()
     program = (
-        "import os, signal, sys, time\nfrom txraft.util.lifeline import end_with_parent\n"
+        "import os, signal, sys, time\nfrom txraft.dev.lifeline import end_with_parent\n"
         f"end_with_parent({theirs}, {grace_s})\n{setup}\nos.write(1, b'.')\n{work}"
     )
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "pass_fds": [theirs]}
