@@ -29,6 +29,7 @@ from functools import partial
 from itertools import count
 from math import inf
 from time import monotonic
+from types import ModuleType
 from typing import Any
 
 from txraft.client.driver import Driver, Link, OnOutcome, in_random_order
@@ -53,6 +54,10 @@ def original(module: str, name: str) -> Any:
     """Return something of the standard library as it was before gevent replaced it."""
     monkey = sys.modules.get("gevent.monkey")
     return getattr(importlib.import_module(module), name) if monkey is None else monkey.get_original(module, name)
+
+
+def _original_of(module: ModuleType, name: str) -> Any:
+    return original(module.__name__, name)
 
 
 def start_real_thread(name: str, work: Callable[[], object]) -> None:
@@ -177,7 +182,7 @@ class Background:
         self._wakes_at = min(end, self._timers[0][0]) if self._timers else end
         wait_s = 0 if self._arrivals else max(0, self._wakes_at - monotonic())
         files, bell = {file: bool(each.unsent) for file, each in self._connections.items()}, self._bell
-        ready = wait_for_sockets(files, bell, wait_s, lambda module, name: original(module.__name__, name))
+        ready = wait_for_sockets(files, bell, wait_s, _original_of)
         self._wakes_at = -inf
         for file in ready:
             if file in self._connections:
@@ -287,6 +292,32 @@ def wait_for_sockets(
     return ready
 
 
+def open_socket(host: str, port: int, wait_s: float, find: Callable[[Any, str], Any] = getattr) -> socket.socket:
+    """
+    Connect to any address of a host. This blocks. The socket has the timeout `wait_s`.
+
+    :param find: see `wait_for_sockets`.
+    :raises OSError: no address can be reached.
+    :raises TimeoutError: an address has been silent for `wait_s`, so the time for this attempt is over.
+    """
+    problem = OSError(f"{host} has no address")
+    for address in in_random_order(find(socket, "getaddrinfo")(host, port, type=socket.SOCK_STREAM)):
+        try:
+            with contextlib.ExitStack() as on_failure:
+                made: socket.socket = find(socket, "socket")(socket.AF_INET6 if ":" in address[0] else socket.AF_INET)
+                on_failure.callback(made.close)
+                made.settimeout(wait_s)
+                made.connect(address)
+                made.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+                on_failure.pop_all()
+                return made
+        except TimeoutError:
+            raise
+        except OSError as error:
+            problem = error
+    raise problem
+
+
 class _Connection:
     """A socket that never blocks once it is made. TLS is done in memory, since gevent replaces its sockets, too."""
 
@@ -297,9 +328,8 @@ class _Connection:
         self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
         context = make_context(tls_dir)
         self._tls = None if context is None else context.wrap_bio(self._incoming, self._outgoing)
-        self.socket = _open(host, port)
+        self.socket = open_socket(host, port, CONNECT_S, _original_of)
         try:
-            self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             while self._tls is not None and not self._shake_hands(self._tls):
                 self._incoming.write(self._receive())
             self.socket.setblocking(False)
@@ -353,19 +383,3 @@ class _Connection:
             while piece := self._tls.read(_RECEIVE_BYTES):
                 pieces.append(piece)
         return b"".join(pieces)
-
-
-def _open(host: str, port: int) -> socket.socket:
-    """:raises OSError: no address of the host can be reached in time."""
-    problem = OSError(f"{host} has no address")
-    for address in in_random_order(original("socket", "getaddrinfo")(host, port, type=socket.SOCK_STREAM)):
-        made: socket.socket = original("socket", "socket")(socket.AF_INET6 if ":" in address[0] else socket.AF_INET)
-        try:
-            made.settimeout(CONNECT_S)
-            made.connect(address)
-        except OSError as error:
-            made.close()
-            problem = error
-        else:
-            return made
-    raise problem

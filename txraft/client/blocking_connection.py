@@ -19,8 +19,8 @@ from typing import Any, Self
 
 import attrs
 
-from txraft.client.background import Bell, wait_for_sockets
-from txraft.client.driver import begin, in_random_order
+from txraft.client.background import Bell, open_socket, wait_for_sockets
+from txraft.client.driver import begin
 from txraft.client.protocol import CONNECT_S, SILENCE_S, ClientProtocol, Ready
 from txraft.client.scout import Scout
 from txraft.errors import OutcomeUnknown, Unavailable
@@ -449,19 +449,5 @@ class Limit:
 
 
 def _connect(server: tuple[str, int], tls: ssl.SSLContext | None, wait_s: float) -> socket.socket:
-    connection = _open(*server, wait_s)
-    connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+    connection = open_socket(*server, wait_s)
     return connection if tls is None else tls.wrap_socket(connection)
-
-
-def _open(host: str, port: int, wait_s: float) -> socket.socket:
-    """:raises OSError: no address of the host can be reached, or the time is over."""
-    problem = OSError(f"{host} has no address")
-    for address in in_random_order(socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)):
-        try:
-            return socket.create_connection(address, wait_s)
-        except TimeoutError:
-            raise
-        except OSError as error:
-            problem = error
-    raise problem
