@@ -38,7 +38,7 @@ jobs:
       fail-fast: false
       matrix:
         system: [ubuntu-24.04]
-        python: ["3.11", "3.12", "3.13", "3.14"]
+        python: ["3.11", "3.12", "3.13", "3.14", "3.15"]
         include:
           - { system: macos-15, python: "3.13" }
     steps:

@@ -21,7 +21,7 @@ from txraft.typed.model.stores import fingerprinted
 from txraft.typed.state_machine import TypedStateMachine
 from txraft.typed.versions.migration import require_no_stripped_migration
 from txraft.user_code.dependencies import gather, hash_of, source_of
-from txraft.user_code.fingerprint import code_of, fingerprint_of
+from txraft.user_code.fingerprint import archived_code, code_of
 from txraft.user_code.import_trace import DataFile
 
 
@@ -85,7 +85,7 @@ def test_the_copy_has_the_same_fingerprint_and_needs_no_original(project, capsys
     copy = project.load(f"{name}:Bank", dict.fromkeys(files, ""))
     after = whole_code(copy)
     assert after.dependencies == before.dependencies
-    assert after.fingerprint == before.fingerprint == fingerprint_of(after.recipe, after.files)
+    assert after.fingerprint == before.fingerprint == archived_code(after.recipe, after.files).fingerprint
     assert copy().add(0) == 7
 
 

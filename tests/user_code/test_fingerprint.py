@@ -73,6 +73,24 @@ def test_the_fingerprint_is_the_same_in_each_release_and_on_each_python(code):
     assert code().fingerprint == "bcf5b25b2abd"
 
 
+def test_its_alias_is_the_fingerprint_of_txraft_0_7_on_python_3_15(code):
+    assert code().alias.fingerprint == "c1c6afdeccaa"
+
+
+@pytest.mark.parametrize(("value", "counts"), [(0, False), (False, False), ("", False), (None, False), (1, True)])
+def test_a_field_of_a_later_python_counts_only_if_it_is_set(code, monkeypatch, value, counts):
+    before = code()
+    monkeypatch.setattr(ast.Assign, "_fields", (*ast.Assign._fields, "is_new"))
+    monkeypatch.setattr(ast.Assign, "is_new", value, raising=False)
+    assert (code() != before) is counts
+
+
+@pytest.mark.skipif(sys.version_info < (3, 15), reason="`lazy` needs Python 3.15")
+def test_a_lazy_import_counts_and_is_followed(code):
+    lazy = code(("bank.py", "import rules", "lazy import rules"))
+    assert lazy != code() and lazy.modules.keys() == code().modules.keys()
+
+
 def test_it_covers_the_users_modules_and_no_library(code):
     assert sorted(code().modules) == ["bank", "calendar_of_fees", "fees.base", "fees.table", "rules"]
 

@@ -401,7 +401,7 @@ class Deployments:
             self.has_minority_code = peer_codes.is_in_minority(facts)
         entry = Activate(
             facts.code.fingerprint,
-            state.code.modules if state.code else {},
+            state.code.as_named(facts.code.fingerprint).modules if state.code else {},
             first_index,
             dict(state.extras.class_versions) if facts.level >= Level.V0_5 else None,
             facts.code.libraries if recording.records_libraries(facts) else None,

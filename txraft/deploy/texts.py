@@ -120,8 +120,13 @@ def _outage(facts: Facts, found: Found) -> Reason | None:
 
 def changes(own: Code | None, active: Activate) -> str:
     """Return the modules and libraries in which `own` differs from the active code, in parentheses; else empty."""
-    if own is None:
-        return ""
+    # If the source has changed, only its unchanged modules can tell whether the entry has the hashes of an alias.
+    names = min((_changed_names(form, active) for form in own.forms), key=len) if own else []
+    return f" (in {_some(names)})" if names else ""
+
+
+def _changed_names(own: Code, active: Activate) -> list[str]:
+    own = own.as_named(active.fingerprint)
     known, code = {*active.modules.values()}, own_code.id_of(own, active)
     names = [name for name, digest in own.modules.items() if digest not in known]
     if active.libraries is not None:
@@ -131,8 +136,7 @@ def changes(own: Code | None, active: Activate) -> str:
         # The source salts the hashes of data files, so those of different sources can't be compared.
         shared = code.dependencies.keys() & (active.dependencies or {})
         files = [name for name in files if name.endswith(".py") or name not in shared]
-    names += [*files, *_other_builds(own, active)]
-    return f" (in {_some(names)})" if names else ""
+    return [*names, *files, *_other_builds(own, active)]
 
 
 def _some(names: Sequence[str]) -> str:

@@ -71,8 +71,12 @@ def check_fit(plan: Plan, machine: IStateMachine) -> list[str]:
 
 
 def _notes_on_code(code: Code | None, active: Activate | None) -> Iterator[str]:
-    if active and code and ((where := changes(code, active)) or code.fingerprint != active.fingerprint):
+    if active and code and ((where := changes(code, active)) or not _has_fingerprint(code, active)):
         yield f"note: the code has changed{where}, so starting it is a deployment; see docs/deploy.md"
+
+
+def _has_fingerprint(code: Code, active: Activate) -> bool:
+    return any(form.fingerprint == active.fingerprint for form in code.forms)
 
 
 def _notes_on_version(machine: Any, active: int) -> Iterator[str]:
@@ -92,8 +96,9 @@ def _old_class_for(machine: Any, version: int) -> Any:
 def _why_no_copy(old: Any, new: Any, active: Activate | None) -> str:
     """Return in which modules an old class differs from the active code; empty if in none."""
     code, newest = fingerprinted(old), fingerprinted(new)
-    if code is None or active is None or code.fingerprint == active.fingerprint:
+    if code is None or active is None or _has_fingerprint(code, active):
         return ""
+    code = max(code.forms, key=lambda form: len({*form.modules.values()} & {*active.modules.values()}))
     own = {each.name: code.modules[each.name] for each in code.files}
     theirs = {name: digest for name, digest in active.modules.items() if name not in dict(code.recipe.engines)}
     changed = [name for name, digest in own.items() if digest not in theirs.values()]

@@ -44,7 +44,7 @@ MAX_NAMES = 100
 """Servers send each other the names. So any further ones share a single hash."""
 OTHERS = "other files"
 _SALT_ROUNDS = 30_000
-"""About 10 ms for each data file, at each start."""
+"""About 10 ms for each data file, for the code and again for its alias, at each start."""
 _TOO_MANY = (
     f"the state machine imports or reads more than {MAX_NAMES} other files. All count as code, but messages call the "
     f'rest "{OTHERS}"; let its module and its package import less'
@@ -91,7 +91,7 @@ class Source:
     :ivar other_modules: the other modules of the user's packages.
     :ivar absent: imported names for which no module exists, such as a missing optional library.
     :ivar file_manifest: which files the project has; None if that is unknown.
-    :ivar dependencies: for each class's fingerprint (source hash), the needed files that this hash doesn't cover.
+    :ivar dependencies: for the fingerprint of each class and of its alias, the needed files that it doesn't cover.
     :ivar failure: an error message if a child process can't build the machine from these files; otherwise empty.
     :ivar stale: an error message if these files differ from the code that this process has imported; otherwise empty.
     """
@@ -143,22 +143,22 @@ def gather(
     if not may_import:
         trace.warnings += filter(None, map(staleness.why_stale, graph.modules.values()))
 
-    def needs(code: Code, trace: ImportTrace) -> tuple[dict[str, Module], list[DataFile], dict[str, str]]:
+    def needs(code: Code, form: Code, trace: ImportTrace) -> tuple[dict[str, Module], list[DataFile], dict[str, str]]:
         # A package's `__init__.py` may import the newest class. That doesn't make it a part of an old one.
         names = graph.reach(code, plugin, trace.loads, avoided={root.name} - code.modules.keys())
         modules = {name: graph.modules[name] for name in sorted(names - code.modules.keys())}
         files = [each for each in trace.files if each.readers & {*names, code.fingerprint}]
-        hashes = _hashes(modules.values(), files, overwritten, code.files[0].name, root.name)
+        hashes = _hashes(modules.values(), files, overwritten, form, root.name)
         original = original_of(code.files[0].name)
         return modules, files, original.dependency_hashes(hash_of, hashes) if original else hashes
 
     dependencies, warnings = {}, [*trace.warnings]
-    for _, code in machines:
-        modules, files, hashes = needs(code, trace)
-        old_hashes = needs(code, early)[2] if trace.early else hashes
-        dependencies[code.fingerprint] = Dependencies(modules, files, hashes, old_hashes)
-        if not code.dependencies:
-            dependencies[code.fingerprint].record_in(code)
+    for code, form in [(each, form) for _, each in machines for form in each.forms]:
+        modules, files, hashes = needs(code, form, trace)
+        old_hashes = needs(code, form, early)[2] if trace.early else hashes
+        dependencies[form.fingerprint] = Dependencies(modules, files, hashes, old_hashes)
+        if not form.dependencies:
+            dependencies[form.fingerprint].record_in(form)
     if OTHERS in newest.dependencies:
         warnings.append(_TOO_MANY)
     other_modules = {name: each for name, each in trace.modules.items() if name not in graph.modules}
@@ -215,31 +215,32 @@ def _salted(name: str, digest: str, salt: bytes) -> str:
     return OVERWRITTEN * digest.startswith(OVERWRITTEN) + salted.hex()[:12]
 
 
-def hash_of(name: str, data: bytes) -> str:
+def hash_of(name: str, data: bytes, for_alias: bool = False) -> str:
     """Return the unsalted hash of a dependency. For Python source, it ignores comments and formatting."""
-    return hash_of_source(data) if name.endswith(".py") else hashlib.sha256(data).hexdigest()[:12]
+    return hash_of_source(data, for_alias) if name.endswith(".py") else hashlib.sha256(data).hexdigest()[:12]
 
 
 def _hashes(
-    modules: Iterable[Module], files: Iterable[DataFile], overwritten: Mapping[str, str], own: str, newest: str
+    modules: Iterable[Module], files: Iterable[DataFile], overwritten: Mapping[str, str], own: Code, newest: str
 ) -> dict[str, str]:
     """
     Return the hash of each module and data file that a class depends on, keyed by a path that is the same on all hosts.
 
-    `own` is the module of that class, and `newest` is the module of the current state machine class. They differ for
-    old code that was copied into a package such as `v1` for a migration. The copy must compare equal to its original,
-    so `v1/shop/rules.py` gets the key `shop/rules.py`.
+    `own` is the code of that class, and `newest` is the module of the current state machine class. Old code may have
+    been copied into a package such as `v1` for a migration. The copy must compare equal to its original, so
+    `v1/shop/rules.py` gets the key `shop/rules.py`.
     """
     modules = [each for each in modules if not each.data.startswith(HEAD.encode())]
     # Compiled modules differ between processors.
-    found = [(each.relative_path, hash_of_source(each.data)) for each in modules if each.path.endswith(".py")]
+    modules = [each for each in modules if each.path.endswith(".py")]
+    found = [(each.relative_path, hash_of_source(each.data, own.is_alias)) for each in modules]
     found = [each for each in found if each[1] != hash_of_source(b"")]
     for each in files:
-        values = overwritten.get(each.path)
-        found.append(
-            (each.name, OVERWRITTEN + hash_of("", values.encode()) if values else hash_of(each.name, each.data))
-        )
-    prefix, original = own.split(".")[:-1], newest.split(".")[:-1]
+        if values := overwritten.get(each.path):
+            found.append((each.name, OVERWRITTEN + hash_of("", values.encode())))
+        else:
+            found.append((each.name, hash_of(each.name, each.data, own.is_alias)))
+    prefix, original = own.files[0].name.split(".")[:-1], newest.split(".")[:-1]
     while prefix and prefix[-1:] == original[-1:]:
         del prefix[-1], original[-1]
     groups: dict[str, set[str]] = {}

@@ -9,6 +9,9 @@ comments, docstrings, formatting, the names of the user's modules, and `if __nam
 `@migration` methods and the imports that only they use.
 
 The log stores fingerprints. A change of this algorithm makes every user's next start look like a deployment.
+
+On Python 3.15, txraft 0.7 and earlier also hashed a new field of each import, `is_lazy=0`. Logs and archives may have
+those hashes, so each `Code` has them, too, as its *alias*. A server uses the alias as long as the log does.
 """
 
 from __future__ import annotations
@@ -59,6 +62,14 @@ The source archive has only the new content, so a replay with it ends with a war
 _DIGITS = 12
 _NOT_BEHAVIOUR = {"ctx", "kind", "type_comment", "type_ignores", "str"}
 """Fields of syntax trees that only repeat the context, or how something was written."""
+_MAY_BE_FALSE = {"is_async", "level", "name", "simple", "value"}
+"""
+The fields of Python 3.11 that count even if they are 0, False or "".
+
+Any other field counts only if it is set. A later Python may add one, and leaves it unset for today's syntax.
+"""
+_EAGER = "\0"
+"""In the text of a syntax tree, this stands for the field that only an alias has. A constant's text never has it."""
 _WITH_DOCSTRING = (ast.Module, ast.ClassDef, ast.FunctionDef, ast.AsyncFunctionDef)
 _BLOCKS = ("body", "orelse", "finalbody", "handlers", "cases")
 """The fields of a statement that have further statements."""
@@ -130,6 +141,8 @@ class Code:
     :ivar release: the distribution that has the class, such as "shop 1.4.0", or empty. It is only shown to people.
     :ivar changes_for_0_6: the unsalted hashes that txraft 0.6 has instead; "" for a file that it misses.
     :ivar salt: another hash of what the fingerprint covers. It is never stored or sent, so only the source gives it.
+    :ivar alias: this code with the hashes that txraft 0.7 computes on Python 3.15; None if they are the same.
+    :ivar is_alias: whether this is another code's `alias`.
     """
 
     fingerprint: str
@@ -142,6 +155,17 @@ class Code:
     release: str = attrs.field(eq=False, default="")
     changes_for_0_6: dict[str, str] = attrs.field(eq=False, factory=dict, repr=False)
     salt: bytes = attrs.field(eq=False, default=b"", repr=False)
+    alias: Code | None = attrs.field(eq=False, default=None, repr=False)
+    is_alias: bool = attrs.field(eq=False, default=False, repr=False)
+
+    @property
+    def forms(self) -> tuple[Code, ...]:
+        """This code, and its alias if it has one."""
+        return (self,) if self.alias is None else (self, self.alias)
+
+    def as_named(self, fingerprint: str) -> Code:
+        """Return the alias if it has this fingerprint, and else this code."""
+        return self.alias if self.alias is not None and self.alias.fingerprint == fingerprint else self
 
     @property
     def dependencies_of_0_6(self) -> dict[str, str]:
@@ -184,7 +208,8 @@ def code_of(machine: Any) -> Code | None:
     roots = [spec for spec in specs if (spec.name in archived[0].roots if archived else project.has(spec))]
     code = project.code(classes[0].__qualname__, roots)
     imported = [*_libraries_among(project.running_imports, specs[0])]
-    return attrs.evolve(code, libraries=versions_of(imported), builds=builds_of(imported), release=release_of(specs[0]))
+    found: Any = {"libraries": versions_of(imported), "builds": builds_of(imported), "release": release_of(specs[0])}
+    return attrs.evolve(code, **found, alias=code.alias and attrs.evolve(code.alias, **found))
 
 
 def with_libraries(code: Code, libraries: Iterable[tuple[str, str]]) -> Code:
@@ -192,16 +217,12 @@ def with_libraries(code: Code, libraries: Iterable[tuple[str, str]]) -> Code:
     recipe = attrs.evolve(code.recipe, engines=tuple(libraries))
     hashes = {name: _hash(version) for name, version in recipe.engines}
     fingerprint = _hash(f"{code.fingerprint} {sorted(hashes.items())}")
-    return attrs.evolve(code, fingerprint=fingerprint, modules=code.modules | hashes, recipe=recipe)
-
-
-def fingerprint_of(recipe: Recipe, modules: Iterable[Module]) -> str:
-    """Recompute the source hash of archived modules, without running them. :raises KeyError: a module is missing."""
-    return archived_code(recipe, modules).fingerprint
+    alias = code.alias and with_libraries(code.alias, recipe.engines)
+    return attrs.evolve(code, fingerprint=fingerprint, modules=code.modules | hashes, recipe=recipe, alias=alias)
 
 
 def archived_code(recipe: Recipe, modules: Iterable[Module]) -> Code:
-    """Like `fingerprint_of`, but return the whole `Code`, with its salt."""
+    """Recompute the hashes of archived modules, without running them. :raises KeyError: a module is missing."""
     by_name = {each.name: each for each in modules}
     roots = [by_name[name].spec for name in recipe.roots]
     code = _ArchivedProject(roots[0], recipe, by_name).code(recipe.title, roots)
@@ -217,12 +238,17 @@ def use_archive(recipes: Iterable[Recipe], modules: Iterable[Module]) -> None:
     _archived.update({(each.roots[0], each.title): (each, by_name) for each in recipes})
 
 
-def hash_of_source(source: bytes) -> str:
+def hash_of_source(source: bytes, for_alias: bool = False) -> str:
     """Return a hash of one module's source that ignores comments, docstrings, formatting and migrations."""
+    return _hashes_of_source(source)[for_alias]
+
+
+@functools.cache
+def _hashes_of_source(source: bytes) -> list[str]:
     if (tree := _tree_of(source)) is None:
-        return _hash(source)
+        return [_hash(source)] * 2
     prune(tree)
-    return _hash(_text_of(tree))
+    return [*map(_hash, _texts_of(tree))]
 
 
 def running_imports(module: Module, in_functions: bool) -> set[str]:
@@ -332,6 +358,19 @@ def _is_platform(spec: ModuleSpec) -> bool:
     return top == "txraft" or (top == "twisted" and not spec.name.startswith("twisted.plugins."))
 
 
+class _Description(typing.NamedTuple):
+    """
+    What one module contributes to a source hash.
+
+    :ivar texts: its syntax tree, for the code and for its alias.
+    :ivar imports: the positions in `_Project.found` of the user's modules that it imports.
+    """
+
+    name: str
+    texts: tuple[bytes, bytes]
+    imports: str
+
+
 class _Project:
     """
     Computes a state machine's fingerprint: one hash over its module and all of the user's modules that it imports.
@@ -343,12 +382,10 @@ class _Project:
 
     def __init__(self, root: ModuleSpec) -> None:
         self.found: list[ModuleSpec] = []
-        self.hashes: dict[str, str] = {}
         self.running_imports: set[str] = set()
         self._root = root
         self._numbers: dict[str | None, int] = {}
         self._files: list[Module] = []
-        self._salt = hashlib.sha512()
         self._links: dict[str, str] = {}
 
     def code(self, title: str, roots: Sequence[ModuleSpec]) -> Code:
@@ -357,10 +394,19 @@ class _Project:
         """
         names = tuple(self.found[number].name for number in dict.fromkeys(map(self.add, roots)))
         # `add` appends the modules that it finds.
-        texts = [title, *(self.describe(spec) for spec in self.found)]
+        described = [self.describe(spec) for spec in self.found]
         recipe = Recipe(title, names, dict(sorted(self._links.items())))
-        salt = self._salt.digest()
-        return Code(_hash(" ".join(texts)), self.hashes, files=tuple(self._files), recipe=recipe, salt=salt)
+        code, alias = (self._hashed(recipe, described, is_alias) for is_alias in (False, True))
+        return code if alias == code else attrs.evolve(code, alias=alias)
+
+    def _hashed(self, recipe: Recipe, described: list[_Description], is_alias: bool) -> Code:
+        hashes, salt, words = {}, hashlib.sha512(), [recipe.title]
+        for name, texts, imports in described:
+            hashes[name] = _hash(texts[is_alias])
+            salt.update(texts[is_alias])
+            words.append(hashes[name] + imports)
+        files = tuple(self._files)
+        return Code(_hash(" ".join(words)), hashes, files=files, recipe=recipe, salt=salt.digest(), is_alias=is_alias)
 
     def find(self, name: str) -> ModuleSpec | None:
         """
@@ -390,24 +436,17 @@ class _Project:
         """Return whether a module is the user's, and not Python's or an installed library's."""
         return is_users(spec, self._root)
 
-    def describe(self, spec: ModuleSpec) -> str:
-        """
-        Return the text that a module contributes to the state machine's source hash: the hash of its syntax tree, and
-        the positions in `self.found` of the user's modules that it imports.
-        """
+    def describe(self, spec: ModuleSpec) -> _Description:
+        """Read a module, add those that it imports, and return what it contributes to the source hash."""
         source = self.read(spec)
         tree = _tree_of(source)
         self._files.append(_module(spec, source, tree))
         if tree is None:
-            self._salt.update(source)
-            self.hashes[spec.name] = _hash(source)
-            return self.hashes[spec.name]
+            return _Description(spec.name, (source, source), "")
         prune(tree)
         self.running_imports.update(_imports_in(tree, spec, for_checkers=False))
         imports = [self._rename(node, spec) for node in ast.walk(tree) if isinstance(node, ast.Import | ast.ImportFrom)]
-        self.hashes[spec.name] = _hash(text := _text_of(tree))
-        self._salt.update(text.encode())
-        return f"{self.hashes[spec.name]}{[number for numbers in imports for number in numbers]}"
+        return _Description(spec.name, _texts_of(tree), str([number for numbers in imports for number in numbers]))
 
     def _rename(self, node: ast.Import | ast.ImportFrom, importer: ModuleSpec) -> list[int]:
         """
@@ -620,8 +659,8 @@ def bound_by(alias: ast.alias) -> str:
     return alias.asname or alias.name.partition(".")[0]
 
 
-def _text_of(tree: ast.AST) -> str:
-    """Serialize a syntax tree for hashing. Empty fields are left out, since a later Python may add such fields."""
+def _texts_of(tree: ast.AST) -> tuple[bytes, bytes]:
+    """Serialize a syntax tree for hashing, alike on all Pythons. The second text is for an alias."""
     words = []
     # No recursion: a long sum or a long chain of `elif` is a deep tree.
     stack: list[Any] = [tree]
@@ -635,12 +674,19 @@ def _text_of(tree: ast.AST) -> str:
             fields = [(name, getattr(node, name, None)) for name in sorted(node._fields) if name not in _NOT_BEHAVIOUR]
             if isinstance(node, ast.JoinedStr):
                 fields = [("values", _joined(node))]
-            stack += [")", *(each for name, value in fields if value not in (None, []) for each in (value, name))]
+            is_eager = isinstance(node, ast.Import | ast.ImportFrom) and not getattr(node, "is_lazy", 0)
+            stack += [")", _EAGER] if is_eager else [")"]
+            stack += [each for name, value in fields if _counts(name, value) for each in (value, name)]
         elif isinstance(node, list):
             stack += ["]", *node, "["]
         else:
             words.append(str(node))
-    return " ".join(words)
+    text = " ".join(words)
+    return text.replace(f" {_EAGER}", "").encode(), text.replace(_EAGER, "is_lazy 0").encode()
+
+
+def _counts(field: str, value: object) -> bool:
+    return bool(value) or (field in _MAY_BE_FALSE and value not in (None, []))
 
 
 def _joined(node: ast.JoinedStr) -> list[ast.expr]:

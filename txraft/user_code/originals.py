@@ -81,7 +81,7 @@ class Original:
         """The absolute path of the package into which `raftctl copy-code` has copied the old code."""
         return os.path.abspath(next(iter(sys.modules[self.package].__path__)))
 
-    def dependency_hashes(self, hash_of: Callable[[str, bytes], str], today: dict[str, str]) -> dict[str, str]:
+    def dependency_hashes(self, hash_of: Callable[[str, bytes, bool], str], today: dict[str, str]) -> dict[str, str]:
         """
         Return the hashes that an old class's dependencies had before `raftctl copy-code` copied them for a migration.
         With these hashes, servers recognize the copy as the old code, although its imports were rewritten.
@@ -91,8 +91,10 @@ class Original:
         found = {name: digest or today.get(name, "missing") for name, digest in self.further.items()}
         for name, expected in self.rewritten.items():
             path = pathlib.Path(self.directory, name)
-            if (digest := hash_of(name, path.read_bytes() if path.is_file() else b"")) != expected:
-                found[name] = hash_of("", digest.encode())
+            data = path.read_bytes() if path.is_file() else b""
+            # On Python 3.15, txraft 0.7 has written the hashes of the code's alias.
+            if expected not in (digest := hash_of(name, data, False), hash_of(name, data, True)):
+                found[name] = hash_of("", digest.encode(), False)
         return found
 
     @contextlib.contextmanager

@@ -288,3 +288,13 @@ def test_a_newer_python_is_a_deployment(running):
     cluster = running(old, 3)
     cluster.rolling_restart(attrs.evolve(old, python=os.environ["TXRAFT_TEST_NEWER_PYTHON"]))
     assert_deployed(cluster, 1.0)
+
+
+@SOAK
+@pytest.mark.skipif("TXRAFT_TEST_NEWER_PYTHON" not in os.environ, reason="TXRAFT_TEST_NEWER_PYTHON isn't set")
+def test_a_newer_python_serves_after_a_crash(running):
+    old = Release({"app/shop.py": shop("price = rates.PRICE", "import rates"), "app/rates.py": "import os\nPRICE = 3"})
+    cluster = running(old, 1)
+    cluster.crash(attrs.evolve(old, python=os.environ["TXRAFT_TEST_NEWER_PYTHON"]))
+    assert (cluster.outcome(), cluster.order()) == (Outcome({"past_changed"}, []), {"3"})
+    assert "The code has changed (in Python 3." in cluster.logs()

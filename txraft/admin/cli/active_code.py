@@ -56,27 +56,28 @@ class ActiveCode:
 
     def matches(self, code: Code) -> bool:
         """Return whether `code` has the active source and dependencies."""
-        forms = code.dependencies, code.dependencies_of_0_6
-        return any(self.entry.has_source(CodeId(code.fingerprint, dependencies=each)) for each in forms)
+        code = code.as_named(self.entry.fingerprint)
+        hashes = code.dependencies, code.dependencies_of_0_6
+        return any(self.entry.has_source(CodeId(code.fingerprint, dependencies=each)) for each in hashes)
 
     def unpack(self) -> tuple[Code, Dependencies]:
         """Return what an import of the code would find. :raises ValueError: the archive is unfit for a copy."""
         manifest, fingerprint = self.manifest, self.entry.fingerprint
-        recipe, unsalted = manifest.codes[fingerprint], manifest.sources[fingerprint]
+        recipe, unsalted = manifest.codes[manifest.key_of(fingerprint)], manifest.sources[fingerprint]
         names = manifest.sources.get(fingerprint + archives.SALTED, unsalted)
         files = [
             DataFile(max(fitting, key=len), path, self.contents[path])
             for path in manifest.data
             if (fitting := [name for name in names if path.endswith(f"/{name}")])
         ]
-        # The path of an earlier copy's file may end with the same name.
-        files = [each for each in files if unsalted.get(each.name) in (None, hash_of(each.name, each.data))]
         try:
             modules = {each.name: each for each in manifest.modules(self.contents)}
-            code = archived_code(recipe, modules.values())
+            code = archived_code(recipe, modules.values()).as_named(fingerprint)
+            # The path of an earlier copy's file may end with the same name.
+            files = [it for it in files if unsalted.get(it.name) in (None, hash_of(it.name, it.data, code.is_alias))]
             own = {name: modules[name] for name in (*recipe.roots, *recipe.links.values()) if name}
             data = {each.relative_path: each.data for each in modules.values()} | {it.name: it.data for it in files}
-            hashes = {name: hash_of(name, data[name]) for name in names}
+            hashes = {name: hash_of(name, data[name], code.is_alias) for name in names}
             hashes_of_0_6 = {name: hashes[name] for name in unsalted}
         except LookupError as error:
             raise ValueError(f"can't take {error} from the source archive in {self.data_dir}; {BY_GIT}") from None
@@ -122,10 +123,12 @@ def _read(config: Config, reference: str) -> ActiveCode | None:
     folder = archives.ArchiveFolder(os.path.realpath(config.data_dir), Syncs(ReadOnlyFiles(), enabled=False))
     readable, problems = folder.load()
     for each in readable:
-        # An archive's later codes are vendored versions already.
-        if [*each.sources][:1] == [entry.fingerprint] and each.has(entry) and os.path.realpath(each.path) == each.path:
+        if each.has(entry) and os.path.realpath(each.path) == each.path:
             manifest, contents = archives.read(each.path)
-            if reference not in (config.state_machine, f"{manifest.home[0]}:{manifest.codes[entry.fingerprint].title}"):
+            # An archive's later codes are vendored versions already.
+            if [*manifest.codes][:1] != [key := manifest.key_of(entry.fingerprint)]:
+                continue
+            if reference not in (config.state_machine, f"{manifest.home[0]}:{manifest.codes[key].title}"):
                 return None
             version = active_version(data.first_chunk, data.entries(EntryKind.COMMAND))
             return ActiveCode(config.file, config.data_dir, entry, version, each.path, manifest, contents)

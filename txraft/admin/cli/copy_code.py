@@ -48,7 +48,8 @@ name, attribute, directory, others = sys.argv[1:]
 from txraft.typed.model.stores import fingerprinted
 package = name.rpartition(".")[0]
 (importlib.import_module(package).__path__ if package else sys.path).append(directory)
-print("\\n" + fingerprinted(operator.attrgetter(attribute)(importlib.import_module(name))).fingerprint)
+for form in fingerprinted(operator.attrgetter(attribute)(importlib.import_module(name))).forms:
+    print("\\n" + form.fingerprint)
 for other in others.split():
     importlib.import_module(other)
 """
@@ -210,6 +211,8 @@ def _from_files(options: argparse.Namespace, active: ActiveCode | None) -> _Plan
     source = gather([(machine, code)])
     if active and not active.matches(code):
         return None
+    # The copy records its dependencies' hashes in only one form.
+    code = code.as_named(active.entry.fingerprint) if active else code
     modules = {each.name: each for each in code.files}
     home, _, attribute = options.machine.partition(":")
     if typing.get_origin(machine) is None:

@@ -34,6 +34,7 @@ def id_of(code: Code | None, active: Activate | None) -> CodeId:
     """Return what identifies this server's code, in the form that can be compared with `active`. None: today's form."""
     if code is None:
         return CodeId(UNKNOWN_CODE, {})
+    code = code if active is None else code.as_named(active.fingerprint)
     if active is not None and active.is_of_0_6 and (old := code.dependencies_of_0_6) != code.dependencies:
         return CodeId(code.fingerprint, code.libraries, old, code.builds, next_dependencies=code.dependencies)
     return CodeId(code.fingerprint, code.libraries, code.dependencies, code.builds)

@@ -64,6 +64,7 @@ class Manifest(msgspec.Struct, frozen=True):
     :ivar data: the path in the zip file of each data file, by its original path.
     :ivar surroundings: which files existed in the user's project when the archive was made; None if unknown.
     :ivar setup: only for a plugin without digests. See `txraft.deploy.control_run.Setup`.
+    :ivar aliases: for the fingerprint of each `Code.alias`, its key in `codes`. `dependencies` has both fingerprints.
     """
 
     format: int
@@ -80,6 +81,11 @@ class Manifest(msgspec.Struct, frozen=True):
     data: dict[str, str] = {}
     surroundings: FileManifest | None = None
     setup: dict[str, dict[str, str]] = {}
+    aliases: dict[str, str] = {}
+
+    def key_of(self, fingerprint: str) -> str:
+        """Return the key in `codes` that a fingerprint from the log stands for."""
+        return self.aliases.get(fingerprint, fingerprint)
 
     def modules(self, contents: dict[str, bytes]) -> list[Module]:
         """

@@ -31,7 +31,7 @@ from txraft.errors import ChildFailed, TxraftError
 from txraft.interfaces import IStateMachine
 from txraft.machine_extras import extras_of
 from txraft.node.machine.state import State
-from txraft.user_code.fingerprint import fingerprint_of, use_archive
+from txraft.user_code.fingerprint import archived_code, use_archive
 from txraft.user_code.layout import ProjectLayout
 from txraft.user_code.overlay import is_below, mode_of
 from txraft.user_code.redaction import redacted
@@ -149,10 +149,10 @@ class _Child:
             raise ChildFailed(manifest.obstacle)
         modules = manifest.modules(contents)
         for expected, recipe in manifest.codes.items():
-            if (found := fingerprint_of(recipe, modules)) != expected:
+            if (found := archived_code(recipe, modules).as_named(expected).fingerprint) != expected:
                 raise ChildFailed(f"its files have been changed: their fingerprint is {found}, and not {expected}")
             self._alive()
-        if fingerprint not in manifest.codes:
+        if manifest.key_of(fingerprint) not in manifest.codes:
             raise ChildFailed("it has been replaced by a copy of other code")
         layout = ProjectLayout(modules, os.getcwd(), self._data_dir)
         self._roots = layout.roots
@@ -171,8 +171,8 @@ class _Child:
         context.prec, context.rounding = precision, rounding
         context.traps.update({kind: kind.__name__ in traps for kind in context.traps})
         machine: IStateMachine = plugin.build(manifest.options)
-        if fingerprint not in [code.fingerprint for code in codes_of(plugin, machine)]:
-            engines = " and ".join(" ".join(each) for each in manifest.codes[fingerprint].engines)
+        if fingerprint not in [form.fingerprint for code in codes_of(plugin, machine) for form in code.forms]:
+            engines = " and ".join(" ".join(each) for each in manifest.codes[manifest.key_of(fingerprint)].engines)
             raise ChildFailed(
                 f"it has another fingerprint on this host now; it ran with {engines}, so install that again"
                 if engines

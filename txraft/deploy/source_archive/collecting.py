@@ -70,7 +70,8 @@ def _source_of(
     if key not in _sources:
         _sources[key] = gather([(plugin, codes[0])], options, data_dir, may_import)
     # What a plugin reads may depend on its options.
-    _sources[key].dependencies[codes[0].fingerprint].record_in(codes[0])
+    for form in codes[0].forms:
+        _sources[key].dependencies[form.fingerprint].record_in(form)
     return _sources[key]
 
 
@@ -81,6 +82,7 @@ def collect(plugin: object, codes: list[Code], options: dict[str, str]) -> tuple
     reference = reference_to(wanted)
     modules = sorted((source.modules | source.other_modules).items()) if reference else []
     home, context = codes[0].files[0], decimal.getcontext()
+    forms = [form for code in codes for form in code.forms]
     manifest = Manifest(
         format=FORMAT,
         codes={code.fingerprint: code.recipe for code in codes},
@@ -91,10 +93,11 @@ def collect(plugin: object, codes: list[Code], options: dict[str, str]) -> tuple
         files={name: each.relative_path for name, each in modules},
         home=(home.name, home.path),
         absent=sorted(source.absent),
-        dependencies={code.fingerprint: code.dependencies_of_0_6 for code in codes}
-        | {code.fingerprint + SALTED: dict(code.dependencies) for code in codes},
+        dependencies={code.fingerprint: code.dependencies_of_0_6 for code in forms}
+        | {code.fingerprint + SALTED: dict(code.dependencies) for code in forms},
         paths={name: real_path(each) for name, each in modules},
         data={each.path: f"txraft.data/{at}/{os.path.basename(each.path)}" for at, each in enumerate(source.files)},
         surroundings=source.file_manifest,
+        aliases={code.alias.fingerprint: code.fingerprint for code in codes if code.alias},
     )
     return manifest, source
