@@ -113,13 +113,13 @@ def test_an_extra_record_reaches_only_the_servers_log_and_only_if_it_is_the_user
 
 
 @pytest.mark.parametrize("place", ["logger", "implicit handler"])
-def test_a_filter_neither_sees_an_extra_record_nor_is_bypassed(log, place):
+def test_a_filter_decides_on_an_extra_record(log, place):
     enable()
     logging.debug("importing")
-    seen = []
-    (log if place == "logger" else logging.root.handlers[0]).addFilter(seen.append)
-    log.info("a secret that the filter would remove")
-    assert seen == logging.lastResort.buffer == []
+    (log if place == "logger" else logging.root.handlers[0]).addFilter(lambda record: record.msg != "secret")
+    log.info("secret")
+    log.info("public")
+    assert [record.msg for record in logging.lastResort.buffer] == ["public"]
 
 
 def test_a_level_on_the_implicit_handler_holds(log):

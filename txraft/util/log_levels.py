@@ -5,8 +5,8 @@ Makes the records of `log.info` for a program that hasn't set up `logging`, with
 record raises before any handler or filter sees it. So this module patches `logging`, for the rest of the process's
 life. See `txraft.util.extra_records`.
 
-Such a record goes straight to `logging.lastResort`, the server's log. It never passes `Logger.callHandlers`, where
-tools such as Sentry collect records.
+Such a record passes the program's filters, and goes only to `logging.lastResort`, the server's log. It never reaches
+`Logger.callHandlers`, where tools such as Sentry collect records.
 """
 
 from __future__ import annotations
@@ -136,11 +136,6 @@ def _is_only_ours(logger: logging.Logger, level: object) -> bool:
     return is_default and isinstance(level, int) and logging.INFO <= level < own and not _has_own_handler(logger)
 
 
-def _is_filtered(logger: logging.Logger, level: int) -> bool:
-    """Return whether the program restricts a logger's records. Its filter may be there to remove secrets."""
-    return bool(logger.filters) or any(each.filters or each.level > level for each in _handlers_of(logger))
-
-
 def _get_effective_level(self: logging.Logger) -> int:
     extra = _extra_level(self) if extra_records.get() is ExtraRecords.RAISING else None
     return _effective_level(self) if extra is None else extra
@@ -214,7 +209,7 @@ def _for_raising(logger: Any, level: Any) -> Any:
     def show_if_users(record: logging.LogRecord) -> None:
         with _dropping_errors(logger):
             if _is_users(logger, caller):
-                _show(record)
+                _show(logger, record)
 
     return _copy_of(logger, callHandlers=show_if_users)
 
@@ -227,14 +222,16 @@ def _for_guarded(logger: Any, level: Any) -> Any:
         return None
     if not _is_only_ours(base, level):
         return _copy_of(logger, isEnabledFor=lambda level: True, handle=base.handle)
-    if _is_filtered(base, level) or not _is_users(logger, sys._getframe(2)):
+    if not _is_users(logger, sys._getframe(2)):
         return None
-    return _copy_of(logger, isEnabledFor=lambda level: True, handle=_show)
+    return _copy_of(logger, isEnabledFor=lambda level: True, callHandlers=functools.partial(_show, base))
 
 
-def _show(record: logging.LogRecord) -> None:
-    if logging.lastResort and record.levelno >= logging.lastResort.level:
-        logging.lastResort.handle(record)
+def _show(logger: logging.Logger, record: logging.LogRecord) -> None:
+    """Do what Python's own `callHandlers` does. This logger has only handlers that lead to the server's log."""
+    for handler in [*_handlers_of(logger)] or [logging.lastResort]:
+        if handler and record.levelno >= handler.level:
+            handler.handle(record)
 
 
 @contextlib.contextmanager
