@@ -6,6 +6,7 @@ import contextlib
 import io
 import os
 import signal
+import subprocess
 import sys
 import time
 
@@ -15,6 +16,7 @@ import pytest
 from zope.interface import implementer
 
 import txraft
+from tests.support.processes import ROOT, is_gone, wait_until
 from tests.support.recovery import CONFIG, configuration, load_cluster_id, real_store
 from tests.support.storage_cases import Server, count_calls, entries, run
 from txraft.admin.cli import failing
@@ -54,6 +56,9 @@ class Adder:
             if command == b"crash":
                 os.kill(os.getpid(), signal.SIGKILL)
             if command == b"hang":
+                signal.pause()
+            if command == b"tell and hang":
+                print(os.getpid(), file=sys.stderr, flush=True)
                 signal.pause()
             if command == b"slow":
                 time.sleep(0.6)
@@ -307,6 +312,21 @@ def write_log(config, words):
     both = Membership(load_cluster_id(config), ("127.0.0.1:29922", "127.0.0.1:29923"))
     store.write(HardState(1, None), [configuration(1, both), commands(2, words)])
     store.close()
+
+
+def test_a_hanging_replay_ends_when_the_command_is_killed(config):
+    write_log(config, ["tell and hang"])
+    program = "import sys; from txraft.admin.cli.raftctl import main; main(sys.argv[1:])"
+    command = [sys.executable, "-c", program, "recover", "--config", str(config), "--skip-failing"]
+    with subprocess.Popen(command, cwd=ROOT, stdin=subprocess.DEVNULL, stderr=subprocess.PIPE) as raftctl:
+        try:
+            child = int(raftctl.stderr.readline())
+        finally:
+            raftctl.kill()
+    try:
+        wait_until(lambda: is_gone(child), "the child has ended")
+    finally:
+        is_gone(child) or os.kill(child, signal.SIGKILL)
 
 
 def test_the_command_shows_each_failing_entry_before_it_asks(config, monkeypatch, capsys):

@@ -13,7 +13,6 @@ import multiprocessing
 import os
 import signal
 import sys
-import threading
 import time
 from collections.abc import Callable, Collection, Container, Iterator, Sequence
 from contextlib import suppress
@@ -33,6 +32,7 @@ from txraft.node.machine.state import prepare
 from txraft.seams import ISnapshotStore, Recovered
 from txraft.sessions.comparisons import Report, decode
 from txraft.sessions.table import Opening, SessionCommand, decode_entry
+from txraft.util.orphans import die_with_parent
 
 MAX_FAILING = 100
 """If a state machine fails at more entries than this, it is the wrong one or broken, and none is skipped."""
@@ -195,7 +195,7 @@ def _first_failure(timeout: _EntryTimeout, *replay: Any) -> tuple[int, str] | No
     context = multiprocessing.get_context("fork")
     current = context.Value("Q", 0, lock=False)
     reasons, reason = context.Pipe(duplex=False)
-    child = context.Process(target=_replay, args=(*replay, current, reason), daemon=True)
+    child = context.Process(target=_replay, args=(os.getpid(), *replay, current, reason), daemon=True)
     child.start()
     reason.close()
     try:
@@ -229,6 +229,7 @@ def _ending(exit_code: int) -> str:
 
 
 def _replay(
+    parent: int,
     recovered: Recovered,
     snapshots: ISnapshotStore,
     build: Callable[[], IStateMachine],
@@ -239,12 +240,14 @@ def _replay(
     """
     Apply the log entry by entry, and exit.
 
+    :param parent: the process id of raftctl.
     :param current: a shared number, set to the index of the entry that is being applied.
     :param reason: a pipe for the reason of a failure.
     """
     # The parent ends this process at Ctrl-C.
     signal.signal(signal.SIGINT, signal.SIG_IGN)
-    threading.Thread(target=_end_with_parent, daemon=True).start()
+    # A hanging child must not keep the data directory locked.
+    die_with_parent(parent)
     try:
         _apply_all(recovered, snapshots, TrackedState(build()), skipped, current)
     except TxraftError as error:
@@ -253,14 +256,6 @@ def _replay(
         why += "".join(f", {note}" for note in getattr(cause, "__notes__", ())[-1:])
         reason.send_bytes(why.encode(errors="replace"))
         sys.exit(_MACHINE_FAILED if isinstance(error, MachineError) else _CANNOT_TRY)
-
-
-def _end_with_parent() -> None:
-    """Wait until raftctl has ended, and then exit, so that a hanging child doesn't keep the data directory locked."""
-    parent = multiprocessing.parent_process()
-    assert parent is not None
-    parent.join()
-    os._exit(1)
 
 
 def _apply_all(

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import decimal
 import os
 import posix
@@ -38,11 +37,10 @@ from txraft.user_code.redaction import redacted
 from txraft.user_code.references import resolve
 from txraft.util.breakpoints import skip_in_child
 from txraft.util.log_levels import inherit_logging
+from txraft.util.orphans import die_with_parent
 
 _ALIVE_S = 0.02
 """The least time between two signs of life."""
-_ORPHAN_S = 0.2
-_PR_SET_PDEATHSIG = 1
 _MAX_REASON_CHARACTERS = 1000
 
 
@@ -69,28 +67,12 @@ def join_parent() -> tuple[socket.socket, str, str]:
     descriptor, parent, archive, scratch = sys.argv[1:5]
     del sys.argv[1:]
     skip_in_child()
-    _die_with(int(parent))
+    die_with_parent(int(parent))
     # Signals for the server may reach its child, too. The server decides what becomes of the child.
     for number in (signal.SIGHUP, signal.SIGUSR1, signal.SIGINT, signal.SIGTERM):
         signal.signal(number, signal.SIG_IGN)
     os.set_inheritable(int(descriptor), False)
     return socket.socket(fileno=int(descriptor)), archive, scratch
-
-
-def _die_with(parent: int) -> None:
-    """Make this child process exit when its parent dies, even if the user's code is stuck in an endless loop."""
-    with contextlib.suppress(ImportError, AttributeError, OSError):
-        import ctypes
-
-        # Only Linux has this. Unlike a thread, it works while a function in C holds the interpreter.
-        ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, ctypes.c_ulong(signal.SIGKILL))
-
-    def watch() -> None:
-        while os.getppid() == parent:
-            time.sleep(_ORPHAN_S)
-        os._exit(1)
-
-    threading.Thread(target=watch, daemon=True).start()
 
 
 class _Child:
