@@ -1,4 +1,16 @@
-"""Raft consensus as a Twisted service, with state machines that you write."""
+"""
+Raft consensus as a Twisted service, with state machines that you write.
+
+The packages form five layers. Only the first is Raft, and it imports none of the others. To learn it, start at `core`.
+
+1. Raft, as a library: `core`, `storage`, `net`, `node`, `sessions`, `formats`
+2. The service, for any plugin: `server`, `config`, `frontend`, `monitoring`, `admin`
+3. Changed code: `deploy`, `user_code`
+4. Ready-made state machines: `typed`, `client`, `api`, `parts`, `kv`
+5. Tools for development: `dev`, `testing`
+
+`compat` and `util` serve all layers. ARCHITECTURE.md says what each package holds.
+"""
 
 import importlib
 import sys

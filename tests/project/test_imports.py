@@ -111,6 +111,7 @@ MAY_IMPORT = {
     f"txraft.{part}".rstrip("."): [f"txraft.{name}" for name in [part, *allowed.split()]]
     for part, allowed in RULES.items()
 }
+LAYERS = [tuple(re.findall(r"`(\w+)`", line)) for line in re.findall(r"(?m)^\d\. .*", txraft.__doc__)]
 RAFT = ("core", "storage", "net", "node")
 FORBIDDEN_MODULES = {"pickle", "cPickle", "marshal", "shelve", "dill", "yaml", "twisted.persisted", "twisted.spread"}
 FORBIDDEN_CALLS = {"eval", "exec", "compile", "__import__"}
@@ -228,8 +229,17 @@ class ImportTests(SynchronousTestCase):
         self.assertGreater(order.index("client"), order.index("typed"))
         self.assertGreater(order.index("config"), order.index("frontend"))
 
-    def test_raft_imports_nothing_about_deployments(self) -> None:
-        self.assertEqual(imports_between(RAFT, ("deploy", "user_code")), [])
+    def test_the_package_and_the_architecture_show_each_package_in_the_same_layer(self) -> None:
+        sections = re.findall(r"(?ms)^### \d\. .*?(?=^###)", (ROOT / "ARCHITECTURE.md").read_text())
+        self.assertEqual([tuple(re.findall(r"(?m)^\| `(\w+)` \|", each)) for each in sections], LAYERS)
+        packages = [path.parent.name for path in ROOT.glob("txraft/*/__init__.py")]
+        self.assertEqual(sorted(packages), sorted(sum(LAYERS, ("_proto", "compat", "util"))))
+
+    def test_raft_imports_no_other_layer(self) -> None:
+        self.assertEqual(imports_between(LAYERS[0], sum(LAYERS[1:], ())), [])
+
+    def test_no_other_layer_imports_the_tools_for_development(self) -> None:
+        self.assertEqual(imports_between(sum(LAYERS[:-1], ()), LAYERS[-1]), [])
 
     def test_raft_can_be_read_without_the_words_of_deployments(self) -> None:
         """The public status has a field `fingerprint`, which must stay."""

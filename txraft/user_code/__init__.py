@@ -6,6 +6,6 @@ Finds out what the user's code consists of, so that a server notices when that c
   `tracer` in a child process, whose writes go to an `overlay`.
 - `layout` and `ownership` say which files are the user's.
 - `launching` and `references` let a child process import the state machine.
-- `loaded` and `staleness` notice files that have changed since their import. `watching` does so for `raftctl dev`.
+- `loaded` and `staleness` notice files that have changed since their import.
 - `originals` gives a vendored version, the old class of a migration, the data files that it had.
 """
