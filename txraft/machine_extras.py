@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, KeysView, Mapping, Sequence
-from typing import Protocol
+from typing import Any, Protocol
 
 from txraft.core.levels import Level
 from txraft.user_code.fingerprint import Code
@@ -137,6 +137,20 @@ def extras_of(machine: object) -> MachineExtras:
 
 
 # -- what only a typed machine has
+
+
+class ClassPlugin:
+    """
+    The base class of `txraft.typed.plugin.TypedPlugin`, by which a server knows one without importing `txraft.typed`.
+
+    :ivar machine: the user's class.
+    """
+
+    machine: Any
+
+    def class_codes(self) -> list[tuple[Any, Code]]:
+        """Return the class, and each old class that it migrates from, with its code, if it has a source file."""
+        raise NotImplementedError
 
 
 class NewAttributes(Protocol):

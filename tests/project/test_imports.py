@@ -18,7 +18,7 @@ ROOT = pathlib.Path(__file__).parents[2]
 
 # Part of txraft -> what of txraft it may import beside itself. The longest name that fits a module counts.
 RULES = {
-    "": "compat.moved server.embedded.embedding typed user_code.loaded",
+    "": "compat.moved server.embedded.embedding typed user_code.loaded util.exports",
     "_proto": "",
     "util": "",
     "errors": "",
@@ -47,16 +47,16 @@ RULES = {
     "frontend": "config_values core.levels errors interfaces net.addresses net.listening net.open_files net.tcp node "
     "reason_codes sessions util",
     "client": "errors formats.framing net.addresses net.client_tls net.tcp net.tls typed.calls typed.model.machine "
-    "typed.model.numbering typed.model.parts typed.values.generics",
+    "typed.model.numbering typed.model.parts typed.values.generics util.exports",
     "typed": "compat.moved core.levels errors user_code interfaces machine_extras util.development util.duplicates "
     "util.decorators util.durations util.replay util.tracebacks",
     "typed.backups": "core.machine_id errors interfaces storage.backup_file typed",
-    "typed.plugin": "errors frontend interfaces typed",
+    "typed.plugin": "errors frontend interfaces machine_extras typed user_code.fingerprint",
     "typed.port": "errors frontend sessions.table typed.calls typed.relay util.presence util.slices",
     "typed.relay": "errors frontend typed.calls",
     "typed.calls.wire": "errors formats.framing",
     "api": "errors frontend net.http_heads net.origins sessions.idempotency typed util.presence",
-    "parts": "Machine before_sending command helper on_leader query client.Remote compat.moved errors",
+    "parts": "Machine before_sending command helper on_leader query client.Remote compat.moved errors util.exports",
     "parts.database": "Machine errors typed.versions.scripts util.breakpoints util.space util.system",
     "parts.database.exporting": "errors parts.database storage.backup_file storage.files typed",
     "parts.database.operators": "errors parts.database typed",
@@ -90,7 +90,8 @@ RULES = {
     "monitoring net node reason_codes seams storage typed user_code.ownership util",
     "server.process.user_logging": "user_code.libraries user_code.ownership util",
     "server.check_config": "core.log errors user_code interfaces deploy.rules deploy.texts server.plan "
-    "sessions storage typed",
+    "machine_extras server.check_class sessions storage",
+    "server.check_class": "config.keys core.log errors sessions storage typed user_code",
     "deploy.source_archive": "config.keys config.plugins core.levels core.log deploy errors interfaces machine_extras "
     "node seams sessions storage.files storage.writer typed user_code util",
     "server.history": "admin.operations.entries config.keys core errors interfaces machine_extras node deploy "
@@ -105,7 +106,7 @@ RULES = {
     "dev.carry_over": "core deploy.source_archive dev.channel errors parts server.history sessions storage typed util",
     "testing.memory": "client core.levels errors node.settings parts sessions.results typed machine_extras",
     "testing": "compat config.plugins core deploy errors formats interfaces machine_extras net node seams "
-    "sessions storage typed user_code.launching",
+    "sessions storage typed user_code.launching util.exports",
 }
 MAY_IMPORT = {
     f"txraft.{part}".rstrip("."): [f"txraft.{name}" for name in [part, *allowed.split()]]

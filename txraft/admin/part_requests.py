@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 
 from msgspec import inspect as kinds
 
-from txraft.admin.problems import BadRequest
+from txraft.admin.problems import BadRequest, choose_parts
 from txraft.errors import UpgradePending
 from txraft.typed.json.description import MethodInfo
 from txraft.typed.json.json_calls import (
@@ -47,18 +47,6 @@ class Transport(Protocol):
 
     async def wait(self, query: bytes, is_wanted: Callable[[bytes], bool], wait_s: float) -> bool:
         """Wait at most so long for a wanted outcome of a query. Return False at once if too many callers wait."""
-
-
-def choose(kind: str, paths: Sequence[str], part: str | None) -> list[str]:
-    """Return those of the paths of a class's parts that are meant: all, or only `part`. :raises BadRequest: none."""
-    if not paths:
-        raise BadRequest(
-            f"this cluster's state machine has no {kind.lower()}; use a cluster with state_machine=coordinator, or "
-            f"give your own machine a {kind} part"
-        )
-    if part is not None and part not in paths:
-        raise BadRequest(f"the state machine has no {kind} part {part!r}; use {' or '.join(map(repr, paths))}")
-    return [*paths] if part is None else [part]
 
 
 class PartRequests:
@@ -140,7 +128,7 @@ class PartRequests:
         methods = self._transport.methods
         owners = dict.fromkeys(name.rpartition(".")[0] for name in methods)
         paths = [path for path in owners if all(full_name(path, name) in methods for name in _METHODS[kind])]
-        paths = choose(kind, paths, part)
+        paths = choose_parts(kind, paths, part)
         paths = [path for path in paths if not (kind == "Jobs" and self._is_of_schedule(path))] or paths
         if len(paths) > 1:
             raise BadRequest(f"the state machine has the {kind} parts {' and '.join(paths)}; choose one with --part")

@@ -1,7 +1,7 @@
 """
 The kv machine as a plugin.
 
-Twisted imports this module whenever it lists plugins, so the server and its parser are imported only when needed.
+Twisted imports this module whenever it lists plugins, so the store and its server are imported only when needed.
 """
 
 from __future__ import annotations
@@ -32,7 +32,6 @@ from txraft.kv.store.entries import (
     pack_set_with,
     pack_transaction,
 )
-from txraft.kv.store.machine import KeyValueMachine
 from txraft.kv.store.values import MAX_INTEGER
 from txraft.kv.store.versions import VERSION
 
@@ -50,10 +49,14 @@ class KeyValuePlugin(Plugin):
     keys = OPTIONS
 
     def build(self, options: dict[str, str]) -> IStateMachine:
+        from txraft.kv.store.machine import KeyValueMachine
+
         parse_options(options)
         return KeyValueMachine()
 
     def front_end(self, host: Host, machine: Any, options: dict[str, str]) -> None:
+        from txraft.kv.store.machine import KeyValueMachine
+
         if not isinstance(machine, KeyValueMachine):
             raise ConfigError(f"state_machine: the kv service needs the kv machine, not {type(machine).__name__}")
         # Under asyncio, earlier releases opened no port. A program that names none may run several servers.

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, Generic, NoReturn, TypeVar
 
-from twisted.application.internet import backoffPolicy
 from twisted.internet.defer import Deferred, maybeDeferred, succeed
 from twisted.internet.error import ConnectionDone, ConnectionLost
 from twisted.internet.error import TimeoutError as ConnectTimeout
@@ -258,7 +257,7 @@ class Dialler(Generic[_Link]):
     ) -> None:
         self.reactor = reactor
         self._connect = lambda: dial(reactor, endpoint, make_link)
-        self._retry_delay_s = backoffPolicy(FIRST_RETRY_S, LAST_RETRY_S, jitter=lambda: RETRY_JITTER_S * jitter())
+        self._jitter = jitter
         self._failures = 0
         self._is_stopped = False
         # From `dial` to `stop`, there is always one of these: an attempt, a link, or a retry.
@@ -303,7 +302,8 @@ class Dialler(Generic[_Link]):
         raise NotImplementedError
 
     def _dial_later(self) -> None:
-        self._retry = self.reactor.callLater(self._retry_delay_s(self._failures), self.dial)
+        delay_s = min(FIRST_RETRY_S * 1.5 ** min(self._failures, 100), LAST_RETRY_S)
+        self._retry = self.reactor.callLater(delay_s + RETRY_JITTER_S * self._jitter(), self.dial)
         self._failures += 1
 
 

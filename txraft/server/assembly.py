@@ -7,12 +7,12 @@ import functools
 import math
 import os
 import random
+import sys
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 import attrs
-from twisted.application.internet import TCPServer
 from twisted.application.service import MultiService, Service
 from twisted.internet.defer import Deferred
 from twisted.internet.interfaces import IProtocolFactory, IStreamClientEndpoint
@@ -33,7 +33,7 @@ from txraft.errors import CannotStart, ConfigError, WrongVersion
 from txraft.frontend import ConnectionFactory, Host, Plugin
 from txraft.frontend.port import tls_of
 from txraft.interfaces import IStateMachine, IStateMachinePlugin
-from txraft.machine_extras import extras_of
+from txraft.machine_extras import ClassPlugin, extras_of
 from txraft.monitoring.monitor import Monitor
 from txraft.monitoring.timers import timer_reasons
 from txraft.net.addresses import parse_address
@@ -118,7 +118,7 @@ def make_server(plan: Plan, reactor: Any, max_wait_s: float = 0.0, machine: ISta
     machine = build_machine(plan) if machine is None else machine
     read_code(plan, machine)
     with _located_errors(config):
-        skipped = _check_new_version(plan, machine)
+        skipped = check_new_version(plan)
         plain.check(_rpc_key(config), config.rpc_bind_ip, config.rpc_port)
         tls = make_tls(config, reactor)
         secure_rpc, secure_http = (tls.listener, tls.client_listener) if tls is not None else (unchanged, unchanged)
@@ -206,18 +206,18 @@ def read_code(plan: Plan, machine: IStateMachine) -> None:
             complete_codes(plan.plugin, machine, plan.config)
 
 
-def _check_new_version(plan: Plan, machine: IStateMachine) -> list[str]:
-    """See `check_new_version`. Only a server with a typed machine imports that."""
-    if extras_of(machine).running_class is None:
+def check_new_version(plan: Plan) -> list[str]:
+    """See `new_version.check_new_version`. Only a server with a typed machine imports that."""
+    if not isinstance(plan.plugin, ClassPlugin):
         return []
-    from txraft.server.new_version import check_new_version
+    from txraft.server import new_version
 
-    return check_new_version(plan)
+    return new_version.check_new_version(plan)
 
 
 def _update_advice(error: Exception, plan: Plan) -> None:
     """See `update_advice`. This must get a failure before those who show it."""
-    if isinstance(error, WrongVersion):
+    if isinstance(error, WrongVersion) and isinstance(plan.plugin, ClassPlugin):
         from txraft.server.new_version import update_advice
 
         update_advice(error, plan)
@@ -260,9 +260,11 @@ def _hosts_of(service: Any) -> Iterator[str]:
     """
     Yield the addresses on which a plugin's service and its children will listen, as far as these can be found out.
     """
+    # A plugin with such a service has imported this module, which is slow to load.
+    internet = sys.modules.get("twisted.application.internet")
     if hasattr(service, "listens_on"):
         yield service.listens_on[0]
-    elif isinstance(service, TCPServer):
+    elif internet is not None and isinstance(service, internet.TCPServer):
         # The arguments are those of `listenTCP`: port, factory, backlog, interface.
         yield from service.args[3:4] or [service.kwargs.get("interface", "")]
     if isinstance(service, MultiService):

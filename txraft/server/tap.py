@@ -149,8 +149,8 @@ def check(plan: Plan) -> list[str]:
     """
     from twisted.internet import reactor
 
+    from txraft.server.assembly import check_new_version
     from txraft.server.check_config import check_fit
-    from txraft.server.new_version import check_new_version
 
     config, server = plan.config, _make_or_exit(plan, reactor)
     try:

@@ -12,12 +12,14 @@ from zope.interface import implementer
 from txraft.errors import ConfigError, MachineError
 from txraft.frontend import Host, Plugin
 from txraft.interfaces import ISimulatedPlugin, IStateMachine
+from txraft.machine_extras import ClassPlugin
 from txraft.typed.calls.methods import is_command
 from txraft.typed.lint.declarations import odd_declarations
 from txraft.typed.lint.determinism import warnings_about
 from txraft.typed.lint.type_warnings import surprises
 from txraft.typed.model.machine import Machine
 from txraft.typed.model.revisions import among_parts
+from txraft.typed.model.stores import fingerprinted
 from txraft.typed.port import listen
 from txraft.typed.random_calls import invent_call
 from txraft.typed.state_machine import TypedStateMachine
@@ -25,10 +27,11 @@ from txraft.typed.values.encoding import classes_in
 from txraft.typed.values.generics import class_of
 from txraft.typed.versions.migration import changed_results, lineage_of, renumbered_enums
 from txraft.typed.versions.schemas import methods_of, types_of
+from txraft.user_code.fingerprint import Code
 
 
 @implementer(ISimulatedPlugin)
-class TypedPlugin(Plugin):
+class TypedPlugin(Plugin, ClassPlugin):
     """
     See `Plugin` and `ISimulatedPlugin`.
 
@@ -61,6 +64,10 @@ class TypedPlugin(Plugin):
         if unknown := options.keys() - {"api_port", "api_parts"}:
             raise ConfigError(f"{min(unknown)} is unknown: the state machine {self.name} has no settings")
         return TypedStateMachine(self.machine)
+
+    def class_codes(self) -> list[tuple[Any, Code]]:
+        classes = [self.machine, *(each.old for each in lineage_of(self.machine).migrations)]
+        return [(kind, code) for kind in classes if (code := fingerprinted(kind))]
 
     def doubts(self) -> list[str]:
         """Return a warning for each likely mistake in the class."""

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Literal, TypeVar
 
 from txraft.admin import answers
 from txraft.admin.operations.watching import watch_at_most
-from txraft.admin.problems import BadRequest, NotFound
+from txraft.admin.problems import BadRequest, NotFound, choose_parts
 from txraft.frontend import Host
 from txraft.interfaces import IMachineWithParts
 
@@ -215,9 +215,7 @@ class Coordination:
 
     async def _jobs_now(self, part: str | None) -> dict[str, Any]:
         """Return the chosen `Jobs` by path, when they have every write that was acknowledged before."""
-        from txraft.admin.part_requests import choose
-
-        paths = choose("Jobs", [*self._parts("Jobs")], part)
+        paths = choose_parts("Jobs", [*self._parts("Jobs")], part)
         await self._host.read_many(())
         return {path: jobs for path, jobs in self._parts("Jobs").items() if path in paths}
 
@@ -251,9 +249,9 @@ class Coordination:
 
     def _requests(self, kind: str) -> PartRequests:
         """:raises BadRequest: the machine has no part of this class."""
-        from txraft.admin.part_requests import PartRequests, choose
+        choose_parts(kind, [*self._parts(kind)], None)
+        from txraft.admin.part_requests import PartRequests
 
-        choose(kind, [*self._parts(kind)], None)
         return PartRequests(self._transport)
 
     @cached_property

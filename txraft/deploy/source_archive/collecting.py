@@ -4,17 +4,13 @@ from __future__ import annotations
 
 import decimal
 import os
-from typing import Any
 
 from txraft.config.keys import Config
 from txraft.deploy.rules.own_code import wants_protection
 from txraft.deploy.source_archive.archives import FORMAT, SALTED, Manifest
 from txraft.errors import CannotStart
 from txraft.interfaces import IComparedMachine, IStateMachine
-from txraft.typed.model.stores import fingerprinted
-from txraft.typed.plugin import TypedPlugin
-from txraft.typed.state_machine import TypedStateMachine
-from txraft.typed.versions.migration import lineage_of
+from txraft.machine_extras import ClassPlugin, MachineExtras
 from txraft.user_code.dependencies import Source, gather
 from txraft.user_code.fingerprint import Code, code_of
 from txraft.user_code.layout import real_path
@@ -29,15 +25,10 @@ def codes_of(plugin: object, machine: IStateMachine) -> list[Code]:
 
     The list is empty if the machine has no source file, or wants no protection.
     """
-    if isinstance(plugin, TypedPlugin) and isinstance(machine, TypedStateMachine):
-        return [code for _, code in _classes_of(plugin)]
+    if isinstance(plugin, ClassPlugin) and isinstance(machine, MachineExtras) and machine.running_class is not None:
+        return [code for _, code in plugin.class_codes()]
     code = code_of(type(machine)) if wants_protection(plugin, machine) is not False else None
     return [code] if code else []
-
-
-def _classes_of(plugin: TypedPlugin) -> list[tuple[Any, Code]]:
-    classes = [plugin.machine, *(each.old for each in lineage_of(plugin.machine).migrations)]
-    return [(kind, code) for kind in classes if (code := fingerprinted(kind))]
 
 
 def complete_codes(plugin: object, machine: IStateMachine, config: Config) -> None:
@@ -62,9 +53,9 @@ def _source_of(
     """
     Return the modules and data files of a state machine. They are cached, since a deployment may replace the files.
     """
-    if isinstance(plugin, TypedPlugin):
+    if isinstance(plugin, ClassPlugin):
         if plugin.machine not in _sources:
-            _sources[plugin.machine] = gather(_classes_of(plugin), None, data_dir)
+            _sources[plugin.machine] = gather(plugin.class_codes(), None, data_dir)
         return _sources[plugin.machine]
     key = type(plugin), codes[0].files, *sorted(options.items())
     if key not in _sources:
@@ -77,7 +68,7 @@ def _source_of(
 
 def collect(plugin: object, codes: list[Code], options: dict[str, str]) -> tuple[Manifest, Source]:
     """Return the index and the files for a source archive: the copy of the running code that later replays use."""
-    wanted = plugin.machine if isinstance(plugin, TypedPlugin) else plugin
+    wanted = plugin.machine if isinstance(plugin, ClassPlugin) else plugin
     source = _source_of(plugin, codes, options)
     reference = reference_to(wanted)
     modules = sorted((source.modules | source.other_modules).items()) if reference else []

@@ -1,0 +1,95 @@
+"""The part of `check_config` that only a typed machine needs: whether its class fits the stored data."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any, NamedTuple
+
+from txraft.config.keys import Config
+from txraft.core.log import EntryKind
+from txraft.errors import ConfigError, WrongVersion
+from txraft.sessions.active_code import Activate
+from txraft.storage.peeking import Peeked
+from txraft.typed.model.stores import fingerprinted
+from txraft.typed.replica.offline_checks import active_version, require_fit
+from txraft.typed.versions.advice import UnfitClass, copy_command
+from txraft.typed.versions.migration import lineage_of, title_of, version_of
+from txraft.user_code.fingerprint import Code
+
+_MAX_PROBLEMS = 5
+
+
+class Fit(NamedTuple):
+    """
+    How a class would start on the stored data.
+
+    :ivar code: the code that would run. Before a migration, it is that of the old class.
+    :ivar wrong_copy: a line for the operator if the old class isn't the active code; else empty.
+    :ivar notes: a line for the operator if the version would change.
+    """
+
+    code: Code | None
+    wrong_copy: str
+    notes: list[str]
+
+
+def check_class(machine: Any, config: Config, data: Peeked, active: Activate | None) -> Fit:
+    """
+    Return how the class `machine` would start on `data`, whose active code is `active`.
+
+    :raises ConfigError: a start would refuse the class.
+    """
+    old, version, wrong_copy = None, 0, ""
+    try:
+        version = active_version(data.first_chunk, data.entries(EntryKind.COMMAND))
+        if (old := _old_class_for(machine, version)) is not None:
+            wrong_copy = _why_no_copy(old, machine, active)
+        require_fit(machine, data.first_chunk, data.entries(EntryKind.COMMAND))
+    except WrongVersion as error:
+        where = config.places.get("state_machine", config.file)
+        facts = f". Version {version} is active{wrong_copy and ', and '}{wrong_copy}" if old else ""
+        if isinstance(error, UnfitClass):
+            error.config_file = config.file
+        text = str(error).rstrip(".")
+        raise ConfigError(f"the class doesn't fit the data in {config.data_dir}: {text}{facts}", where) from None
+    if wrong_copy:
+        command = copy_command(f"{machine.__module__}:{machine.__name__}", config.file)
+        wrong_copy = (
+            f"note: version {version} is active, and {wrong_copy}. Move the copy away, and run {command}; "
+            "see docs/migrations.md#the-copy"
+        )
+    return Fit(fingerprinted(machine if old is None else old), wrong_copy, [*_notes_on_version(machine, version)])
+
+
+def _notes_on_version(machine: Any, active: int) -> Iterator[str]:
+    if active and active < (own := version_of(machine)):
+        yield (
+            f"note: version {active} is active, and this class has version {own}. After that switch, the old files "
+            "can't be deployed again, so take a backup first; see docs/deploy.md#roll-back"
+        )
+
+
+def _old_class_for(machine: Any, version: int) -> Any:
+    """Return the old class that would run while this version is active; None if that is the class itself."""
+    olds = [each.old for each in lineage_of(machine).migrations if 0 < version <= version_of(each.old)]
+    return min(olds, key=version_of, default=None)
+
+
+def _why_no_copy(old: Any, new: Any, active: Activate | None) -> str:
+    """Return in which modules an old class differs from the active code; empty if in none."""
+    code, newest = fingerprinted(old), fingerprinted(new)
+    if code is None or active is None or any(form.fingerprint == active.fingerprint for form in code.forms):
+        return ""
+    code = max(code.forms, key=lambda form: len({*form.modules.values()} & {*active.modules.values()}))
+    own = {each.name: code.modules[each.name] for each in code.files}
+    theirs = {name: digest for name, digest in active.modules.items() if name not in dict(code.recipe.engines)}
+    changed = [name for name, digest in own.items() if digest not in theirs.values()]
+    shared = [name for name in changed if newest is not None and name in newest.modules]
+    problems = [f"it imports today's {name}, whose copy is missing" for name in shared]
+    problems += [f"{name} has changed" for name in changed if name not in shared]
+    if len(own) < len(theirs):
+        # A module whose import leads nowhere has another hash, too.
+        copied = {name.rpartition(".")[2] for name in own}
+        lacking = [name for name, digest in theirs.items() if digest not in own.values()]
+        problems[:0] = [f"the copy of {name} is missing" for name in lacking if name.rpartition(".")[2] not in copied]
+    return f"{title_of(old)} isn't its code: {'; '.join(problems[:_MAX_PROBLEMS])}" if problems else ""
