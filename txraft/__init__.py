@@ -12,12 +12,12 @@ The packages form five layers. Only the first is Raft, and it imports none of th
 `compat` and `util` serve all layers. ARCHITECTURE.md says what each package holds.
 """
 
-import importlib
 import sys
 from typing import TYPE_CHECKING
 
 from txraft.compat.moved import Finder
 from txraft.user_code import loaded as _loaded  # noqa: F401 (it notes the time of this import)
+from txraft.util.exports import export_on_demand
 
 if TYPE_CHECKING:
     from txraft.server.embedded.embedding import AsyncServer, RaftService, serve
@@ -41,25 +41,16 @@ __all__ = [
     "serve",
 ]
 
-_MODULES = {
-    "AsyncServer": "txraft.server.embedded.embedding",
-    "Machine": "txraft.typed.model.machine",
-    "RaftService": "txraft.server.embedded.embedding",
-    "before_sending": "txraft.typed.model.machine",
-    "command": "txraft.typed.model.machine",
-    "helper": "txraft.typed.model.machine",
-    "load_backup": "txraft.typed.backups",
-    "migration": "txraft.typed.versions.migration",
-    "on_leader": "txraft.typed.model.machine",
-    "query": "txraft.typed.model.machine",
-    "serve": "txraft.server.embedded.embedding",
-}
-"""The modules of the public names. They are imported when they are needed, because every twistd command imports us."""
-
 sys.meta_path.append(Finder())
 
-
-def __getattr__(name: str) -> object:
-    if name not in _MODULES:
-        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    return getattr(importlib.import_module(_MODULES[name]), name)
+# On demand, because every twistd command imports this package.
+export_on_demand(
+    __name__,
+    {
+        "txraft.server.embedded.embedding": "AsyncServer RaftService serve",
+        "txraft.typed.backups": "load_backup",
+        "txraft.typed.model.machine": "Machine before_sending command helper on_leader query",
+        "txraft.typed.versions.migration": "migration",
+    },
+    as_if_imported=False,
+)

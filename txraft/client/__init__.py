@@ -26,17 +26,12 @@ from txraft.client.aio import AsyncClient
 from txraft.client.blocking import connect, disconnect, watch
 from txraft.client.remote import Remote
 from txraft.client.stale_queries import stale
+from txraft.util.exports import export_on_demand
 
 if TYPE_CHECKING:
     from txraft.client.deferred import DeferredClient
 
 __all__ = ["AsyncClient", "DeferredClient", "Remote", "connect", "disconnect", "stale", "watch"]
 
-
-def __getattr__(name: str) -> object:
-    # Other programs than Twisted's don't need Twisted's modules.
-    if name == "DeferredClient":
-        from txraft.client.deferred import DeferredClient
-
-        return DeferredClient
-    raise AttributeError(f"module {__name__} has no attribute {name}")
+# Other programs than Twisted's don't need Twisted's modules.
+export_on_demand(__name__, {"txraft.client.deferred": "DeferredClient"}, as_if_imported=False)

@@ -8,15 +8,21 @@ The only way from a port for clients to the server. The key-value store and type
 - `logins`: checks passwords, and changes the cluster's users.
 """
 
+from typing import TYPE_CHECKING
+
 from txraft.frontend.connection import Connection, ConnectionFactory, ConnectionLimits
 from txraft.frontend.host import Host
 from txraft.frontend.lines import LineConnection
 from txraft.frontend.logins import Logins
 from txraft.frontend.plugin import Plugin
 from txraft.frontend.port import set_tls
-from txraft.node import NodeStatus, Session
+from txraft.node import Session
 from txraft.node.reason import USUAL_WAIT_S, Reason
 from txraft.sessions.users import ANYBODY, User
+from txraft.util.exports import export_on_demand
+
+if TYPE_CHECKING:
+    from txraft.node import NodeStatus
 
 __all__ = [
     "ANYBODY",
@@ -34,3 +40,6 @@ __all__ = [
     "User",
     "set_tls",
 ]
+
+# On demand, because the trial import of a plugin doesn't need a node.
+export_on_demand(__name__, {"txraft.node": "NodeStatus"})

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable
-from typing import Any, Literal
+from typing import TYPE_CHECKING, Any, Literal
 
 from twisted.application.service import MultiService
 from twisted.internet.defer import Deferred
@@ -17,12 +17,14 @@ from txraft.frontend.connection import Connection, ConnectionFactory, Connection
 from txraft.frontend.logins import Logins
 from txraft.frontend.port import Port
 from txraft.net.addresses import format_address, is_wildcard, parse_address
-from txraft.node import NodeStatus
 from txraft.node.diagnosis.memory import peak_bytes, resident_bytes
-from txraft.node.node import Node
 from txraft.node.reason import Check, Reason
 from txraft.node.requests.pending import Waiter
 from txraft.util.presence import presence_of, with_presence
+
+if TYPE_CHECKING:
+    from txraft.node import NodeStatus
+    from txraft.node.node import Node
 
 _DEFAULT_LIMITS = ConnectionLimits()
 

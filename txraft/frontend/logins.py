@@ -19,7 +19,7 @@ import hashlib
 import hmac
 import secrets
 from collections.abc import Callable, Iterator
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import attrs
 from twisted.internet.defer import Deferred, DeferredLock, succeed
@@ -30,10 +30,12 @@ from twisted.python.failure import Failure
 
 from txraft.core.levels import Level
 from txraft.errors import UserRefused
-from txraft.node.node import Node
 from txraft.sessions.passwords import MAX_PASSWORD_BYTES, PasswordHash
 from txraft.sessions.users import ChangeKind, User, UserChange
 from txraft.util.slices import in_slices
+
+if TYPE_CHECKING:
+    from txraft.node.node import Node
 
 WRONG_S = 2.0
 """How long a client waits for the answer to a wrong password."""

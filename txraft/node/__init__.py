@@ -27,28 +27,48 @@ calls, messages and syncs.
 
 from typing import TYPE_CHECKING
 
-from txraft.compat.moved import also_has_names_of
-from txraft.core.change import Change
-from txraft.core.membership import Membership
-from txraft.node.diagnosis.machine_status import ComparisonStatus, MachineStatus
-from txraft.node.diagnosis.status import CatchingUp, MemberStatus, NodeStatus
-from txraft.node.forking import IForker
-from txraft.node.local_server import Phase
-from txraft.node.members.dry_run import ChangePlan, Constitution
-from txraft.node.requests.session import Session
-from txraft.node.settings import NodeSettings
-from txraft.node.snapshots.keeper import SnapshotsStatus
-from txraft.node.snapshots.taking import TakingStatus
-from txraft.node.snapshots.transfer import TransferStatus
-from txraft.sessions.table import SessionCommand
+from txraft.util.exports import export_on_demand
 
-# `RaftNode` is defined above this package, and is imported when a program asks for it.
 if TYPE_CHECKING:
+    from txraft.core.change import Change
+    from txraft.core.membership import Membership
     from txraft.deploy.raft_node import RaftNode
-also_has_names_of(__name__, "txraft.deploy.raft_node")
+    from txraft.node.diagnosis.machine_status import ComparisonStatus, MachineStatus
+    from txraft.node.diagnosis.status import CatchingUp, MemberStatus, NodeStatus
+    from txraft.node.forking import IForker
+    from txraft.node.local_server import Phase
+    from txraft.node.members.dry_run import ChangePlan, Constitution
+    from txraft.node.requests.session import Session
+    from txraft.node.settings import NodeSettings
+    from txraft.node.snapshots.keeper import SnapshotsStatus
+    from txraft.node.snapshots.taking import TakingStatus
+    from txraft.node.snapshots.transfer import TransferStatus
+    from txraft.sessions.table import SessionCommand
 
 __all__ = [
     "CatchingUp", "Change", "ChangePlan", "ComparisonStatus", "Constitution", "IForker", "MachineStatus",
     "MemberStatus", "Membership", "NodeSettings", "NodeStatus", "Phase", "RaftNode", "Session", "SessionCommand",
     "SnapshotsStatus", "TakingStatus", "TransferStatus",
 ]  # fmt: skip
+
+# On demand, because `RaftNode` is defined above this package, and because others import small modules of this package,
+# such as `settings`, without running a node.
+export_on_demand(
+    __name__,
+    {
+        "txraft.core.change": "Change",
+        "txraft.core.membership": "Membership",
+        "txraft.deploy.raft_node": "RaftNode",
+        "txraft.node.diagnosis.machine_status": "ComparisonStatus MachineStatus",
+        "txraft.node.diagnosis.status": "CatchingUp MemberStatus NodeStatus",
+        "txraft.node.forking": "IForker",
+        "txraft.node.local_server": "Phase",
+        "txraft.node.members.dry_run": "ChangePlan Constitution",
+        "txraft.node.requests.session": "Session",
+        "txraft.node.settings": "NodeSettings",
+        "txraft.node.snapshots.keeper": "SnapshotsStatus",
+        "txraft.node.snapshots.taking": "TakingStatus",
+        "txraft.node.snapshots.transfer": "TransferStatus",
+        "txraft.sessions.table": "SessionCommand",
+    },
+)

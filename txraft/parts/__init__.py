@@ -10,7 +10,6 @@ The leases of locks and jobs expire by the cluster's elapsed time. Each holder a
 (`leases`).
 """
 
-import importlib
 from typing import TYPE_CHECKING
 
 from txraft.errors import ConstraintError, DatabaseError, InvalidStatement, JobLost, LockLost, LockTimeout, QueueFull
@@ -19,6 +18,7 @@ from txraft.parts.database.state import Database
 from txraft.parts.jobs import Claimed, Failed, JobInfo, Jobs, QueueInfo, Totals, on_failed
 from txraft.parts.locks import Holder, LockInfo, Locks, Run
 from txraft.parts.schedule import Schedule, ScheduleInfo, Slot
+from txraft.util.exports import export_on_demand
 
 if TYPE_CHECKING:
     from txraft.parts.jobs.working import Job, Worker
@@ -53,12 +53,7 @@ __all__ = [
     "on_failed",
 ]
 
-_OF_CLIENTS = {"Hold": "locks.holding", "Job": "jobs.working", "Worker": "jobs.working"}
-"""Imported on demand, so that a server doesn't load the clients and their threads."""
-
-if not TYPE_CHECKING:
-
-    def __getattr__(name: str) -> object:
-        if name not in _OF_CLIENTS:
-            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-        return getattr(importlib.import_module(f"{__name__}.{_OF_CLIENTS[name]}"), name)
+# On demand, so that a server doesn't load the clients and their threads.
+export_on_demand(
+    __name__, {"txraft.parts.jobs.working": "Job Worker", "txraft.parts.locks.holding": "Hold"}, as_if_imported=False
+)
