@@ -5,7 +5,7 @@ from twisted.internet.error import ConnectionDone
 from twisted.internet.protocol import Factory, Protocol
 
 from tests.support.memory_links import Network, Server, pair, vote
-from txraft.compat.sentences import diagnose_link, read_link_status
+from txraft.compat.links import diagnose_link, read_link_status
 from txraft.seams import LinkDiagnosis, LinkState
 
 

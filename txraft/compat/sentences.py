@@ -8,31 +8,6 @@ from __future__ import annotations
 
 import re
 
-from txraft.seams import CONNECTING, ITransport, LinkDiagnosis, LinkState
-
-
-def diagnose_link(transport: ITransport, server_id: str) -> LinkDiagnosis:
-    """Return the state of the link to a peer. A program's own transport has only the text of `link_status`."""
-    if diagnose := getattr(transport, "diagnose_link", None):
-        diagnosis: LinkDiagnosis = diagnose(server_id)
-        return diagnosis
-    return read_link_status(transport.link_status(server_id))
-
-
-def read_link_status(text: str) -> LinkDiagnosis:
-    """Return what a result of `ITransport.link_status` means."""
-    if text == "connected":
-        return LinkDiagnosis(LinkState.CONNECTED)
-    if text == CONNECTING:
-        return LinkDiagnosis(LinkState.CONNECTING)
-    if text.startswith(("no answer", "no handshake")):
-        return LinkDiagnosis(LinkState.SILENT)
-    if text.startswith(("Connection was", "Connection to the other side was")):
-        return LinkDiagnosis(LinkState.CLOSED)
-    if text.startswith("cannot connect: ") or " " not in text:
-        return LinkDiagnosis(LinkState.UNREACHABLE, text.removeprefix("cannot connect: "))
-    return LinkDiagnosis(LinkState.REFUSED)
-
 
 def lacks_route(code: str, message: str) -> bool:
     """Return whether an error of an admin port means that its release doesn't have the request's path."""

@@ -13,7 +13,7 @@ import struct
 
 import attrs
 
-from txraft.compat.sentences import diagnose_link
+from txraft.compat.links import diagnose_link
 from txraft.core.follower import Follower
 from txraft.core.leader import Leader
 from txraft.core.levels import Level

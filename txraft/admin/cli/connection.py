@@ -27,7 +27,6 @@ from txraft.admin.client.asking import DEFAULT_PORT, Asker, Endpoints
 from txraft.admin.private_files import read_token
 from txraft.admin.problems import NoAnswer, Silence
 from txraft.config.keys import KEYS, Config
-from txraft.config.plugins import find_state_machine
 from txraft.config.reading import load_config
 from txraft.config.sources import DEFAULT_FILE, FILE_VARIABLE, default_file, from_environment
 from txraft.config_values import expand, parse_path
@@ -221,6 +220,8 @@ def _is_listening(config: Config | None) -> bool:
 
 def _machine_name(wanted: str) -> str | None:
     """Return the state machine's name, or None if it can't be found, as in another directory than the server's."""
+    from txraft.config.plugins import find_state_machine
+
     try:
         return str(find_state_machine(wanted).name)
     except ConfigError:

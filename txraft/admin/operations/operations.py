@@ -28,7 +28,7 @@ from txraft.admin.operations.relay import Relay
 from txraft.admin.operations.sql import Sql
 from txraft.admin.operations.watching import for_caller
 from txraft.admin.problems import BadRequest, NoLeaderToMove
-from txraft.compat.sentences import diagnose_link
+from txraft.compat.links import diagnose_link
 from txraft.core.change import Change
 from txraft.core.leader import Leader
 from txraft.core.log import EntryKind

@@ -5,8 +5,9 @@ from __future__ import annotations
 import attrs
 
 from txraft import __version__, reason_codes
+from txraft.compat.links import diagnose_link
 from txraft.compat.renamed import also_takes
-from txraft.compat.sentences import diagnose_link, private_in_comparison
+from txraft.compat.sentences import private_in_comparison
 from txraft.core.leader import Leader
 from txraft.core.membership import Membership
 from txraft.core.raft import Raft
