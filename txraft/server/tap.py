@@ -40,6 +40,7 @@ from txraft.server.process.signals import LogFile, Reload, handle_signals, open_
 from txraft.server.process.supervision import remove_stale_pid_file
 from txraft.server.process.user_logging import adopt_logging, note_own_code
 from txraft.storage.writer import MAX_WAIT_S
+from txraft.util.loading import keep_until_exit, without_collections
 from txraft.util.streams import open_closed_streams
 
 if TYPE_CHECKING:
@@ -111,8 +112,12 @@ class Options(usage.Options):
             remove_stale_pid_file(self.parent["pidfile"])
 
     def _make_plan(self) -> Plan:
-        from txraft.server.plan import make_plan
-
+        # The whole server is loaded here, before the user's code.
+        with without_collections():
+            from txraft.server import assembly  # noqa: F401
+            from txraft.server.plan import make_plan
+        if self["check-config"] and self.parent is not None:
+            keep_until_exit()
         make = functools.partial(make_plan, self["config"], self.overrides, directories=self._code_directories())
         return make() if self["check-config"] or self["list-keys"] else self.waiting.until(make)
 

@@ -16,6 +16,7 @@ from txraft.admin.cli.mistakes import WrongUsage
 from txraft.admin.cli.output import OutputFailed, run_script
 from txraft.compat.abbreviations import spelled_out
 from txraft.errors import TxraftError
+from txraft.util.loading import keep_until_exit, without_collections
 from txraft.util.system import IS_WINDOWS, needs_wsl
 
 COMMANDS = {
@@ -95,7 +96,8 @@ def make_parser(wanted: Container[str] = COMMANDS) -> argparse.ArgumentParser:
     for name, (path, text) in COMMANDS.items():
         subparser = commands.add_parser(name, help=text, description=f"{text[:1].upper()}{text[1:]}.")
         if name in wanted and not (IS_WINDOWS and name in POSIX_ONLY):
-            module = vars(importlib.import_module(path))
+            with without_collections():
+                module = vars(importlib.import_module(path))
             add_arguments = module.get(f"add_{name}_arguments")
             (add_arguments or module["add_arguments"])(subparser)
             subparser.set_defaults(run=module[name if add_arguments else "run"])
@@ -128,10 +130,14 @@ def parse(arguments: Sequence[str] | None) -> argparse.Namespace:
 
 def main(arguments: Sequence[str] | None = None) -> int:
     """Run the console script `raftctl`. Return the exit status: 0 success, 1 failure, 2 wrong command line."""
-    return run_script("raftctl", lambda: _run(parse(arguments)))
+    return run_script("raftctl", lambda: _run(arguments))
 
 
-def _run(options: argparse.Namespace) -> int:
+def _run(arguments: Sequence[str] | None) -> int:
+    options = parse(arguments)
+    # With arguments, the caller is a program that goes on.
+    if arguments is None:
+        keep_until_exit()
     try:
         status: int = options.run(options)
     except OutputFailed:
