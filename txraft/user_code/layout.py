@@ -74,10 +74,12 @@ class ProjectLayout:
     :param modules: the user's modules, whose locations define the project's directories.
     :param directory: the working directory.
     :ivar roots: the directories on `sys.path` that contain these modules.
+    :ivar resolve: returns the real path of a directory. A caller that asks about many files at once may add a cache.
     """
 
     def __init__(self, modules: Sequence[Module], directory: str, data_dir: str) -> None:
         self.modules, self._directory = modules, directory
+        self.resolve: Callable[[str], str] = os.path.realpath
         roots = {each: os.path.realpath(directory_of(each.spec)) for each in modules}
         self.roots = sorted({*roots.values()})
         self._packages = {_package_of(each, root): root for each, root in roots.items() if "/" in each.relative_path}
@@ -96,7 +98,7 @@ class ProjectLayout:
 
         `path` is absolute. `given` is the same path as the user's code has spelled it, which may be relative.
         """
-        real = os.path.join(os.path.realpath(os.path.dirname(path)), os.path.basename(path))
+        real = os.path.join(self.resolve(os.path.dirname(path)), os.path.basename(path))
         for each in (path, real):
             if base := self._base_of(each, given):
                 name = os.path.relpath(each, base)
@@ -116,7 +118,7 @@ class ProjectLayout:
         bases = [*self.roots, self._directory]
         if self.is_derived(path):
             # With `src/shop`, a project has files above its root. They count whatever the working directory is.
-            parents = map(os.path.dirname, self.roots)
+            parents = [each for each in map(os.path.dirname, self.roots) if is_below(path, [each])]
             bases += [each for each in parents if os.path.relpath(path, each).split("/")[0] in self._words]
         # Below / lies the whole host.
         return max((each for each in bases if each != "/" and is_below(path, [each])), key=len, default="")

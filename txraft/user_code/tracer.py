@@ -10,6 +10,7 @@ from __future__ import annotations
 import collections
 import contextlib
 import functools
+import gc
 import importlib
 import importlib.util
 import io
@@ -71,7 +72,11 @@ def main() -> NoReturn:
     skip_in_child()
     signal.signal(signal.SIGALRM, signal.SIG_DFL)
     signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGALRM])
-    tracer = _Tracer(scratch, msgspec.msgpack.decode(read_real(f"{scratch}/request"), type=TraceRequest))
+    request = msgspec.msgpack.decode(read_real(f"{scratch}/request"), type=TraceRequest)
+    if not request.compared:
+        # An import makes little garbage. But values that are compared with the parent's may depend on this setting.
+        gc.set_threshold(100_000)
+    tracer = _Tracer(scratch, request)
     try:
         tracer.build()
     except BaseException as error:
@@ -264,6 +269,7 @@ class _Tracer(Overlay):
             trace.failure = " ".join(failure.split())[:1000].encode(errors="replace").decode()
             trace.values = {name: values_of(name) for name in self._request.compared}
             layout = ProjectLayout([*trace.modules.values()], self._directory, self._request.data_dir)
+            layout.resolve = functools.cache(layout.resolve)
             self._collect_files(layout)
             trace.file_manifest = self._file_manifest(layout)
             trace.modules |= {each.name: each for each in layout.other_modules()}
