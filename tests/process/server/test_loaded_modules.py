@@ -1,11 +1,15 @@
-"""A server loads only what its configuration needs."""
+"""Servers, commands and programs load only what they use. Imports are most of their time to start."""
 
+import json
+import shutil
 import signal
 import sys
+import urllib.error
+import urllib.request
 
 import pytest
 
-from tests.support.processes import ask, free_ports, run, started, wait_until
+from tests.support.processes import ROOT, ask, free_ports, run, started, wait_until
 
 pytestmark = [pytest.mark.process, pytest.mark.cold]
 
@@ -18,10 +22,15 @@ def tell(*_):
 signal.signal(signal.SIGUSR2, tell)
 {RUN}
 """
+TELLS_AT_EXIT = (
+    'import atexit, pathlib, sys; atexit.register(lambda: pathlib.Path("modules").write_text(" ".join(sys.modules)))'
+)
 NEEDLESS = """
-lupa prometheus_client treq shtab twisted.conch twisted.web.client
-txraft.admin.manhole txraft.client txraft.dev txraft.net.tls txraft.parts txraft.testing txraft.typed
+automat lupa prometheus_client treq shtab twisted.conch twisted.web.client
+txraft.admin.manhole txraft.client txraft.dev txraft.net.tls txraft.parts txraft.testing
 """
+NEEDLESS_FOR_KV = f"{NEEDLESS} txraft.typed"
+NEEDLESS_FOR_PLUGIN = f"{NEEDLESS} txraft.kv.server txraft.kv.store.machine txraft.typed.model txraft.typed.calls"
 
 
 @pytest.fixture(autouse=True, scope="module")
@@ -30,18 +39,120 @@ def _cache_of_plugins(tmp_path_factory):
     run([sys.executable, "-c", RUN, "raftcore", "--list-state-machines"], tmp_path_factory.mktemp("cache"))
 
 
-@pytest.mark.parametrize("has_admin", [True, False])
-def test_a_plain_server_has_not_loaded_what_it_does_not_use(has_admin, tmp_path):
-    rpc_port, kv_port, admin_port = free_ports(3)
-    (tmp_path / "raft.conf").write_text(
-        f"servers=127.0.0.1\nrpc_port={rpc_port}\nkv_port={kv_port}\n"
+def configure(directory, machine, has_admin=True):
+    """Write the raft.conf of one server, beside the example of that name. Return its clients' and its admin port."""
+    rpc_port, port, admin_port = free_ports(3)
+    if machine != "kv":
+        shutil.copytree(ROOT / "examples" / machine, directory, dirs_exist_ok=True)
+    (directory / "raft.conf").write_text(
+        f"servers=127.0.0.1\nstate_machine={machine}\nrpc_port={rpc_port}\n{machine}_port={port}\n"
         f"http_server_port={admin_port if has_admin else 'off'}\n"
     )
-    with started([sys.executable, "-c", TELLS_MODULES, "-n", "--pidfile=", "raftcore"], tmp_path) as server:
-        wait_until(lambda: "OK" in ask(kv_port, "SET colour red"), "a write")
-        server.send_signal(signal.SIGUSR2)
-        wait_until((tmp_path / "modules").exists, "the list of modules")
-    loaded = (tmp_path / "modules").read_text().split()
+    return port, admin_port
+
+
+def serving(directory):
+    return started([sys.executable, "-c", TELLS_MODULES, "-n", "--pidfile=", "raftcore"], directory)
+
+
+def modules_of_server(server, directory):
+    (path := directory / "modules").unlink(missing_ok=True)
+    server.send_signal(signal.SIGUSR2)
+    wait_until(path.exists, "the list of modules")
+    return {*path.read_text().split()}
+
+
+def modules_after(program, directory, *arguments):
+    result = run([sys.executable, "-c", f"{TELLS_AT_EXIT}\n{program}", *arguments], directory)
+    assert result.returncode == 0, result.stderr
+    return {*(directory / "modules").read_text().split()}
+
+
+def ours(loaded):
+    return {name for name in loaded if name.partition(".")[0] == "txraft"}
+
+
+def check(loaded, needless, limit):
+    """The limits are a little above today's counts. Raise one for a module that the case really uses."""
+    assert {*needless.split()} & loaded == set()
+    assert 0 < len(ours(loaded)) <= limit
+
+
+@pytest.mark.parametrize("has_admin", [True, False])
+def test_a_plain_server_has_not_loaded_what_it_does_not_use(has_admin, tmp_path):
+    port, _ = configure(tmp_path, "kv", has_admin)
+    with serving(tmp_path) as server:
+        wait_until(lambda: "OK" in ask(port, "SET colour red"), "a write")
+        loaded = modules_of_server(server, tmp_path)
     assert "txraft.kv.server.protocol" in loaded
-    needless = {*NEEDLESS.split(), *(() if has_admin else ("twisted.web", "txraft.admin.http"))}
-    assert needless & {*loaded} == set()
+    check(loaded, NEEDLESS_FOR_KV + ("" if has_admin else " twisted.web txraft.admin.http"), 330)
+
+
+def test_the_server_of_a_plugin_loads_no_other_machine_even_for_an_operator(tmp_path):
+    port, admin_port = configure(tmp_path, "counter")
+
+    def answer(path, body=None):
+        request = urllib.request.Request(
+            f"http://127.0.0.1:{admin_port}{path}",
+            body and json.dumps(body).encode(),
+            {"Content-Type": "application/json"},
+        )
+        try:
+            with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(request, timeout=10) as response:
+                return response.read().decode()
+        except urllib.error.HTTPError as error:
+            with error:
+                return error.read().decode()
+
+    with serving(tmp_path) as server:
+        wait_until(lambda: ask(port, "?") == "0", "a read")
+        loaded = modules_of_server(server, tmp_path)
+        assert ask(port, "4711") == "4711"
+        assert '"4711"' in answer("/v1/log?payloads=true")
+        assert "has no jobs" in answer("/v1/jobs/retry", {"ids": [1]})
+        assert ours(modules_of_server(server, tmp_path)) == ours(loaded)
+    check(loaded, NEEDLESS_FOR_PLUGIN, 310)
+
+
+@pytest.mark.parametrize(
+    ("machine", "needless", "limit"),
+    [("kv", NEEDLESS_FOR_KV, 330), ("counter", NEEDLESS_FOR_PLUGIN, 310)],
+    ids=["kv", "counter"],
+)
+def test_check_config_loads_typed_machines_only_for_a_class(machine, needless, limit, tmp_path):
+    configure(tmp_path, machine)
+    check(modules_after(RUN, tmp_path, "raftcore", "--check-config"), needless, limit)
+
+
+def test_the_trial_import_of_a_plugin_loads_no_node(tmp_path):
+    configure(tmp_path, "counter")
+    loaded = modules_after("import txraft.user_code.tracer, txraft_counter.machine", tmp_path)
+    check(loaded, "google.protobuf txraft.core.raft txraft.deploy txraft.node.node txraft.storage txraft.typed", 80)
+
+
+def test_raftctl_status_loads_no_server(tmp_path):
+    port, _ = configure(tmp_path, "kv")
+    with serving(tmp_path):
+        wait_until(lambda: "OK" in ask(port, "SET colour red"), "a write")
+        loaded = modules_after("from txraft.admin.cli.raftctl import main; sys.exit(main())", tmp_path, "status")
+    check(loaded, "msgspec txraft.core.messages txraft.interfaces txraft.node txraft.storage txraft.typed", 55)
+
+
+def test_in_memory_loads_neither_the_simulator_nor_a_server(tmp_path):
+    loaded = modules_after("from txraft.testing import InMemory", tmp_path)
+    check(
+        loaded,
+        "google.protobuf twisted.internet.tcp txraft.deploy txraft.node.node txraft.storage txraft.testing.world",
+        155,
+    )
+
+
+def test_a_server_has_loaded_the_names_that_a_plugin_may_import_later(tmp_path):
+    program = """
+import txraft.server.assembly
+loaded = {*sys.modules}
+from txraft.frontend import *
+from txraft.node import *
+assert {*sys.modules} == loaded
+"""
+    assert "txraft.node.node" in modules_after(program, tmp_path)
