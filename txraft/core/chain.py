@@ -56,7 +56,7 @@ def extended(checksum: int, run: EntryRun) -> int:
     if not checksum:
         return 0
     stamp = crc32(_STAMP.pack(run.term, run.time_ms, run.elapsed_ms, run.kind)).to_bytes(4)
-    return crc32(stamp, crc32(stamp.join(commands), checksum)) | _PRESENT
+    return crc32(stamp, crc32(stamp.join(commands), checksum & ~_PRESENT)) | _PRESENT
 
 
 def unwound(checksum: int, runs: Sequence[EntryRun]) -> int:

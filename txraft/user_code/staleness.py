@@ -35,14 +35,15 @@ def why_stale(module: Module) -> str:
         return ""
     if record and record.data != module.data and hash_of_source(record.data) != hash_of_source(module.data):
         return replaced(module.path)
+    bytecode = getattr(space.get("__spec__"), "cached", None) or ""
     # Other loaders, such as pytest's, change the code on purpose.
-    if type(loader := space.get("__loader__")) is SourceFileLoader and os.path.exists(space.get("__cached__") or ""):
+    if type(loader := space.get("__loader__")) is SourceFileLoader and os.path.exists(bytecode):
         with contextlib.suppress(Exception), without_warnings():
             fresh = loader.source_to_code(loader.get_data(loader.path), loader.path)
             if (cached := loader.get_code(loader.name)) != fresh and _text_of(cached) != _text_of(fresh):
                 return (
                     f"Python runs stale bytecode for {module.path}, as after an edit that keeps a file's size and "
-                    f"time; delete {space['__cached__']}, and restart the program"
+                    f"time; delete {bytecode}, and restart the program"
                 )
     return ""
 

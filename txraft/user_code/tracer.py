@@ -47,6 +47,7 @@ from txraft.user_code.redaction import redacted
 from txraft.user_code.references import resolve
 from txraft.user_code.staleness import values_of
 from txraft.util.breakpoints import skip_in_child
+from txraft.util.patches import without_warnings
 
 _EFFECTS = {
     **dict.fromkeys(("socket.connect", "socket.sendto", "socket.sendmsg"), "uses the network"),
@@ -215,7 +216,10 @@ class _Tracer(Overlay):
 
     def _save_early(self) -> None:
         """Write `ImportTrace.early`. A fork does that, since the import goes on, also in other threads."""
-        if not (child := os.fork()):
+        with without_warnings():
+            # Python warns of these threads. From 3.15 on, `-W error` would make that fail the import.
+            child = os.fork()
+        if not child:
             self._databases.clear()
             self.finish(output="early")
         with contextlib.suppress(ChildProcessError):

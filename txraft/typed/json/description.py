@@ -184,7 +184,9 @@ def _method(part: Part, name: str, active: tuple[Parameter, ...] | None, mark: i
 
 def own_doc(kind: type) -> str:
     """Return the docstring that the author of a class wrote. Python invents one for a dataclass or a named tuple."""
-    doc = vars(kind).get("__doc__") or ""
+    # From Python 3.15 on, that of a dataclass is a descriptor.
+    if not isinstance(doc := vars(kind).get("__doc__"), str):
+        return ""
     return "" if doc.startswith(f"{kind.__name__}(") or doc == kind.__name__ else inspect.cleandoc(doc)
 
 
