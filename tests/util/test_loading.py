@@ -4,7 +4,7 @@ import gc
 
 import pytest
 
-from txraft.util.loading import without_collections
+from txraft.util.loading import keep_until_exit, release, without_collections
 
 
 @pytest.mark.parametrize("is_enabled", [True, False])
@@ -25,3 +25,15 @@ def test_only_what_the_program_has_frozen_is_frozen_afterwards(is_frozen, reques
     with without_collections():
         pass
     assert any(each is kept for each in gc.get_objects()) != is_frozen
+
+
+@pytest.mark.parametrize("is_frozen", [True, False])
+def test_a_release_keeps_what_the_program_has_frozen_meanwhile(is_frozen, request):
+    request.addfinalizer(gc.unfreeze)
+    early = []
+    count = keep_until_exit()
+    kept = [[] for _ in range(1000)]
+    if is_frozen:
+        gc.freeze()
+    release(count)
+    assert sum(each is early or each is kept for each in gc.get_objects()) == (0 if is_frozen else 2)

@@ -40,7 +40,7 @@ from txraft.server.process.signals import LogFile, Reload, handle_signals, open_
 from txraft.server.process.supervision import remove_stale_pid_file
 from txraft.server.process.user_logging import adopt_logging, note_own_code
 from txraft.storage.writer import MAX_WAIT_S
-from txraft.util.loading import keep_until_exit, without_collections
+from txraft.util.loading import keep_until_exit, release, without_collections
 from txraft.util.streams import open_closed_streams
 
 if TYPE_CHECKING:
@@ -65,6 +65,7 @@ class Options(usage.Options):
         super().__init__()
         self.overrides: list[str] = []
         self.plan: Plan | None = None
+        self.frozen_count = 0
         # Under systemd, wait for ever. It has its own timeout, after which it restarts the server. After exit status 1,
         # it wouldn't.
         limit_s = math.inf if os.environ.get("NOTIFY_SOCKET") else late_addresses.WAIT_S
@@ -116,8 +117,8 @@ class Options(usage.Options):
         with without_collections():
             from txraft.server import assembly  # noqa: F401
             from txraft.server.plan import make_plan
-        if self["check-config"] and self.parent is not None:
-            keep_until_exit()
+        if self.parent is not None:
+            self.frozen_count = keep_until_exit()
         make = functools.partial(make_plan, self["config"], self.overrides, directories=self._code_directories())
         return make() if self["check-config"] or self["list-keys"] else self.waiting.until(make)
 
@@ -189,6 +190,8 @@ def makeService(options: Options) -> IService:
     server = _make_or_exit(options.plan, reactor)
     with _or_exit():
         options.waiting.until(lambda: late_addresses.require_addresses(server.hosts))
+    if options.plan.config.gc_freeze is False:
+        release(options.frozen_count)
     reload = Reload(options.plan.config, config_reader(options, reactor), server.effects)
     join = functools.partial(join_process, reactor, options.parent, options.plan.config, reload)
     # Without a parent, another program runs this server.

@@ -27,10 +27,17 @@ def without_collections() -> Iterator[None]:
             gc.enable()
 
 
-def keep_until_exit() -> None:
+def keep_until_exit() -> int:
     """
-    Spare a short command the search for cycles among its modules, which takes a fifth of its time when it exits.
+    Hide all of today's objects from later collections, such as the slow ones at the exit. Return their number.
 
-    Call this before the user's code is imported, whose objects may need their finalizers.
+    Call this only in a process of txraft's own, and before it imports the user's code, which may rely on finalizers.
     """
     gc.freeze()
+    return gc.get_freeze_count()
+
+
+def release(count: int) -> None:
+    """Undo the `keep_until_exit` that has returned `count`, unless the user's code has frozen further objects."""
+    if gc.get_freeze_count() <= count:
+        gc.unfreeze()

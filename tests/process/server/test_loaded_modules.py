@@ -156,3 +156,17 @@ from txraft.node import *
 assert {*sys.modules} == loaded
 """
     assert "txraft.node.node" in modules_after(program, tmp_path)
+
+
+@pytest.mark.parametrize(("setting", "is_frozen"), [("", True), ("no", False)])
+def test_the_modules_of_a_server_are_frozen_unless_the_key_forbids_it(setting, is_frozen, tmp_path):
+    configure(tmp_path, "kv")
+    program = f"""
+import gc
+from twisted.scripts.twistd import ServerOptions
+from txraft.server.tap import makeService
+(options := ServerOptions()).parseOptions(["raftcore", "--set", "gc_freeze={setting}"])
+makeService(options.subOptions)
+assert any(each is makeService for each in gc.get_objects()) != {is_frozen}
+"""
+    assert "txraft.server.assembly" in modules_after(program, tmp_path)
