@@ -219,6 +219,8 @@ def render_class(node: ast.ClassDef, path: pathlib.Path, without: Sequence[str])
         if isinstance(member, ast.FunctionDef | ast.AsyncFunctionDef):
             full_name = f"{node.name}.{name}"
             decorators = [ast.unparse(decorator) for decorator in member.decorator_list]
+            if f"{name}.setter" in decorators:
+                continue
             if PROPERTIES.intersection(decorators):
                 text = docstring(member, full_name, path)
                 members += describe("property", name, text, annotation=Annotations(path).of(member.returns))

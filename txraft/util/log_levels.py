@@ -229,8 +229,8 @@ def _for_guarded(logger: Any, level: Any) -> Any:
 
 def _show(logger: logging.Logger, record: logging.LogRecord) -> None:
     """Do what Python's own `callHandlers` does. This logger has only handlers that lead to the server's log."""
-    for handler in [*_handlers_of(logger)] or [logging.lastResort]:
-        if handler and record.levelno >= handler.level:
+    for handler in [*_handlers_of(logger)] or filter(None, [logging.lastResort]):
+        if record.levelno >= handler.level:
             handler.handle(record)
 
 
