@@ -5,7 +5,7 @@ import json
 
 import pytest
 
-from tests.support.http import started
+from tests.support.coordinated import Site
 from txraft import Machine, command
 from txraft.admin.cli import offline
 from txraft.admin.cli.raftctl import main
@@ -56,8 +56,8 @@ def test_log_hides_the_hash_of_a_password(data):
 
 
 def test_admin_port_shows_calls_only_with_the_content_and_no_hash():
-    cluster, admin = started(size=1)
-    node = admin.operations.node
+    site = Site(Bank)
+    cluster, admin, node = site.cluster, site.admin, site.leader
     node.propose(CALL)
     node.propose_session_entries([USER], 0, False)
     cluster.run(1)

@@ -245,6 +245,22 @@ def test_a_script_names_the_cascades_that_it_skips(site):
     assert site.amounts() == [[5]] * 3 and site.raftctl("sql", "SELECT count(*) FROM items")[1].split()[-1] == "3"
 
 
+@pytest.mark.parametrize(
+    ("table", "sql", "count"),
+    [
+        ("t (a UNIQUE REFERENCES orders)", "UPDATE orders SET amount = 5", 0),
+        ("t (a UNIQUE)", "INSERT OR REPLACE INTO t VALUES (1)", 2),
+        ("t (a UNIQUE ON CONFLICT REPLACE)", "INSERT INTO t VALUES (1)", 2),
+        ("t (a REFERENCES orders ON DELETE SET NULL)", "DELETE FROM orders WHERE id = 1", 2),
+        ("t (a); CREATE TRIGGER x AFTER DELETE ON orders BEGIN DELETE FROM t; END", "DELETE FROM orders", 3),
+    ],
+)
+def test_a_real_run_takes_the_time_to_count_only_if_other_rows_may_change(site, table, sql, count):
+    assert site.raftctl("sql", "--write", f"CREATE TABLE {table}; INSERT INTO t VALUES (1)")[0] == 0
+    tables = site.admin.post("/v1/sql/write", {"sql": sql}).json["tables"]
+    assert sum(sum(each.values()) for each in tables.values()) == count
+
+
 def test_a_script_runs_although_its_rows_cannot_be_counted(site, monkeypatch):
     monkeypatch.setattr(trial.CountingTrial, "_is_late", lambda self: setattr(self, "_was_late", True) or True)
     status, out, _ = site.raftctl("sql", "--write", "UPDATE orders SET amount = 5; DROP INDEX by_customer")
@@ -253,6 +269,7 @@ def test_a_script_runs_although_its_rows_cannot_be_counted(site, monkeypatch):
 
 
 def test_a_count_that_a_command_has_outdated_is_left_out(site, monkeypatch):
+    site.raftctl("sql", "--write", ITEMS)
     propose = Sql._propose
 
     async def after_an_order(sql, entry):

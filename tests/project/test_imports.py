@@ -68,7 +68,7 @@ RULES = {
     "config": "config_values core.machine_id errors frontend interfaces net.addresses typed user_code.libraries util",
     "config.disk": "config.keys core.machine_id errors storage",
     "admin": "__version__ compat config config_values core deploy errors frontend interfaces kv.options "
-    "monitoring net node "
+    "machine_extras monitoring net node "
     "parts reason_codes seams sessions storage testing typed util",
     # These are front ends of the machine. Like a plugin, they don't see the node.
     "admin.operations.application": "admin.answers admin.problems admin.operations.watching errors frontend interfaces "

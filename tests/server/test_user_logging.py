@@ -77,3 +77,18 @@ def test_only_the_users_calls_and_loggers_get_info(tmp_path, directory, record):
         (home / "library-1.0.dist-info" / "RECORD").write_text(record)
     lines = run([sys.executable, "-c", PROGRAM % CALLERS], tmp_path, str(home)).stdout.splitlines()
     assert [each.split()[-1] for each in lines[2:-2]] == ["subclass", "named-like-a-library", "given"]
+
+
+CALLBACKS = """
+import atexit, concurrent.futures
+from twisted.internet import defer
+defer.succeed("deferred").addCallback(log.info)
+concurrent.futures.ThreadPoolExecutor().submit(log.info, "thread").result()
+atexit.register(log.info, "exit")
+"""
+
+
+def test_a_logger_that_is_passed_as_a_callback_gets_info(tmp_path):
+    done = run([sys.executable, "-c", PROGRAM % CALLBACKS], tmp_path)
+    texts = [each.split()[-1] for each in done.stdout.splitlines()[2:]]
+    assert (texts, done.stderr) == (["deferred", "thread", "i", "w", "exit"], "")

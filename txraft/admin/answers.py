@@ -451,7 +451,8 @@ class SqlWritten(TypedDict):
             dict[str, dict[str, Index]],
             about(
                 "all rows that are inserted, updated or deleted, as counted just before the entry; absent if counting "
-                "has failed, or if the entry has got another number for changed"
+                "has failed, or if the entry has got another number for changed; empty after a real run that can't "
+                "change other rows than those of changed"
             ),
         ]
     ]

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, Literal
+from typing import Any, Literal
 
 from twisted.application.service import MultiService
 from twisted.internet.defer import Deferred
 from twisted.internet.threads import deferToThreadPool
 
+import txraft.node
 from txraft import reason_codes
 from txraft.core.levels import CURRENT, Level
 from txraft.errors import FatalError, NotLeader, Refusal
@@ -21,10 +22,6 @@ from txraft.node.diagnosis.memory import peak_bytes, resident_bytes
 from txraft.node.reason import Check, Reason
 from txraft.node.requests.pending import Waiter
 from txraft.util.presence import presence_of, with_presence
-
-if TYPE_CHECKING:
-    from txraft.node import NodeStatus
-    from txraft.node.node import Node
 
 _DEFAULT_LIMITS = ConnectionLimits()
 
@@ -49,7 +46,9 @@ class Host(MultiService):
     :ivar ports: what `listen` has declared.
     """
 
-    def __init__(self, node: Node, reactor: Any, client_port: tuple[str, int, str] | None = None) -> None:
+    def __init__(
+        self, node: txraft.node.node.Node, reactor: Any, client_port: tuple[str, int, str] | None = None
+    ) -> None:
         super().__init__()
         self._node = node
         self._client_port = client_port
@@ -199,7 +198,7 @@ class Host(MultiService):
         """Return why this server refuses all requests, such as on standby during a deployment, or None."""
         return self._node.why_not_serving()
 
-    def status(self) -> NodeStatus:
+    def status(self) -> txraft.node.NodeStatus:
         """Return this server's role, the leader and the members. Cheap."""
         return self._node.status()
 

@@ -19,7 +19,7 @@ import hashlib
 import hmac
 import secrets
 from collections.abc import Callable, Iterator
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import attrs
 from twisted.internet.defer import Deferred, DeferredLock, succeed
@@ -28,14 +28,12 @@ from twisted.internet.task import deferLater
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 
+import txraft.node
 from txraft.core.levels import Level
 from txraft.errors import UserRefused
 from txraft.sessions.passwords import MAX_PASSWORD_BYTES, PasswordHash
 from txraft.sessions.users import ChangeKind, User, UserChange
 from txraft.util.slices import in_slices
-
-if TYPE_CHECKING:
-    from txraft.node.node import Node
 
 WRONG_S = 2.0
 """How long a client waits for the answer to a wrong password."""
@@ -77,7 +75,11 @@ class Logins:
     """
 
     def __init__(
-        self, node: Node, clock: IReactorTime, run_in_thread: Callable[..., Deferred[Any]], has_keys: bool = False
+        self,
+        node: txraft.node.node.Node,
+        clock: IReactorTime,
+        run_in_thread: Callable[..., Deferred[Any]],
+        has_keys: bool = False,
     ) -> None:
         self.has_keys = has_keys
         self.is_ready = False

@@ -17,6 +17,7 @@ from txraft.deploy.source_archive.collecting import codes_of, collect
 from txraft.deploy.source_archive.late_imports import LateImports
 from txraft.deploy.source_archive.service import SourceArchive
 from txraft.interfaces import IComparedMachine, IStateMachine
+from txraft.machine_extras import extras_of
 from txraft.node import RaftNode
 from txraft.node.reason import Reason
 from txraft.server.plan import Plan
@@ -28,15 +29,16 @@ def around_node(
 ) -> tuple[list[Service], ...]:
     """Give the node its source archives. Return the services to start before the node, and after it."""
     node.deployments.is_wanted = wants_protection(plan.plugin, machine)
+    describe = call_in if extras_of(machine).running_class is not None else lambda kind, data: None
     if not (codes := codes_of(plan.plugin, machine)):
         # The release that ends the protection may have to replay the commands of the one before.
-        node.kept_code = service = SourceArchive(reactor, plan.config, b"", {}, lambda: node.failure is None, call_in)
+        node.kept_code = service = SourceArchive(reactor, plan.config, b"", {}, lambda: node.failure is None, describe)
         return [], [service]
     manifest, source = collect(plan.plugin, codes, plan.config.machine_options)
     if not IComparedMachine.providedBy(machine):
         manifest = msgspec.structs.replace(manifest, setup=setup_of(machine, codes[0].modules))
     data = archives.pack(manifest, (source.modules | source.other_modules).values(), source.files)
-    service = SourceArchive(reactor, plan.config, data, manifest.sources, lambda: node.failure is None, call_in)
+    service = SourceArchive(reactor, plan.config, data, manifest.sources, lambda: node.failure is None, describe)
     service.retire = lambda path: history.keep_copy(path, node.snapshots.newest_index)
     node.kept_code = service
     warnings = [Reason(reason_codes.COPY_INCOMPLETE, f"{each}.", grace_s=math.inf) for each in source.warnings]

@@ -78,7 +78,7 @@ def _old_class_for(machine: Any, version: int) -> Any:
 def _why_no_copy(old: Any, new: Any, active: Activate | None) -> str:
     """Return in which modules an old class differs from the active code; empty if in none."""
     code, newest = fingerprinted(old), fingerprinted(new)
-    if code is None or active is None or any(form.fingerprint == active.fingerprint for form in code.forms):
+    if code is None or active is None or code.has_fingerprint(active.fingerprint):
         return ""
     code = max(code.forms, key=lambda form: len({*form.modules.values()} & {*active.modules.values()}))
     own = {each.name: code.modules[each.name] for each in code.files}

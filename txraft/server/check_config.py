@@ -52,9 +52,5 @@ def check_fit(plan: Plan, machine: IStateMachine) -> list[str]:
 
 
 def _notes_on_code(code: Code | None, active: Activate | None) -> Iterator[str]:
-    if active and code and ((where := changes(code, active)) or not _has_fingerprint(code, active)):
+    if active and code and ((where := changes(code, active)) or not code.has_fingerprint(active.fingerprint)):
         yield f"note: the code has changed{where}, so starting it is a deployment; see docs/deploy.md"
-
-
-def _has_fingerprint(code: Code, active: Activate) -> bool:
-    return any(form.fingerprint == active.fingerprint for form in code.forms)

@@ -163,6 +163,10 @@ class Code:
         """This code, and its alias if it has one."""
         return (self,) if self.alias is None else (self, self.alias)
 
+    def has_fingerprint(self, fingerprint: str) -> bool:
+        """Return whether this code or its alias has this fingerprint."""
+        return self.as_named(fingerprint).fingerprint == fingerprint
+
     def as_named(self, fingerprint: str) -> Code:
         """Return the alias if it has this fingerprint, and else this code."""
         return self.alias if self.alias is not None and self.alias.fingerprint == fingerprint else self

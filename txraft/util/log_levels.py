@@ -189,7 +189,11 @@ def _base_of(logger: Any) -> Any:
 
 
 def _copy_of(logger: Any, **methods: Callable[[Any], object]) -> Any:
-    """Return a copy of a logger with other methods, for one call. The copy of an adapter leads to such a copy."""
+    """
+    Return a copy of a logger with other methods, for one call. The copy of an adapter leads to such a copy.
+
+    An attribute that a subclass assigns during that call stays in the copy.
+    """
     changed = {"logger": _copy_of(logger.logger, **methods)} if isinstance(logger, logging.LoggerAdapter) else methods
     copy = object.__new__(type(logger))
     vars(copy).update(vars(logger), **changed)
@@ -204,7 +208,7 @@ def _for_raising(logger: Any, level: Any) -> Any:
     is_raising = extra_records.get() is ExtraRecords.RAISING
     if not (is_raising and isinstance(logger, logging.Logger) and _is_only_ours(logger, level)):
         return logger
-    caller = sys._getframe(2)
+    caller = sys._getframe(1)
 
     def show_if_users(record: logging.LogRecord) -> None:
         with _dropping_errors(logger):
@@ -222,7 +226,7 @@ def _for_guarded(logger: Any, level: Any) -> Any:
         return None
     if not _is_only_ours(base, level):
         return _copy_of(logger, isEnabledFor=lambda level: True, handle=base.handle)
-    if not _is_users(logger, sys._getframe(2)):
+    if not _is_users(logger, sys._getframe(1)):
         return None
     return _copy_of(logger, isEnabledFor=lambda level: True, callHandlers=functools.partial(_show, base))
 
@@ -241,7 +245,7 @@ def _dropping_errors(logger: Any) -> Iterator[None]:
     except (Exception, SystemExit) as error:
         # The frame with the `with` has no source of its own. Show its caller instead, which has the faulty call.
         step = cast(Any, error.__traceback__).tb_next
-        caller = step.tb_frame.f_back
+        caller = step.tb_frame.f_back or step.tb_frame
         _report(logger.name, error.with_traceback(TracebackType(step.tb_next, caller, caller.f_lasti, caller.f_lineno)))
 
 

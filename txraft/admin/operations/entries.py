@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Callable
 
 import attrs
@@ -18,19 +17,13 @@ from txraft.sessions.users import LETTER, UserChange
 Spell = Callable[[bytes], list[str]]
 """Returns a text for each call in a command of the state machine."""
 
-_MAY_BE_TYPED = re.compile(rb"\xc0|[\x80-\xff].{0,4096}?/([0-9]+/[0-9a-f]{8}|long)", re.DOTALL)
-"""A typed machine's entry begins with one of `txraft.typed.calls.prefixes`, or is an array with a method's tag."""
-
 
 def call_in(kind: EntryKind, data: bytes) -> str | None:
-    """Return the command of a typed machine, such as `deposit("ann", 20)`. None if the entry has no such command."""
-    try:
-        command = getattr(decode_entry(data), "command", b"") if kind is EntryKind.SESSION else data
-    except ValueError:
-        return None
-    # The server of another machine hasn't loaded `txraft.typed`, and mustn't stall for it.
-    if kind not in (EntryKind.COMMAND, EntryKind.SESSION) or not _MAY_BE_TYPED.match(command):
-        return None
+    """
+    Return the command of a typed machine, such as `deposit("ann", 20)`. None if the entry has no such command.
+
+    A server with another machine must not call this, since the imports would stall it.
+    """
     from txraft.typed.calls.prefixes import REPAIR, SCRIPT
     from txraft.typed.json.json_calls import show_call
     from txraft.typed.json.json_values import dumps, printable
@@ -44,7 +37,12 @@ def call_in(kind: EntryKind, data: bytes) -> str | None:
     if kind is EntryKind.COMMAND and data.startswith(REPAIR):
         sql = data[len(REPAIR) :][:1000].decode(errors="replace")
         return f"raftctl sql --write {printable(dumps(sql).decode())}{'...' * (len(data) > len(REPAIR) + 1000)}"
-    return show_call(command)
+    if kind is EntryKind.SESSION:
+        try:
+            return show_call(getattr(decode_entry(data), "command", b""))
+        except ValueError:
+            return None
+    return show_call(data) if kind is EntryKind.COMMAND else None
 
 
 def without_secrets(kind: EntryKind, data: bytes) -> bytes:

@@ -31,12 +31,13 @@ from txraft.admin.problems import BadRequest, NoLeaderToMove
 from txraft.compat.links import diagnose_link
 from txraft.core.change import Change
 from txraft.core.leader import Leader
-from txraft.core.log import EntryKind
+from txraft.core.log import EntryRun
 from txraft.core.membership import Membership
 from txraft.core.raft import Raft
 from txraft.deploy.replicas.status import alarm_of
 from txraft.errors import ChangeRefused, CommandRefused, NotLeader, SnapshotRefused, Stopped, StorageError, UserRefused
 from txraft.frontend import Host
+from txraft.machine_extras import extras_of
 from txraft.monitoring.health import ClusterHealth, Health
 from txraft.monitoring.monitor import History
 from txraft.net.addresses import format_address, parse_address
@@ -276,8 +277,9 @@ class Operations:
         log = raft.log
         begin = max(log.last_index - count + 1 if first is None else first, log.first_index)
         runs = log.runs(begin, min(begin + count, log.last_index + 1)) if begin <= log.last_index else []
+        is_typed = extras_of(self.node.machine).running_class is not None
         entries = [
-            _entry(index, run.term, run.kind, run.time_ms, command, payloads)
+            _entry(index, run, command, payloads, is_typed)
             for run in runs
             for index, command in enumerate(run.commands, run.first_index)
         ]
@@ -643,11 +645,12 @@ def _no_snapshot(failure: Failure) -> NoReturn:
     raise SnapshotRefused(f"the snapshot could not be saved: {failure.value}")
 
 
-def _entry(index: int, term: int, kind: EntryKind, time_ms: int, command: bytes, payloads: bool) -> answers.Entry:
-    entry = answers.Entry(index=index, term=term, kind=kind.name.lower(), time_ms=time_ms, bytes=len(command))
+def _entry(index: int, run: EntryRun, command: bytes, payloads: bool, is_typed: bool) -> answers.Entry:
+    kind = run.kind
+    entry = answers.Entry(index=index, term=run.term, kind=kind.name.lower(), time_ms=run.time_ms, bytes=len(command))
     if payloads:
         entry["payload"] = _text(without_secrets(kind, command)[:MAX_PAYLOAD_BYTES])
-        if call := call_in(kind, command):
+        if is_typed and (call := call_in(kind, command)):
             entry["call"] = call
     return entry
 

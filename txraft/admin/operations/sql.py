@@ -17,7 +17,7 @@ from twisted.internet.defer import Deferred
 from txraft.admin.answers import SkippedCascade, SqlRows, SqlTable, SqlTables, SqlWritten
 from txraft.admin.problems import BadRequest, CallUnknown
 from txraft.core.levels import Level
-from txraft.errors import DatabaseError, OutcomeUnknown
+from txraft.errors import DatabaseError, OutcomeUnknown, Refusal
 from txraft.frontend import Host
 from txraft.interfaces import IMachineWithParts
 
@@ -130,7 +130,7 @@ class Sql:
                     "and schema in separate scripts, without these pragmas"
                 )
             tried = await self._try(script, time_limit_ms / 1000)
-            counted = await self._count(script)
+            counted = tried if tried.is_count_complete and not dry_run else await self._count(script)
             if script.before:
                 self._require_calm(machine)
             is_ddl, trial_ms = bool(script.before), round(tried.seconds * 1000)
@@ -144,7 +144,7 @@ class Sql:
                 SkippedCascade(line=line, sql=text, tables=tables) for line, text, tables in counted.skipped
             ]
             # Otherwise, commands have changed the script's rows since they were counted.
-            if dry_run or counted.changed == answer["changed"]:
+            if dry_run or counted.is_count_complete or counted.changed == answer["changed"]:
                 answer["tables"] = counted.tables
         return answer
 
@@ -152,7 +152,7 @@ class Sql:
         """Return a `CountingTrial`, or None if it fails. It is slow, and must not stop a script that could run."""
         try:
             return await self._try(script, math.inf, counts=True)
-        except (BadRequest, DatabaseError):
+        except (BadRequest, DatabaseError, Refusal):
             return None
 
     async def _try(self, script: Script, limit_s: float, counts: bool = False) -> Tried:

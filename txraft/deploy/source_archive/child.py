@@ -153,7 +153,7 @@ class _Child:
         context.prec, context.rounding = precision, rounding
         context.traps.update({kind: kind.__name__ in traps for kind in context.traps})
         machine: IStateMachine = plugin.build(manifest.options)
-        if fingerprint not in [form.fingerprint for code in codes_of(plugin, machine) for form in code.forms]:
+        if not any(code.has_fingerprint(fingerprint) for code in codes_of(plugin, machine)):
             engines = " and ".join(" ".join(each) for each in manifest.codes[manifest.key_of(fingerprint)].engines)
             raise ChildFailed(
                 f"it has another fingerprint on this host now; it ran with {engines}, so install that again"

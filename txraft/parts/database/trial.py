@@ -25,6 +25,8 @@ from txraft.parts.database.tokens import lower, shown, words
 from txraft.typed.versions.scripts import Keys, Script, Step
 
 _CHANGES = {"INSERT": "inserted", "UPDATE": "updated", "DELETE": "deleted"}
+_SIDE_EFFECTS = {"trigger", "cascade", "set", "replace"}
+"""Without these words, a schema has no trigger, no action of a foreign key, and no ON CONFLICT REPLACE."""
 
 
 class Tried(msgspec.Struct, frozen=True):
@@ -35,6 +37,7 @@ class Tried(msgspec.Struct, frozen=True):
     :ivar problem: why it has failed; empty if it hasn't.
     :ivar is_late: it was interrupted, so nothing else is known.
     :ivar removed: what the schema no longer has, such as `column orders.note`.
+    :ivar is_count_complete: whether `changed` is known to have all rows, so that no `CountingTrial` would find more.
     :ivar tables: from a `CountingTrial`, such as `{"orders": {"deleted": 700}}`.
     :ivar skipped: from a `CountingTrial`: the line and the text of each statement that has run without foreign keys,
         and the tables that its cascades would have changed.
@@ -46,6 +49,7 @@ class Tried(msgspec.Struct, frozen=True):
     problem: str = ""
     is_late: bool = False
     removed: list[str] = []
+    is_count_complete: bool = False
     tables: dict[str, dict[str, int]] = {}
     skipped: list[tuple[int, str, list[str]]] = []
 
@@ -71,7 +75,7 @@ class Trial(Store):
             problem = min({*doubts.about(after)} - {*doubts.about(before)}, default="")
             seconds = time.thread_time() - self._started_s
             ran = msgspec.structs.replace(script, statements=self._ran, after=after)
-            return Tried(ran, changed, seconds, problem, removed=removed)
+            return Tried(ran, changed, seconds, problem, removed=removed, is_count_complete=self._is_plain(script))
         except DatabaseError as error:
             return Tried(script, problem=str(error), is_late=self._was_late)
         except DatabaseFailed as error:
@@ -80,6 +84,12 @@ class Trial(Store):
         finally:
             self.close()
             del self._view
+
+    def _is_plain(self, script: Script) -> bool:
+        """Return whether a script changes only rows, and no trigger, foreign key or REPLACE can change other ones."""
+        if script.before or any("replace" in words(str(sql)) for _, sql in script.statements):
+            return False
+        return _SIDE_EFFECTS.isdisjoint(words(schema.text_of(self.connection)))
 
     def _schema(self) -> tuple[str, dict[str, str]]:
         """Return the schema, and the names of its objects and stored columns. A column's value is its table."""

@@ -59,7 +59,10 @@ def _is_users_call(logger: Any, frame: FrameType) -> bool:
     while frame.f_back is not None and _passes_on(frame, logger):
         frame = frame.f_back
     own = {"", *map(_distribution_of, _own_modules or _imported_first(frame))}
-    if _distribution_of(module_of(frame)) in own:
+    if (caller := _distribution_of(module_of(frame))) in own:
+        return True
+    if (caller == "python" or package_of(frame) == "twisted") and logger.name.partition(".")[0] not in sys.modules:
+        # The user has passed `log.info` as a callback. Python's own loggers have the names of its modules.
         return True
     return logger.name in sys.modules and _distribution_of(logger.name) in own
 
