@@ -1,6 +1,9 @@
 """
 Raft consensus as a Twisted service, with state machines that you write.
 
+To use it, subclass `Machine`, mark its methods with `command` and `query`, and call them with `txraft.client.connect`.
+docs/tutorial.md shows how, and docs/state-machine.md does so for a plugin.
+
 The packages form five layers. Only the first is Raft, and it imports none of the others. To learn it, start at `core`.
 
 1. Raft, as a library: `core`, `storage`, `net`, `node`, `sessions`, `formats`

@@ -234,6 +234,13 @@ def test_a_real_run_counts_the_same_rows_as_its_dry_run(site, more):
     assert (answer["changed"], answer["tables"]["items"], answer["skipped_cascades"]) == (2, {"deleted": 1}, [])
 
 
+def test_a_script_that_turns_the_keys_on_too_late_is_told_so(site):
+    site.raftctl("sql", "--write", ITEMS)
+    script = "BEGIN; PRAGMA foreign_keys=ON; DROP INDEX by_customer; DELETE FROM orders; COMMIT"
+    status, _, err = site.raftctl("sql", "--write", script)
+    assert status == 1 and "`PRAGMA foreign_keys=ON;`, before any BEGIN" in err
+
+
 def test_a_script_names_the_cascades_that_it_skips(site):
     site.raftctl("sql", "--write", ITEMS)
     script = f"CREATE TABLE IF NOT EXISTS audit (a);\n{REPLACE}\n{REPLACE}"

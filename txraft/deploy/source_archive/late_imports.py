@@ -7,6 +7,7 @@ module, the server would then run code that its fingerprint doesn't cover.
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import importlib.util
 import io
@@ -55,6 +56,17 @@ class LateImports(Service):
                 self.show(each)
         # A new list, since another thread may be going through the old one.
         sys.meta_path = [self, *sys.meta_path]
+        self._load_lazy_libraries()
+
+    def _load_lazy_libraries(self) -> None:
+        """Load the libraries behind Python 3.15's `lazy import` now, before a deployment can install other versions."""
+        modules = self._source.modules
+        own = {name.partition(".")[0] for name in modules}
+        imported = {name for each in modules.values() for name in each.imports if name.partition(".")[0] not in own}
+        for name in sorted(imported.intersection(getattr(sys, "lazy_modules", ()))):
+            # The library may be optional. Its first use then raises this error again.
+            with contextlib.suppress(Exception):
+                importlib.import_module(name)
 
     def stopService(self) -> None:
         super().stopService()

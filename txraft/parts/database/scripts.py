@@ -16,6 +16,9 @@ from txraft.typed.versions.scripts import Keys, Script, Step
 
 Execute = Callable[[str, Any], Statement]
 
+KEYS_ARE_OFF = "ON DELETE does nothing while foreign keys are off, so change that row, too"
+"""Ends an error that can be an entry's outcome, so replays need the same words."""
+
 _CLOCK_ROWS = 16
 _SCHEMA_VERBS = {"create", "alter", "drop", "reindex"}
 _ROW_VERBS = {"insert", "replace", "update", "delete", "with", "select", "values"}
@@ -181,5 +184,5 @@ def require_sound(connection: Connection, expected: str) -> None:
     for name, rowid, parent, _ in connection.run("SELECT * FROM pragma_foreign_key_check LIMIT 1", ()):
         raise ConstraintError(
             f"after the script, {'a row' if rowid is None else f'row {rowid}'} of {name} would refer to a missing row "
-            f"of {parent}. ON DELETE does nothing while foreign keys are off, so change that row, too"
+            f"of {parent}. {KEYS_ARE_OFF}"
         )

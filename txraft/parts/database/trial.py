@@ -25,6 +25,7 @@ from txraft.parts.database.tokens import lower, shown, words
 from txraft.typed.versions.scripts import Keys, Script, Step
 
 _CHANGES = {"INSERT": "inserted", "UPDATE": "updated", "DELETE": "deleted"}
+_TURN_KEYS_ON = ". Or begin with `PRAGMA foreign_keys=ON;`, before any BEGIN"
 _SIDE_EFFECTS = {"trigger", "cascade", "set", "replace"}
 """Without these words, a schema has no trigger, no action of a foreign key, and no ON CONFLICT REPLACE."""
 
@@ -77,7 +78,8 @@ class Trial(Store):
             ran = msgspec.structs.replace(script, statements=self._ran, after=after)
             return Tried(ran, changed, seconds, problem, removed=removed, is_count_complete=self._is_plain(script))
         except DatabaseError as error:
-            return Tried(script, problem=str(error), is_late=self._was_late)
+            advice = _TURN_KEYS_ON * (str(error).endswith(scripts.KEYS_ARE_OFF) and not script.sets_keys)
+            return Tried(script, problem=f"{error}{advice}", is_late=self._was_late)
         except DatabaseFailed as error:
             # The rest of the text is for a server that stops.
             return Tried(script, problem=f"in the trial, {str(error).partition('. ')[0]}", is_late=self._was_late)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ast
 import builtins
+import contextlib
 import datetime
 import inspect
 import os.path
@@ -348,7 +349,11 @@ def _is_of_self(part: ast.expr, function: types.FunctionType) -> bool:
     return is_attribute and isinstance(part, ast.Name) and part.id in function.__code__.co_varnames[:1]
 
 
-def _full_name(value: object) -> str:
+def _full_name(value: Any) -> str:
+    if type(value) is getattr(types, "LazyImportType", None):
+        # Python 3.15 keeps this in a module's globals until the first use.
+        with contextlib.suppress(Exception):
+            value = value.resolve()
     if isinstance(value, types.ModuleType):
         return value.__name__
     named = value if hasattr(value, "__qualname__") else type(value)

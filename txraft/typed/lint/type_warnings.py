@@ -28,13 +28,22 @@ from txraft.typed.versions.schemas import types_of
 
 def surprises(machine: Any) -> list[str]:
     """Return the warnings for a class that can be served, and for its parts."""
-    kinds = _changed_values, _ignored_checks, _inexact_steps, _failing_sql
+    kinds = _changed_values, _ignored_checks, _inexact_steps, _failing_sql, _frozen_dicts
     return [*dict.fromkeys(warning for find in kinds for warning in find(machine))]
 
 
 def _failing_sql(machine: Any) -> Iterator[str]:
     for doubt in new_store(machine).doubts() if has_store(machine) else ():
         yield f"{machine.__name__}.{store_path(machine)}: {doubt}"
+
+
+def _frozen_dicts(machine: Any) -> Iterator[str]:
+    """Warn of Python 3.15's `frozendict` in the state. msgspec takes it in calls, but snapshots have no form for it."""
+    frozen = getattr(inspect, "FrozenDictType", ())
+    for part in layout_of(machine).parts.values():
+        for name, kind in part.attributes.items():
+            if any(isinstance(each, frozen) for each in parts_of(kind)):
+                yield f"{part.title}.{name}: no snapshot or backup can hold a frozendict; use dict, or a tuple of pairs"
 
 
 def _changed_values(machine: Any) -> Iterator[str]:

@@ -100,7 +100,7 @@ class Unwritable(ValueError):
 class NotStorable(Unwritable):
     """A value can't be in a snapshot. The message shows it, and says what to do."""
 
-    def __init__(self, value: object, advice: str = "assign a number, a text, a container or a dataclass") -> None:
+    def __init__(self, value: object, advice: str = "assign a number, a text, a list, a dict or a dataclass") -> None:
         super().__init__(f"{shown(value)}, which no snapshot can hold; {advice}")
 
 

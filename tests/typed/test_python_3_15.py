@@ -1,0 +1,39 @@
+"""What Python 3.15 adds, in a machine: `lazy import` and `frozendict`."""
+
+import sys
+
+import pytest
+
+from tests.support.projects import bank, in_asyncio
+from tests.support.rollouts import installed
+from txraft.errors import ConfigError
+from txraft.typed.lint.determinism import require_deterministic
+from txraft.typed.lint.type_warnings import surprises
+
+pytestmark = pytest.mark.skipif(sys.version_info < (3, 15), reason="needs Python 3.15")
+
+
+def test_a_lazy_module_that_differs_between_servers_is_found(project):
+    machine = project.load("bank:Bank", {"bank.py": bank("self.total = uuid.uuid4().int", "lazy import uuid")})
+    with pytest.raises(ConfigError, match=r"uses uuid\.uuid4"):
+        require_deterministic(machine)
+
+
+@pytest.mark.parametrize("kind", ["frozendict[str, int]", "list[frozendict]"])
+def test_a_frozendict_in_the_state_gives_a_warning(project, kind):
+    [warning] = surprises(project.load("bank:Bank", {"bank.py": f"{bank()}    prices: {kind}\n"}))
+    assert warning.startswith("Bank.prices: no snapshot or backup can hold a frozendict")
+
+
+@in_asyncio
+async def test_a_running_server_keeps_the_lazy_library_of_its_start(project, monkeypatch):
+    source = bank("self.total += lazy_rates.RATE", "lazy import lazy_rates\nlazy import missing_library")
+    project.write(installed("lazy_rates", "1.0", {"lazy_rates.py": "RATE = 1"}))
+    monkeypatch.syspath_prepend(project.directory / "site-packages")
+    monkeypatch.delitem(sys.modules, "lazy_rates", raising=False)
+    machine = project.load("bank:Bank", {"bank.py": source})
+    # The lint would load the library, too, but a plugin has no lint.
+    monkeypatch.setattr("txraft.typed.plugin.warnings_about", lambda machine: [])
+    async with project.serving(machine) as server:
+        project.write({"site-packages/lazy_rates.py": "RATE = 200"})
+        assert await server.call(machine.add, 0) == 1
