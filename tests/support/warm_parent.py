@@ -157,5 +157,7 @@ def _program(request: types.SimpleNamespace) -> types.CodeType:
     if request.argv[0] != "-c":
         path = os.path.join(os.getcwd(), request.argv[0])
         loader = importlib.machinery.SourceFileLoader("__main__", path)
-        vars(sys.modules["__main__"]).update(__file__=path, __cached__=None, __loader__=loader)
+        vars(sys.modules["__main__"]).update(__file__=path, __loader__=loader)
+        if sys.version_info < (3, 15):
+            vars(sys.modules["__main__"])["__cached__"] = None
     return compile(request.program, path, "exec", dont_inherit=True)

@@ -7,6 +7,7 @@ import platform
 import pytest
 
 from tests.support.projects import Project, bank
+from txraft.user_code import fingerprint
 from txraft.user_code.fingerprint import code_of
 
 
@@ -54,6 +55,20 @@ def test_the_users_own_distribution_is_no_library(site):
     site.write(installed("shop", "9", "shop/__init__.py", "shop/bank.py", "shop/rules.py"))
     machine = site.load("shop.bank:Bank", {"shop/bank.py": bank(top="import money, shop.rules")})
     assert code_of(machine).libraries == {"py-money-tools": "1.5"}
+
+
+def test_a_distribution_without_metadata_leaves_the_fingerprint_alone(site):
+    def code():
+        fingerprint._distributions.cache_clear()
+        return code_of(site.load("shop.bank:Bank"))
+
+    site.write(
+        installed("shop", "1", "shop/__init__.py", "shop/bank.py", "rules.py") | installed("half", "1", "half.py")
+    )
+    site.write({"shop/bank.py": bank(top="import half, money, rules")})
+    before = code()
+    site.write({"half-1.dist-info/METADATA": None})
+    assert (code(), sorted(before.modules)) == (before, ["rules", "shop.bank"])
 
 
 def test_the_version_of_a_library_leaves_the_fingerprint_alone(tmp_path, monkeypatch, site):

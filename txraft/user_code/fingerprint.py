@@ -587,9 +587,20 @@ def has_libraries(directory: str) -> bool:
 @functools.cache
 def _distributions() -> typing.Mapping[str, list[str]]:
     # Slow to import and to call.
-    from importlib.metadata import packages_distributions
+    from importlib.metadata import distributions, packages_distributions
 
-    return packages_distributions()
+    with contextlib.suppress(FileNotFoundError), without_warnings():
+        return packages_distributions()
+    # An interrupted pip can leave a directory without METADATA. From Python 3.15 on, that fails the whole list.
+    owners: dict[str, list[str]] = {}
+    for each in distributions():
+        name = ""
+        with contextlib.suppress(FileNotFoundError):
+            name = each.name
+        listed = {file.parts[0].partition(".")[0] for file in each.files or ()}
+        for top in (each.read_text("top_level.txt") or "").split() or listed:
+            owners.setdefault(top, []).append(name)
+    return owners
 
 
 def prune(tree: ast.Module) -> list[ast.stmt]:
