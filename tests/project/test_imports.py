@@ -36,7 +36,8 @@ RULES = {
     "storage": "core.cluster_id core.log core.machine_id core.messages core.snapshot errors formats seams util",
     "net": "__version__ compat.moved core.cluster_id core.levels core.machine_id core.membership core.messages "
     "errors formats seams util",
-    "net.tcp": "net.addresses",
+    "net.lookups": "net.addresses",
+    "net.tcp": "net.addresses net.lookups",
     "node": "__version__ compat core errors interfaces machine_extras reason_codes seams sessions util",
     "deploy": "compat core errors interfaces machine_extras node reason_codes seams sessions user_code util",
     "deploy.result_codec": "typed.values.records",
@@ -46,8 +47,8 @@ RULES = {
     "config_values": "errors net.addresses util.durations",
     "frontend": "config_values core.levels errors interfaces net.addresses net.listening net.open_files net.tcp node "
     "reason_codes sessions util",
-    "client": "errors formats.framing net.addresses net.client_tls net.tcp net.tls typed.calls typed.model.machine "
-    "typed.model.numbering typed.model.parts typed.values.generics util.exports",
+    "client": "errors formats.framing net.addresses net.client_tls net.lookups net.tcp net.tls typed.calls "
+    "typed.model.machine typed.model.numbering typed.model.parts typed.values.generics util.exports",
     "typed": "compat.moved core.levels errors user_code interfaces machine_extras util.development util.duplicates "
     "util.decorators util.durations util.replay util.tracebacks",
     "typed.backups": "core.machine_id errors interfaces storage.backup_file typed",
