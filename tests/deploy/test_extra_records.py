@@ -23,7 +23,7 @@ def test_entries_keep_their_releases_treatment_of_log_records(monkeypatch, oldes
         world.node("s1").take_snapshot().addCallback(taken.append)
         world.wait(lambda: taken)
         world.sell(1)
-    world.wait(lambda: all(world.node(name).upgrades.active_level is Level.V0_7 for name in world.ids))
+    world.wait(lambda: all(world.node(name).upgrades.active_level is Level.V0_8 for name in world.ids))
     world.sell(1)
     assert [*map(ExtraRecords, world.told.values())] == [before, before, ExtraRecords.GUARDED]
     world.kill(*world.ids)

@@ -163,7 +163,9 @@ def test_an_unchanged_project_is_still_the_active_code(tmp_path, stack, kind):
     shutil.rmtree(tmp_path / "data/kept-source")
     client = serve_bakery(tmp_path, stack, kind)
     assert (client.order("eve"), client.book()) == (110, ORDERS | {"eve": 110})
-    assert (activations(tmp_path), LOGGED_ALARM.findall((tmp_path / "output").read_text())) == (1, [])
+    wait_until(lambda: activations(tmp_path) == 2, "the entry that records the new release")
+    output = (tmp_path / "output").read_text()
+    assert "standby" not in output and LOGGED_ALARM.findall(output) == []
 
 
 @pytest.mark.long

@@ -21,6 +21,7 @@ class Level(IntEnum):
     V0_5 = 5
     V0_6 = 6
     V0_7 = 7
+    V0_8 = 8
 
     @property
     def release(self) -> str:

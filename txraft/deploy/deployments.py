@@ -152,7 +152,7 @@ class Deployments:
         """Collect what deployment decisions depend on: this server's code and state, and its peers' reports."""
         server, state, others, level = self._server, self._state, self.statuses.others(raft), 0
         if isinstance(raft.role, Leader):
-            level = next(filter(self._upgrades.all_know, (Level.V0_7, Level.V0_6, Level.V0_5, Level.V0_4)), 0)
+            level = next((each for each in reversed(Level) if each >= Level.V0_4 and self._upgrades.all_know(each)), 0)
         return Facts(
             server_id=raft.server_id,
             membership=raft.membership,

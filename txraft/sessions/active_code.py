@@ -11,7 +11,7 @@ from collections.abc import Mapping
 
 from msgspec import Struct, field
 
-from txraft.core.levels import Level
+from txraft.core.levels import CURRENT, Level
 
 Hashes = dict[str, str]
 """A hash of each file or library, by name."""
@@ -76,7 +76,7 @@ class Activate(Struct, frozen=True, omit_defaults=True, tag="activate"):
     def level(self) -> Level:
         """The txraft release that all members supported when this entry was written, judging by its fields."""
         if self.stated_level is not None:
-            return Level.V0_7
+            return Level(min(self.stated_level, CURRENT))
         return Level.V0_4 if self.versions is None else Level.V0_5 if self.dependencies is None else Level.V0_6
 
     @property

@@ -31,11 +31,11 @@ def may_protect(facts: Facts) -> bool:
 def level_to_record(facts: Facts) -> int | None:
     """
     Return the txraft release that all members support (7 for 0.7), to record in the next `Activate` entry; None
-    before 0.7. A value that the log already has is kept.
+    before 0.7. The value never falls below the one that the log already has.
     """
     if facts.active is not None and facts.active.stated_level is not None:
-        return facts.active.stated_level
-    return 7 if _may_leave_0_6(facts) and hashes_to_record(facts)[0] is not None else None
+        return max(facts.active.stated_level, int(facts.level))
+    return int(facts.level) if _may_leave_0_6(facts) and hashes_to_record(facts)[0] is not None else None
 
 
 def _may_leave_0_6(facts: Facts) -> bool:
