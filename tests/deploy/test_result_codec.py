@@ -27,6 +27,7 @@ from twisted.python.failure import Failure
 from txraft.deploy import result_codec
 from txraft.deploy.result_codec import CannotTravel, decode_result, encode_result
 from txraft.errors import Overloaded, SessionShared
+from txraft.user_code.fingerprint import Code
 
 CALLS = []
 
@@ -199,15 +200,8 @@ def test_other_values_are_refused_with_a_reason(make, why, monkeypatch):
 
 def after_change(monkeypatch, old, new, value):
     """Encode `value` with the source `old`, and decode it with `new`."""
-
-    def load(source):
-        module = types.ModuleType("deployed")
-        monkeypatch.setitem(sys.modules, "deployed", module)
-        exec(f"import attrs, dataclasses, enum, msgspec, typing\n{source}", vars(module))
-        return vars(module)
-
-    data = encode_result(eval(value, load(old)))
-    load(new)
+    data = encode_result(eval(value, load(monkeypatch, "deployed", old)))
+    load(monkeypatch, "deployed", new)
     return decode_result(data)
 
 
@@ -248,6 +242,58 @@ def test_members_go_by_name(monkeypatch):
 def test_a_class_that_has_become_another_kind_is_refused(monkeypatch):
     with pytest.raises(CannotTravel):
         after_change(monkeypatch, "class R(list): pass", "class R: pass", "R([1])")
+
+
+def load(monkeypatch, name, source):
+    monkeypatch.setitem(sys.modules, name, module := types.ModuleType(name))
+    exec(f"import attrs, dataclasses, enum, msgspec, typing\n{source}", vars(module))
+    return vars(module)
+
+
+def code_with(*modules, files=()):
+    return Code("", dict.fromkeys(modules, ""), dependencies=dict.fromkeys(files, ""))
+
+
+@pytest.mark.parametrize("remains", [None, "", "def R(): pass", "from moved import R"])
+@pytest.mark.parametrize(
+    ("source", "value"),
+    [
+        ("@dataclasses.dataclass(frozen=True)\nclass R: a: object", "{R(1): [R(R(2))]}"),
+        ("@attrs.define\nclass R: a: int", "R(1)"),
+        ("class R(msgspec.Struct): a: int", "R(1)"),
+        ("class R(typing.NamedTuple): a: int", "R(1)"),
+        ("class R(enum.Enum): A = 1", "R.A"),
+        ("class R(enum.Flag): A = 1; B = 2", "R.A | R.B"),
+        ("class R(Exception): pass", "R(1)"),
+        ("class R:\n  class Inner(typing.NamedTuple): a: int", "R.Inner(1)"),
+        ("class R: pass\nNOTHING = R()", "NOTHING"),
+        ("class R: pass\nR.NOTHING = R()", "R.NOTHING"),
+    ],
+)
+def test_a_class_is_found_after_it_has_moved_to_another_module(source, value, remains, monkeypatch):
+    data = encode_result(eval(value, load(monkeypatch, "deployed", source)))
+    expected = eval(value, load(monkeypatch, "moved", source))
+    load(monkeypatch, "user", "from moved import R")
+    monkeypatch.delitem(sys.modules, "deployed") if remains is None else load(monkeypatch, "deployed", remains)
+    found = decode_result(data, code_with("deployed", "moved", "user"))
+    assert (type(found), repr(found)) == (type(expected), repr(expected))
+    assert found == expected or isinstance(found, Exception)
+
+
+def test_only_one_class_of_the_plugins_own_modules_can_replace_a_missing_one(monkeypatch):
+    source = "class R(typing.NamedTuple): a: int"
+    data = encode_result(load(monkeypatch, "deployed", source)["R"](1))
+    first, second = (load(monkeypatch, name, source)["R"] for name in ("first", "shop.second"))
+    assert type(decode_result(data, code_with("first"))) is sys.modules["deployed"].R
+    monkeypatch.delitem(sys.modules, "deployed")
+    assert type(decode_result(data, code_with("first", "unloaded"))) is first
+    for path in ("shop/second.py", "shop/second/__init__.py"):
+        assert type(decode_result(data, code_with(files=[path, "rates.json"]))) is second
+    with pytest.raises(CannotTravel, match=r"deployed:R is gone, and may be first:R or shop\.second:R"):
+        decode_result(data, code_with("first", "shop.second"))
+    load(monkeypatch, "user", "from first import R")
+    with pytest.raises(CannotTravel, match="deployed:R is not a class"):
+        decode_result(data, code_with("user"))
 
 
 @pytest.mark.parametrize("name", ["this:d", "os:getcwd", "threading:Thread", "builtins:type", "lazy:Class"])

@@ -5,6 +5,9 @@ Encodes a plugin's results with their exact types, so that a standby can give it
 instances without their constructors, and fills in the attributes. So it imports nothing, and runs none of the user's
 code. An object that occurs twice arrives as two copies.
 
+A release may move a class to another module. So if a class is missing, and exactly one of the receiver's own modules
+defines a class of that name, the decoder takes that one.
+
 The format is MessagePack. None, booleans, numbers, texts and bytes stand for themselves. Any other value is an array
 that begins with its kind. A class is written as `module:name`.
 
@@ -37,6 +40,7 @@ from google.protobuf.message import Message
 from twisted.python.failure import Failure
 
 from txraft.typed.values.records import Field, Record, fields_of, post_init_of
+from txraft.user_code.fingerprint import Code
 
 MAX_BYTES, MAX_DEPTH, MAX_OBJECTS = 16 << 20, 64, 20_000
 """
@@ -64,10 +68,13 @@ def encode_result(result: object) -> bytes:
     return data
 
 
-def decode_result(data: bytes) -> object:
-    """:raises CannotTravel: the data is damaged, or a class is missing here, or has fields that the data lacks."""
+def decode_result(data: bytes, code: Code | None = None) -> object:
+    """
+    :param code: this server's code, in whose modules to look for a class that has moved.
+    :raises CannotTravel: the data is damaged, or a class is missing here, or has fields that the data lacks.
+    """
     _require_size(len(data))
-    return _attempt(lambda: _Codec().decode(msgspec.msgpack.decode(data), 0, is_key=False))
+    return _attempt(lambda: _Codec(code).decode(msgspec.msgpack.decode(data), 0, is_key=False))
 
 
 def _require_size(size: int) -> None:
@@ -165,6 +172,23 @@ def _find(name: str) -> Any:
     """Return what `module:name` stands for, or None. A module's `__getattr__` isn't asked, since it may import."""
     module, _, path = name.partition(":")
     return reduce(lambda owner, part: getattr_static(owner, part, None), path.split("."), sys.modules.get(module))
+
+
+def _present_name(name: str, code: Code | None) -> str:
+    """Return the name that a class of the sender has here. :raises CannotTravel: several classes fit."""
+    if code is None or issubclass(type(_find(name)), type):
+        return name
+    paths = (path.removesuffix(".py").removesuffix("/__init__") for path in code.dependencies)
+    modules, title = {*code.modules, *(path.replace("/", ".") for path in paths)}, name.partition(":")[2]
+    found = {
+        id(kind): f"{module}:{title}"
+        for module in sorted(modules)
+        # A module may merely import the class, from another one of these or from a library.
+        if issubclass(type(kind := _find(f"{module}:{title}")), type) and kind.__module__ in modules
+    }
+    if len(found) > 1:
+        raise CannotTravel(f"{name} is gone, and may be {' or '.join(found.values())}")
+    return next(iter(found.values()), name)
 
 
 def _is_native(kind: type) -> bool:
@@ -298,9 +322,9 @@ class _Class:
 class _Codec:
     """Converts one result, within the limits."""
 
-    def __init__(self) -> None:
+    def __init__(self, code: Code | None = None) -> None:
         self._objects = self._bytes = 0
-        self._class = cache(_Class)
+        self._class = cache(lambda name: _Class(_present_name(name, code)))
 
     def _count(self, depth: int) -> None:
         self._objects += 1
@@ -383,8 +407,11 @@ class _Codec:
                 bits = reduce(or_, (of.kind.__members__[name]._value_ for name in names), bits)
                 known = of.kind._value2member_map_
                 return known[bits] if bits in known else vars(Flag)["_missing_"].__func__(of.kind, bits)
-            case ["constant", _, name] if type(constant := _find(name)) is of.kind:
-                return constant
+            case ["constant", _, str(name)]:
+                # A constant may have moved with its class.
+                for constant in map(_find, (name, f"{of.kind.__module__}:{name.partition(':')[2]}")):
+                    if type(constant) is of.kind:
+                        return constant
         raise CannotTravel(f"{of.name} lacks one of the sender's members")
 
     def _decode_content(self, base: type, content: list[Any], depth: int, is_key: bool) -> list[Any]:
