@@ -2,6 +2,7 @@
 
 from types import SimpleNamespace
 
+import attrs
 import pytest
 from twisted.internet.defer import Deferred
 from twisted.internet.testing import StringTransport
@@ -11,7 +12,7 @@ from tests.support.counting_calls import counted, is_in
 from tests.support.kv import Server
 from tests.support.simulated_api import PASSWORD, Ports
 from txraft import Machine, command, query
-from txraft.frontend import Connection, Host
+from txraft.frontend import Connection, ConnectionLimits, Host
 from txraft.kv.server import scheduling
 from txraft.node.requests import watches
 from txraft.seams import Addresses
@@ -212,3 +213,19 @@ def test_max_clients_limits_the_port_of_a_host_that_a_plugin_has_made():
     cluster = Cluster(seed=1, size=1, max_clients=7)
     cluster.start()
     assert Host(cluster.elect(), cluster.clock).listen(Connection, port=1).limits.connections == 7
+
+
+@pytest.mark.parametrize(
+    ("limits", "connections", "key"),
+    [
+        (ConnectionLimits(idle_s=5), 7, "max_clients"),
+        (attrs.evolve(ConnectionLimits(), idle_s=5), 7, "max_clients"),
+        (ConnectionLimits(idle_s=5, connections=1000), 1000, ""),
+        (ConnectionLimits(idle_s=5, connections=2 * ConnectionLimits().connections), 2000, ""),
+    ],
+)
+def test_a_plugins_limits_follow_max_clients_unless_they_name_a_number(limits, connections, key):
+    cluster = Cluster(seed=1, size=1, max_clients=7)
+    cluster.start()
+    factory = Host(cluster.elect(), cluster.clock).listen(Connection, port=1, limits=limits)
+    assert (factory.limits, factory.txraft_limit_key) == (ConnectionLimits(idle_s=5, connections=connections), key)

@@ -34,6 +34,10 @@ UNREAD_S = 5
 """How long a client with `unread_bytes` of replies may read nothing before it is disconnected."""
 
 
+class _Unset(int):
+    """Marks the default of `ConnectionLimits.connections`. It is a number, since programs may compute with it."""
+
+
 @attrs.frozen
 class ConnectionLimits:
     """
@@ -44,7 +48,7 @@ class ConnectionLimits:
     :ivar pending_bytes: the same for their size.
     :ivar unread_bytes: a client that leaves so much of its replies unread must read some within 5 s.
     :ivar idle_s: a client that sends nothing for this long is disconnected. 0: never.
-    :ivar connections: how many clients may be connected at the same time.
+    :ivar connections: how many clients may be connected at the same time. By default, `max_clients` in raft.conf says.
     """
 
     request_bytes: int = 64 << 10
@@ -52,7 +56,7 @@ class ConnectionLimits:
     pending_bytes: int = 1 << 20
     unread_bytes: int = 256 << 20
     idle_s: float = 0
-    connections: int = 1000
+    connections: int = _Unset(1000)
 
 
 @implementer(IPushProducer)
@@ -349,6 +353,8 @@ class ConnectionFactory(Factory):
         self.is_finishing = False
         # For txraft's own use. The key is the one in raft.conf that sets `limits.connections`, if there is one.
         self.txraft_refusals, self.txraft_limit_key = Refusals(), ""
+        if isinstance(limits.connections, _Unset):
+            self._use_max_clients()
 
     def buildProtocol(self, addr: IAddress | None) -> Any:
         """Return the protocol for a new connection."""
