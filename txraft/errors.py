@@ -85,10 +85,12 @@ class NotLeader(Refusal):
 
 class Quarantined(NotLeader):
     """
-    The state of this server differs from the other servers', so it gives clients no results. Nothing was done: repeat
-    the request at another server. `leader_id` is None unless the leader serves.
+    This server's state may be wrong, so it gives clients no results. Nothing was done: repeat the request later, or at
+    the leader. `leader_id` is None unless the leader serves.
 
-    A server whose code isn't the active one during a deployment raises this, too, with its own `why`.
+    Despite the name, a server also raises this on standby, and while its state is unconfirmed. The message says which.
+
+    :param advice: what to do; by default, to ask the leader or another server.
     """
 
     def __init__(
@@ -97,10 +99,11 @@ class Quarantined(NotLeader):
         client_address: str = "",
         admin_address: str = "",
         why: str = "the state of this server differs from the others'",
+        advice: str = "",
     ) -> None:
         super().__init__(leader_id, client_address, admin_address)
         other = f"the leader, {leader_id}" if leader_id else "another server"
-        self.args = (f"{why}; ask {other}",)
+        self.args = (f"{why}; {advice or f'ask {other}'}",)
 
 
 class OutcomeUnknown(Refusal):

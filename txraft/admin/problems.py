@@ -176,7 +176,8 @@ _MAY_HAVE_RUN = "The command may have run, or may still run, but only once. Look
 KINDS: dict[type[BaseException], Kind] = {
     # 421, Misdirected Request: the request is fine, but another server must answer it.
     errors.NotLeader: Kind("not_leader", 421, "NOT_LEADER", "Nothing was done. Ask the leader.", ("leader_id",)),
-    errors.Quarantined: Kind("quarantined", 503, "NOT_LEADER", "Nothing was done. Ask another server."),
+    # Its message has the advice, since only the server knows whether another one can answer.
+    errors.Quarantined: Kind("quarantined", 503, "NOT_LEADER", _NOTHING_DONE),
     errors.CheckRefused: Kind("check_refused", 409, "ERROR", _NOTHING_DONE),
     errors.UserRefused: Kind("user_refused", 409, "ERROR", _NOTHING_DONE),
     errors.ChangeUnderWay: Kind("change_under_way", 409, "LIMIT", "Nothing was done. Try again soon."),
