@@ -230,11 +230,12 @@ class PlanTests(OperatingTestCase):
         self.assertEqual({line.split(" ", 1)[1] for line in self.servers.seen}, {"POST /v1/members/plan"})
 
     def transfer(self, target: str, *members: dict[str, Any]) -> int:
-        self.servers.handlers = {A: lambda path, body: (200, {"leader_id": None, "members": members})}
+        answer = {"leader_id": None, "members": members, "comparison": {"quarantined": ["q:1"]}}
+        self.servers.handlers = {A: lambda path, body: (200, answer)}
         return self.end(lambda client, screen: membership.plan_transfer(client, screen, target))
 
     def test_a_dry_run_of_a_transfer_names_every_obstacle(self) -> None:
-        leader = member("a:1", link="this server", is_leader=True)
+        leader = member("a:1", link="this server", is_leader=True, has_active_code=True)
         cases = [
             ("b", member("b:1"), 0, "from a:1 to b:1"),
             ("b:1", member("b:1", lag=12), 0, "b:1 lacks 12 entries"),
@@ -243,11 +244,17 @@ class PlanTests(OperatingTestCase):
             ("b", member("b:1", link="refused"), 1, "REFUSED: the leader cannot reach b:1: refused."),
             ("b", member("b:1", silent_s=3.04, is_silent=True), 1, "b:1 has not answered the leader for 3.0 s"),
             ("b", member("b:1", lag=None), 1, "REFUSED: the leader does not answer."),
+            ("b", member("b:1", has_active_code=False), 1, "REFUSED: b:1 is on standby"),
+            ("q", member("q:1"), 1, "REFUSED: q:1 is quarantined"),
         ]
         for target, other, status, said in cases:
             self.assertEqual(self.transfer(target, leader, other), status, said)
             self.assertIn(said, self.out.getvalue())
-        self.assertEqual({line.split(" ", 1)[1] for line in self.servers.seen}, {"GET /v1/members"})
+        self.assertEqual({line.split(" ", 1)[1] for line in self.servers.seen}, {"GET /v1/members", "GET /v1/status"})
+
+    def test_a_dry_run_of_a_transfer_accepts_a_standby_if_no_voter_has_the_active_code(self) -> None:
+        leader = member("a:1", link="this server", is_leader=True, has_active_code=False)
+        self.assertEqual(self.transfer("b", leader, member("b:1", has_active_code=False)), 0)
 
     def test_a_dry_run_of_a_transfer_fails_without_a_leader(self) -> None:
         self.assertEqual(self.transfer("b", member("a:1"), member("b:1")), 1)
@@ -287,7 +294,7 @@ class ReconfigureTests(OperatingTestCase):
         bodies = []
 
         def note(path: str, body: Any) -> Reply:
-            if path == "/v1/members":
+            if path in ("/v1/members", "/v1/status"):
                 return 200, {"members": [member("a:1", is_leader=True, link="this server"), member("d:1")]}
             bodies.append((path, body))
             constitution = {"voters": ["a:1"], "learners": [], "quorum": 1, "failures_survived": 0}

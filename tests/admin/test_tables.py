@@ -165,7 +165,7 @@ def test_members_shows_versions_of_parts_only_where_they_differ_and_a_dash_for_w
     expected = [
         "Shop code",
         "v1 active",
-        "v1 (mails v2) changed (bb)",
+        "v1 (mails v2) changed (bb), on standby",
         "- -",
         "",
         "Active: Shop v1 (mails v1), code aa",

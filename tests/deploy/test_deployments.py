@@ -223,7 +223,7 @@ def test_a_minority_with_the_active_code_leads_and_is_right():
         world.deploy(name, capped)
     assert world.sell(5000, "s1") == 10_020
     world.wait(lambda: all("code_differs" in world.reasons(name) for name in ("s1", "s2")))
-    world.node("s3").transfer_leadership("s1").addErrback(lambda _: None)
+    world.node("s3").raft.leader().reconfiguration.transfer("s1")
     world.run(3)
     assert world.sell(5000, "s2") == 15_020
     assert world.cluster.elect() is world.node("s3")
@@ -240,7 +240,7 @@ def test_a_minority_with_the_active_code_leads_and_is_right():
 def test_a_server_on_standby_does_not_keep_the_leadership_while_one_with_the_active_code_is_up():
     world = with_a_past()
     world.deploy("s1", capped)
-    world.cluster.elect().transfer_leadership("s1").addErrback(lambda _: None)
+    world.cluster.elect().raft.leader().reconfiguration.transfer("s1")
     world.run(3)
     assert world.sell(5000) == 10_020
 

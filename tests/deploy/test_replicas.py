@@ -12,7 +12,7 @@ from twisted.python.failure import Failure
 from txraft.core.change import Change
 from txraft.deploy.replicas.comparison import DELAY_S
 from txraft.deploy.replicas.digests import Digest
-from txraft.errors import CheckRefused, OutcomeUnknown, Quarantined, SnapshotRefused
+from txraft.errors import ChangeRefused, CheckRefused, OutcomeUnknown, Quarantined, SnapshotRefused
 from txraft.node.snapshots.taking import SnapshotTaker
 from txraft.testing.checks.snapshot_truth import DIRECTORY
 from txraft.testing.world.cluster import Cluster
@@ -220,6 +220,14 @@ def test_a_quarantined_server_gives_no_results_but_counts_for_the_quorum():
     assert isinstance(outcome(cluster, node.snapshots.hold(0)), SnapshotRefused)
     cluster.crash(other)
     write(cluster)
+
+
+def test_a_transfer_to_a_quarantined_server_is_refused():
+    cluster = started()
+    odd, other = followers(cluster)
+    assert (quarantine(cluster, odd).may_read_machine, cluster.node(other).may_read_machine) == (False, True)
+    refusal = outcome(cluster, cluster.elect().transfer_leadership(odd))
+    assert (type(refusal), "it is quarantined" in str(refusal)) == (ChangeRefused, True)
 
 
 def test_a_command_that_follows_the_verdict_in_the_log_gets_no_result():

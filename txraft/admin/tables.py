@@ -122,7 +122,7 @@ def _code(member: Answer) -> str | None:
     if member["has_active_code"] is None:
         return member["fingerprint"] or None
     differs = ", computes another state" if member.get("code_differs") else ""
-    return "active" if member["has_active_code"] else f"changed ({member['fingerprint']}){differs}"
+    return "active" if member["has_active_code"] else f"changed ({member['fingerprint']}), on standby{differs}"
 
 
 def active(machine: Answer) -> str:

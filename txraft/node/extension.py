@@ -73,6 +73,10 @@ class Extension:
         """Return the servers to which the leadership must not be transferred."""
         return ()
 
+    def why_not_preferred(self, raft: Raft, server_id: str) -> str:
+        """Return why `preferred_leaders` omit a server until an operator acts, and what to do; else ""."""
+        return ""
+
     def check_change(self, raft: Raft, change: Change) -> None:
         """Raise `ChangeRefused` to forbid a change of the membership."""
 

@@ -25,7 +25,7 @@ import attrs
 from twisted.internet.defer import Deferred, succeed
 from twisted.logger import Logger, LogLevel
 
-from txraft import reason_codes
+from txraft import errors, reason_codes
 from txraft.core.change import ChangeRefused
 from txraft.core.follower import Follower
 from txraft.core.leader import Leader
@@ -209,6 +209,32 @@ class Succession:
             return
         if candidates := self._candidates(leader):
             self.planned, self.has_work = _Transfer(candidates[0], why, self._clock.seconds()), True
+
+    def check_transfer(self, leader: Leader, server_id: str) -> None:
+        """
+        Refuse an operator's transfer to a server that would give the leadership straight back.
+
+        :raises errors.ChangeRefused: it would. This is `ChangeUnderWay` if the cause usually ends by itself.
+        """
+        raft, extension = leader.raft, self._server.extension
+        if server_id == raft.server_id or not raft.membership.is_voter(server_id):
+            return
+        # Only a server that is able to lead can get the leadership back.
+        able = [raft.server_id] if self.is_ready and raft.has_room else []
+        able += self._ready(leader)
+        problem = f"{server_id} would give the leadership straight back, because"
+        if able and server_id in self._quarantined():
+            raise errors.ChangeRefused(f"{problem} it is quarantined. Repair it with `raftctl rebuild` first")
+        # A server that has yet to report its code is missing from the preferences, but may be fit to lead.
+        codes, best = extension.codes(raft), self._best([server_id, *able])
+        if server_id in best or (codes and server_id not in codes):
+            return
+        if why := extension.why_not_preferred(raft, server_id):
+            raise errors.ChangeRefused(f"{problem} {why}")
+        raise errors.ChangeUnderWay(
+            f"{problem} it isn't known to have the state or the code that the cluster needs, as {best[0]} has. If this "
+            "lasts, `raftctl health` says what to do"
+        )
 
     def notes_on_transfer(self, server_id: str) -> list[str]:
         """Return a sentence for the operator if a transfer to this server won't last; else an empty list."""

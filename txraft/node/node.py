@@ -245,6 +245,17 @@ class Node(Service):
         """See `advertise`."""
         return self._server.addresses
 
+    @property
+    def may_read_machine(self) -> bool:
+        """
+        Whether clients may see the state of this server's machine. Check this each time before you read it directly.
+
+        It is False while that state may be wrong: if this server's code isn't the active one, its state is unconfirmed
+        or quarantined, or a protected plugin replays its log. `propose` and `read` need no such check.
+        """
+        server = self._server
+        return not (server.refuses_clients or server.is_quarantined or server.diversion is not None)
+
     def live_raft(self) -> Raft | None:
         """Return the core while this server may act, which is from the start until it closes or fails; else None."""
         return self._server.live
@@ -460,13 +471,15 @@ class Node(Service):
         For the next ten minutes, a server with a higher `leader_priority` doesn't take the leadership back.
 
         Fails with `NotLeader`, `ChangeRefused` or `Stopped` if nothing was done, else with `ChangeFailed` or
-        `HandOverFailed`.
+        `HandOverFailed`. A server that would give the leadership straight back is refused.
         """
         return self._transfer(server_id, is_ordered=True)
 
     def _transfer(self, server_id: str, is_ordered: bool = False) -> Deferred[Membership]:
         try:
             leader = self._server.leadership()
+            if is_ordered:
+                self.succession.check_transfer(leader, server_id)
         except Refusal as refusal:
             return fail(refusal)
         deadline = self._clock.seconds() + 4 * leader.raft.liveness.longest_timeout_s()

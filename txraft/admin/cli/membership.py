@@ -198,6 +198,8 @@ async def plan_transfer(client: AdminClient, screen: Screen, target: str) -> int
         target_id = format_address(*parse_address(target, parse_address(leader_id, None)[1]))
         member = next((member for member in members if member["server_id"] == target_id), None)
         refusal, lag = _obstacle(member, target_id), member and member["lag"]
+        if refusal is None and target_id != leader_id:
+            refusal = _why_given_back(members, target_id, await client.status())
     answer = {"leader_id": leader_id, "target": target_id, "lag": lag, "refusal": refusal}
     screen.answer(answer, _transfer_lines(answer, members))
     return 0 if refusal is None else 1
@@ -215,6 +217,16 @@ def _obstacle(member: Answer | None, target_id: str) -> str | None:
         return f"the leader cannot reach {target_id}: {member['link']}"
     if member["is_silent"]:
         return f"{target_id} has not answered the leader for {member['silent_s']:.1f} s"
+    return None
+
+
+def _why_given_back(members: Sequence[Answer], target_id: str, status: Answer) -> str | None:
+    """Return why the server wouldn't stay the leader, or None. Earlier releases lack these fields."""
+    has_active_code = {each["server_id"]: each.get("has_active_code") for each in members if each["role"] == "voter"}
+    if target_id in status.get("comparison", {}).get("quarantined", ()):
+        return f"{target_id} is quarantined, so it would give the leadership straight back"
+    if has_active_code[target_id] is False and any(has_active_code.values()):
+        return f"{target_id} is on standby, so it would give the leadership straight back"
     return None
 
 

@@ -235,9 +235,9 @@ class Commands:
     def _status(self) -> Lines:
         return tables.status(self.operations.status())
 
-    @_command("members()", "list the members, as this server knows them")
+    @_command("members()", "list the members and their code, as this server knows them")
     def _members(self) -> Lines:
-        return tables.members(self.operations.members())
+        return tables.cluster(self.operations.status())
 
     @_command("why()", "list what this server is waiting for")
     def _why(self) -> Lines:

@@ -1,0 +1,106 @@
+"""What operators and a plugin's service learn of a server whose state clients must not see."""
+
+import pytest
+from twisted.python.failure import Failure
+
+from tests.support.manhole import Telnet
+from tests.support.simulated_deployments import show_code
+from tests.support.simulated_plugins import PluginWorld
+from tests.support.tills import plain_capped
+from txraft.admin.operations.operations import Operations
+from txraft.deploy.rules.facts import Unconfirmed
+from txraft.errors import ChangeRefused, ChangeUnderWay
+
+
+@pytest.fixture(autouse=True)
+def visible_code(monkeypatch):
+    show_code(monkeypatch)
+    monkeypatch.setattr("txraft.testing.world.server.DEATHS", 0)
+
+
+def with_standbys(*names):
+    world = PluginWorld()
+    world.sell(5000)
+    for name in names:
+        world.deploy(name, plain_capped)
+    world.sell(5000)
+    return world
+
+
+def outcome(world, deferred):
+    found = []
+    deferred.addBoth(found.append)
+    world.wait(lambda: found)
+    return found[0].value if isinstance(found[0], Failure) else found[0]
+
+
+def transfer(world, server_id):
+    return outcome(world, Operations(world.cluster.leader(), read_server_id=str).transfer(server_id))
+
+
+def test_the_manhole_shows_who_is_on_standby(tmp_path):
+    telnet = Telnet(tmp_path, with_standbys("s1").cluster)
+    telnet.log_in()
+    assert [line.split()[0] for line in telnet.ask("members").splitlines() if "on standby" in line] == ["s1"]
+
+
+def test_a_transfer_to_a_standby_is_refused_and_one_to_the_active_code_works():
+    world = with_standbys("s1")
+    leader = world.cluster.elect()
+    term = leader.raft.term
+    refusal = transfer(world, "s1")
+    assert (isinstance(refusal, ChangeRefused), leader.raft.term) == (True, term)
+    [other] = {"s2", "s3"} - {leader.raft.server_id}
+    assert transfer(world, other)["leader_id"] == other
+
+
+def test_a_transfer_to_an_unconfirmed_server_is_refused_for_now():
+    world = with_standbys()
+    name = next(each for each in world.ids if world.node(each) is not world.cluster.leader())
+    node = world.node(name)
+    node.snapshots.receiver.is_wanted = lambda offer: False
+    node._state.mark_unconfirmed(1, Unconfirmed.DIGEST)
+    node.deployments.evaluate(node.raft)
+    world.run(1)
+    refusal = transfer(world, name)
+    assert (type(refusal), "isn't known to have the state" in str(refusal)) == (ChangeUnderWay, True)
+    assert not node.may_read_machine
+
+
+def test_a_leader_without_space_may_transfer_to_a_standby():
+    world = with_standbys("s1", "s2")
+    leader = world.cluster.elect()
+    leader.raft.set_room(for_commands=False, for_entries=True)
+    leader.succession.check_transfer(leader.raft.role, "s1")
+
+
+def test_a_transfer_between_standbys_works_while_no_server_has_the_active_code():
+    world = with_standbys("s1", "s2")
+    world.kill("s3")
+    world.wait(lambda: world.cluster.leader())
+    [other] = {"s1", "s2"} - {world.cluster.leader().raft.server_id}
+    assert not world.cluster.leader().may_read_machine
+    assert transfer(world, other)["leader_id"] == other
+
+
+@pytest.mark.parametrize("is_crash", [False, True])
+def test_a_machine_has_the_right_state_whenever_it_may_be_read(is_crash):
+    world, seen = with_standbys(), set()
+
+    def look():
+        for name in world.up():
+            seen.add((world.node(name).may_read_machine, world.cluster.servers[name].machine.total))
+        world.cluster.clock.callLater(0.001, look)
+
+    world.totals()
+    look()
+    if is_crash:
+        world.kill(*world.ids)
+    for name in world.ids:
+        world.start(name, plain_capped) if is_crash else world.deploy(name, plain_capped)
+        if name == "s1" and not is_crash:
+            world.sell(5000)
+    world.wait(lambda: all(node.may_read_machine for node in world.cluster.running()))
+    right = {10_000} if is_crash else {10_000, 15_000}
+    assert {total for may_read, total in seen if may_read} == right
+    assert (False, 2000 if is_crash else 11_000) in seen
