@@ -48,6 +48,7 @@ class ReadmeTests(SynchronousTestCase):
         files = ("bank/bank.py", "bank/deposit.py", "tickets/twisted/plugins/tickets_plugin.py")
         files += tuple(f"registry/registry/{name}" for name in ("leases.proto", "machine.py", "web.py"))
         files += ("registry/test_registry.py", "registry/registry/plugin.py", "counter/txraft_counter/machine.py")
+        files += ("meter/twisted/plugins/meter_plugin.py",)
         excerpts = [*blocks("python"), *blocks("proto", "state-machine.md"), *blocks("python", "state-machine.md")]
         for excerpt, file in zip(excerpts, files, strict=True):
             self.assertIn(excerpt, (ROOT / "examples" / file).read_text())
