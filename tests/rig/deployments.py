@@ -4,7 +4,8 @@ Searches the orders of stop, crash, start with either code, cut link and command
     python -m tests.rig.deployments --size 3 --depth 6 --change fix
 
 No acknowledged result may change. A connected majority must answer a command without an operator, unless none of its
-servers has the active code and they have no majority for another one. A plugin's cluster must answer then, too.
+servers has the active code and they have no majority for another one. A plugin without digests must answer
+then, too. A server whose inactive code has raised counts for no code.
 
 The search is breadth-first. A forked process takes each step, since a simulated cluster can't be copied. Two orders
 count as one if they lead to the same `Trial.outline`, and the cluster runs for a while after each step. The random test
@@ -22,13 +23,32 @@ import traceback
 import pytest
 
 from tests.support.simulated_deployments import World, show_code
-from tests.support.simulated_plugins import PluginWorld
-from tests.support.tills import capped, first, listing, plain, plain_capped, unguarded
+from tests.support.simulated_plugins import HashedPluginWorld, PluginWorld
+from tests.support.tills import (
+    capped,
+    first,
+    listing,
+    plain,
+    plain_capped,
+    plain_failing,
+    plain_hashed,
+    plain_reformatted,
+    plain_reworded,
+    unguarded,
+)
 from txraft.errors import WrongVersion
+from txraft.node.machine.state import RESTORE_FAILED
 from txraft.testing.world import server as simulated
 from txraft.user_code.fingerprint import code_of
 
-CHANGES = {"fix": (first, capped), "addition": (listing, unguarded), "plugin": (plain, plain_capped)}
+CHANGES = {
+    "fix": (World, first, capped),
+    "addition": (World, listing, unguarded),
+    "plugin": (PluginWorld, plain, plain_capped),
+    "rewording": (PluginWorld, plain, plain_reworded),
+    "exception": (PluginWorld, plain, plain_failing),
+    "format": (HashedPluginWorld, plain_hashed, plain_reformatted),
+}
 SETTLE_S, COMPARED_S, ANSWER_S = 0.9, 2.5, 5.0
 
 
@@ -36,8 +56,9 @@ class Trial:
     """A cluster, and what its operator knows."""
 
     def __init__(self, size, change):
-        self.codes = dict(zip(("old", "new"), CHANGES[change], strict=True))
-        self.world = (PluginWorld if change == "plugin" else World)(size=size, code=self.codes["old"])
+        kind, old, new = CHANGES[change]
+        self.codes, self.world = {"old": old, "new": new}, kind(size=size, code=old)
+        self.has_switched = False
         self.cut, self.when_down, self.sales = "", {}, {}
         self.answered = []
         """An entry at or after each acknowledged sale, and the code that has answered it."""
@@ -69,9 +90,13 @@ class Trial:
         self._check_states()
 
     def _end_refused(self):
+        self.has_switched |= code_of(self.codes["new"].Till).fingerprint in map(self.world.active, self.world.up())
         for name in self.world.up():
             if (failure := self.world.node(name).failure) is not None:
-                assert isinstance(failure, WrongVersion) and "Install version 2" in str(failure), failure
+                # Once a new version or a new format is active, there is no way back.
+                is_old_format = self.has_switched and str(failure).startswith(RESTORE_FAILED)
+                is_old_version = isinstance(failure, WrongVersion) and "Install version 2" in str(failure)
+                assert is_old_format or is_old_version, failure
                 self.when_down[name] = "refused", self._outline_of(name), len(self.world.told)
                 self.world.kill(name)
 
@@ -97,13 +122,14 @@ class Trial:
     def _must_serve(self):
         world = self.world
         connected = [name for name in world.up() if name != self.cut]
-        own = [code_of(world.codes[name].Till).fingerprint for name in connected]
+        own = {name: code_of(world.codes[name].Till).fingerprint for name in connected}
         newest = max(connected, key=lambda name: world.node(name).raft.applied_index, default=None)
         if 2 * len(connected) <= len(world.ids):
             return False
-        if not world.has_digests:
+        sound = [code for name, code in own.items() if world.node(name)._state.failure is None]
+        if world.active(newest) in sound:
             return True
-        return world.active(newest) in own or any(2 * own.count(each) > len(world.ids) for each in own)
+        return any(2 * (sound.count(each) if world.has_digests else len(sound)) > len(world.ids) for each in sound)
 
     def _machine(self, name):
         return self.world.cluster.servers[name].machine.machine
@@ -139,6 +165,7 @@ class Trial:
             sorted(world.kept[name].copies),
             world.active(name),
             state.unconfirmed.name,
+            state.failure is None,
             raft.leader_id == name,
             sorted({code for index, code in self.answered if index > node.snapshots.newest_index}),
             node.sessions.comparisons.is_stale,

@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.rig.deployments import search
+from tests.rig.deployments import CHANGES, search
 from txraft.deploy.rules import recovery
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
@@ -14,7 +14,7 @@ def test_each_short_order_on_a_single_server_keeps_its_results():
     assert search(1, "fix", depth=4)[0] > 15
 
 
-@pytest.mark.parametrize("change", ["fix", "addition", "plugin"])
+@pytest.mark.parametrize("change", CHANGES)
 def test_each_step_before_the_last_restart_keeps_the_results(change):
     assert search(3, change, depth=1, begin=LAST_RESTART)[0] > 5
 
@@ -32,7 +32,12 @@ def test_the_search_finds_a_changed_result(monkeypatch):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("change", ["fix", "addition", "plugin"])
+@pytest.mark.parametrize("change", ["fix", "addition", "plugin", "rewording", "format"])
 @pytest.mark.parametrize(("size", "depth", "begin"), [(1, 20, []), (2, 4, ["sell"]), (3, 3, LAST_RESTART)])
 def test_longer_orders_keep_the_results(size, depth, begin, change):
     assert search(size, change, depth, begin)[0] > 30
+
+
+@pytest.mark.long
+def test_longer_orders_after_a_release_has_raised_keep_the_results():
+    assert search(3, "exception", 3, LAST_RESTART)[0] > 30

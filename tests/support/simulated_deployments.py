@@ -15,9 +15,8 @@ from tests.support.tills import first, host
 from txraft.client.driver import result_of
 from txraft.config.plugins import id_of
 from txraft.deploy import replay_job
-from txraft.deploy.control_run import ControlResult
 from txraft.deploy.replay_job import ISourceArchive
-from txraft.deploy.replicas.digests import Digester
+from txraft.deploy.same_state import control_result
 from txraft.errors import ChildFailed, WrongVersion
 from txraft.interfaces import SnapshotWay
 from txraft.sessions.active_code import CodeId
@@ -116,8 +115,8 @@ class KeptCode:
             state = replay_job.replay(child, order, sessions, chunks, runs, lambda: None)
         except WrongVersion as error:
             raise ChildFailed(str(error), type(error).__name__) from None
-        if order.is_control:
-            return ControlResult(Digester(state, None).compute(lambda: None).parts)
+        if (found := control_result(state, order, lambda: None)) is not None:
+            return found
         writer = store.begin(order.meta)
         try:
             for chunk in state.sessions.chunks():

@@ -7,7 +7,7 @@ import json
 from unittest import mock
 
 from tests.support.simulated_deployments import World
-from tests.support.tills import plain
+from tests.support.tills import plain, plain_hashed
 from txraft.errors import OutcomeUnknown, Refusal
 from txraft.node import RaftNode
 from txraft.user_code.fingerprint import code_of
@@ -84,3 +84,12 @@ class PluginWorld(World):
 
         ask()
         return number
+
+
+class HashedPluginWorld(PluginWorld):
+    """The same for a plugin with digests."""
+
+    has_digests = True
+
+    def __init__(self, seed=0, code=plain_hashed, **options):
+        super().__init__(seed, code, protected=True, **options)

@@ -6,6 +6,7 @@ Replays with the installed code in child processes, to learn whether a replay ca
 A child only imports and builds the plugin. It lacks the *setup* that the service or the program adds, such as a table
 of prices, and no digest would show that. So a child first replays with the *installed* code, and must get the server's
 state. That shows which setup is harmless, such as `machine.node`. The child with the old code may lack only that.
+And if that child ends with the same snapshot, the edit was harmless, so the server keeps its own replay.
 """
 
 from __future__ import annotations
@@ -27,22 +28,28 @@ Setup = dict[str, dict[str, str]]
 
 
 class ControlResult(NamedTuple):
-    """The hashes of a child's state, and the variables whose setup it has lacked."""
+    """The hashes of a child's state, the variables whose setup it has lacked, and a plugin's `snapshot_hash`."""
 
     hashes: dict[str, bytes]
     lacked: tuple[str, ...] = ()
+    exact: bytes = b""
 
 
-InChild = Callable[[], Deferred[ControlResult]]
+InChild = Callable[[bool], Deferred[ControlResult]]
+"""Replays in a child. It takes `ReplayRequest.has_fixed_seed`."""
 
 
 async def are_random(parts: Iterable[str], in_child: InChild, clock: Any) -> bool:
     """Return whether each of these parts of the state differs between two replays, as with `uuid4()` or a clock."""
-    first = await in_child()
-    # A command may store the time in whole seconds.
-    await deferLater(clock, 1.0)
-    second = await in_child()
+    first = await in_child(False)
+    second = await _once_more(in_child, clock)
     return all(first.hashes.get(name) != second.hashes.get(name) for name in parts)
+
+
+async def _once_more(in_child: InChild, clock: Any) -> ControlResult:
+    # A command or a snapshot may have the time in whole seconds.
+    await deferLater(clock, 1.0)
+    return await in_child(False)
 
 
 def setup_of(machine: object, modules: Iterable[str]) -> Setup:
@@ -67,25 +74,25 @@ def lacked_setup(machine: object, recorded: Setup) -> tuple[str, ...]:
     return tuple(sorted({key for own, servers in pairs for key in servers if own.get(key) != servers[key]}))
 
 
-async def run_control(digester: Digester, in_child: InChild) -> tuple[str, ...] | None:
+async def run_control(digester: Digester, in_child: InChild, clock: Any) -> ControlResult | None:
     """
-    Return the variables whose setup has proved harmless, or None if a child computes another state than this server.
+    Return a child's result, or None if it computes another state than this server. The setup in `lacked` is harmless.
 
     :param in_child: replays with the installed code, up to the entry that the server has just applied.
     """
     try:
         own = await _own_hashes(digester)
-        if (found := await in_child()).hashes == own:
-            return found.lacked
+        if (found := await in_child(True)).hashes == own:
+            return found
         # If two children differ, too, nothing is proved. The snapshot may be compressed, or have a time stamp.
-        return None if (await in_child()).hashes == found.hashes else ()
+        return None if (await _once_more(in_child, clock)).hashes == found.hashes else found._replace(lacked=())
     except CancelledError:
         raise
     except FailedAtEntry:
         return None
     except Exception:
         # The installed code has no archive, or its `snapshot` has failed.
-        return ()
+        return ControlResult({})
 
 
 async def _own_hashes(digester: Digester) -> dict[str, bytes]:

@@ -29,6 +29,7 @@ from txraft.errors import ChangeRefused, Quarantined, Refusal
 from txraft.node.local_server import LocalServer
 from txraft.node.snapshots.keeper import SnapshotKeeper
 from txraft.node.upgrades import Upgrades
+from txraft.seams import Snapshot
 from txraft.sessions.active_code import Activate
 from txraft.sessions.comparisons import NoActiveCode, encode
 
@@ -166,6 +167,7 @@ class Deployments:
             level=level,
             code=state.code_id,
             has_inactive_code=state.has_inactive_code,
+            has_failed=state.failure is not None,
             unconfirmed=state.unconfirmed,
             unconfirmed_index=state.unconfirmed_index,
             verdict=self.verifier.verdict(raft, self._replays.is_random) if state.unconfirmed else Verdict.UNPROVEN,
@@ -178,6 +180,7 @@ class Deployments:
             replay=self._replays.progress,
             has_migrated=self._has_migrated,
             is_quarantined=server.is_quarantined,
+            lacks_snapshot=state.has_inactive_plugin and self._snapshots.is_due,
             is_log_full=self._snapshots.limit.is_held,
             is_paused=self._replicas.holds_state,
             is_leaving=self.is_leaving,
@@ -202,7 +205,7 @@ class Deployments:
 
     @property
     def _can_compare(self) -> bool:
-        return self._has_digests and not own_code.lacks_evidence(self._table.code)
+        return self._has_digests and self._state.failure is None and not own_code.lacks_evidence(self._table.code)
 
     @property
     def _is_accepted(self) -> bool:
@@ -284,7 +287,16 @@ class Deployments:
             has_host_files=recording.has_host_files(facts, self._equal_s if self.was_compared else 0.0),
             is_verifying=self.verifier.is_verifying,
             dispute=facts.dispute if recovery.is_disputed(facts) else None,
+            has_failed=facts.has_failed,
         )
+
+    def wants(self, offer: Snapshot) -> bool:
+        """Return whether this server has asked for this snapshot, since its own code may write none."""
+        return self._state.has_inactive_plugin and 0 < self._wanted_index <= offer.meta.last_index
+
+    def may_write_snapshot(self, raft: Raft) -> bool:
+        """Return whether each server can be expected to read a snapshot that this server's code writes."""
+        return not self._state.has_inactive_plugin or switch.must_share_state(self.facts(raft))
 
     # -- what this server may do
 
@@ -579,9 +591,9 @@ class Deployments:
         self.statuses.tell(raft, status)
         if not switch.takes_snapshot(facts, status.wants):
             self._wanted_index = 0
-        elif self._wanted_index <= state.origin:
+        elif self._wanted_index <= (kept_index := max(state.origin, self._snapshots.newest_index)):
             # Keep the index until a snapshot arrives. If it grew with each command, no snapshot would be new enough.
-            self._wanted_index = max(state.changed_index, state.unconfirmed_index, state.origin + 1)
+            self._wanted_index = max(state.changed_index, state.unconfirmed_index, kept_index + 1)
         given = switch.help_of(facts, state.changed_index)
         self._replicas.share(given.snapshots)
         if given.checks:

@@ -85,6 +85,7 @@ class Protection(Extension):
         replicas.on_same_replay = self.verifier.record_verified
         replicas.is_disputed = deployments.is_disputed
         self.replays.on_tolerated = deployments.warn
+        self._state.on_failure = self.reporter.log_failure
         deployments.on_evaluated = self.reporter.announce
         deployments.explain_outage = self.reporter.explain_outage
 
@@ -155,6 +156,11 @@ class Protection(Extension):
                 "changed code has made this server's state, and nothing has confirmed it yet; ask a server with the "
                 "active code, or finish the deployment"
             )
+        if not self.deployments.may_write_snapshot(raft):
+            raise SnapshotRefused(
+                "this server is on standby, and the active code may be unable to read its snapshots; ask a server "
+                "with the active code, or finish the deployment"
+            )
         if state.keeps_writes:
             raise SnapshotRefused("the new version is about to become active; try again in a moment")
         if self.verifier.is_verifying or self.deployments.awaits_evidence(raft):
@@ -164,7 +170,7 @@ class Protection(Extension):
         self.verifier.before_snapshot(meta)
 
     def wants_snapshot(self, offer: Snapshot) -> bool:
-        return self.replicas.wants(offer)
+        return self.replicas.wants(offer) or (not self.replicas.rebuild_index and self.deployments.wants(offer))
 
     def before_receiving(self, raft: Raft, offer: Snapshot) -> Deferred[None]:
         return self.replicas.before_receiving(raft, offer)

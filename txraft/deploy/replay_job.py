@@ -47,6 +47,8 @@ class ReplayRequest:
     :ivar is_substitute: whether `code` names the server's present code instead, because the old code can't run.
     :ivar is_control: whether to return the state's hashes, and make no snapshot. See `txraft.deploy.control_run`.
     :ivar harmless: the variables whose setup the child may lack, as a control run has shown.
+    :ivar has_fixed_seed: whether to hash texts like each other such child, so that their sets have the same order.
+    :ivar known_state: if the replay ends with this `snapshot_hash`, make no snapshot: the server has that state.
     """
 
     code: Activate
@@ -59,6 +61,8 @@ class ReplayRequest:
     is_substitute: bool = False
     is_control: bool = False
     harmless: tuple[str, ...] = ()
+    has_fixed_seed: bool = False
+    known_state: bytes = b""
 
     @property
     def proven_index(self) -> int:

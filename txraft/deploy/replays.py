@@ -10,16 +10,17 @@ before that entry, so all earlier results are confirmed. The rest needs an `Over
 or lack of memory doesn't prove that no server has applied the entry.
 
 A child compares its replay with the last digest and the result checksums. If it fails, and no voter can do better, the
-next child may get a `Tolerance`. For code without digests, `control_run` comes first.
+next child may get a `Tolerance`. For code without digests, `control_run` comes first. It may show that the
+server's own replay can stay.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
 from enum import Enum
-from functools import partial
 from typing import Any
 
+import attrs
 from twisted.internet.defer import CancelledError, Deferred
 from twisted.logger import Logger
 from twisted.python.failure import Failure
@@ -28,7 +29,7 @@ from txraft.core.log import EntryKind
 from txraft.core.raft import Raft
 from txraft.deploy import texts
 from txraft.deploy.checksums import Mismatch
-from txraft.deploy.control_run import InChild, are_random, run_control
+from txraft.deploy.control_run import ControlResult, InChild, are_random, run_control
 from txraft.deploy.replay_job import FailedAtEntry, ISourceArchive, OtherExceptions, OtherResults, ReplayRequest
 from txraft.deploy.replicas.confirmation import last_digest, unapplied
 from txraft.deploy.replicas.digests import Digester
@@ -84,7 +85,9 @@ class Replays:
         self.is_random = self._is_tested = False
         self.on_tolerated: Callable[[str], None] = lambda cause: None
         self._verifier, self._digester = verifier, digester
-        self._harmless: tuple[str, ...] | None = None
+        self._controlled: ControlResult | None = None
+        self._controlled_at = 0, 0
+        """The `_position` at which the control run has ended."""
         self._server, self._state, self._store, self._snapshots = server, state, store, snapshots
         self._child: Deferred[Any] | None = None
         self._tolerance = Tolerance.NONE
@@ -120,6 +123,11 @@ class Replays:
         return state.other_state is not None and bool(state.activations) and not self._is_tested
 
     @property
+    def _position(self) -> tuple[int, int]:
+        """A value that changes whenever the machine's state may have changed."""
+        return self._state.origin, self._state.changed_index
+
+    @property
     def why_no_copy(self) -> str | None:
         """The error from test-importing the archived copy of the cluster's code; "" if it works, None if untested."""
         active = self._state.sessions.comparisons.code
@@ -149,7 +157,7 @@ class Replays:
         """Cancel the running replay and forget earlier failures, since this server has got the right state by now."""
         if self._child is not None:
             self._child.cancel()
-        self.problem, self._tolerance, self._stop_index, self._harmless = "", Tolerance.NONE, 0, None
+        self.problem, self._tolerance, self._stop_index, self._controlled = "", Tolerance.NONE, 0, None
         self.is_random = self._is_tested = False
 
     def stop(self) -> None:
@@ -208,22 +216,30 @@ class Replays:
         if self.archive is None or not self.archive.has(code):
             self.problem = _no_copy(code.fingerprint)
             return
-        if lacks_evidence(code) and self._harmless is None:
+        if lacks_evidence(code) and self._controlled is None and state.failure is None:
             self._begin_control(self._control(raft, self.archive, snapshot, raft.applied_index))
             return
         last_index = min(ends, default=raft.applied_index)
         if first_index < self._stop_index:
             last_index = min(last_index, self._stop_index - 1)
+        control = self._controlled or ControlResult({})
+        is_whole = last_index == raft.applied_index and self._controlled_at == self._position
         request = ReplayRequest(
             code,
             snapshot,
             self._snapshots.describe(last_index),
             last_digest(raft, first_index, last_index, state.sessions.comparisons.last),
             checksums=self._verifier.expected(raft),
-            harmless=self._harmless or (),
+            harmless=control.lacked,
+            has_fixed_seed=bool(control.exact),
+            known_state=control.exact if is_whole else b"",
             ignores_results=tolerance is not Tolerance.NONE,
             ignores_libraries=tolerance is Tolerance.LIBRARIES,
         )
+        self._begin_replay(raft, self.archive, request, tolerance)
+
+    def _begin_replay(self, raft: Raft, archive: ISourceArchive, request: ReplayRequest, tolerance: Tolerance) -> None:
+        first_index, last_index = self._snapshots.newest_index + 1, request.meta.last_index
         _log.info(
             "no running server has a confirmed state, so the archived code {code} replays the "
             "entries {first} to {last}",
@@ -231,7 +247,7 @@ class Replays:
             first=first_index,
             last=last_index,
         )
-        self._child = self.archive.replay(request, raft.log.runs(first_index, last_index + 1), self._store)
+        self._child = archive.replay(request, raft.log.runs(first_index, last_index + 1), self._store)
         self._child.addBoth(self._ended, request, tolerance)
 
     def _control(self, raft: Raft, archive: ISourceArchive, snapshot: Snapshot | None, last_index: int) -> InChild:
@@ -240,20 +256,20 @@ class Replays:
         request = ReplayRequest(
             code, snapshot, self._snapshots.describe(last_index), is_substitute=True, is_control=True
         )
-        return partial(
-            archive.replay, request, raft.log.runs(self._snapshots.newest_index + 1, last_index + 1), self._store
-        )
+        runs = raft.log.runs(self._snapshots.newest_index + 1, last_index + 1)
+        return lambda is_fixed: archive.replay(attrs.evolve(request, has_fixed_seed=is_fixed), runs, self._store)
 
     def _begin_control(self, in_child: InChild) -> None:
-        def ended(outcome: tuple[str, ...] | Failure | None) -> None:
+        def ended(outcome: ControlResult | Failure | None) -> None:
             self._child = None
             if outcome is None:
                 self.problem = texts.CHILD_DIFFERS
                 _log.warn("the archived code can't replay the log: {why}", why=self.problem)
-            elif isinstance(outcome, tuple):
-                self._harmless = outcome
+            elif isinstance(outcome, ControlResult):
+                self._controlled = outcome
 
-        self._child = Deferred.fromCoroutine(run_control(self._digester, in_child))
+        self._controlled_at = self._position
+        self._child = Deferred.fromCoroutine(run_control(self._digester, in_child, self._server.clock))
         self._child.addBoth(ended)
 
     def _begin_randomness_test(self, in_child: InChild, found: Mismatch) -> None:
@@ -284,6 +300,9 @@ class Replays:
 
     def _ended(self, outcome: object, request: ReplayRequest, tolerance: Tolerance) -> None:
         self._child, self.problem = None, ""
+        if isinstance(outcome, ControlResult) and self._controlled_at == self._position:
+            _log.info("the archived code computes the same state as the installed code, so this server keeps its own")
+            self._state.confirm(request.meta.last_index)
         if not isinstance(outcome, Failure):
             self._verifier.record_verified(min(request.proven_index, request.meta.last_index))
             if tolerance is not Tolerance.NONE:

@@ -6,6 +6,7 @@ import math
 from collections.abc import Iterator
 
 from twisted.logger import Logger
+from twisted.python.failure import Failure
 
 from txraft import reason_codes
 from txraft.core.raft import Raft
@@ -17,7 +18,7 @@ from txraft.deploy.replicas.confirmation import Result
 from txraft.deploy.rules import peer_codes, peer_status
 from txraft.deploy.rules.facts import Facts
 from txraft.deploy.tracked_state import TrackedState
-from txraft.errors import WrongVersion
+from txraft.errors import MachineError, WrongVersion
 from txraft.node.diagnosis.machine_status import MemberCode
 from txraft.node.local_server import LocalServer, Phase
 from txraft.node.reason import USUAL_WAIT_S, Reason
@@ -50,7 +51,7 @@ class Reporter:
         take over, while a peer still answers clients.
         """
         raft = self._server.raft
-        if raft is None or not self._state.has_inactive_code:
+        if raft is None or not self._state.has_inactive_code or self._state.failure is not None:
             return False
         # If this server's state differs, it needs the leader's snapshot. For a large state, the transfer may take
         # longer than the leader's stop. So require a source archive of the active code, which can replay the log
@@ -129,6 +130,8 @@ class Reporter:
     def _why_not_serving(self, raft: Raft, facts: Facts) -> Reason | None:
         if self._state.is_trusted or facts.has_migrated or facts.active is None:
             return None
+        if (failure := self._state.failure) and (facts.has_inactive_code or not peer_codes.is_served(facts)):
+            return texts.failed(facts, texts.changes(self._state.code, facts.active), failure)
         last = self._replicas.confirmation
         found = texts.Found(
             changes=texts.changes(self._state.code, facts.active),
@@ -141,6 +144,10 @@ class Reporter:
             fatal_index=self._replays.fatal_index,
         )
         return texts.reason_of(facts, found)
+
+    def log_failure(self, error: MachineError) -> None:
+        """Log the traceback of inactive code that has raised."""
+        _log.failure("this server's code isn't active, and {why}", Failure(error.__cause__ or error), why=str(error))
 
     def announce(self, raft: Raft, facts: Facts) -> None:
         """

@@ -85,7 +85,8 @@ class Stopping:
         # Try twice: the first call may join a snapshot that had begun earlier, and lacks the last entries.
         for _ in range(2):
             changed_index = state.changed_index
-            if state.unconfirmed_index or self._server.is_quarantined or changed_index <= self._snapshots.newest_index:
+            is_unfit = state.unconfirmed_index or state.has_inactive_plugin or self._server.is_quarantined
+            if is_unfit or changed_index <= self._snapshots.newest_index:
                 return
             try:
                 if (await self._snapshots.take()).meta.last_index >= changed_index:

@@ -9,9 +9,11 @@ from txraft import reason_codes
 from txraft.deploy.checksums import Mismatch
 from txraft.deploy.rules import own_code, peer_codes, recovery
 from txraft.deploy.rules.facts import Facts, Replay, Unconfirmed
+from txraft.errors import MachineError
 from txraft.node.reason import Reason
 from txraft.sessions.active_code import Activate, differing_names
 from txraft.user_code.fingerprint import Code
+from txraft.user_code.redaction import redacted
 
 USUAL_ROLLOUT_S = 600.0
 """A cluster that runs different code for longer than this isn't "Healthy"."""
@@ -98,6 +100,18 @@ def reason_of(facts: Facts, found: Found) -> Reason:
     elif found.differs and found.why_no_copy:
         return Reason(reason_codes.CODE_DIFFERS, _difference(found), is_out=True, private=found.why_no_copy)
     return Reason(reason_codes.CONFIRMING, _confirming(facts, found), is_out=True)
+
+
+def failed(facts: Facts, changed: str, error: MachineError) -> Reason:
+    """Return the message that this server's code has raised an exception while it wasn't active."""
+    raised = f" ({place})" if (place := redacted(error.__cause__)) else ""
+    meanwhile = "Another server answers its clients" if peer_codes.is_served(facts) else "It answers no clients"
+    sentence = (
+        f"This server's changed code{changed} has failed before it became active: {error}{raised}. The server's log "
+        f"has the traceback. {meanwhile}, and it won't help to activate that code until it restarts. Undo the "
+        f"deployment here, or deploy corrected code. {_PAGE}"
+    )
+    return Reason(reason_codes.CODE_DIFFERS, sentence, is_out=True)
 
 
 def _outage(facts: Facts, found: Found) -> Reason | None:

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 
 from txraft.deploy.checksums import Mismatch, ResultChecksums
 from txraft.deploy.rules import own_code
 from txraft.deploy.rules.facts import Unconfirmed
 from txraft.deploy.rules.own_code import UnconfirmedRange
+from txraft.errors import MachineError
 from txraft.interfaces import IStateMachine
 from txraft.node.machine.state import State
 from txraft.seams import Snapshot
@@ -36,6 +37,8 @@ class TrackedState(State):
     :ivar other_state: how the state has first differed from a trusted digest, unless it has matched one since.
     :ivar dispute: how a replay by the active code went wrong, unless the state has been repaired since. Peers may have
         made the same mistake, see `recovery.is_disputed`.
+    :ivar on_failure: called when a plugin with inactive code has raised. If it is set, the state goes on without the
+        machine, until this code is active and a snapshot has repaired the state.
     """
 
     def __init__(self, machine: IStateMachine, sessions: SessionTable | None = None, code: Code | None = None) -> None:
@@ -50,6 +53,7 @@ class TrackedState(State):
         self.other_state: Mismatch | None = None
         self.dispute: Mismatch | None = None
         self.ignored: Collection[Unconfirmed] = ()
+        self.on_failure: Callable[[MachineError], None] | None = None
         self._difference = Unconfirmed.NONE
         """How `code` differs from the active code."""
         self._compared: tuple[Code | None, Activate | None] = None, None
@@ -67,6 +71,11 @@ class TrackedState(State):
     def code_id(self) -> CodeId:
         """What identifies `code`, in the form that can be compared with the active code."""
         return own_code.id_of(self.code, self._comparisons.code)
+
+    @property
+    def has_inactive_plugin(self) -> bool:
+        """Whether the code isn't active, and is a plugin's, whose `apply` and snapshots txraft can't vouch for."""
+        return self.has_inactive_code and self.extras.running_class is None
 
     @property
     def has_new_versions(self) -> bool:
@@ -109,6 +118,8 @@ class TrackedState(State):
             self.run(extra_records.set, own_code.extra_records_under(active))
         self.has_inactive_code = bool(self._difference)
         self.is_trusted = not (self.has_inactive_code or self.unconfirmed)
+        if self.is_trusted:
+            self.failure = None
         if additions is None:
             return
         additions.collects_writes = self.has_inactive_code and own_code.collects_writes(active)
@@ -134,6 +145,9 @@ class TrackedState(State):
 
     def mark_equal(self, index: int) -> None:
         """Record that the state at entry `index` is `==` to a trusted peer's. The order of dicts may still differ."""
+        if self._since_equal.cause is Unconfirmed.SKIPPED:
+            # Even if the digests are equal, the sessions lack the results of the skipped commands.
+            return
         self._since_equal = UnconfirmedRange()
         self.other_state = self.dispute = None
         self.checksums.forget(self.changed_index, index)
@@ -180,6 +194,7 @@ class TrackedState(State):
         active, additions = self._comparisons.code, self.extras.txraft_additions
         self.activations = [] if active is None else [active]
         self._drop_writes()
+        self._since_equal = UnconfirmedRange()
         self.confirm(self.origin)
         self.checksums.restored(self.origin)
         if self.origin >= self.unchecked_index:
@@ -200,15 +215,25 @@ class TrackedState(State):
         if had_inactive_code and self.has_inactive_code:
             self.mark_unconfirmed(first_index, self._difference)
 
+    def _skip(self, first_index: int, error: MachineError) -> None:
+        if self.failure is None:
+            if self.on_failure is None or not self.has_inactive_plugin:
+                raise error
+            self.failure = error
+            self.on_failure(error)
+        self.mark_unconfirmed(first_index, Unconfirmed.SKIPPED)
+
     def _apply_check(self, at: Point, data: bytes) -> None:
         before = self._comparisons.code
         super()._apply_check(at, data)
         if (active := self._comparisons.code) is not before and active is not None:
             self._on_activation(at.index, active)
         elif active is not before:
-            # Without active code, each server's state counts.
+            # Without active code, each server's state counts, and nothing would repair one that lacks commands.
             self.activations = []
             self.confirm(at.index)
+            if self.failure is not None:
+                raise self.failure
         if active is not before or ((last := self._comparisons.last) and last.current.at.index == at.index):
             self.checksums.add_checkpoint(at.index)
 

@@ -117,6 +117,38 @@ def test_setup_that_no_command_uses_is_harmless(start):
     assert cluster.outcome() == KEPT
 
 
+@pytest.mark.parametrize("is_ordered", [True, False])
+def test_a_crash_and_a_rewording_keep_a_price_whose_digits_a_child_has_in_another_order(start, is_ordered):
+    first = release(
+        "price = self.price", members="Book.price = 12", ports=set_up("machine.price = 21"), is_ordered=is_ordered
+    )
+    cluster = start(first)
+    assert cluster.order() == {"21"}
+    cluster.crash(first.edited())
+    assert (cluster.outcome(), "so this server keeps its own" in cluster.logs()) == (KEPT, True)
+
+
+def test_a_harmless_rollout_restores_no_snapshot_into_a_used_machine(start):
+    only_once = "lambda self, chunks, restore=Book.restore: os._exit(3) if self.orders else restore(self, chunks)"
+    first = release(members=f"Book.restore = {only_once}")
+    cluster = start(first, 3)
+    cluster.rolling_restart(first.edited())
+    assert (cluster.outcome(), cluster.logged_alarms()) == (KEPT, [])
+
+
+def test_a_release_that_raises_on_two_standbys_leaves_the_old_code_serving(start):
+    cluster = start(release(), 3)
+    *standbys, old = cluster.hosts
+    for host in standbys:
+        host.stop()
+        host.start(release("price = 5 // (name != 'poison')"))
+        host.wait_until_ready()
+    assert [ask(standbys[0], name)[1] for name in ("poison", "tea")] == ["3", "3"]
+    wait_until(lambda: "ZeroDivisionError at " in old.raftctl("health").stdout, "health names the exception")
+    assert [host.is_ready() for host in cluster.hosts] == [False, False, True]
+    assert "Degraded" in old.raftctl("health").stdout
+
+
 def test_a_set_in_the_snapshot_and_a_log_in_the_package_raise_no_alarm(start):
     def packaged(body):
         top = "print('started', file=open(Path(__file__).with_name('shop.log'), 'a'), flush=True)"

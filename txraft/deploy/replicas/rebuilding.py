@@ -29,10 +29,12 @@ from twisted.python.failure import Failure
 from txraft.core.leader import Leader
 from txraft.core.progress import ReplicationState
 from txraft.core.raft import Raft
+from txraft.deploy.same_state import comparer
+from txraft.deploy.tracked_state import TrackedState
 from txraft.errors import StorageError
 from txraft.node.forking import IForker
 from txraft.node.local_server import LocalServer
-from txraft.node.machine.state import State, prepare
+from txraft.node.machine.state import prepare
 from txraft.node.snapshots.keeper import SnapshotKeeper
 from txraft.node.snapshots.taking import SnapshotTaker
 from txraft.seams import ISnapshotArchive, ISnapshotReader, ISnapshotStore, ISnapshotTransfer, Snapshot
@@ -55,7 +57,12 @@ class Rebuilder:
     """
 
     def __init__(
-        self, server: LocalServer, state: State, store: ISnapshotStore, keeper: SnapshotKeeper, forker: IForker | None
+        self,
+        server: LocalServer,
+        state: TrackedState,
+        store: ISnapshotStore,
+        keeper: SnapshotKeeper,
+        forker: IForker | None,
     ) -> None:
         self.problem = ""
         self._server, self._clock, self._state = server, server.clock, state
@@ -131,8 +138,9 @@ class Rebuilder:
             self._server.on_failure(failure)
 
     async def _restore(self, snapshot: Snapshot, is_needed: Callable[[], bool]) -> None:
+        has_state = await comparer(self._state, snapshot, self._forker)
         try:
-            restore = await prepare(self._store, self._state, snapshot)
+            restore = await prepare(self._store, self._state, snapshot, has_state)
         except StorageError:
             # The check drops the snapshot if the disk has damaged it. Then the leader sends it again.
             await self._store.check(snapshot)

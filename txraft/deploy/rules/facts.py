@@ -25,6 +25,8 @@ class Unconfirmed(IntEnum):
     """Code with the active fingerprint has applied an entry, but with other dependencies."""
     SOURCE = 4
     """Source that wasn't the active source has applied an entry."""
+    SKIPPED = 5
+    """Code that wasn't active has raised, so the machine lacks commands. Only a snapshot can repair the state."""
 
 
 class Replay(Enum):
@@ -65,6 +67,7 @@ class Facts(Struct, frozen=True, kw_only=True):
     :ivar active: the entry that names the active code, which is the version that may answer clients; None if none yet.
     :ivar code: this server's code, in the form that can be compared with `active`.
     :ivar has_inactive_code: this server's code differs from the active code.
+    :ivar has_failed: this server's code has raised an exception while it wasn't active.
     :ivar unconfirmed: why the state may be wrong, from entry `unconfirmed_index` on.
     :ivar verdict: how the unconfirmed state compares with the evidence.
     :ivar dispute: how the active code's replay went wrong; else None.
@@ -72,10 +75,11 @@ class Facts(Struct, frozen=True, kw_only=True):
     :ivar changed_index: the last entry that may have changed the state.
     :ivar has_new_versions: this server's class declares another `version` than the cluster uses.
     :ivar awaits_versions: this server's code is active, but the entry that raises `version` has yet to come.
-    :ivar level: the txraft release that all members support, 4 to 7 for 0.4 to 0.7; else 0. Set only on a leader.
+    :ivar level: the txraft release that all members support, 4 to 8 for 0.4 to 0.8; else 0. Set only on a leader.
     :ivar served_index: the last entry whose effect this server's clients may have seen, or that is in its snapshots.
     :ivar has_migrated: a migration has just replaced the class, as it does on all servers at the same entry.
     :ivar is_paused: no entries are applied, since the state is being compared or saved.
+    :ivar lacks_snapshot: a snapshot is due, but this server's code may write none.
     :ivar is_log_full: this follower stores no entries until it has a newer snapshot.
     :ivar is_handing_over: this server is stopping, and is the last voter with the active code.
     :ivar may_accept: the operator has approved this code with `accept_changed_code`, and no command has come since the
@@ -100,6 +104,7 @@ class Facts(Struct, frozen=True, kw_only=True):
     level: int = 0
     code: CodeId
     has_inactive_code: bool = False
+    has_failed: bool = False
     unconfirmed: Unconfirmed = Unconfirmed.NONE
     unconfirmed_index: int = 0
     verdict: Verdict = Verdict.UNPROVEN
@@ -113,6 +118,7 @@ class Facts(Struct, frozen=True, kw_only=True):
     has_migrated: bool = False
     is_quarantined: bool = False
     is_paused: bool = False
+    lacks_snapshot: bool = False
     is_log_full: bool = False
     is_leaving: bool = False
     is_handing_over: bool = False

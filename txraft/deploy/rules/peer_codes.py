@@ -44,10 +44,11 @@ def majority(facts: Facts) -> list[str]:
     """
     Return a quorum of voters with identical code, which the cluster needs to adopt that code; else empty.
 
-    As the last resort of a plugin without digests, any quorum will do. The leader's code then becomes active.
+    As the last resort of a plugin without digests, any quorum will do. The leader's code then becomes active. A
+    server whose code has failed never counts: once active, that code would stop all servers.
     """
-    codes = {name: _counted(facts.active, each.code) for name, each in facts.staying.items()}
-    if not facts.is_leaving:
+    codes = {name: _counted(facts.active, each.code) for name, each in facts.staying.items() if not each.has_failed}
+    if not (facts.is_leaving or facts.has_failed):
         codes[facts.server_id] = _counted(facts.active, facts.code)
     if found := _quorum_among(facts.membership, codes):
         return found
@@ -94,6 +95,6 @@ def failures_survived(membership: Membership, active: Activate, up: Mapping[str,
 def _can_serve(membership: Membership, active: Activate, up: Mapping[str, DeploymentStatus]) -> bool:
     if any(each.serves for each in up.values()):
         return True
-    codes = _without_files({name: active.counted(each.code) for name, each in up.items()})
+    codes = _without_files({name: active.counted(each.code) for name, each in up.items() if not each.has_failed})
     has_code = any(is_active(active, each) for each in up.values()) or _quorum_among(membership, codes)
     return bool(has_code) and any(each.has_copy for each in up.values())

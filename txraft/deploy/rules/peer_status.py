@@ -42,6 +42,7 @@ class DeploymentStatus(Struct, frozen=True):
     :ivar has_host_files: the sender differs from the active code only in files that seem specific to its host.
     :ivar is_verifying: the sender's replay has yet to reach the evidence from before its restart.
     :ivar dispute: how the sender's replay went wrong, while `is_disputed` holds.
+    :ivar has_failed: the sender's code has raised an exception while it wasn't active, so it counts for no majority.
     """
 
     code: CodeId
@@ -60,6 +61,7 @@ class DeploymentStatus(Struct, frozen=True):
     has_host_files: bool = False
     is_verifying: bool = False
     dispute: Mismatch | None = None
+    has_failed: bool = False
 
     @property
     def is_of_0_4(self) -> bool:
@@ -90,6 +92,7 @@ class _Sent(Struct, omit_defaults=True):
     is_verifying: bool = False
     dispute: Mismatch | None = None
     next_dependencies: Hashes | None = field(default=None, name="next_further")
+    has_failed: bool = False
 
 
 _decoder = msgpack.Decoder(_Sent)

@@ -191,7 +191,7 @@ def override_reason(facts: Facts) -> OverrideReason | None:
     """
     # Don't require `knows_voters` here. It is false just after an election, so a new leader would lose its override,
     # and the leadership would go back and forth.
-    if any(each.is_confirmed for each in facts.staying.values()):
+    if facts.unconfirmed is Unconfirmed.SKIPPED or any(each.is_confirmed for each in facts.staying.values()):
         return None
     may_activate = not facts.has_inactive_code or has_majority(facts)
     # Prefer a replay if this code has new versions. A client may yet fetch the results of these entries, and new code

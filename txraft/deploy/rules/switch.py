@@ -16,7 +16,7 @@ from typing import NamedTuple
 from txraft.core.quorum import is_quorum
 from txraft.deploy.replicas.confirmation import Result
 from txraft.deploy.rules.facts import Facts, Replay, Unconfirmed
-from txraft.deploy.rules.peer_codes import has_majority, is_active, is_alike, is_served
+from txraft.deploy.rules.peer_codes import has_majority, is_active, is_alike, is_served, majority
 from txraft.deploy.rules.peer_status import CHECK, SNAPSHOT, serving
 from txraft.deploy.rules.recording import may_protect
 from txraft.deploy.rules.recovery import OverrideReason, awaits_evidence, is_disputed, override_reason
@@ -68,7 +68,7 @@ MAY = {
     Stage.UNCONFIRMED: May(serve=False, append=False, count_time=False, lead=False),
     Stage.OVERRIDDEN: May(serve=False, append=False, count_time=False, lead=True),
 }
-"""What each stage allows. Snapshots are allowed in all stages except `UNCONFIRMED` and `OVERRIDDEN`."""
+"""What each stage allows. An unconfirmed state gets into no snapshot. For a plugin, see also `must_share_state`."""
 
 
 def stage_of(facts: Facts) -> Stage:
@@ -128,6 +128,15 @@ def next_step(facts: Facts) -> Step:
     return Step.ACTIVATE if has_majority(facts) else Step.SHARE_STATE
 
 
+def must_share_state(facts: Facts) -> bool:
+    """
+    Return whether a plugin's inactive code has to write a snapshot, since a majority with other code needs its state.
+
+    It writes none otherwise, because the active code may be unable to read its format.
+    """
+    return next_step(facts) is Step.SHARE_STATE and bool(majority(facts))
+
+
 def _step_while_serving(facts: Facts) -> Step:
     if facts.opts_out:
         # Finish the deployment first. Afterwards, nothing would repair the state of a standby.
@@ -172,12 +181,12 @@ def help_of(facts: Facts, changed_index: int) -> Help:
     )
 
 
-# -- an unconfirmed follower
+# -- a follower with other code
 
 
 def request_of(facts: Facts, last: Result, was_compared: bool, needs_snapshot: bool) -> str:
     """
-    Return what a follower whose state may be wrong asks of the leader.
+    Return what a follower asks of the leader if its state may be wrong, or if it may write no snapshot.
 
     That is `CHECK` to compare hashes of the states, `SNAPSHOT` to replace the follower's state, or "" for nothing.
 
@@ -185,10 +194,10 @@ def request_of(facts: Facts, last: Result, was_compared: bool, needs_snapshot: b
     :param was_compared: whether the follower has passed a comparison since it caught up.
     :param needs_snapshot: whether the follower needs a right state soon, for example to compact its log.
     """
-    if not facts.unconfirmed or facts.replay is Replay.RUNNING or is_disputed(facts):
+    if not (facts.unconfirmed or facts.lacks_snapshot) or facts.replay is Replay.RUNNING or is_disputed(facts):
         return ""
-    if facts.is_log_full:
-        # It couldn't store a check. If the majority's logs are full, none would even be committed.
+    if facts.lacks_snapshot or facts.is_log_full:
+        # A full log couldn't store a check. If the majority's logs are full, none would even be committed.
         return SNAPSHOT
     if facts.is_paused:
         return ""
@@ -204,12 +213,12 @@ def request_of(facts: Facts, last: Result, was_compared: bool, needs_snapshot: b
 
 def takes_snapshot(facts: Facts, request: str) -> bool:
     """
-    Return whether to replace this server's possibly wrong state by the leader's snapshot.
+    Return whether to take the leader's snapshot, which also replaces a state that may be wrong.
 
     The server does so if it has asked for a snapshot, or if no server can answer clients.
     """
     is_stuck = facts.is_current and facts.replay is not Replay.RUNNING and not is_served(facts)
-    return bool(facts.unconfirmed) and (request == SNAPSHOT or is_stuck) and not is_disputed(facts)
+    return request == SNAPSHOT or (bool(facts.unconfirmed) and is_stuck and not is_disputed(facts))
 
 
 # -- a server that stops or is removed

@@ -17,9 +17,10 @@ import msgspec
 
 from txraft.config.plugins import plugin_of
 from txraft.core.log import EntryRun
-from txraft.deploy.control_run import ControlResult, lacked_setup
+from txraft.deploy.control_run import lacked_setup
 from txraft.deploy.replay_job import ReplayRequest, first_state, replay, report_on
-from txraft.deploy.replicas.digests import Digester, chunks_of
+from txraft.deploy.replicas.digests import chunks_of
+from txraft.deploy.same_state import control_result
 from txraft.deploy.source_archive import archives, channel
 from txraft.deploy.source_archive.archives import Manifest
 from txraft.deploy.source_archive.channel import Job, Kind
@@ -169,9 +170,8 @@ class _Child:
         state = replay(machine, request, sessions, chunks, runs, self._alive)
         if not request.is_control and (request.expected is None or request.expected.index < state.changed_index):
             self._require_old_modules()
-        if request.is_control:
-            found = ControlResult(Digester(state, None).compute(self._alive).parts, self._lacked)
-            self._send(Kind.DIGEST, msgspec.msgpack.encode(found))
+        if (found := control_result(state, request, self._alive)) is not None:
+            self._send(Kind.DIGEST, msgspec.msgpack.encode(found._replace(lacked=self._lacked)))
         else:
             self._save(state)
 

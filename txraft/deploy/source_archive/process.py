@@ -86,7 +86,10 @@ class Child:
     :param search_path: the child's `sys.path`.
     :param silence_s: the child counts as failed after this many seconds without a message. None: no timeout.
     :param program: the module whose `main` function the child runs.
+    :ivar has_fixed_seed: see `ReplayRequest`. Set it before `start`.
     """
+
+    has_fixed_seed = False
 
     def __init__(
         self,
@@ -128,6 +131,7 @@ class Child:
                 self._child = subprocess.Popen(
                     child_command(self._program, arguments, self._search_path + ([home] if home else [])),
                     cwd=home,
+                    env={"PYTHONHASHSEED": "1", **os.environ} if self.has_fixed_seed else None,
                     stdin=subprocess.DEVNULL,
                     stdout=subprocess.DEVNULL,
                     stderr=subprocess.PIPE,

@@ -200,7 +200,9 @@ class SourceArchive(MultiService):
         fingerprint = job.code.fingerprint
         for archive in [archive for archive in self._known() if archive.has(job.code)]:
             scratch = os.path.join(self._folder.path, f"{archives.SCRATCH}{secrets.token_hex(8)}")
-            process = Process(self._reactor, Child(archive.path, scratch, self._search_path, self._silence_s))
+            child = Child(archive.path, scratch, self._search_path, self._silence_s)
+            child.has_fixed_seed = job.request is not None and job.request.has_fixed_seed
+            process = Process(self._reactor, child)
             try:
                 await process.start(job)
                 return await talk(process)
@@ -237,7 +239,7 @@ async def _replay(
     pieces = channel.encode_runs(runs)
     while (frame := await process.receive())[0] is Kind.NEXT:
         await process.send_next(Kind.RUNS, pieces)
-    if request.is_control:
+    if frame[0] is Kind.DIGEST:
         return msgspec.msgpack.decode(frame[1], type=ControlResult)
     writer: ISnapshotWriter = store.begin(request.meta)
     try:

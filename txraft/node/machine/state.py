@@ -50,6 +50,7 @@ class State:
     :ivar run: calls a method of the machine with its arguments. The method finds the same `contextvars` in each call.
     :ivar changed_index: the last entry that may have changed the machine; 0: none since the snapshot.
     :ivar stops: the coming entries at which a run must end, in order, so that a subclass sees the state there.
+    :ivar failure: what the machine has raised, if a subclass has survived that. The machine then gets no entries.
     """
 
     stops: Sequence[int] = ()
@@ -58,6 +59,7 @@ class State:
         self.machine = machine
         self.sessions = SessionTable() if sessions is None else sessions
         self.elapsed_ms = self.origin = self.changed_index = 0
+        self.failure: MachineError | None = None
         self._comparisons = self.sessions.comparisons
         # With asyncio, each task of a program may have another precision of `Decimal`, and any task may lead to a call.
         context = copy_context()
@@ -117,6 +119,15 @@ class State:
     def _after_commands(self, first_index: int) -> None:
         """A hook for subclasses: the machine has applied entries of the kind COMMAND."""
 
+    def _skip(self, first_index: int, error: MachineError) -> None:
+        """A hook for subclasses: the machine has failed, at this entry or before. Return to go on without it."""
+        raise error
+
+    def _fail(self, first_index: int, why: str, cause: BaseException | None = None) -> None:
+        error = MachineError(f"the state machine {why}")
+        error.__cause__ = cause
+        self._skip(first_index, error)
+
     def _apply_check_entries(self, run: EntryRun) -> Sequence[object]:
         """Apply entries that concern the replicas, and never reach the machine. The result of each is its index."""
         for index, data in enumerate(run.commands, run.first_index):
@@ -129,6 +140,9 @@ class State:
     def _advance(self, run: EntryRun) -> None:
         """Tell the machine the time of the entries that come next."""
         self.elapsed_ms = run.elapsed_ms
+        if self.failure is not None:
+            self._skip(run.first_index, self.failure)
+            return
         try:
             # The passing of time makes the last check stale only if a timer fires. Otherwise, the entries of one check
             # would cause the next check.
@@ -145,14 +159,16 @@ class State:
         except DatabaseFailed:
             raise
         except BaseException as error:
-            where = f"in advance() at entry {run.first_index}"
-            raise MachineError(f"the state machine raised {type(error).__name__} {where}") from error
+            self._fail(run.first_index, f"raised {type(error).__name__} in advance() at entry {run.first_index}", error)
 
     def _apply_commands(
         self, first_index: int, commands: Sequence[bytes], time_ms: int, is_late: Callable[[], bool] | None = None
     ) -> Sequence[object]:
         machine: Any = self.machine
         results: Sequence[object]
+        if self.failure is not None:
+            self._skip(first_index, self.failure)
+            return [None] * len(commands)
         try:
             if is_late is None:
                 results = self.run(machine.apply, first_index, commands, time_ms)
@@ -162,12 +178,12 @@ class State:
             raise
         except BaseException as error:
             # Also SystemExit, which argparse raises for a wrong command. The reactor would log it and go on.
-            where = _entries(first_index, commands)
-            raise MachineError(f"the state machine raised {type(error).__name__} at {where}") from error
+            self._fail(first_index, f"raised {type(error).__name__} at {_entries(first_index, commands)}", error)
+            return [None] * len(commands)
         least = len(commands) if is_late is None else 1
         if not isinstance(results, _SEQUENCES) or not least <= len(results) <= len(commands):
-            where = _entries(first_index, commands)
-            raise MachineError(f"the state machine did not give one result for each command at {where}")
+            self._fail(first_index, f"did not give one result for each command at {_entries(first_index, commands)}")
+            return [None] * len(commands)
         return results
 
     def _apply_session_entries(self, run: EntryRun, is_late: Callable[[], bool] | None) -> Sequence[object]:
@@ -244,9 +260,14 @@ RESTORE_FAILED = "the state machine cannot be restored from the snapshot"
 Restore = Callable[[], None]
 """Makes a prepared snapshot the state."""
 
+HasState = Callable[[Sequence[bytes]], bool]
+"""Takes the chunks of a snapshot, and returns whether the machine has that state already, and so needs no `restore`."""
+
 
 @inlineCallbacks
-def prepare(store: ISnapshotStore, state: State, snapshot: Snapshot) -> Generator[Deferred[Any], Any, Restore]:
+def prepare(
+    store: ISnapshotStore, state: State, snapshot: Snapshot, has_state: HasState | None = None
+) -> Generator[Deferred[Any], Any, Restore]:
     """
     Read a snapshot, one chunk in each reactor turn. Fires with a function that makes the snapshot the state.
 
@@ -255,7 +276,7 @@ def prepare(store: ISnapshotStore, state: State, snapshot: Snapshot) -> Generato
 
     Fails with `StorageError`.
     """
-    restoring = Restoring(state, snapshot)
+    restoring = Restoring(state, snapshot, has_state)
     reader: ISnapshotReader = yield store.open(snapshot)
     try:
         chunk: bytes | None = yield reader.next_chunk()
@@ -280,9 +301,9 @@ class Restoring:
     A machine with `IPreparedRestore` gets each chunk as it comes. For another machine the chunks are kept.
     """
 
-    def __init__(self, state: State, snapshot: Snapshot) -> None:
+    def __init__(self, state: State, snapshot: Snapshot, has_state: HasState | None = None) -> None:
         self._machine: Any = state.machine
-        self._state = state
+        self._state, self._has_state = state, has_state
         self._sessions = SessionTable()
         self._snapshot = snapshot
         self._prepared: Any = None
@@ -325,10 +346,10 @@ class Restoring:
         self._state.restored(self._snapshot)
 
     def _become(self) -> None:
-        if self._prepared is None:
-            self._machine.restore(self._chunks)
-        else:
+        if self._prepared is not None:
             self._prepared.finish()
+        elif self._has_state is None or not self._has_state(self._chunks):
+            self._machine.restore(self._chunks)
 
     def _attempt(self, step: Callable[[], None]) -> None:
         """

@@ -1,0 +1,69 @@
+"""
+Recognizes a state that a harmless edit has left as it was, by the bytes of its snapshot.
+
+Replacing a plugin's state has risks of its own: `restore` may expect a new machine, and a child lacks what the service
+sets up. So a server keeps its state if the old code's is the same. Other bytes prove nothing, and it is then replaced.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Callable, Iterable
+
+from txraft.deploy.control_run import ControlResult
+from txraft.deploy.replay_job import ReplayRequest
+from txraft.deploy.replicas.digests import INLINE_BYTES, Digester, chunks_of
+from txraft.deploy.rules.facts import Unconfirmed
+from txraft.deploy.tracked_state import TrackedState
+from txraft.interfaces import IComparedMachine, IPreparedRestore
+from txraft.node.forking import IForker
+from txraft.node.machine.state import HasState, State
+from txraft.seams import Snapshot
+
+
+def snapshot_hash(state: State, alive: Callable[[], None] = lambda: None) -> bytes:
+    """Return a hash of the exact bytes of the machine's snapshot. This blocks."""
+    return state.run(lambda: _hash(chunks_of(state.machine), alive))
+
+
+def _hash(chunks: Iterable[bytes], alive: Callable[[], None] = lambda: None) -> bytes:
+    hashed = hashlib.sha256()
+    for chunk in chunks:
+        hashed.update(chunk)
+        alive()
+    return hashed.digest()
+
+
+def control_result(state: State, request: ReplayRequest, alive: Callable[[], None]) -> ControlResult | None:
+    """Return what a child reports at the end of its replay. None: it has to write a snapshot instead."""
+    if not (request.is_control or request.known_state):
+        return None
+    exact = snapshot_hash(state, alive) if request.has_fixed_seed else b""
+    if request.is_control:
+        return ControlResult(Digester(state, None).compute(alive).parts, exact=exact)
+    return ControlResult({}, exact=exact) if exact == request.known_state else None
+
+
+async def comparer(state: TrackedState, snapshot: Snapshot, forker: IForker | None) -> HasState | None:
+    """
+    Hash the state that changed code has computed, and return a function that compares it with the chunks of `snapshot`.
+
+    Return None if the snapshot is to be restored in any case.
+    """
+    machine, position = state.machine, (state.origin, state.changed_index)
+    # A digest would have confirmed an equal state, and a prepared restore begins with a new one.
+    if IComparedMachine.providedBy(machine) or IPreparedRestore.providedBy(machine):
+        return None
+    if state.unconfirmed in (Unconfirmed.NONE, Unconfirmed.SKIPPED) or state.changed_index > snapshot.meta.last_index:
+        return None
+    try:
+        if snapshot.size <= INLINE_BYTES:
+            own: bytes | None = snapshot_hash(state)
+        elif forker is not None:
+            own = await forker.run(lambda alive: snapshot_hash(state, alive))
+        else:
+            return None
+    except Exception:
+        # The new code's `snapshot` may raise anything.
+        return None
+    return lambda chunks: (state.origin, state.changed_index) == position and _hash(chunks) == own
