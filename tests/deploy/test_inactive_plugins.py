@@ -102,8 +102,11 @@ def test_an_equal_digest_confirms_no_state_with_skipped_commands():
     world.deploy("s1", plain_reformatted)
     machine_of(world, "s1").sell = lambda *sale: 1 / (plain.Till.sell(machine_of(world, "s1"), *sale) * 0)
     world.sell(5000, "s2")
-    world.run(5)
-    assert (world.totals(), world.node("s1").replicas.is_unconfirmed) == ([5020] * 3, True)
+    state = world.node("s1")._state
+    world.wait(lambda: state.failure)
+    first_index = state.unconfirmed_index
+    world.wait(lambda: world.node("s1").replicas.confirmation.index > first_index)
+    assert (world.node("s1").replicas.confirmation.is_equal, state.unconfirmed_index) == (True, first_index)
 
 
 def test_the_active_code_that_raises_still_stops_its_server():

@@ -58,6 +58,8 @@ def test_only_a_confirmed_server_with_the_active_code_and_its_versions_serves_or
         (leader(s2=peer(), is_current=False), Step.NOTHING),
         (leader(s2=peer(), is_quarantined=True), Step.NOTHING),
         (leader(s2=peer("third")), Step.SHARE_STATE),
+        (leader(s2=peer(has_failed=True)), Step.SHARE_STATE),
+        (leader(s2=peer(), has_failed=True), Step.SHARE_STATE),
         (leader(s2=peer("old"), s3=peer("old")), Step.SHARE_STATE),
         (leader(s2=peer(), membership=Membership("c", ("s1", "s3"), learners=("s2",))), Step.SHARE_STATE),
         (leader(s2=peer(), membership=Membership("c", ("s1", "s2"), outgoing=("s1", "s3"))), Step.SHARE_STATE),
@@ -89,6 +91,10 @@ def after_a_clean_stop(served_index=9, **facts):
     [
         (after_a_clean_stop(), OverrideReason.UNSERVED),
         (after_a_clean_stop(served_index=10), None),
+        (
+            leader("old", unconfirmed=Unconfirmed.SKIPPED, unconfirmed_index=10, accepted_entry=20, may_accept=True),
+            None,
+        ),
         (after_a_clean_stop(s3=peer(served_index=10)), None),
         (after_a_clean_stop(membership_index=10), None),
         (after_a_clean_stop(s3=peer(confirmed=True, served_index=9)), None),
