@@ -36,7 +36,7 @@ RULES = {
     "storage": "core.cluster_id core.log core.machine_id core.messages core.snapshot errors formats seams util",
     "net": "__version__ compat.moved core.cluster_id core.levels core.machine_id core.membership core.messages "
     "errors formats seams util",
-    "net.lookups": "net.addresses",
+    "net.lookups": "",
     "net.tcp": "net.addresses net.lookups",
     "node": "__version__ compat core errors interfaces machine_extras reason_codes seams sessions util",
     "deploy": "compat core errors interfaces machine_extras node reason_codes seams sessions user_code util",

@@ -42,9 +42,8 @@ class NameServer:
 
     def finish(self) -> None:
         """Answer the look-ups that were held back, and wait for their end."""
-        running = [*lookups._running.values()]
+        ends = {lookup: threading.Event() for lookup in [*lookups._running.values()]}
+        for lookup, end in ends.items():
+            lookup.when_done(end.set)
         self.answers.set()
-        for lookup in running:
-            is_done = threading.Event()
-            lookup.when_done(is_done.set)
-            assert is_done.wait(DEADLINE_S)
+        assert all(end.wait(DEADLINE_S) for end in ends.values())

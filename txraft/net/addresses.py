@@ -9,6 +9,9 @@ from __future__ import annotations
 import ipaddress
 import re
 import socket
+from typing import Any
+
+from txraft.net.lookups import find_addresses
 
 _LABEL = re.compile(r"(?!-)[a-z0-9_-]{1,63}(?<!-)")
 _ZONE = re.compile(r"[A-Za-z0-9_.-]{1,32}")
@@ -58,7 +61,7 @@ def interface_address(name: str) -> str:
     if is_wildcard(host):
         raise ValueError(f"{name!r} means all addresses of this host: choose the one that other servers can reach")
     try:
-        socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)
+        find_addresses(host, 0)
     except OSError as error:
         raise UnknownName(
             f"{name!r} is not a network interface of this host, and can't be resolved as a host name: {error}"
@@ -69,9 +72,15 @@ def interface_address(name: str) -> str:
 def look_up(host: str) -> list[str]:
     """Return the IP addresses of a host, or none if its name can't be resolved. This can block."""
     try:
-        return [str(found[4][0]) for found in socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)]
+        return [address for address, _ in find_addresses(host, 0)]
     except OSError:
         return []
+
+
+def addresses_to_bind(host: str, port: int) -> list[tuple[socket.AddressFamily, Any]]:
+    """Return the family and the argument of `bind` for each address of a host. This can block. :raises OSError:"""
+    found = [socket.getaddrinfo(*address, type=socket.SOCK_STREAM)[0] for address in find_addresses(host, port)]
+    return [(family, address) for family, *_, address in found]
 
 
 def wildcard_for(host: str) -> str | None:

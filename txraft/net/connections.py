@@ -17,11 +17,12 @@ from txraft.errors import ProtocolError
 from txraft.formats.codec import Hello, decode_hello
 from txraft.formats.framing import FrameTooLong, FramingError, Splitter
 from txraft.net.handshake import MAX_HELLO_BYTES, quoted
+from txraft.net.lookups import NameServerSilent
 from txraft.net.tcp import TLS_HANDSHAKE, allow_long_reads, certificate_of, tune, why_lost, why_not_connected
 from txraft.seams import LinkState
 
 CONNECT_S = 5.0
-"""Timeout of one attempt to connect, including name resolution."""
+"""Timeout of one attempt to connect, including name resolution. The look-up goes on for the next attempt."""
 
 HANDSHAKE_S = 5.0
 """Timeout of the handshake."""
@@ -230,6 +231,8 @@ class _LinkFactory(Factory):
 
 
 def _timed_out(result: object, timeout_s: float) -> NoReturn:
+    if isinstance(result, Failure) and result.check(NameServerSilent):
+        result.raiseException()
     raise ConnectTimeout(string=f"no answer within {timeout_s:g} s")
 
 

@@ -13,7 +13,7 @@ from twisted.internet.error import CannotListenError
 from twisted.internet.interfaces import IListeningPort, IProtocolFactory, IStreamServerEndpoint
 from zope.interface import implementer
 
-from txraft.net.addresses import format_address
+from txraft.net.addresses import addresses_to_bind, format_address
 from txraft.net.crowds import limit_turns
 from txraft.net.open_files import LimitedFactory, Peers
 
@@ -61,9 +61,9 @@ class ReservedPort(Service):
         # IPv4 if it has such an address, and `::` takes IPv4, too, if the system does so by default. The other ports
         # listen on one family only.
         is_for_clients = self._peers is Peers.CLIENTS
-        found = socket.getaddrinfo(self._host or "0.0.0.0", self._port, socket.AF_UNSPEC, socket.SOCK_STREAM)
+        found = addresses_to_bind(self._host or "0.0.0.0", self._port)
         preferred = [each for each in found if is_for_clients and each[0] == socket.AF_INET]
-        family, *_, address = (preferred or found)[0]
+        family, address = (preferred or found)[0]
         bound = socket.socket(family)
         try:
             bound.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)

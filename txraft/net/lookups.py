@@ -12,14 +12,15 @@ from __future__ import annotations
 
 import contextlib
 import importlib
+import ipaddress
+import math
 import os
 import socket
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextvars import ContextVar
 from typing import Any
-
-from txraft.net.addresses import is_ip_address
 
 SLOW_S = 0.5
 """A look-up that takes longer is slow. A caller waits only this long if the name has addresses from an earlier one."""
@@ -28,10 +29,10 @@ FRESH_S = 10.0
 
 
 class NameServerSilent(socket.gaierror):
-    """No name server has answered in time, so it is unknown whether the host exists."""
+    """No name server has answered in time, so it is unknown whether the host exists. The argument is its name."""
 
     def __str__(self) -> str:
-        return str(self.strerror)
+        return f"the name server didn't answer for {self.args[0]}"
 
 
 def original(module: str, name: str) -> Any:
@@ -48,7 +49,7 @@ class Lookup:
         self.is_done = False
         self._began_at = time.monotonic()
         self._fresh_until = 0.0
-        self._found: list[Any] = []
+        self._found: list[tuple[str, int]] = []
         self._error: Exception | None = None
         self._listeners: list[Callable[[], object]] = []
 
@@ -74,16 +75,17 @@ class Lookup:
         """
         best = self if self._found else _last_good.get(self.host)
         if best is not None:
-            return [(address[0], address[1] or port) for address in best._found]
+            return [(host, found_port or port) for host, found_port in best._found]
         error = self._error
         if error is None or getattr(error, "errno", None) == socket.EAI_AGAIN:
-            raise NameServerSilent(socket.EAI_AGAIN, f"the name server didn't answer for {self.host}")
+            raise NameServerSilent(self.host)
         raise error.with_traceback(None)
 
     def _run(self) -> None:
         try:
             found = original("socket", "getaddrinfo")(self.host, 0, type=socket.SOCK_STREAM)
-            self._found = [address for *_, address in found]
+            # A link-local IPv6 address is of no use without its interface.
+            self._found = [(f"{at[0]}%{at[3]}" if any(at[3:]) else at[0], at[1]) for *_, at in found]
         except Exception as error:
             self._error = error
         now = time.monotonic()
@@ -100,7 +102,8 @@ class Lookup:
 
     def _tell_listeners(self) -> None:
         with contextlib.suppress(IndexError):
-            while listener := self._listeners.pop():
+            while True:
+                listener = self._listeners.pop(0)
                 # The listener's event loop may be closed by now.
                 with contextlib.suppress(RuntimeError):
                     listener()
@@ -108,6 +111,7 @@ class Lookup:
 
 _running: dict[str, Lookup] = {}
 _last_good: dict[str, Lookup] = {}
+_limit_s = ContextVar("limit_s", default=math.inf)
 
 if hasattr(os, "register_at_fork"):
     # The child has none of the threads.
@@ -117,7 +121,8 @@ if hasattr(os, "register_at_fork"):
 def begin_lookup(host: str) -> Lookup:
     """Start to look up a host, or return the look-up that is under way. That of an IP address is done at once."""
     new = Lookup(host)
-    if is_ip_address(host):
+    with contextlib.suppress(ValueError):
+        ipaddress.ip_address(host)
         new._found, new.is_done = [(host, 0)], True
         return new
     start_thread = original("_thread", "start_new_thread")
@@ -139,15 +144,25 @@ def begin_lookup(host: str) -> Lookup:
 
 
 def find_addresses(
-    host: str, port: int, limit_s: float, sleep: Callable[[float], object] | None = None
+    host: str, port: int, limit_s: float = math.inf, sleep: Callable[[float], object] | None = None
 ) -> list[tuple[str, int]]:
     """
     Return the addresses of a host, after `limit_s` at most. See `Lookup.addresses` for the errors.
 
     :param sleep: None means `time.sleep`. Unlike a wait for a lock, it lets gevent's other greenlets run.
     """
-    lookup, end, pause_s = begin_lookup(host), time.monotonic() + limit_s, 0.0001
+    lookup, end, pause_s = begin_lookup(host), time.monotonic() + min(limit_s, _limit_s.get()), 0.0001
     while wait_s := lookup.wait_s(end - time.monotonic()):
         (sleep or time.sleep)(min(wait_s, pause_s))
         pause_s = min(1.5 * pause_s, 0.02)
     return lookup.addresses(port)
+
+
+@contextlib.contextmanager
+def lookups_within(limit_s: float) -> Iterator[None]:
+    """Limit each `find_addresses` in this block, for example those that check a configuration."""
+    token = _limit_s.set(limit_s)
+    try:
+        yield
+    finally:
+        _limit_s.reset(token)

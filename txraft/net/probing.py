@@ -7,13 +7,18 @@ from typing import Any
 
 from twisted.internet.defer import Deferred
 from twisted.internet.interfaces import IStreamClientEndpoint
+from twisted.python.failure import Failure
 
 from txraft.formats.codec import Hello
 from txraft.net.connections import Link, cannot_connect, dial
 from txraft.net.handshake import Registry, refusal_in, refusal_of, wrong_server
+from txraft.net.lookups import NameServerSilent
 
 REACHABLE = "reachable"
 """What `PeerTransport.probe` returns for a server that this one could work with."""
+
+LOOKUP_ATTEMPTS = 3
+"""How often a probe dials while the name server is silent. A dead first name server alone outlasts one attempt."""
 
 
 def probe(
@@ -21,8 +26,17 @@ def probe(
 ) -> Deferred[str]:
     """See `PeerTransport.probe`."""
     verdict: Deferred[str] = Deferred()
-    attempt = dial(reactor, endpoint, lambda: ProbingLink(reactor, registry, server_id, verdict))
-    attempt.addErrback(lambda failure: verdict.callback(cannot_connect(failure)))
+
+    def attempt(number: int) -> None:
+        dial(reactor, endpoint, lambda: ProbingLink(reactor, registry, server_id, verdict)).addErrback(failed, number)
+
+    def failed(failure: Failure, number: int) -> None:
+        if failure.check(NameServerSilent) and number < LOOKUP_ATTEMPTS:
+            attempt(number + 1)
+        else:
+            verdict.callback(cannot_connect(failure))
+
+    attempt(1)
     return verdict
 
 

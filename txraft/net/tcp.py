@@ -4,14 +4,20 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import math
 import os
 import socket
 import struct
 import sys
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
+import attrs
 from twisted.internet.abstract import isIPAddress
+from twisted.internet.address import IPv4Address, IPv6Address
+from twisted.internet.defer import CancelledError, Deferred
+from twisted.internet.defer import TimeoutError as DeferredTimeout
 from twisted.internet.endpoints import HostnameEndpoint, TCP4ClientEndpoint
 from twisted.internet.error import ConnectError, ConnectionDone, ConnectionLost, UnknownHostError
 from twisted.internet.error import TimeoutError as ConnectTimeout
@@ -19,6 +25,8 @@ from twisted.internet.interfaces import (
     IAddress,
     IHalfCloseableDescriptor,
     IListeningPort,
+    IProtocolFactory,
+    IReactorPluggableNameResolver,
     ISSLTransport,
     IStreamClientEndpoint,
     IStreamServerEndpoint,
@@ -29,8 +37,13 @@ from twisted.internet.main import CONNECTION_DONE, CONNECTION_LOST
 from twisted.internet.protocol import Factory
 from twisted.internet.tcp import Connection
 from twisted.python.failure import Failure
+from zope.interface import implementer
 
 from txraft.net.addresses import format_address
+from txraft.net.lookups import NameServerSilent, begin_lookup
+
+Arrange = Callable[[list[tuple[str, int]]], list[tuple[str, int]]]
+"""Gets the IP addresses and ports of a name, and returns them in the order to try."""
 
 MIN_WAIT_S = 0.001
 """`Pace` ignores shorter waits, as the clock isn't more precise."""
@@ -177,12 +190,85 @@ def describe_address(address: IAddress | None) -> tuple[str, str]:
     return (host, format_address(host, port)) if host and port else (str(address), str(address))
 
 
-def host_endpoint(reactor: Any, host: str, port: int, timeout_s: float) -> IStreamClientEndpoint:
+def host_endpoint(
+    reactor: Any, host: str, port: int, timeout_s: float, arrange: Arrange = list
+) -> IStreamClientEndpoint:
     """Return the endpoint for a host name or an IP address. It reports a refused connection at once."""
     if isIPAddress(host):
         return TCP4ClientEndpoint(reactor, host, port, timeout=timeout_s)
     # Twisted reports a failure only when it would try the host's next address, which is after 300 ms by default.
-    return HostnameEndpoint(reactor, host, port, timeout=timeout_s, attemptDelay=0.02)
+    return NamedEndpoint(reactor, host, port, timeout_s, 0.02, arrange)
+
+
+def has_system_resolver(reactor: Any) -> bool:
+    """Return whether a reactor looks up names with `getaddrinfo`. A program may have installed another resolver."""
+    return type(getattr(reactor, "nameResolver", None)).__name__ == "GAIResolver"
+
+
+@implementer(IStreamClientEndpoint)
+@attrs.frozen
+class NamedEndpoint:
+    """
+    Twisted's `HostnameEndpoint`, but with the look-ups of `txraft.net.lookups`, which need no thread of the reactor.
+
+    An attempt that is cancelled while it waits for the name server fails with `NameServerSilent`.
+
+    :param timeout_s: how long TCP may take to connect to one address.
+    :param next_s: seconds until it also tries the next address.
+    """
+
+    _reactor: Any
+    _host: str
+    _port: int
+    _timeout_s: float
+    _next_s: float
+    _arrange: Arrange
+
+    def connect(self, protocolFactory: IProtocolFactory) -> Deferred[Any]:
+        return Deferred.fromCoroutine(self._connect(protocolFactory))
+
+    async def _connect(self, factory: IProtocolFactory) -> Any:
+        reactor = self._reactor
+        if has_system_resolver(reactor):
+            reactor = _Resolved(reactor, await self._addresses())
+        endpoint = HostnameEndpoint(reactor, self._host, self._port, self._timeout_s, attemptDelay=self._next_s)
+        return await endpoint.connect(factory)
+
+    async def _addresses(self) -> list[tuple[str, int]]:
+        lookup = begin_lookup(self._host)
+        if wait_s := lookup.wait_s(math.inf):
+            ended: Deferred[None] = Deferred()
+            lookup.when_done(
+                partial(self._reactor.callFromThread, lambda: None if ended.called else ended.callback(None))
+            )
+            try:
+                await (ended if math.isinf(wait_s) else ended.addTimeout(wait_s, self._reactor))
+            except CancelledError:
+                raise NameServerSilent(self._host) from None
+            except DeferredTimeout:
+                pass
+        try:
+            return self._arrange(lookup.addresses(self._port))
+        except NameServerSilent:
+            raise
+        except (OSError, UnicodeError):
+            return []  # Twisted says that the name is unknown.
+
+
+@implementer(IReactorPluggableNameResolver)
+class _Resolved:
+    """A reactor whose resolver finds these addresses. `HostnameEndpoint` can't be given them in another way."""
+
+    def __init__(self, reactor: Any, addresses: list[tuple[str, int]]) -> None:
+        self._reactor, self._addresses = reactor, addresses
+
+    def __getattr__(self, name: str) -> Any:
+        return self if name == "nameResolver" else getattr(self._reactor, name)
+
+    def resolveHostName(self, receiver: Any, hostName: str, portNumber: int = 0) -> None:
+        for host, port in self._addresses:
+            receiver.addressResolved(IPv6Address("TCP", host, port) if ":" in host else IPv4Address("TCP", host, port))
+        receiver.resolutionComplete()
 
 
 def listen_now(endpoint: IStreamServerEndpoint, factory: Factory) -> IListeningPort:

@@ -17,7 +17,8 @@ from typing import TypeVar
 import attrs
 
 from txraft.errors import CannotStart
-from txraft.net.addresses import is_wildcard
+from txraft.net.addresses import addresses_to_bind, is_wildcard
+from txraft.net.lookups import SLOW_S, lookups_within
 
 R = TypeVar("R")
 
@@ -46,8 +47,8 @@ def _is_missing(host: str) -> bool:
     if not host or is_wildcard(host):
         return False
     try:
-        family, kind, *_, address = socket.getaddrinfo(host, 0, type=socket.SOCK_STREAM)[0]
-        with socket.socket(family, kind) as probe:
+        family, address = addresses_to_bind(host, 0)[0]
+        with socket.socket(family) as probe:
             probe.bind(address)
     except OSError as error:
         # Linux also refuses a new IPv6 address for a second or two, while it looks for a duplicate.
@@ -80,10 +81,16 @@ class Waiting:
 
     async def until_async(self, step: Callable[[], R], repeat: Callable[[float, Callable[[], R]], Awaitable[R]]) -> R:
         """Return the result of `step`. `repeat` sleeps for so many seconds, and then runs the step."""
+
+        def quick_step() -> R:
+            # A slow name server must hold up neither the loop nor a stop. A later attempt gets its answer.
+            with lookups_within(SLOW_S if self._limit_s else math.inf):
+                return step()
+
         late: LateAddress | None = None
         while True:
             try:
-                return step() if late is None else await repeat(RETRY_S, step)
+                return quick_step() if late is None else await repeat(RETRY_S, quick_step)
             except LateAddress as error:
                 late = error
                 self._report_waiting(error)

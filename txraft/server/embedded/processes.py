@@ -19,6 +19,8 @@ from collections.abc import Iterable
 from twisted.internet.error import CannotListenError
 
 from txraft.config.keys import Config
+from txraft.net.addresses import addresses_to_bind
+from txraft.net.lookups import lookups_within
 
 _owned: dict[object, tuple[frozenset[int], os.stat_result]] = {}
 """The ports and the lock file of each running server."""
@@ -98,8 +100,10 @@ def other_owner(config: Config) -> int | None:
 def is_rpc_port_free(config: Config) -> bool:
     """Return whether nothing listens on `rpc_port`. The test doesn't keep another worker from taking the port."""
     try:
-        family, kind, *_, address = socket.getaddrinfo(config.rpc_bind_ip, config.rpc_port, type=socket.SOCK_STREAM)[0]
-        with socket.socket(family, kind) as probe:
+        # The event loop asks again and again, so the answer to an earlier look-up will do.
+        with lookups_within(0):
+            family, address = addresses_to_bind(config.rpc_bind_ip, config.rpc_port)[0]
+        with socket.socket(family) as probe:
             probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
             probe.bind(address)
     except OSError:
