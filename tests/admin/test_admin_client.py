@@ -161,7 +161,7 @@ class OutcomeTests(ClientTestCase):
         error = self.result(self.client(A, B).remove(["a"]), seconds=0)
         self.assertIsInstance(error, ErrorResponse)
         self.assertEqual((error.code, str(error)), ("change_refused", "no voter would be left"))
-        self.assertEqual(len(self.servers.seen), 1)
+        self.assertEqual(self.servers.seen, [f"{A} GET /v1/status", f"{A} POST /v1/members/remove"])
 
     def test_a_failed_change_is_not_repeated(self) -> None:
         self.servers.handlers = {A: lambda path, body: refusal(ChangeFailed("b could not catch up"))}
@@ -177,6 +177,8 @@ class OutcomeTests(ClientTestCase):
         """The last failure, a refused connection, would mean that nothing was done."""
 
         def dies(path: str, body: Any) -> Reply:
+            if path == "/v1/status":
+                return DONE
             del self.servers.handlers[A]
             return refusal(OutcomeUnknown(7, "the leadership ended"))
 
@@ -228,14 +230,16 @@ class OutcomeTests(ClientTestCase):
         waiting.cancel()
         self.failureResultOf(waiting, CancelledError)
 
-    def test_a_pending_connection_is_a_timeout(self) -> None:
+    def test_a_connection_that_stays_pending_has_taken_no_request(self) -> None:
         agent, clock = Silent(), Clock()
         client = AdminClient(Asker(HTTPClient(agent), clock), [A], timeout_s=2)
         for ask in (client.members, lambda: client.add(["b"])):
             asked = ask()
             self.assertNoResult(asked)
             clock.pump([0.5] * 20)
-            self.assertEqual(str(self.failureResultOf(asked, NoAnswer).value), f"no answer from {A}: timeout")
+            self.assertEqual(
+                str(self.failureResultOf(asked, Unreachable).value), f"cannot connect to {A}: no answer in time"
+            )
         self.assertEqual(self.flushLoggedErrors(), [])
 
     def test_an_answer_of_another_program_is_a_bad_answer(self) -> None:
@@ -263,8 +267,11 @@ class QuestionTests(ClientTestCase):
         self.assertEqual(self.result(self.client(A, B).status(), seconds=0), {"role": "follower"})
         self.assertEqual(self.servers.seen, [f"{A} GET /v1/status: refused", f"{B} GET /v1/status"])
 
-    def test_a_silent_server_is_skipped_after_the_timeout(self) -> None:
-        self.servers.handlers = {A: lambda path, body: None, B: lambda path, body: (200, {"waiting_for": []})}
+    def test_a_server_that_keeps_the_request_is_skipped_after_the_timeout(self) -> None:
+        self.servers.handlers = {
+            A: lambda path, body: DONE if path == "/v1/status" else None,
+            B: lambda path, body: (200, {"waiting_for": []}),
+        }
         waiting = self.client(A, B).why()
         self.servers.pass_time(9)
         self.assertNoResult(waiting)

@@ -2,16 +2,30 @@
 
 from __future__ import annotations
 
+import asyncio
 import socket
 import subprocess
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from queue import SimpleQueue
+from typing import Any
 
 import pytest
+from twisted.internet.error import ConnectionRefusedError as Refused
+from twisted.internet.protocol import Factory
+from twisted.internet.testing import MemoryReactorClock
+from twisted.python.failure import Failure
+from twisted.web.client import URI
 
 from tests.support.name_server import DEADLINE_S, NameServer
+from txraft.admin.client.asking import Endpoints
 from txraft.net import lookups
+from txraft.net.addresses import addresses_to_bind
+from txraft.net.connections import CONNECT_S, cannot_connect, dial
 from txraft.net.lookups import NameServerSilent, begin_lookup, find_addresses
+from txraft.net.probing import probe
+from txraft.net.tcp import host_endpoint
+from txraft.server.late_addresses import Waiting, require_addresses
 
 
 @pytest.fixture
@@ -87,6 +101,94 @@ def test_a_name_that_was_removed_loses_its_address(dns: NameServer) -> None:
     dns.names["db.test"] = socket.EAI_AGAIN
     with pytest.raises(NameServerSilent):
         find()
+
+
+class Reactor(MemoryReactorClock):
+    """Has the system's resolver, but no threads for it."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.nameResolver = type("GAIResolver", (), {})()
+        self.from_threads: SimpleQueue[Callable[[], object]] = SimpleQueue()
+        self.callFromThread = self.from_threads.put
+
+    def hear_of_look_ups(self) -> None:
+        while not self.from_threads.empty():
+            self.from_threads.get()()
+
+    def endpoint(self) -> Any:
+        return host_endpoint(self, "db.test", 80, 1)
+
+    @property
+    def dialled(self) -> list[str]:
+        return [client[0] for client in self.tcpClients]
+
+
+def test_an_attempt_to_dial_blames_the_name_server_and_the_next_one_connects(
+    dns: NameServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(lookups, "SLOW_S", 0)
+    reactor, reasons = Reactor(), []
+    dns.answers.clear()
+    dial(reactor, reactor.endpoint, Factory).addErrback(lambda failure: reasons.append(cannot_connect(failure)))
+    reactor.advance(CONNECT_S)
+    assert reasons == ["cannot connect: the name server didn't answer for db.test"]
+    dns.finish()
+    reactor.hear_of_look_ups()
+    assert reactor.dialled == []
+    dns.answers.clear()
+    dial(reactor, reactor.endpoint, Factory)
+    assert reactor.dialled == ["10.0.0.1"]
+
+
+def test_an_endpoint_takes_the_last_address_when_the_look_up_is_overdue(dns: NameServer) -> None:
+    find()
+    dns.answers.clear()
+    reactor = Reactor()
+    reactor.endpoint().connect(Factory())
+    assert reactor.dialled == []
+    reactor.advance(lookups.SLOW_S)
+    assert reactor.dialled == ["10.0.0.1"]
+
+
+def test_the_admin_client_stays_with_one_server_while_the_addresses_of_a_name_rotate(dns: NameServer) -> None:
+    reactor = Reactor()
+    endpoints = Endpoints(reactor)
+    for addresses in (["10.0.0.2", "10.0.0.1"], ["10.0.0.1", "10.0.0.2"]):
+        dns.names["db.test"] = addresses
+        dns.answers.clear()
+        endpoints.endpointForURI(URI.fromBytes(b"http://db.test/")).connect(Factory())
+        dns.finish()
+        reactor.hear_of_look_ups()
+    assert reactor.dialled == ["10.0.0.2", "10.0.0.2"]
+
+
+def test_a_probe_waits_for_a_look_up_that_outlasts_one_attempt(dns: NameServer) -> None:
+    reactor, verdicts = Reactor(), []
+    dns.answers.clear()
+    probe(reactor, reactor.endpoint, None, "db.test:80").addCallback(verdicts.append)
+    reactor.advance(CONNECT_S)
+    dns.finish()
+    reactor.hear_of_look_ups()
+    reactor.tcpClients[0][2].clientConnectionFailed(None, Failure(Refused(111)))
+    reactor.advance(1)
+    assert (verdicts, dns.asked) == (["cannot connect: Connection refused"], ["db.test"])
+
+
+def test_an_embedded_server_doesnt_block_its_loop_for_a_look_up(
+    dns: NameServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("txraft.server.late_addresses.SLOW_S", 0.001)
+    dns.names["db.test"], told = ["127.0.0.1"], []
+    dns.answers.clear()
+
+    async def repeat(after_s: float, step: Callable[[], None]) -> None:
+        dns.finish()
+        step()
+
+    asyncio.run(Waiting(told.append, 60).until_async(lambda: require_addresses([("interface", "db.test")]), repeat))
+    assert len(told) == 1
+    assert addresses_to_bind("db.test", 80) == [(socket.AF_INET, ("127.0.0.1", 80))]
 
 
 PROGRAM = """

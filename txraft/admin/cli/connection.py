@@ -33,6 +33,7 @@ from txraft.config_values import expand, parse_path
 from txraft.errors import ConfigError, TxraftError
 from txraft.net.addresses import format_address, is_wildcard, parse_address
 from txraft.net.client_tls import has_only_authority
+from txraft.net.lookups import lookups_within
 from txraft.util.clock import use_monotonic_clock
 from txraft.util.durations import parse_duration
 
@@ -246,7 +247,7 @@ def run(options: argparse.Namespace, work: Work, screen: Screen | None = None) -
     """Run a command with a client for the cluster that `options` name. Starts the reactor. Return the exit status."""
     screen = screen or Screen(sys.stdout, sys.stderr, options.json)
     try:
-        with checking_usage():
+        with checking_usage(), lookups_within(options.timeout):
             target = target_of(options)
             make_http = http_maker(target.tls_dir, target.accept_no_tls)
     except WrongUsage as error:

@@ -25,6 +25,7 @@ from txraft.admin.client.failover import (
     is_of_one_server,
     may_pass,
 )
+from txraft.admin.client.roll_call import LINKS_UP
 from txraft.admin.problems import BadRequest, NoAnswer, Unreachable
 from txraft.compat.moved import also_has_names_of
 from txraft.compat.renamed import also_takes
@@ -233,7 +234,7 @@ class AdminClient:
             rebuilding = status["comparison"]["rebuilding"]
             if not rebuilding and status["applied_index"] >= index:
                 return
-            up = [each["server_id"] for each in status["members"] if each["link"] in ("connected", "this server")]
+            up = [each["server_id"] for each in status["members"] if each["link"] in LINKS_UP]
             if awaited := ", ".join(each for each in rebuilding if each in up):
                 give_up_at = clock.seconds() + RETURN_S
                 if awaited != said:
@@ -360,7 +361,8 @@ class AdminClient:
 
         # The server that has answered last comes first, so a renewal doesn't wait for one that is down.
         failover = AnyServer(self._ports.last_first, lambda error: problem_in(error).code != "bad_request", may_wait)
-        answer = await self._ports.ask(failover, send)
+        # A renewal may be repeated, and its lease leaves no time for a second round trip.
+        answer = await self._ports.ask(failover, send, 0 if path.endswith("/renew") else attempt_s)
         self.last_asked, self._cluster = failover.server, {"cluster_id": answer["cluster_id"]}
         self._ports.members_seen = [*filter(None, map(read_address, answer["admin_addresses"]))]
         # A token of one cluster means nothing in another.
@@ -416,7 +418,7 @@ class AdminClient:
         members, answers = _named(await self._members(), server), []
         asked = self.last_asked
         # The leader comes first. It can add a digest to the log, which the others then have, too.
-        for member in sorted(members, key=lambda each: not each["is_leader"]):
+        for member in sorted(members, key=lambda each: (not each["is_leader"], each["link"] not in LINKS_UP)):
             address = await self._ports.port_of(member, asked)
             while True:
                 show(answer := await self._prepare_backup(address, body) | {"server_id": member["server_id"]})
@@ -471,7 +473,7 @@ class AdminClient:
     async def _purge_one(self, member: Answer, asked: str) -> Answer:
         """:param asked: the admin port that has listed this member."""
         result = {"server_id": member["server_id"], "last_index": None, "bytes": None, "set_aside": [], "problem": ""}
-        if member["link"] not in ("connected", "this server"):
+        if member["link"] not in LINKS_UP:
             return result | {"problem": "it is down, or cut off from the others"}
         address = await self._ports.port_of(member, asked)
         if address is None:

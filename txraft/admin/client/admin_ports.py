@@ -7,6 +7,7 @@ that is safe. `failover` has the rules for repeating, and `asking` sends each si
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import math
 from collections.abc import Awaitable, Callable, Sequence
@@ -18,9 +19,10 @@ from txraft.admin.client.asking import Answer, Asker, Download, ErrorResponse, r
 from txraft.admin.client.failover import (
     AnyServer,
     TheLeader,
-    gives_no_results,
     is_of_one_server,
+    knows_no_leader,
 )
+from txraft.admin.client.roll_call import RollCall
 from txraft.admin.http import RELAYED
 from txraft.admin.problems import BadAnswer, CallUnknown, Interrupted, NoAnswer, Silence, Unreachable
 from txraft.errors import TxraftError
@@ -32,7 +34,13 @@ POLL_S = 0.5
 """Seconds between two requests for the progress of a change."""
 
 PROBE_S = 1.0
-"""If the leader's admin port is silent for this many seconds, the request goes through a follower."""
+"""
+If the leader's admin port is silent for this many seconds, the request goes through a follower. Any other port
+loses its turn to one that answers.
+"""
+
+ELECTION_S = 2.0
+"""Seconds for which a question is repeated while no server knows a leader."""
 
 REMEMBER_S = 30.0
 """Seconds for which the client doesn't wait again for an admin port that was silent."""
@@ -62,7 +70,9 @@ class AdminPorts:
         self.members_seen: list[str] = []
         self.last_asked = servers[0]
         self._silent_at: dict[tuple[str, float], float] = {}
-        """When `_leads_to` has last waited in vain, by admin port and timeout."""
+        """When the client has last waited in vain, by admin port and timeout."""
+        self._answered = "", -math.inf
+        """The port that has answered the last request, and when."""
         self._unverified: dict[str, tuple[Answer, str]] = {}
         """For each of `members_seen` that has yet to be used: its member, and the admin port that has listed it."""
         self._asker = asker
@@ -73,18 +83,26 @@ class AdminPorts:
     # -- send a request
 
     async def anywhere(self, path: str) -> Answer:
-        """Return the answer to a GET request from the first server that gives results."""
+        """Return the answer to a GET request from the first server that can serve it. Wait for an election."""
+        seconds = self._asker.clock.seconds
+        give_up_at = seconds() + min(ELECTION_S, self._timeout_s)
 
         def send(server: str) -> Awaitable[Answer]:
             return self.or_relayed(server, path, functools.partial(self.get, server))
 
-        return await self.each_once(send, gives_no_results)
+        def may_wait(error: TxraftError) -> bool:
+            return knows_no_leader(error) and seconds() < give_up_at
+
+        needs_leader = path not in ("/v1/status", "/v1/why")
+        return await self._in_turn(AnyServer(self._known, is_of_one_server, may_wait, needs_leader), send)
 
     async def each_once(
         self, send: Callable[[str], Awaitable[Answer]], may_repeat: Callable[[TxraftError], bool]
     ) -> Answer:
         """Send a request to each server at most once, until one answers."""
-        failover = AnyServer(self._known, may_repeat)
+        return await self._in_turn(AnyServer(self._known, may_repeat, needs_leader=False), send)
+
+    async def _in_turn(self, failover: AnyServer, send: Callable[[str], Awaitable[Answer]]) -> Answer:
         try:
             return await self.ask(failover, send)
         finally:
@@ -132,16 +150,45 @@ class AdminPorts:
 
         return await self.ask(failover, lambda server: self.or_relayed(server, path, send, failover.is_nothing_done))
 
-    async def ask(self, failover: AnyServer | TheLeader, send: Callable[[str], Awaitable[Answer]]) -> Answer:
-        """Send a request to one server after another, until one answers or `failover` gives up."""
-        while True:
-            try:
-                await self.verify(failover.server)
-                return await send(failover.server)
-            except TxraftError as error:
-                must_pause = failover.go_on(error)
-            if must_pause:
-                await deferLater(self._asker.clock, PAUSE_S)
+    async def ask(
+        self,
+        failover: AnyServer | TheLeader,
+        send: Callable[[str], Awaitable[Answer]],
+        roll_call_s: float | None = None,
+    ) -> Answer:
+        """
+        Send a request to one server after another, until one answers or `failover` gives up.
+
+        :param roll_call_s: how long to wait for a first sign of life. None means `timeout_s`, and 0 sends at once.
+        """
+        timeout_s = self._timeout_s if roll_call_s is None else roll_call_s
+        with contextlib.closing(RollCall(self._asker, timeout_s, failover.needs_leader)) as roll_call:
+            while True:
+                try:
+                    if timeout_s:
+                        await self._pass_over_silent(failover, roll_call)
+                    await self.verify(failover.server)
+                    answer = await send(failover.server)
+                except TxraftError as error:
+                    must_pause = failover.go_on(error)
+                else:
+                    self._answered = failover.server, self._asker.clock.seconds()
+                    return answer
+                if must_pause:
+                    await deferLater(self._asker.clock, PAUSE_S)
+
+    async def _pass_over_silent(self, failover: AnyServer | TheLeader, roll_call: RollCall) -> None:
+        """Move on to another server if that one answers, while the chosen one doesn't."""
+        chosen, now = failover.server, self._asker.clock.seconds()
+        if chosen == self._answered[0] and now < self._answered[1] + PROBE_S:
+            return
+        head_start_s = PAUSE_S if self._was_silent(chosen, PROBE_S) else PROBE_S
+        server = await roll_call.first_to_answer(chosen, failover.stand_ins, head_start_s)
+        if server == chosen:
+            return
+        failover.move_to(server)
+        if self._asker.clock.seconds() >= now + PROBE_S:
+            self._silent_at[chosen, PROBE_S] = self._asker.clock.seconds()
 
     def get(self, server: str, path: str) -> Deferred[Answer]:
         """Send a GET request to this server only."""
@@ -171,7 +218,9 @@ class AdminPorts:
         watching.addCallbacks(give_up, lambda failure: failure.trap(CancelledError) and None)
         try:
             return await answer
-        except CancelledError:
+        except CancelledError as error:
+            if is_silent and isinstance(error.__cause__, Unreachable):
+                raise error.__cause__ from None
             if is_silent and download is not None and download.size is not None:
                 raise Interrupted(server, download.received, download.size, Silence.TIMED_OUT) from None
             if is_silent:
@@ -285,7 +334,7 @@ class AdminPorts:
         if not cluster_id:
             return True
         began = self._asker.clock.seconds()
-        if address is None or began < self._silent_at.get((address, timeout_s), -math.inf) + REMEMBER_S:
+        if address is None or self._was_silent(address, timeout_s):
             return False
         try:
             status = await self._asker.ask(address, "GET", "/v1/status", timeout_s=timeout_s)
@@ -294,3 +343,6 @@ class AdminPorts:
                 self._silent_at[address, timeout_s] = self._asker.clock.seconds()
             return False
         return (status.get("cluster_id"), status.get("server_id")) == (cluster_id, server_id)
+
+    def _was_silent(self, server: str, timeout_s: float) -> bool:
+        return self._asker.clock.seconds() < self._silent_at.get((server, timeout_s), -math.inf) + REMEMBER_S

@@ -14,10 +14,9 @@ from typing import Any
 import attrs
 import treq
 from hyperlink import EncodedURL
-from twisted.internet.defer import Deferred
+from twisted.internet.defer import CancelledError, Deferred
 from twisted.internet.defer import TimeoutError as DeferredTimeout
-from twisted.internet.endpoints import HostnameEndpoint
-from twisted.internet.error import ConnectError, ConnectionClosed, DNSLookupError
+from twisted.internet.error import ConnectError, ConnectingCancelledError, ConnectionClosed, DNSLookupError
 from twisted.internet.interfaces import IProtocolFactory, IReactorTime, IStreamClientEndpoint
 from twisted.internet.protocol import Protocol, connectionDone
 from twisted.python.failure import Failure
@@ -39,7 +38,8 @@ from txraft.admin.problems import (
 from txraft.compat.renamed import also_takes
 from txraft.errors import TxraftError
 from txraft.net.addresses import format_address, parse_address
-from txraft.net.tcp import tune, why_lost, why_not_connected
+from txraft.net.lookups import NameServerSilent
+from txraft.net.tcp import NamedEndpoint, tune, why_lost, why_not_connected
 
 Answer = dict[str, Any]
 """A JSON object."""
@@ -47,6 +47,7 @@ Answer = dict[str, Any]
 DEFAULT_PORT = 29998
 
 CONNECT_TIMEOUT_S = 5.0
+NEXT_ADDRESS_S = 0.3
 
 VANISHED_S = 60
 """A connection ends if the server's system has answered nothing for so long."""
@@ -54,7 +55,7 @@ VANISHED_S = 60
 MAX_ANSWER_BYTES = 64 << 20
 """The longest JSON answer. A page of the log, 1,000 entries of 4 KiB, is much shorter."""
 
-_NOT_CONNECTED = (ConnectError, DNSLookupError)
+_NOT_CONNECTED = (ConnectError, ConnectingCancelledError, DNSLookupError, NameServerSilent)
 _NOT_ANSWERED = (
     ResponseFailed,
     RequestTransmissionFailed,
@@ -80,6 +81,10 @@ class ErrorResponse(TxraftError):
     def code(self) -> str:
         """The error code, one of those in `problems.KINDS`. Newer servers may have others."""
         return self.problem.code
+
+
+class NotConnectedYet(Unreachable):
+    """The time for a request ended during the look-up of the name, or while TCP was connecting."""
 
 
 def problem_in(error: TxraftError) -> Problem:
@@ -150,9 +155,9 @@ class Asker:
 
         :param timeout_s: seconds until the request fails. None means no limit.
         """
-        exchange = _cancellable(Deferred.fromCoroutine(self._exchange(server, method, path, body, download)))
+        exchange = _cancellable(server, Deferred.fromCoroutine(self._exchange(server, method, path, body, download)))
         if timeout_s is not None:
-            exchange.addTimeout(timeout_s, self.clock)
+            exchange.addTimeout(timeout_s, self.clock, _timed_out)
         return Deferred.fromCoroutine(_typed(server, exchange, download))
 
     async def _exchange(
@@ -196,11 +201,17 @@ class Endpoints:
 
     reactor: Any
     secure: Callable[[IStreamClientEndpoint], IStreamClientEndpoint] = lambda endpoint: endpoint
+    _ranks: dict[tuple[str, int], int] = attrs.field(factory=dict, init=False, eq=False)
 
     def endpointForURI(self, uri: URI) -> IStreamClientEndpoint:
         """Called by Twisted for each request."""
-        endpoint = HostnameEndpoint(self.reactor, uri.host.decode("ascii"), uri.port, timeout=CONNECT_TIMEOUT_S)
+        host = uri.host.decode("ascii")
+        endpoint = NamedEndpoint(self.reactor, host, uri.port, CONNECT_TIMEOUT_S, NEXT_ADDRESS_S, self._keep_order)
         return _Checked(self.secure(endpoint))
+
+    def _keep_order(self, addresses: list[tuple[str, int]]) -> list[tuple[str, int]]:
+        """Let all requests for one name reach the same server, although a name server rotates the addresses."""
+        return sorted(addresses, key=lambda address: self._ranks.setdefault(address, len(self._ranks)))
 
 
 @implementer(IStreamClientEndpoint)
@@ -229,22 +240,34 @@ def _url(server: str, path: str) -> str | EncodedURL:
     return _Literal.from_text(text) if server.startswith("[") else text
 
 
-def _cancellable(exchange: Deferred[Answer]) -> Deferred[Answer]:
+def _cancellable(server: str, exchange: Deferred[Answer]) -> Deferred[Answer]:
     """
     Return a Deferred with the same result, which always fails with `CancelledError` when it is cancelled.
 
     Twisted turns a cancellation into other errors, such as a failed lookup. The client would then ask the next server.
+    If there was no connection yet, the error's `__cause__` is a `NotConnectedYet` that says why.
     """
-    is_cancelled = False
+    cancelled: CancelledError | None = None
 
     def cancel(_: object) -> None:
-        nonlocal is_cancelled
-        is_cancelled = True
+        nonlocal cancelled
+        cancelled = CancelledError()
         exchange.cancel()
+        outer.errback(cancelled)
+
+    def ended(result: object) -> None:
+        if cancelled is None:
+            outer.callback(result)
+        elif isinstance(result, Failure) and isinstance(result.value, _NOT_CONNECTED):
+            cancelled.__cause__ = NotConnectedYet(server, _words(result.value))
 
     outer: Deferred[Any] = Deferred(cancel)
-    exchange.addBoth(lambda result: None if is_cancelled else outer.callback(result))
+    exchange.addBoth(ended)
     return outer
+
+
+def _timed_out(failure: Any, timeout_s: float) -> typing.NoReturn:
+    raise failure.value.__cause__ or DeferredTimeout(timeout_s)
 
 
 async def _save(server: str, response: Any, download: Download) -> None:
@@ -334,6 +357,8 @@ def _silence(error: BaseException) -> Silence | None:
 
 def _words(error: BaseException) -> str:
     innermost = _innermost(error)
+    if isinstance(error, ConnectingCancelledError):
+        return "no answer in time"
     if not isinstance(error, _NOT_CONNECTED):
         is_of_tls = bool(innermost.args) and isinstance(innermost.args[0], list)
         return why_lost(Failure(innermost)) if is_of_tls else "it does not speak HTTP"

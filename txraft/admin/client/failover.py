@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
-from txraft.admin.client.asking import Answer, ErrorResponse, problem_in, read_address
+from txraft.admin.client.asking import Answer, ErrorResponse, NotConnectedYet, problem_in, read_address
 from txraft.admin.problems import BadAnswer, NoAnswer, Unreachable, as_sentence, has_timed_out
 from txraft.errors import TxraftError
 
@@ -40,9 +40,9 @@ class Unavailable(TxraftError):
         self.health = health
 
 
-def gives_no_results(error: TxraftError) -> bool:
-    """Return whether a server is down, or its state gives no results, as during a deployment."""
-    return isinstance(error, Unreachable | NoAnswer) or _code_of(error) == "quarantined"
+def knows_no_leader(error: TxraftError) -> bool:
+    """Return whether a server has refused a request for lack of a leader, as during an election."""
+    return _code_of(error) == "not_leader"
 
 
 def is_of_one_server(error: TxraftError) -> bool:
@@ -52,7 +52,7 @@ def is_of_one_server(error: TxraftError) -> bool:
 
 def may_pass(error: TxraftError) -> bool:
     """Return whether the same server may succeed a little later."""
-    return problem_in(error).code in _PASSING or has_timed_out(error)
+    return problem_in(error).code in _PASSING or has_timed_out(error) or isinstance(error, NotConnectedYet)
 
 
 class AnyServer:
@@ -69,15 +69,30 @@ class AnyServer:
         known: Known,
         may_repeat: Callable[[TxraftError], bool],
         may_wait: Callable[[TxraftError], bool] = lambda error: False,
+        needs_leader: bool = True,
     ) -> None:
         """
         :param may_repeat: returns whether another server may get the request after this failure.
         :param may_wait: returns whether this failure is a reason for another round.
+        :param needs_leader: False if a server that is cut off answers as well as any other.
         """
+        self.needs_leader = needs_leader
         self._known, self._may_repeat, self._may_wait = known, may_repeat, may_wait
         self.server = known()[0]
         self.failures: dict[str, TxraftError] = {}
         self.once_more: list[str] = []
+
+    def stand_ins(self, more: Sequence[str]) -> list[str]:
+        """Return those of the known servers, and of `more`, that may replace `server`. The best comes first."""
+        if self.server in self.failures:
+            return []
+        untried = [each for each in (*self._known(), *more) if each not in self.failures]
+        return untried + [each for each, error in self.failures.items() if self._may_wait(error)]
+
+    def move_to(self, server: str) -> None:
+        """Ask one of `stand_ins` instead of `server`, which hasn't failed and so keeps its turn."""
+        self.server = server
+        self.failures.pop(server, None)
 
     def go_on(self, error: TxraftError) -> bool:
         """
@@ -107,12 +122,16 @@ def _how_telling(error: TxraftError) -> tuple[bool, ...]:
 class TheLeader:
     """Follows the redirects to the leader, and repeats a change until its outcome is known."""
 
+    needs_leader = False
+    """See `AnyServer`. A server without a leader refuses a change at once."""
+
     def __init__(self, first: str, known: Known, note: Callable[[str], None]) -> None:
         """:param note: called with a sentence when another server is asked."""
         self.server, self._known, self._note = first, known, note
         self.is_relayed = False
         """Set by the client: whether the last attempt went through a follower. If that may have run, none follows."""
         self._asked: list[str] = []
+        self._is_named = False
         self._silent: set[str] = set()
         """The servers that haven't answered since any server did."""
         self._unknown: TxraftError | None = None
@@ -122,6 +141,17 @@ class TheLeader:
     def is_nothing_done(self) -> bool:
         """Whether it is certain that no attempt has taken effect."""
         return self._unknown is None
+
+    def stand_ins(self, more: Sequence[str]) -> list[str]:
+        """See `AnyServer.stand_ins`. There are none for a server that was named as the leader."""
+        if self._is_named:
+            return []
+        return sorted((each for each in (*self._known(), *more) if each not in self._silent), key=self._asked.count)
+
+    def move_to(self, server: str) -> None:
+        """See `AnyServer.move_to`."""
+        self._note(f"No answer from {self.server} yet. Asking {server}.")
+        self.server = server
 
     def go_on(self, error: TxraftError) -> bool:
         """See `AnyServer.go_on`."""
@@ -138,7 +168,7 @@ class TheLeader:
         if self._silent >= {*self._known()} or len(self._asked) >= ATTEMPTS:
             # The last attempt may say that nothing was done, although an earlier one took effect.
             raise self._unknown or error
-        self.server = self._after(self.server, error)
+        self.server, self._is_named = self._after(self.server, error), _leader_in(error) is not None
         # To be sent back to a server means that an election or another change is under way.
         return self.server in self._asked
 

@@ -1,0 +1,134 @@
+"""
+Finds an admin port that answers, before a request is sent.
+
+The system of a frozen server still accepts connections, and a host that has vanished refuses none. After a request has
+been sent, neither can be told from a slow command, which must not be repeated. So the client first asks a question that
+costs nothing. A server is never given up for being slow: it only loses its turn to one that has answered.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Sequence
+
+from twisted.internet.defer import Deferred
+from twisted.python.failure import Failure
+
+from txraft.admin.client.asking import Answer, Asker
+from txraft.admin.problems import Unreachable, has_timed_out
+from txraft.errors import TxraftError
+from txraft.net.addresses import format_address, is_ip_address, parse_address
+from txraft.net.lookups import Lookup, begin_lookup
+from txraft.net.tcp import has_system_resolver
+
+LOOK_S = 0.25
+"""Seconds between two looks for further servers to ask. The addresses of a name may come late."""
+
+LINKS_UP = ("connected", "this server")
+"""The `link` of a member that a server reaches."""
+
+
+class RollCall:
+    """
+    The questions that precede one request. They stay pending between its attempts, until `close`.
+
+    :param needs_leader: prefer a server that reaches the leader.
+    """
+
+    def __init__(self, asker: Asker, timeout_s: float, needs_leader: bool) -> None:
+        self._asker, self._timeout_s, self._needs_leader = asker, timeout_s, needs_leader
+        self._questions: dict[str, Deferred[None]] = {}
+        self._outcomes: dict[str, Answer | Failure] = {}
+        self._lookups: dict[str, Lookup] = {}
+        self._nap: Deferred[None] | None = None
+
+    async def first_to_answer(
+        self, server: str, stand_ins: Callable[[Sequence[str]], list[str]], head_start_s: float
+    ) -> str:
+        """
+        Return `server`. If it is silent for `head_start_s`, or lacks a leader, return a stand-in that does better.
+
+        :param stand_ins: gets the single addresses behind host names, and returns the servers that may be asked.
+        :raises Unreachable: `server` can't be reached.
+        :raises NoAnswer: neither `server` nor a stand-in has answered within the timeout.
+        """
+        host, seconds = parse_address(server, 1)[0], self._asker.clock.seconds
+        if has_system_resolver(self._asker.clock) and not is_ip_address(host) and host != "localhost":
+            self._lookups[server] = begin_lookup(host)
+        elif {*stand_ins(self._addresses())} <= {server} and server not in self._questions:
+            return server
+        # A question that is pending from an earlier attempt has had its head start.
+        late_at = seconds() + (LOOK_S if server in self._questions else head_start_s)
+        self._ask(server)
+        while server not in self._outcomes:
+            is_late = seconds() >= late_at
+            if is_late and (answers := self._answers_of(stand_ins(self._addresses()))):
+                return self._take(max(answers, key=lambda each: _has_leader(answers[each])))
+            await self._sleep(LOOK_S if is_late else late_at - seconds())
+        if self._needs_leader and isinstance(status := self._outcomes[server], dict) and not _has_leader(status):
+            # Only once, so that each server still gets its turn.
+            self._needs_leader = False
+            server = await self._with_leader(stand_ins(self._addresses()), late_at) or server
+        return self._take(server)
+
+    async def _with_leader(self, servers: list[str], late_at: float) -> str | None:
+        """Return a server that reaches a leader. A server that is cut off would keep a request for seconds."""
+        seconds = self._asker.clock.seconds
+        while not (found := [each for each, status in self._answers_of(servers).items() if _has_leader(status)]):
+            if seconds() >= late_at or self._outcomes.keys() >= {*servers}:
+                return None
+            await self._sleep(late_at - seconds())
+        return found[0]
+
+    def _answers_of(self, servers: list[str]) -> dict[str, Answer]:
+        """Ask servers, and return the statuses so far. A refusal doesn't count: it may come from another program."""
+        for server in servers:
+            self._ask(server)
+        return {each: outcome for each in servers if isinstance(outcome := self._outcomes.get(each), dict)}
+
+    def _take(self, server: str) -> str:
+        """Return a server whose question has ended, or raise its failure. A later attempt asks it again."""
+        del self._questions[server]
+        error = outcome.value if isinstance(outcome := self._outcomes.pop(server), Failure) else None
+        if isinstance(error, Unreachable) or (isinstance(error, TxraftError) and has_timed_out(error)):
+            raise error
+        return server
+
+    def close(self) -> None:
+        """Cancel the pending questions."""
+        for question in [*self._questions.values()]:
+            question.cancel()
+
+    def _addresses(self) -> list[str]:
+        """Return the addresses of each name that may stand for several servers."""
+        found = []
+        for server, lookup in self._lookups.items():
+            with contextlib.suppress(OSError, UnicodeError):
+                addresses = lookup.addresses(parse_address(server, 80)[1])
+                found += [format_address(*each) for each in addresses if len(addresses) > 1]
+        return found
+
+    def _ask(self, server: str) -> None:
+        def ended(outcome: Answer | Failure) -> None:
+            self._outcomes[server] = outcome
+            if self._nap is not None and not self._nap.called:
+                self._nap.callback(None)
+
+        if server not in self._questions:
+            question = self._asker.ask(server, "GET", "/v1/status", timeout_s=self._timeout_s)
+            self._questions[server] = question.addBoth(ended)
+
+    async def _sleep(self, seconds: float) -> None:
+        """Wait for this long, or until a question has its outcome."""
+        nap: Deferred[None] = Deferred()
+        self._nap = nap
+        timer = self._asker.clock.callLater(seconds, nap.callback, None)
+        try:
+            await nap
+        finally:
+            if timer.active():
+                timer.cancel()
+
+
+def _has_leader(status: Answer) -> bool:
+    return any(each.get("is_leader") and each.get("link") in LINKS_UP for each in status.get("members", ()))
