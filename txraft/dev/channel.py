@@ -16,6 +16,8 @@ import select
 from collections.abc import Callable, Collection, Sequence
 from typing import Any, NamedTuple
 
+from txraft.server.process import outlets
+
 _POLL_MS = 100
 
 
@@ -70,6 +72,8 @@ class Channel:
     def tell(self, kind: Message, *values: object) -> None:
         """Send a message, unless `raftctl dev` has ended."""
         data = self._mark + json.dumps([kind, *values]).encode() + b"\n"
+        # The message must not overtake the log, or land inside one of its lines.
+        outlets.drain()
         with contextlib.suppress(OSError):
             while data:
                 data = data[os.write(self._output, data) :]

@@ -30,6 +30,7 @@ from txraft.dev.terminal import Terminal
 from txraft.errors import ConfigError
 from txraft.interfaces import IStateMachinePlugin
 from txraft.net.client_tls import own_files
+from txraft.server.process import outlets
 from txraft.typed.calls.methods import is_command
 from txraft.typed.lint.determinism import ALLOWED, require_deterministic
 from txraft.typed.plugin import TypedPlugin
@@ -123,6 +124,7 @@ def run(options: argparse.Namespace) -> int:
     afresh, terminal = afresh_advice(options.dir) if is_used else "", Terminal(reactor)
     kind = functools.partial(ReloadingCluster, options.machine) if options.reload else DevCluster
     cluster = kind(reactor, servers, asker, terminal.say, advice, afresh, settings, options.verbose, terminal, ports)
+    outlets.protect(sys.stdout, sys.stderr, say=lambda sentence: terminal.say(f"raftctl: {sentence}"))
     stop_with_terminal(reactor)
     reactor.callWhenRunning(handle_ctrl_c, reactor, cluster.interrupt)
     reactor.callWhenRunning(cluster.start)

@@ -35,7 +35,7 @@ from txraft.config.sources import default_file
 from txraft.errors import CannotStart, ConfigError
 from txraft.net.open_files import raise_open_files_limit
 from txraft.server import late_addresses
-from txraft.server.process import logs
+from txraft.server.process import logs, outlets
 from txraft.server.process.signals import LogFile, Reload, handle_signals, open_log
 from txraft.server.process.supervision import remove_stale_pid_file
 from txraft.server.process.user_logging import adopt_logging, note_own_code
@@ -99,6 +99,8 @@ class Options(usage.Options):
             sys.exit(0)
         if self.parent is not None:
             adopt_logging()
+            if not (self["check-config"] or self["list-keys"]):
+                outlets.protect(sys.stdout, sys.stderr)
         self.overrides += embedded.machine_overrides(self["config"], self.overrides)
         with _or_exit():
             self.plan = self._make_plan()
@@ -226,10 +228,14 @@ def join_process(
     :raises SystemExit: the log file can't be opened.
     """
     log_file = None
-    if runner is not None and "syslog" in runner:
-        log_file = _log_under_twistd(runner, config, application)
-    elif runner is not None and "fileLogObserverFactory" in runner:
-        log_file = _log_under_twist(runner, config)
+    if runner is not None:
+        # The user's code may have replaced them since the options were read.
+        outlets.protect(sys.stdout, sys.stderr)
+        reactor.addSystemEventTrigger("after", "shutdown", outlets.finish)
+        if "syslog" in runner:
+            log_file = _log_under_twistd(runner, config, application)
+        elif "fileLogObserverFactory" in runner:
+            log_file = _log_under_twist(runner, config)
     handle_signals(reactor, log_file, reload)
     raise_open_files_limit()
 

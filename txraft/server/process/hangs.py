@@ -26,6 +26,7 @@ from twisted.logger import Logger
 from txraft.machine_extras import extras_of
 from txraft.node import RaftNode
 from txraft.node.machine.state import State
+from txraft.server.process import outlets
 from txraft.server.process.signals import StopSignals
 from txraft.user_code.ownership import is_stdlib_frame, module_of, package_of
 from txraft.util.clock import Periodic
@@ -274,6 +275,7 @@ class HangWatch:
             lines=call.lines,
             advice=self._advice(call),
         )
+        outlets.finish()
         # Exit, and don't raise. The command could catch an exception, and a snapshot would keep half of the command's
         # changes.
         os._exit(1)

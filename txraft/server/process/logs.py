@@ -7,6 +7,7 @@ import json
 import os
 import re
 import sys
+from functools import partial
 from typing import IO, Any
 
 from twisted.logger import (
@@ -19,6 +20,7 @@ from twisted.logger import (
     formatEventAsClassicLogText,
 )
 
+from txraft.server.process.outlets import outlet_for
 from txraft.server.process.user_logging import MAX_EXCEPTION_TEXT
 from txraft.util.replay import MARK, replay
 from txraft.util.tracebacks import traceback_of
@@ -59,12 +61,14 @@ def syslog_observer(prefix: str) -> ILogObserver:
     """Return the observer for `twistd --syslog`. Twisted's own knows only two severities: information and alert."""
     from twisted.python.syslog import SyslogObserver
 
-    syslog = SyslogObserver(prefix)
+    syslog, outlet = SyslogObserver(prefix), outlet_for("syslog", "syslog")
 
     def emit(event: LogEvent) -> None:
         if not _is_noise(event):
             priority = _PRIORITIES[event.get("log_level", LogLevel.info).name]
-            syslog.emit({"syslogPriority": priority, **event, "message": [_escaped(_text(event))]})
+            outlet.call(
+                partial(syslog.emit, {"syslogPriority": priority, **event, "message": [_escaped(_text(event))]})
+            )
 
     return LegacyLogObserverWrapper(emit)  # type: ignore[arg-type]
 

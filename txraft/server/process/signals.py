@@ -10,6 +10,7 @@ from __future__ import annotations
 import atexit
 import faulthandler
 import os
+import pathlib
 import select
 import signal
 import socket
@@ -26,7 +27,7 @@ from twisted.logger import ILogObserver, Logger
 
 from txraft.config.keys import KEYS, Config
 from txraft.errors import ConfigError
-from txraft.server.process import logs
+from txraft.server.process import logs, outlets
 
 log = Logger()
 
@@ -51,7 +52,8 @@ class LogFile:
     def __init__(self, path: str, owner: tuple[int, int] = (-1, -1), file: IO[Any] | None = None) -> None:
         self.path = path
         is_new = not os.path.exists(path)
-        self._file = file or open(path, "ab", buffering=0)  # noqa: SIM115  # open as long as the process
+        self._file = file or self._open()
+        outlets.protect(self._file)
         if is_new:
             os.fchown(self._file.fileno(), *owner)
 
@@ -65,8 +67,14 @@ class LogFile:
 
         :raises OSError: the file can't be opened. The log still goes to the old one.
         """
-        with open(self.path, "ab", buffering=0) as new:
+        with self._open() as new:
             os.dup2(new.fileno(), self._file.fileno(), inheritable=False)
+        outlets.protect(self._file)
+
+    def _open(self) -> IO[bytes]:
+        # To open a named pipe only for writing would block until it has a reader.
+        is_pipe = pathlib.Path(self.path).is_fifo() and os.access(self.path, os.R_OK)
+        return open(self.path, "a+b" if is_pipe else "ab", buffering=0)
 
 
 def open_log(twistd: Mapping[str, Any]) -> LogFile | None:
@@ -234,6 +242,8 @@ class StopSignals:
         """A signal for a forked child, as from `multiprocessing`, must not count as one for the server."""
         if self._pair is not None:
             signal.set_wakeup_fd(-1)
+            for end in self._pair:
+                end.close()
             self._pair = None
 
     def wait(self, seconds: float) -> None:

@@ -1,0 +1,138 @@
+"""What a process does with its output if the reader is healthy, slow, stalled or gone."""
+
+from __future__ import annotations
+
+import os
+import signal
+import subprocess
+import sys
+import threading
+
+import pytest
+
+from tests.support.processes import DEADLINE_S, environment, wait_until
+from txraft.server.process import outlets
+
+LINES = [f"{number:05} {'x' * 200}\n" for number in range(1000)]
+"""Three times as much as a pipe holds."""
+
+
+@pytest.fixture(params=["at once", "by the thread"])
+def pipe(request, monkeypatch, stack):
+    """The two ends of a pipe, whose writing end is protected."""
+    if request.param == "by the thread":
+        monkeypatch.delattr(os, "RWF_NOWAIT", raising=False)
+    monkeypatch.setattr(outlets, "_outlets", {})
+    monkeypatch.setattr(outlets, "MAX_BACKLOG", 100)
+    ends = os.pipe()
+    writer, reader = stack.enter_context(open(ends[1], "w", buffering=1)), stack.enter_context(open(ends[0]))  # noqa: SIM115
+    outlets.protect(writer, say=lambda sentence: writer.write(f"{sentence}\n"))
+    return reader, writer
+
+
+def test_a_stalled_reader_gets_the_first_lines_and_the_number_of_the_others(pipe, monkeypatch):
+    reader, writer = pipe
+    monkeypatch.setattr(outlets, "STALL_S", 0.1)
+    writer.writelines(LINES)
+    assert os.get_blocking(writer.fileno())
+    kept = []
+    while "dropped" not in (line := reader.readline()):
+        kept.append(line)
+    assert kept == LINES[: len(kept)]
+    assert line.startswith(f"{len(LINES) - len(kept)} lines were dropped")
+    writer.write("later\n")
+    assert reader.readline() == "later\n"
+
+
+@pytest.mark.parametrize("is_blocking", [True, False])
+def test_a_slow_reader_loses_nothing(pipe, monkeypatch, is_blocking):
+    reader, writer = pipe
+    monkeypatch.setattr(outlets, "STALL_S", DEADLINE_S)
+    os.set_blocking(writer.fileno(), is_blocking)
+    [outlet], lines = outlets._outlets.values(), [*LINES, "y" * 1_000_000 + "\n", *LINES]
+    writing = threading.Thread(target=writer.writelines, args=[lines])
+    writing.start()
+    wait_until(lambda: len(outlet._backlog) >= outlets.MAX_BACKLOG, "the backlog is full")
+    assert [reader.readline() for _ in lines] == lines
+    writing.join()
+
+
+def test_two_files_of_one_reader_keep_their_order(pipe, monkeypatch):
+    reader, writer = pipe
+    monkeypatch.setattr(outlets, "MAX_BACKLOG", len(LINES))
+    with open(os.dup(writer.fileno()), "w", buffering=1) as other:
+        outlets.protect(other)
+        for number, line in enumerate(LINES):
+            (writer, other)[number % 2].write(line)
+        assert [reader.readline() for _ in LINES] == LINES
+
+
+def test_a_reader_that_has_gone_raises_nothing_and_its_successor_learns_of_the_gap(tmp_path, monkeypatch):
+    monkeypatch.setattr(outlets, "_outlets", {})
+    os.mkfifo(path := tmp_path / "pipe")
+    first, said = os.open(path, os.O_RDONLY | os.O_NONBLOCK), []
+    with open(path, "wb") as writer:
+        outlets.protect(writer, say=said.append)
+        os.close(first)
+        writer.write(b"one\ntwo\n")
+        outlets.drain()
+        with open(path) as second:
+            writer.write(b"three\n")
+            assert second.readline() == "three\n"
+            wait_until(lambda: said, "the notice")
+    assert said == [f"2 lines were dropped, because nobody read {path}"]
+
+
+PROGRAM = """
+{before}
+import os, sys
+from txraft.server.process import outlets
+outlets.protect(sys.stdout)
+def flood():
+    for number in range(1000):
+        print(f"{{number:05}}", "x" * 200, flush=True)
+{after}
+"""
+GEVENT = "from gevent import monkey; monkey.patch_all()"
+
+
+def program(after, before=""):
+    command = [sys.executable, "-c", PROGRAM.format(before=before, after=after)]
+    buffered = environment() | {"PYTHONUNBUFFERED": ""}
+    return subprocess.Popen(command, env=buffered, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
+
+
+@pytest.mark.process
+@pytest.mark.parametrize(
+    "before", ["", "import os; vars(os).pop('RWF_NOWAIT', None)"], ids=["at once", "by the thread"]
+)
+def test_a_healthy_reader_has_each_line_at_a_crash(before):
+    # A busy host must not make the reader seem stalled.
+    after = "for each in outlets._outlets.values(): each._patience_s = 60\nflood(); os.kill(os.getpid(), 9)"
+    with program(after, before) as process:
+        assert process.stdout.readlines() == LINES
+    assert process.returncode == -signal.SIGKILL
+
+
+@pytest.mark.process
+@pytest.mark.parametrize("before", ["", GEVENT], ids=["plain", "gevent"])
+def test_the_backlog_is_written_once_at_the_exit_and_a_forked_child_can_print(before):
+    after = """
+outlets.STALL_S = 60
+flood()
+if not (child := os.fork()):
+    print("child", flush=True)
+    sys.exit()
+print("ending", file=sys.stderr)
+"""
+    with program(after, before) as process:
+        assert process.stderr.readline() == "ending\n"
+        lines = process.stdout.readlines()
+    lines.remove("child\n")
+    assert lines == LINES
+
+
+@pytest.mark.process
+def test_a_program_ends_although_nobody_reads():
+    with program("outlets.STALL_S = 0.1; flood(); print('unflushed'); sys.exit(7)") as process:
+        assert (process.wait(DEADLINE_S), process.stderr.read()) == (7, "")

@@ -1,0 +1,217 @@
+"""
+Keeps a process running while nobody reads its output: a full pipe, a stopped terminal, a journal that hangs.
+
+A line is written at once if the system can do that without blocking. Otherwise a thread writes it, and the caller waits
+a moment for that thread. So a healthy reader has each line when `print` returns, and a crash loses none.
+
+The descriptors stay blocking, since other processes share that flag.
+"""
+
+from __future__ import annotations
+
+import _thread
+import atexit
+import io
+import os
+import select
+import stat
+import sys
+from collections import deque
+from collections.abc import Callable, Hashable, Sequence
+from contextlib import suppress
+from functools import partial
+from time import monotonic
+from typing import IO, Any
+
+from twisted.logger import Logger
+
+PAUSE_S = 0.05
+"""How long a caller waits for a reader that takes nothing. This is too short to cause an election."""
+STALL_S = 1.0
+"""How long it waits if the line would be lost otherwise: when the backlog is full, or the process ends."""
+DRAIN_S = 10.0
+"""The longest wait for the whole backlog, however steadily a slow reader reads."""
+MAX_BACKLOG = 10_000
+"""So many lines wait in memory. A long line counts once for each `PIPE_BUF` bytes."""
+_LOOK_S = 0.005
+
+_Write = Callable[[], object]
+
+_log = Logger()
+_outlets: dict[Hashable, Outlet] = {}
+
+
+class Outlet:
+    """
+    The writes that one reader has yet to take, and the thread that makes them in order.
+
+    :param say: gets the sentence that tells how many lines were dropped.
+    """
+
+    def __init__(self, name: str, say: Callable[[str], object]) -> None:
+        self._name, self._say, self._patience_s = name, say, PAUSE_S
+        self.reset()
+
+    def reset(self) -> None:
+        """Start empty. A forked child calls this: it has no thread, and its parent writes the backlog."""
+        self._backlog: deque[tuple[_Write, int]] = deque()  # Each write, and the number of lines that it ends.
+        self._dropped, self._moved_at = 0, 0.0
+        self._thread_id: int | None = None
+        # It is reentrant, since a signal handler or a finalizer may print. No wait happens inside of it.
+        self._lock = _thread.RLock()
+        self._has_work, self._has_moved = _real("allocate_lock")(), _real("allocate_lock")()
+
+    def write(self, file: IO[bytes], data: bytes) -> int:
+        """Stand for `file.write`. This never raises `OSError`."""
+        descriptor, data = file.fileno(), bytes(data)
+        if sys.is_finalizing():
+            # No other thread runs any more, and one of them may have kept the lock.
+            with suppress(OSError):
+                _write_all(descriptor, b"" if self._backlog else data)
+        elif self._admits(data.count(b"\n")):
+            with self._lock:
+                written = 0 if self._backlog or self._dropped else _write_at_once(descriptor, data)
+                if written == len(data):
+                    return written
+                # A pipe takes such a piece whole, and each piece shows that the reader makes progress.
+                pieces = [data[at : at + select.PIPE_BUF] for at in range(written, len(data), select.PIPE_BUF)]
+                goal = self._add([(partial(_write_all, descriptor, each), each.count(b"\n")) for each in pieces])
+            self._wait(goal, self._patience_s)
+        return len(data)
+
+    def call(self, write: _Write) -> None:
+        """Write one line with a function that may block."""
+        if self._admits(1):
+            with self._lock:
+                goal = self._add([(write, 1)])
+            self._wait(goal, self._patience_s)
+
+    def drain(self) -> None:
+        """Wait until the backlog is written, unless the reader stalls."""
+        self._moved_at = monotonic()
+        self._wait(0, STALL_S, self._moved_at + DRAIN_S)
+
+    def finish(self) -> None:
+        """Drain once, because the process ends. Each later line waits longer for the reader."""
+        if self._patience_s != STALL_S:
+            self._patience_s = STALL_S
+            self.drain()
+
+    def _admits(self, lines: int) -> bool:
+        """Wait for space in the backlog. Without it, count the lines as dropped, and return False."""
+        if len(self._backlog) < MAX_BACKLOG or self._wait(MAX_BACKLOG - 1, STALL_S):
+            return True
+        self._dropped += lines
+        return False
+
+    def _add(self, writes: Sequence[tuple[_Write, int]]) -> int:
+        """Return the length of the backlog to wait for. It is below the old one, so that the reader catches up."""
+        try:
+            self._thread_id = self._thread_id or _real("start_new_thread")(self._work, ())
+        except RuntimeError:
+            # Python 3.12 starts no thread in `atexit`, for example.
+            with suppress(OSError):
+                for write, _ in writes:
+                    write()
+            return 0
+        goal = max(0, len(self._backlog) - 1)
+        if not self._backlog:
+            self._moved_at = monotonic()
+        self._backlog += writes
+        _ring(self._has_work)
+        return goal
+
+    def _wait(self, goal: int, patience_s: float, end: float = float("inf")) -> bool:
+        """Wait until the backlog is this short. Return False if the reader has taken nothing for `patience_s`."""
+        while len(self._backlog) > goal and self._thread_id != _real("get_ident")():
+            if monotonic() >= min(self._moved_at + patience_s, end):
+                return False
+            # The bell wakes only one of several waiting threads.
+            self._has_moved.acquire(timeout=_LOOK_S)
+        return True
+
+    def _work(self) -> None:
+        while self._has_work.acquire():
+            while self._backlog:
+                write, lines = self._backlog[0]
+                try:
+                    write()
+                    self._moved_at = monotonic()
+                    dropped, self._dropped = self._dropped, 0
+                    if dropped:
+                        self._say(f"{dropped} lines were dropped, because nobody read {self._name}")
+                except Exception:
+                    # The reader has gone. A named pipe may get a new one.
+                    self._dropped += lines
+                self._backlog.popleft()
+                _ring(self._has_moved)
+
+
+def _warn(sentence: str) -> None:
+    _log.warn("{sentence}", sentence=sentence)
+
+
+def outlet_for(reader: Hashable, name: str, say: Callable[[str], object] = _warn) -> Outlet:
+    """Return the one outlet of a reader. With `2>&1`, stdout and stderr share it, which keeps their order."""
+    if reader not in _outlets:
+        outlet = _outlets[reader] = Outlet(name, say)
+        os.register_at_fork(after_in_child=outlet.reset)
+        atexit.register(outlet.finish)
+    return _outlets[reader]
+
+
+def protect(*files: IO[Any], say: Callable[[str], object] = _warn) -> None:
+    """
+    Let the writes to these files go through an outlet, except for regular files, which have no reader to wait for.
+
+    This changes each object in place, since log handlers may have it already. It can't be undone.
+    """
+    for file in files:
+        # A program may have replaced `sys.stdout` by any object.
+        with suppress(AttributeError, OSError, ValueError):
+            binary: Any = getattr(file, "buffer", file)
+            status = os.fstat(binary.fileno())
+            if isinstance(binary, io.BufferedWriter | io.FileIO) and not stat.S_ISREG(status.st_mode):
+                outlet = outlet_for((status.st_dev, status.st_ino), str(binary.name).strip("<>"), say)
+                binary.flush()
+                binary.write = partial(outlet.write, binary)
+
+
+def drain() -> None:
+    """Wait until each reader has all lines so far, or stalls."""
+    for outlet in [*_outlets.values()]:
+        outlet.drain()
+
+
+def finish() -> None:
+    """Call this before the process ends by a signal or `os._exit`, which skip `atexit`."""
+    for outlet in [*_outlets.values()]:
+        outlet.finish()
+
+
+def _write_at_once(descriptor: int, data: bytes) -> int:
+    """Return how many bytes could be written without blocking. Only Linux can do this, for pipes and sockets."""
+    try:
+        return os.pwritev(descriptor, [data], -1, os.RWF_NOWAIT)
+    except (AttributeError, NotImplementedError, OSError):
+        return 0
+
+
+def _write_all(descriptor: int, data: bytes) -> None:
+    while data:
+        try:
+            data = data[os.write(descriptor, data) :]
+        except BlockingIOError:
+            # Another process has set the flag.
+            _real("select", select)([], [descriptor], [])
+
+
+def _ring(bell: _thread.LockType) -> None:
+    with suppress(RuntimeError):
+        bell.release()
+
+
+def _real(name: str, module: Any = _thread) -> Any:
+    """Return a function as it was before gevent replaced it. A greenlet that blocks in a write would block all."""
+    monkey = sys.modules.get("gevent.monkey")
+    return getattr(module, name) if monkey is None else monkey.get_original(module.__name__, name)
