@@ -6,15 +6,17 @@ import asyncio
 import contextlib
 import secrets
 import time
+import weakref
 from collections.abc import Callable
 from datetime import timedelta
 from math import inf
-from typing import TYPE_CHECKING, Self
+from typing import TYPE_CHECKING, Any, Self
 
 from txraft.client import Remote
 from txraft.errors import LockLost, LockTimeout
 from txraft.parts import leases
 from txraft.parts.leases import FRESH, PASSING, RENEWED, TRUSTED, Keeper, Lease, clock
+from txraft.parts.statements import watched
 
 if TYPE_CHECKING:
     from txraft.parts.locks.state import Locks
@@ -55,6 +57,7 @@ class Hold:
         self._claim = ""
         self._lease = Lease(lease, -inf)
         self._is_over = False
+        self._statement: weakref.ref[Any] | None = None
         self._expect_no_news: Callable[[], object] = lambda: None
         # In asyncio, this timeout cancels the body of `async with` when the lock is lost.
         self._limit: asyncio.Timeout | None = None
@@ -81,9 +84,9 @@ class Hold:
     def __enter__(self) -> Self:
         leases.require_may_block(self._remote, "with")
         leases.with_blocking_client(self._remote, self._take)
-        self._keep()
         return self
 
+    @watched
     def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
         was_held = self._end()
         if not self._lease.is_inherited:
@@ -94,11 +97,9 @@ class Hold:
     async def __aenter__(self) -> Self:
         leases.require_may_await(self._remote, "with")
         await self._take(self._remote)
-        if self._remote.is_asyncio:
-            self._loop, self._limit = asyncio.get_running_loop(), await asyncio.timeout(None).__aenter__()
-        self._keep()
         return self
 
+    @watched
     async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None, _: object) -> None:
         was_held = self._end()
         if self._limit is not None:
@@ -111,16 +112,24 @@ class Hold:
         if kind is None and not was_held:
             raise self._loss() from error
 
+    @property
+    def _is_entered(self) -> bool:
+        return bool(self._claim)
+
     async def _take(self, remote: Remote) -> None:
-        if self._claim:
+        if self._is_entered:
             raise RuntimeError(f"this hold of {self._name!r} was already used; call `hold` again")
         self._claim = secrets.token_hex(12)
         try:
             await self._wait_in_line(remote)
+            if remote.is_asyncio:
+                self._loop, self._limit = asyncio.get_running_loop(), await asyncio.timeout(None).__aenter__()
+            self._keep()
         except GeneratorExit:
             # Nothing may be awaited now.
             raise
         except BaseException:
+            self._end()
             await self._release(remote)
             raise
 
@@ -203,6 +212,16 @@ class Hold:
 
     async def _release(self, remote: Remote) -> None:
         await leases.say_goodbye(remote, self._locks.release, self._name, self._claim)
+        self._statement = None
+
+    def _abandon(self) -> None:
+        """Let the keeper release the lock, because an exception has ended `with` before `_release` was done."""
+        self._end()
+        # Without a thread, as at the end of the program, the lease expires by itself.
+        with contextlib.suppress(RuntimeError):
+            if not self._lease.is_inherited:
+                remote = Keeper.of(self._remote).remote.within(leases.GOODBYE_S)
+                remote._send(self._locks.release, (self._name, self._claim), lambda *_: None)
 
     def _loss(self) -> LockLost:
         if self._lease.is_inherited:

@@ -1,0 +1,62 @@
+"""
+Tells a context manager that its `with` statement is over, even if `__exit__` was skipped or interrupted.
+
+A signal handler may raise just after `__enter__` has returned, or just before the first line of `__exit__`. No `try`
+covers those moments, and a lease would then be renewed for ever. But the statement looks up `__exit__` before it calls
+`__enter__`, and drops it however it ends. So it gets an object of its own, and a weak reference reports that drop.
+"""
+
+from __future__ import annotations
+
+import weakref
+from collections.abc import Callable
+from functools import partial
+from types import CoroutineType
+from typing import Any, Protocol, TypeVar, cast
+
+F = TypeVar("F", bound=Callable[..., Any])
+
+
+class _Manager(Protocol):
+    """:ivar _statement: the manager sets it to None when it has cleaned up. Then `_abandon` isn't called."""
+
+    _statement: weakref.ref[Any] | None
+
+    @property
+    def _is_entered(self) -> bool: ...
+
+    def _abandon(self) -> None:
+        """Clean up without blocking. Any thread may call this."""
+
+
+def watched(method: F) -> F:
+    """Decorate `__exit__` or `__aexit__` of a class that has the members of `_Manager`."""
+    return cast(F, _WatchedExit(method))
+
+
+class _WatchedExit:
+    def __init__(self, method: Any) -> None:
+        self._method = method
+
+    def __get__(self, manager: _Manager | None, owner: type | None = None) -> Any:
+        # `ExitStack` asks the class, and a program that calls the methods itself asks later. Neither is watched.
+        if manager is None or manager._is_entered:
+            return self._method.__get__(manager, owner)
+        # A bound method wouldn't do, since Python drops it when the call begins.
+        return _watch(manager, partial(self._call, manager))
+
+    def _call(self, manager: _Manager, *outcome: object) -> object:
+        result = self._method(manager, *outcome)
+        # `async with` now drops this function, and keeps the coroutine until that ends.
+        return _watch(manager, result) if isinstance(result, CoroutineType) else result
+
+
+def _watch(manager: _Manager, kept: object) -> object:
+    manager._statement = weakref.ref(kept, partial(_dropped, manager))
+    return kept
+
+
+def _dropped(manager: _Manager, _: object) -> None:
+    manager._statement = None
+    if manager._is_entered:
+        manager._abandon()
