@@ -226,7 +226,7 @@ class IStateMachinePlugin(IPlugin):
 
     The optional attribute `protected` says whether the old code applies all commands until each server has the new
     code. That is the default in a cluster that began with txraft 0.7 or later, and True asks for it in any cluster.
-    Set it to False if `apply` has effects outside of the machine. See docs/deploy.md#plugins.
+    With False, a rollout can leave the replicas different for good. See docs/deploy.md#plugins.
 
     The optional method `command_to_text(command: bytes) -> str` returns what `raftctl log` shows and searches for a
     command. It must be quick, and may run in a forked child. If it raises an exception, the log shows the bytes.

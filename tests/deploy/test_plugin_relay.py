@@ -159,7 +159,7 @@ def test_each_kind_of_call_gets_the_old_result():
     each = Deferred()
     host.read_each([b"", b"new"], lambda _, answers: each.callback(answers), None)
     assert get(each) == [6, "new"]
-    assert (host.query(b""), host.why_not_serving()) == (6000, None)
+    assert (host.query(b""), host.may_read_machine, host.why_not_serving()) == (6000, False, None)
     assert type(get(host.propose_in_session("1-00000000", 1, b"g", 1))) is SessionExpired
     assert type(get(host.propose(bytes(2 << 20)))) is CommandTooLarge
     assert get(host.propose(b"h", forward=False)).leader_id == world.c

@@ -81,7 +81,7 @@ NO_USES = {"_rowid_", "_pytest", "_pydevd_bundle", "_IF_"}
 
 OWN = {
     *("_carry_out", "_ends_idle_workers", "_jobs", "_locks", "_position"),
-    *("_raise_counters", "_send", "_ticker", "_turns", "_use_max_clients"),
+    *("_raise_counters", "_send", "_ticker", "_turns"),
 }
 """Names of txraft that a module uses without importing the module that defines them."""
 

@@ -66,7 +66,6 @@ def listen(
     limits = ConnectionLimits(2 * host.settings.max_command_bytes, idle_s=TICK_S)
     protocol = partial(HttpConnection, handle=api.handle, pass_on=pass_on, uploading=set())
     factory = host.listen(protocol, interface, port, limits=limits, has_users=True)
-    factory._use_max_clients()
     connections: Collection[Any] = factory.connections
     host.tunnels.is_needed = lambda: any(each.is_passing for each in connections)
     return factory

@@ -354,7 +354,8 @@ class ConnectionFactory(Factory):
         # For txraft's own use. The key is the one in raft.conf that sets `limits.connections`, if there is one.
         self.txraft_refusals, self.txraft_limit_key = Refusals(), ""
         if isinstance(limits.connections, _Unset):
-            self._use_max_clients()
+            self.limits = attrs.evolve(limits, connections=host.settings.max_clients)
+            self.txraft_limit_key = "max_clients"
 
     def buildProtocol(self, addr: IAddress | None) -> Any:
         """Return the protocol for a new connection."""
@@ -364,11 +365,6 @@ class ConnectionFactory(Factory):
         """Tell each connection that the users have changed."""
         for connection in list(self.connections) if self.has_users else ():
             connection.note_users()
-
-    def _use_max_clients(self) -> None:
-        """Let the key `max_clients` limit this port's connections."""
-        self.limits = attrs.evolve(self.limits, connections=self.host.settings.max_clients)
-        self.txraft_limit_key = "max_clients"
 
     def drop_vanished(self) -> None:
         """Close the connections of clients whose host has vanished. The port calls this every few seconds."""

@@ -94,7 +94,7 @@ class Host(MultiService):
         :param port: by default `client_port` of raft.conf, on the IP address of `rpc_port` instead of `interface`.
         :param address: host:port to which other servers redirect clients, if it isn't `interface` and `port`. Only that
             of the first port counts.
-        :param limits: without them, `max_clients` in raft.conf says how many clients the port takes.
+        :param limits: unless they have `connections`, `max_clients` in raft.conf says how many clients the port takes.
         :param has_users: whether clients must log in as soon as the cluster has users. `raftctl user` needs this.
         """
         if not isinstance(interface, str) or not (isinstance(port, int) or port == "client_port"):
@@ -111,8 +111,6 @@ class Host(MultiService):
         if not address and not public_host:
             public_host = parse_address(self.settings.server_id, port)[0] if is_wildcard(interface) else interface
         factory = ConnectionFactory(self, protocol, limits, has_users)
-        if limits is _DEFAULT_LIMITS:
-            factory._use_max_clients()
         self.ports.append(Port(factory, interface, port, address or format_address(public_host, port), key))
         self.ports[-1].setServiceParent(self)
         self._node.meters.count_clients = lambda: sum(each.factory.accepted for each in self.ports)
@@ -195,7 +193,7 @@ class Host(MultiService):
         self._node.stale_reads.submit(request, max_age_ms, waiter)
 
     def why_not_serving(self) -> Refusal | None:
-        """Return why this server refuses all requests, such as on standby during a deployment, or None."""
+        """Return why this server refuses all requests, or None. A plugin's standby passes them on instead."""
         return self._node.why_not_serving()
 
     def status(self) -> txraft.node.NodeStatus:
@@ -228,6 +226,11 @@ class Host(MultiService):
     def is_quarantined(self) -> bool:
         """Whether this server's state differs from the others'. Then `query` may give wrong answers."""
         return self._node.inspector.server.is_quarantined
+
+    @property
+    def may_read_machine(self) -> bool:
+        """Whether clients may see the state of this server's machine, and the answers of `query`. False on standby."""
+        return self._node.may_read_machine
 
     @property
     def has_installed_reactor(self) -> bool:

@@ -21,8 +21,8 @@ class Plugin:
 
     :ivar keys: the plugin's keys in raft.conf. Each begins with `name` and `_`. The server checks them before `build`,
         and refuses all others with this beginning. None: the plugin gets all of them, and checks them itself.
-    :ivar protected: optional. Set it to False if `apply` has effects outside of the machine, or to True to protect the
-        deployments of a cluster from before txraft 0.7. See docs/deploy.md#plugins.
+    :ivar protected: optional. Set it to True to protect the deployments of a cluster from before txraft 0.7. With
+        False, a rollout can leave the replicas different for good. See docs/deploy.md#plugins.
     """
 
     name: str

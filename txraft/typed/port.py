@@ -108,7 +108,6 @@ def listen(host: Host, machine: object) -> ConnectionFactory:
     # A client may have up to `MAX_PENDING` requests and `MAX_PENDING_BYTES` pending. So stop reading only above these.
     limits = ConnectionLimits(max_bytes, MAX_PENDING + 1, MAX_PENDING_BYTES + max_bytes + 1, MAX_UNREAD_BYTES, HELLO_S)
     factory = host.listen(partial(ClientConnection, machine=machine, relay=Relay(host)), limits=limits, has_users=True)
-    factory._use_max_clients()
     host.typed_tunnels.accept = partial(RelayedConnection, factory, machine)
     host.isolation.on_cut_off = partial(_send_clients_away, factory)
     return factory
