@@ -4,10 +4,11 @@ import pytest
 from twisted.python.failure import Failure
 
 from tests.support.manhole import Telnet
-from tests.support.simulated_deployments import show_code
+from tests.support.simulated_deployments import World, show_code
 from tests.support.simulated_plugins import PluginWorld
-from tests.support.tills import plain_capped
+from tests.support.tills import capped, plain_capped
 from txraft.admin.operations.operations import Operations
+from txraft.admin.problems import problem_of
 from txraft.deploy.rules.facts import Unconfirmed
 from txraft.errors import ChangeRefused, ChangeUnderWay
 
@@ -49,7 +50,8 @@ def test_a_transfer_to_a_standby_is_refused_and_one_to_the_active_code_works():
     leader = world.cluster.elect()
     term = leader.raft.term
     refusal = transfer(world, "s1")
-    assert (isinstance(refusal, ChangeRefused), leader.raft.term) == (True, term)
+    assert (type(refusal), leader.raft.term) == (ChangeRefused, term)
+    assert "it is on standby" in str(refusal) and "Undo the change there, or deploy it" in str(refusal)
     [other] = {"s2", "s3"} - {leader.raft.server_id}
     assert transfer(world, other)["leader_id"] == other
 
@@ -81,6 +83,34 @@ def test_a_transfer_between_standbys_works_while_no_server_has_the_active_code()
     [other] = {"s1", "s2"} - {world.cluster.leader().raft.server_id}
     assert not world.cluster.leader().may_read_machine
     assert transfer(world, other)["leader_id"] == other
+
+
+def refusal_of(node):
+    return problem_of(node.deployments.refusal(node.raft)).sentence
+
+
+def test_a_standby_sends_clients_only_to_a_leader_that_serves():
+    world = with_standbys("s1", "s2")
+    standby = "This server is on standby during a deployment"
+    assert refusal_of(world.node("s1")) == f"{standby}; ask the leader, s3. Nothing was done."
+    world.kill("s3")
+    world.wait(lambda: world.node("s1").raft.leader_id is None)
+    assert refusal_of(world.node("s1")).startswith(f"{standby}, and no leader is known; try again soon")
+    world.wait(world.cluster.leader)
+    sentence = refusal_of(world.cluster.leader())
+    assert sentence.startswith("The cluster can't answer yet") and sentence.endswith("again soon. Nothing was done.")
+
+
+def test_each_server_says_when_an_operator_must_act():
+    world = World(has_copies=False)
+    world.sell(5000)
+    world.kill(*world.ids)
+    for name in world.ids:
+        world.start(name, capped)
+    world.wait(lambda: all("past_unconfirmed" in world.reasons(name) for name in world.ids))
+    world.run(1)
+    [sentence] = {*map(refusal_of, world.cluster.running())}
+    assert sentence.endswith("an operator must act, and `raftctl health` says how. Nothing was done.")
 
 
 @pytest.mark.parametrize("is_crash", [False, True])

@@ -366,10 +366,19 @@ class Deployments:
         the leader, unless the leader can't answer either.
         """
         leader, why = self._server.not_leader(raft), "this server is on standby during a deployment"
-        status = self.statuses.others(raft).get(leader.leader_id or "")
+        if self._state.unconfirmed and not self._state.has_inactive_code:
+            why = "this server's state isn't confirmed yet"
+        if leader.leader_id is None:
+            return Quarantined(
+                None, why=f"{why}, and no leader is known", advice="try again soon, or at another server"
+            )
+        status = self.statuses.others(raft).get(leader.leader_id)
         if leader.leader_id != raft.server_id and (status is None or status.serves):
             return Quarantined(leader.leader_id, leader.client_address, leader.admin_address, why)
-        return Quarantined(None, why=self.explain_outage() or why)
+        if outage := self.explain_outage():
+            return Quarantined(None, why=outage, advice="an operator must act, and `raftctl health` says how")
+        why = "the cluster can't answer yet, since it is confirming its state or switching to changed code"
+        return Quarantined(None, why=why, advice="try again soon")
 
     # -- the leader
 

@@ -350,7 +350,7 @@ class PluginRelay:
 
         :raises CannotTravel: neither server's result is available.
         """
-        state, items, results = self._state, call.request.items, [*map(_decoded, reply.results or ())]
+        state, items, results = self._state, call.request.items, [*map(self._decoded, reply.results or ())]
         # With the active code, an unconfirmed state is the outcome of a wrong replay.
         is_fit = (state.has_inactive_code or state.is_trusted) and not self._server.is_quarantined
         has_own = is_fit and raft.is_restored and reply.index <= raft.applied_index
@@ -369,6 +369,13 @@ class PluginRelay:
                         return [answer_of(self._query, item) for item in items]
         return results
 
+    def _decoded(self, result: bytes | tuple[str]) -> object:
+        """Return one of `_Reply.results`. A `CannotTravel` takes the place of a missing one."""
+        try:
+            return decode_result(result, self._state.code) if isinstance(result, bytes) else CannotTravel(*result)
+        except CannotTravel as error:
+            return error
+
     def _own_result(self, index: int, error: CannotTravel) -> object:
         """:raises CannotTravel: a snapshot has skipped this entry."""
         for first_index, results in self._own_results:
@@ -386,14 +393,6 @@ class PluginRelay:
                 "{why}; see docs/deploy.md#plugins",
                 why=why,
             )
-
-
-def _decoded(result: bytes | tuple[str]) -> object:
-    """Return one of `_Reply.results`. A `CannotTravel` takes the place of a missing one."""
-    try:
-        return decode_result(result) if isinstance(result, bytes) else CannotTravel(*result)
-    except CannotTravel as error:
-        return error
 
 
 def _submit(intake: Intake, request: _Request, is_many: bool, waiter: Waiter) -> None:

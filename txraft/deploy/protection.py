@@ -12,6 +12,7 @@ from txraft.core.change import Change
 from txraft.core.log import EntryKind, EntryRun
 from txraft.core.raft import Raft
 from txraft.core.snapshot import SnapshotMeta
+from txraft.deploy import texts
 from txraft.deploy.deployments import Deployments
 from txraft.deploy.migrations import Migrations
 from txraft.deploy.replays import Replays
@@ -140,6 +141,11 @@ class Protection(Extension):
 
     def excluded_leaders(self) -> Collection[str]:
         return self.replicas.quarantined()
+
+    def why_not_preferred(self, raft: Raft, server_id: str) -> str:
+        has_active_code = {name: each.has_active_code for name, each in self.codes(raft).items()}
+        is_served = any(has_active_code.get(each) for each in raft.membership.voters)
+        return texts.STANDBY_AS_LEADER if is_served and has_active_code.get(server_id) is False else ""
 
     def check_change(self, raft: Raft, change: Change) -> None:
         self.deployments.require_successor(raft, change)

@@ -22,13 +22,15 @@ _MAX_NAMES = 5
 _PAGE = "See docs/deploy.md."
 
 FOR_CLIENTS = {
-    reason_codes.PAST_UNCONFIRMED: (
-        "the code has changed or a replay differs, and no server has a confirmed state (`raftctl health` says what to "
-        "do)"
-    ),
-    reason_codes.NO_COMMON_CODE: "no majority of the servers has the same code (`raftctl health` says what to do)",
+    reason_codes.PAST_UNCONFIRMED: ("the code has changed or a replay differs, and no server has a confirmed state"),
+    reason_codes.NO_COMMON_CODE: "no majority of the servers has the same code",
 }
 """Why nobody serves, by the code of the reason."""
+
+STANDBY_AS_LEADER = (
+    "it is on standby: its code differs from the active code, and `raftctl why` on that server says in what. Undo the "
+    "change there, or deploy it on all servers"
+)
 
 LAST_CONFIRMED_STATE = (
     "the changed code of the other servers gives another state, so the cluster serves nothing until this server is "

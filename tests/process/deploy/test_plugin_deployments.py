@@ -61,6 +61,25 @@ def test_each_server_gives_the_old_results_until_the_switch(start, is_embedded):
     assert (cluster.outcome(), cluster.order(), cluster.logged_alarms()) == (KEPT, {"5"}, [])
 
 
+@pytest.mark.long
+def test_a_standby_gives_the_old_result_although_its_class_has_moved(start):
+    def with_receipts(module, price):
+        shop = plugin_shop(f"price = {price}", f"from {module} import Receipt")
+        shop = shop.replace("return self.orders.get(name)", "return Receipt(*self.orders[name])")
+        receipt = "import typing\nclass Receipt(typing.NamedTuple):\n    position: int\n    price: str\n"
+        return Release({"app/shop.py": shop, f"app/{module}.py": receipt})
+
+    cluster = start(with_receipts("receipts", 3), 3)
+    cluster.order()
+    standby = cluster.hosts[0]
+    standby.stop()
+    standby.start(with_receipts("results", 5))
+    standby.wait_until_ready()
+    assert ask(standby, "moved") == [4, "3"]
+    refused = standby.raftctl("transfer", standby.server_id)
+    assert (refused.returncode, "it is on standby" in refused.stderr) == (1, True)
+
+
 def test_raftctl_check_says_whether_the_snapshots_differ(start):
     cluster = start(release("price = os.getpid()"), 3)
     assert "Replicas: equal at" in cluster.hosts[0].raftctl("check").stdout
