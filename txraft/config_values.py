@@ -147,6 +147,11 @@ def expand(text: str) -> str:
     return _VARIABLE.sub(value_of, text)
 
 
+def variables_in(text: str) -> list[str]:
+    """Return the names of the variables that `expand` would replace."""
+    return [match[1] or match[2] for match in _VARIABLE.finditer(text)]
+
+
 def key(kind: Kind, default: str | None, help: str, section: str = "") -> Any:
     """Make an attribute of a table of keys. For the arguments see `Key`."""
     return attrs.field(metadata={"key": Key(kind, default, help, section)})

@@ -17,7 +17,7 @@ from twisted.plugin import getPlugins
 from zope.interface import implementer
 
 from txraft.config.keys import KEYS
-from txraft.config_values import Key, Kind
+from txraft.config_values import INTERFACE, PORT, PORT_OR_OFF, PUBLIC_ADDRESS, Key, Kind, expand, unwrap, variables_in
 from txraft.core.machine_id import machine_id
 from txraft.errors import CommandRefused, ConfigError
 from txraft.interfaces import IStateMachine, IStateMachinePlugin, ITextPlugin
@@ -138,6 +138,46 @@ def declared_keys(plugin: IStateMachinePlugin) -> Mapping[str, Key] | None:
                 'default as text or None, as in Key(PORT, "8900", "Port for clients.")'
             )
     return keys
+
+
+def counted_values(plugin: IStateMachinePlugin, options: Mapping[str, str]) -> dict[str, str]:
+    """
+    Return the values of the plugin's keys whose change is a deployment. Equal numbers are spelt alike.
+
+    A declared key is left out while it has its default, which is a part of the plugin's source.
+    """
+    declared, values = declared_keys(plugin) or {}, {}
+    for name, text in _counted_texts(plugin, options).items():
+        if (key := declared.get(name)) is None:
+            values[name] = text
+        elif key.default is None or variables_in(key.default) or _meaning(key, text) != _meaning(key, key.default):
+            values[name] = _meaning(key, text)
+    return values
+
+
+def counted_variables(plugin: IStateMachinePlugin, options: Mapping[str, str]) -> dict[str, str | None]:
+    """Return the variables of the environment that `counted_values` has expanded. None: the variable isn't set."""
+    texts = _counted_texts(plugin, options).values() if declared_keys(plugin) else ()
+    return {name: os.environ.get(name) for text in texts for name in variables_in(text)}
+
+
+def _counted_texts(plugin: IStateMachinePlugin, options: Mapping[str, str]) -> dict[str, str]:
+    """Return the text of each key that is set or has a default, without those that say where the server listens."""
+    declared = declared_keys(plugin) or {}
+    texts = {name: key.default for name, key in declared.items() if key.default is not None} | {**options}
+    addresses = [f"{plugin.name}_port", f"{plugin.name}_interface"]
+    addresses += [name for name, key in declared.items() if key.kind in (PORT, PORT_OR_OFF, INTERFACE, PUBLIC_ADDRESS)]
+    return {name: text for name, text in sorted(texts.items()) if name not in addresses}
+
+
+def _meaning(key: Key, text: str) -> str:
+    """Return the value of a declared key as text. Only a number's `repr` is known to be the same in each process."""
+    try:
+        value = key.kind.parse(text := expand(unwrap(text, key.kind)))
+    except Exception:
+        # Nothing has checked a default, and a plugin's own kind may raise anything.
+        return text
+    return repr(value) if type(value) in (bool, int, float) else text
 
 
 def command_from_text(plugin: IStateMachinePlugin, options: dict[str, str], text: str) -> bytes:

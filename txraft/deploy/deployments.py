@@ -334,10 +334,12 @@ class Deployments:
         if not state.unconfirmed:
             self._replays.forget()
         if state.is_trusted:
-            if self._served_under not in (None, self._table.code):
+            if self._served_under is not None and self._served_under != facts.active:
                 # More files may count than under 0.6. A replay of its entries wouldn't get their old content.
                 before = own_code.id_of(state.code, self._served_under)
                 self._needs_snapshot |= state.code_id.dependencies.keys() != before.dependencies.keys()
+                # Nor would it get the old values of keys that didn't count then.
+                self._needs_snapshot |= facts.active is not None and facts.active.keys != self._served_under.keys
             self._served_index, self._served_under = facts.served_index, self._table.code
         if leader is not None and not self._awaits_own_entry(raft):
             self._take(switch.next_step(facts), leader, facts)
@@ -420,6 +422,7 @@ class Deployments:
         state, level = self._state, recording.level_to_record(facts)
         if facts.has_inactive_code and own_code.lacks_evidence(facts.active):
             self.has_minority_code = peer_codes.is_in_minority(facts)
+        keys, has_keys_of_one_host = recording.keys_to_record(facts)
         entry = Activate(
             facts.code.fingerprint,
             state.code.as_named(facts.code.fingerprint).modules if state.code else {},
@@ -430,6 +433,8 @@ class Deployments:
             keeps_writes=recovery.keeps_writes(facts),
             stated_level=level,
             lacks_digests=level is not None and not facts.has_digests,
+            keys=keys,
+            has_keys_of_one_host=has_keys_of_one_host,
         )
         leader.append_unreserved(EntryKind.CHECK, encode(entry))
         if state.lacks_versions_of(entry):

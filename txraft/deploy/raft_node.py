@@ -18,7 +18,7 @@ from txraft.machine_extras import MachineExtras
 from txraft.node.forking import IForker
 from txraft.node.members.cluster_identity import ClusterIdentity
 from txraft.node.node import Node
-from txraft.user_code.fingerprint import code_of
+from txraft.user_code.fingerprint import Code, code_of
 
 if TYPE_CHECKING:
     from txraft.deploy.plugin_relay import PluginRelay
@@ -46,6 +46,7 @@ class RaftNode(Node):
         self.replicas, self.deployments, self.migrations = made.replicas, made.deployments, made.migrations
         self.evidence, self.rollout = made.verifier, made.reporter
         self.kept_code: ISourceArchive | None = None  # Set it before the start.
+        self.keyed_code: Code | None = None  # Likewise: a plugin's code, with the hashes of this server's keys.
         self.belonging: ClusterIdentity | None = None
         return made
 
@@ -86,6 +87,8 @@ class RaftNode(Node):
 
     def startService(self) -> None:
         self._protection.replays.archive = self.kept_code
+        if self.keyed_code is not None:
+            self._state.use_code(self.keyed_code)
         super().startService()
         self.belonging = self._cluster_identity
         if self._relay is not None and self.raft is not None:

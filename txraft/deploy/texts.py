@@ -40,7 +40,7 @@ LAST_CONFIRMED_STATE = (
 OTHER_LIBRARIES = (
     "No server had the active versions of the libraries and of Python, so this one has replayed commands with its own."
 )
-OTHER_FILES = "The files that the code reads have changed, and no server could replay the commands with the old ones."
+OTHER_FILES = "The code's files or keys have changed, and no server could replay the commands with the old ones."
 OTHER_REPLAY = "A command may read the environment, a file or a clock. No other server is known to have the old state."
 NO_REPLAY = "No server could replay the last commands with the old code, so the new code has applied them."
 SAME_OUTCOMES = f"{NO_REPLAY} Their results were the same, but nothing confirms the state."
@@ -94,7 +94,7 @@ def reason_of(facts: Facts, found: Found) -> Reason:
     if found.is_proven:
         code = reason_codes.STANDBY_DIFFERS if found.differs else reason_codes.CHANGED_CODE
         risk = found.why_no_copy if found.why_no_copy and own_code.lacks_evidence(facts.active) else ""
-        return Reason(code, _standby(found, risk), grace_s=USUAL_ROLLOUT_S, private=risk)
+        return Reason(code, _standby(found, risk) + _way_out(facts), grace_s=USUAL_ROLLOUT_S, private=risk)
     voters = facts.voters.values()
     if facts.knows_voters and not facts.is_paused and not any(each.serves for each in voters):
         if reason := _outage(facts, found):
@@ -152,7 +152,14 @@ def _changed_names(own: Code, active: Activate) -> list[str]:
         # The source salts the hashes of data files, so those of different sources can't be compared.
         shared = code.dependencies.keys() & (active.dependencies or {})
         files = [name for name in files if name.endswith(".py") or name not in shared]
-    return [*names, *files, *_other_builds(own, active)]
+    keys = active.differing_keys(code)
+    if code.fingerprint != active.fingerprint:
+        keys = [name for name in keys if name not in (code.keys or {}).keys() & (active.keys or {})]
+    return [*names, *files, *_as_keys(keys), *_other_builds(own, active)]
+
+
+def _as_keys(names: Sequence[str]) -> list[str]:
+    return [f"the key {name}" for name in names]
 
 
 def _some(names: Sequence[str]) -> str:
@@ -184,6 +191,19 @@ def _standby(found: Found, risk: str) -> str:
     return (
         f"This server's code differs from the active code{found.changes}, so another server answers its clients."
         f"{differs if found.differs else ''} Finish the deployment on the other servers, or undo it here.{advice}"
+    )
+
+
+def _way_out(facts: Facts) -> str:
+    """Return the advice for a server with the active source and other keys; else empty."""
+    if facts.active is None or facts.active.fingerprint != facts.code.fingerprint:
+        return ""
+    if not (keys := facts.active.differing_keys(facts.code)):
+        return ""
+    return (
+        f" If {_some(keys)} should differ between the hosts, and no command depends on that, restart each other server "
+        "with a new value of its own. Or let the service read a variable of the environment instead. See "
+        "docs/configure.md#change-a-key-of-a-plugin."
     )
 
 
@@ -289,6 +309,7 @@ def _wrong_replay(facts: Facts, found: Found, others: str, flag: str) -> str:
 
 def _other_code(facts: Facts, found: Found, others: str, flag: str) -> str:
     result = f"The result differs in {', '.join(found.parts)}" if found.parts else "Nothing confirms the result"
+    old = "files, keys" if facts.active is not None and facts.active.differing_keys(facts.code) else "files"
     replay = f"The old code can't replay them here: {found.why_no_replay.rstrip('.')}. " if found.why_no_replay else ""
     if found.why_no_replay and found.fatal_index:
         entry = f"entry {found.fatal_index}"
@@ -302,7 +323,7 @@ def _other_code(facts: Facts, found: Found, others: str, flag: str) -> str:
     return (
         f"The code has changed{found.changes}, and had to apply commands that the old code may have acknowledged. "
         f"{result}, so this server serves nothing. No data is lost. {replay}{others}Start the old code once, with its "
-        "old files and environment, and stop it with Ctrl-C or SIGTERM when it serves. Then start the new code. "
+        f"old {old} and environment, and stop it with Ctrl-C or SIGTERM when it serves. Then start the new code. "
         "To keep what the new code computes, "
         f"although that can change acknowledged results, restart with {flag}. {_PAGE}"
     )
@@ -339,8 +360,8 @@ def never_heard(facts: Facts) -> str:
 
 
 def uncounted(active: Activate | None) -> str:
-    """Return the warning that some files differ between the hosts, so that their changes go unnoticed; else empty."""
-    if active is None or not (names := active.uncounted):
+    """Return the warning that files or keys differ between the hosts, so that changes go unnoticed; else empty."""
+    if active is None or not (names := active.uncounted + _as_keys(active.uncounted_keys)):
         return ""
     return (
         f"The servers differ in {_some(names)}, so a change there doesn't count as a deployment. If commands depend on "

@@ -67,6 +67,11 @@ class TrackedState(State):
 
     # -- this server's code
 
+    def use_code(self, code: Code) -> None:
+        """Replace the constructor's `code`. Call this before the first entry is applied."""
+        self._code = code
+        self._update_code()
+
     @property
     def code_id(self) -> CodeId:
         """What identifies `code`, in the form that can be compared with the active code."""

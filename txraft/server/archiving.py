@@ -13,7 +13,7 @@ from txraft.admin.operations.entries import call_in
 from txraft.deploy.control_run import setup_of
 from txraft.deploy.rules.own_code import wants_protection
 from txraft.deploy.source_archive import archives
-from txraft.deploy.source_archive.collecting import codes_of, collect
+from txraft.deploy.source_archive.collecting import codes_of, collect, keyed_code
 from txraft.deploy.source_archive.late_imports import LateImports
 from txraft.deploy.source_archive.service import SourceArchive
 from txraft.interfaces import IComparedMachine, IStateMachine
@@ -40,7 +40,7 @@ def around_node(
     data = archives.pack(manifest, (source.modules | source.other_modules).values(), source.files)
     service = SourceArchive(reactor, plan.config, data, manifest.sources, lambda: node.failure is None, describe)
     service.retire = lambda path: history.keep_copy(path, node.snapshots.newest_index)
-    node.kept_code = service
+    node.kept_code, node.keyed_code = service, keyed_code(plan.plugin, codes, plan.config.machine_options)
     warnings = [Reason(reason_codes.COPY_INCOMPLETE, f"{each}.", grace_s=math.inf) for each in source.warnings]
     if source.failure:
         sentence = (

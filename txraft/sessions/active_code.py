@@ -14,7 +14,7 @@ from msgspec import Struct, field
 from txraft.core.levels import CURRENT, Level
 
 Hashes = dict[str, str]
-"""A hash of each file or library, by name."""
+"""A hash of each file, library or key, by name."""
 
 UNCOUNTED = ""
 """In `Activate`, this replaces the hash of something that differs from host to host, and so isn't part of the code."""
@@ -29,6 +29,8 @@ class CodeId(Struct, frozen=True):
     :ivar dependencies: the other modules and files that importing the code loads or reads.
     :ivar builds: Python's minor version, and a hash of each library's files.
     :ivar next_dependencies: what replaces `dependencies` once the log records level 7; None if that changes nothing.
+    :ivar keys: a salted hash of each of the plugin's keys in raft.conf that may count. None if they are unknown, as
+        from a server of txraft 0.7, and for a typed machine.
     """
 
     fingerprint: str
@@ -36,6 +38,7 @@ class CodeId(Struct, frozen=True):
     dependencies: Hashes = {}
     builds: Hashes = {}
     next_dependencies: Hashes | None = None
+    keys: Hashes | None = None
 
 
 class Activate(Struct, frozen=True, omit_defaults=True, tag="activate"):
@@ -54,6 +57,8 @@ class Activate(Struct, frozen=True, omit_defaults=True, tag="activate"):
         become active. See `txraft.typed.versions.additions`.
     :ivar stated_level: see `level`. It is set from release 0.7 on, and only with `dependencies`.
     :ivar lacks_digests: this code can't hash its state, so nothing can verify a replay. It needs `stated_level`.
+    :ivar keys: they count like `dependencies`. It is set for a plugin once all members run release 0.8.
+    :ivar has_keys_of_one_host: `keys` are those of a cluster of one, so it is unknown which of them belong to the host.
     """
 
     fingerprint: str
@@ -66,11 +71,13 @@ class Activate(Struct, frozen=True, omit_defaults=True, tag="activate"):
     keeps_writes: bool = False
     stated_level: int | None = field(default=None, name="level")
     lacks_digests: bool = False
+    keys: Hashes | None = None
+    has_keys_of_one_host: bool = field(default=False, name="one_host")
 
     @classmethod
     def naming(cls, code: CodeId) -> Activate:
         """Return an entry that isn't meant for the log. It tells a child process to run the archive of this code."""
-        return cls(code.fingerprint, {}, 0, dependencies=code.dependencies)
+        return cls(code.fingerprint, {}, 0, dependencies=code.dependencies, keys=code.keys)
 
     @property
     def level(self) -> Level:
@@ -99,6 +106,11 @@ class Activate(Struct, frozen=True, omit_defaults=True, tag="activate"):
         """The dependencies and builds that differ from host to host, and so don't count."""
         return uncounted(self.dependencies) + uncounted(self.builds)
 
+    @property
+    def uncounted_keys(self) -> list[str]:
+        """The keys that differ from host to host, and so don't count."""
+        return uncounted(self.keys)
+
     def covers(self, index: int) -> bool:
         """
         Return whether this code is responsible for applying the log entry at `index`.
@@ -108,8 +120,12 @@ class Activate(Struct, frozen=True, omit_defaults=True, tag="activate"):
         return index >= self.first_index
 
     def has_dependencies(self, code: CodeId | Activate) -> bool:
-        """Return whether `code` has the dependencies that count for this entry."""
-        return not differing_names(self.dependencies, code.dependencies or {})
+        """Return whether `code` has the dependencies and the keys that count for this entry."""
+        return not (differing_names(self.dependencies, code.dependencies or {}) or self.differing_keys(code))
+
+    def differing_keys(self, code: CodeId | Activate) -> list[str]:
+        """Return the keys that count, and that `code` is known to have changed, added or removed."""
+        return [] if code.keys is None else differing_names(self.keys, code.keys)
 
     def has_source(self, code: CodeId | Activate) -> bool:
         """Return whether `code` has this entry's fingerprint and dependencies."""
@@ -131,7 +147,8 @@ class Activate(Struct, frozen=True, omit_defaults=True, tag="activate"):
         """Reduce `code` to what counts for this entry. Two servers have the same code if their results are equal."""
         libraries = code.libraries if self.counts_libraries else None
         dependencies, builds = _changes(self.dependencies, code.dependencies), _changes(self.builds, code.builds)
-        return CodeId(code.fingerprint, libraries, dependencies, builds)
+        keys = {} if code.keys is None else _changes(self.keys, code.keys)
+        return CodeId(code.fingerprint, libraries, dependencies, builds, keys=keys)
 
 
 def differing_names(recorded: Mapping[str, str] | None, found: Mapping[str, str]) -> list[str]:

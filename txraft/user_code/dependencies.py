@@ -44,7 +44,7 @@ MAX_NAMES = 100
 """Servers send each other the names. So any further ones share a single hash."""
 OTHERS = "other files"
 _SALT_ROUNDS = 30_000
-"""About 10 ms for each data file, for the code and again for its alias, at each start."""
+"""About 10 ms for each data file or key, for the code and again for its alias, at each start."""
 _TOO_MANY = (
     f"the state machine imports or reads more than {MAX_NAMES} other files. All count as code, but messages call the "
     f'rest "{OTHERS}"; let its module and its package import less'
@@ -201,6 +201,13 @@ def _named_files(request: TraceRequest) -> ImportTrace:
 def is_secret(path: str, module: Module) -> bool:
     """Return whether fewer users may read a file than the source of `module`."""
     return bool(mode_of(path) and mode_of(module.path) & ~mode_of(path) & (stat.S_IRGRP | stat.S_IROTH))
+
+
+def with_keys(code: Code, values: Mapping[str, str]) -> Code:
+    """Return a copy of `code` that has the hashes of these values of a plugin's keys. A value may be a password."""
+    # With the "=", no name looks like a module's, which would get no salt.
+    keys = {name: _salted(f"{name}=", hash_of("", ascii(value).encode()), code.salt) for name, value in values.items()}
+    return attrs.evolve(code, keys=keys, alias=code.alias and with_keys(code.alias, values))
 
 
 @functools.cache

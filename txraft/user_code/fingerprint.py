@@ -143,6 +143,8 @@ class Code:
     :ivar salt: another hash of what the fingerprint covers. It is never stored or sent, so only the source gives it.
     :ivar alias: this code with the hashes that txraft 0.7 computes on Python 3.15; None if they are the same.
     :ivar is_alias: whether this is another code's `alias`.
+    :ivar keys: a salted hash of each of a plugin's keys, by name. Only the result of `with_keys` has them, since two
+        servers in one process share the cached `Code`.
     """
 
     fingerprint: str
@@ -157,6 +159,7 @@ class Code:
     salt: bytes = attrs.field(eq=False, default=b"", repr=False)
     alias: Code | None = attrs.field(eq=False, default=None, repr=False)
     is_alias: bool = attrs.field(eq=False, default=False, repr=False)
+    keys: dict[str, str] | None = attrs.field(eq=False, default=None, repr=False)
 
     @property
     def forms(self) -> tuple[Code, ...]:

@@ -36,8 +36,8 @@ def id_of(code: Code | None, active: Activate | None) -> CodeId:
         return CodeId(UNKNOWN_CODE, {})
     code = code if active is None else code.as_named(active.fingerprint)
     if active is not None and active.is_of_0_6 and (old := code.dependencies_of_0_6) != code.dependencies:
-        return CodeId(code.fingerprint, code.libraries, old, code.builds, next_dependencies=code.dependencies)
-    return CodeId(code.fingerprint, code.libraries, code.dependencies, code.builds)
+        return CodeId(code.fingerprint, code.libraries, old, code.builds, code.dependencies, code.keys)
+    return CodeId(code.fingerprint, code.libraries, code.dependencies, code.builds, keys=code.keys)
 
 
 def difference_from(active: Activate | None, own: CodeId, ignored: Collection[Unconfirmed] = ()) -> Unconfirmed:

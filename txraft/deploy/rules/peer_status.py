@@ -93,6 +93,7 @@ class _Sent(Struct, omit_defaults=True):
     dispute: Mismatch | None = None
     next_dependencies: Hashes | None = field(default=None, name="next_further")
     has_failed: bool = False
+    keys: Hashes | None = None
 
 
 _decoder = msgpack.Decoder(_Sent)

@@ -2,9 +2,12 @@
 What the leader records in an `Activate` entry, and so what counts as a change of the code from then on.
 
 Each part begins to count once all members know it and agree on it. A file that belongs to its host stops counting.
+A plugin's keys follow the rules for files.
 """
 
 from __future__ import annotations
+
+from msgspec.structs import replace
 
 from txraft.deploy.rules.facts import Facts
 from txraft.deploy.rules.peer_codes import has_majority, is_active, is_alike, is_served, majority
@@ -24,6 +27,8 @@ def may_protect(facts: Facts) -> bool:
     if not facts.active.counts_libraries and records_libraries(facts):
         return True
     if facts.active.stated_level != level_to_record(facts):
+        return True
+    if keys_to_record(facts) != (facts.active.keys, facts.active.has_keys_of_one_host):
         return True
     return hashes_to_record(facts) != (facts.active.dependencies, facts.active.builds)
 
@@ -68,15 +73,8 @@ def hashes_to_record(facts: Facts) -> tuple[Hashes | None, Hashes | None]:
     differs between the servers that must answer clients. None: files don't count yet.
     """
     dependencies, builds = (facts.active.dependencies, facts.active.builds) if facts.active else (None, None)
-    # At a switch, the majority is to serve. Otherwise, a server that differs is part of a rollout.
-    chosen = majority(facts) if facts.has_inactive_code else ()
-    codes = [
-        each.code
-        for name, each in facts.others.items()
-        if each.code.fingerprint == facts.code.fingerprint
-        if name in chosen or is_alike(facts, each) or (each.has_host_files and not facts.has_inactive_code)
-    ]
-    are_all = len(codes) == len({*facts.membership.members} - {facts.server_id})
+    codes = _codes_to_serve(facts)
+    are_all = len(codes) == _peer_count(facts)
     if dependencies is None and not (are_all and facts.level >= 6 and all(each.builds for each in codes)):
         return None, None
     is_next = facts.active is not None and facts.active.is_of_0_6 and _may_leave_0_6(facts)
@@ -88,6 +86,40 @@ def hashes_to_record(facts: Facts) -> tuple[Hashes | None, Hashes | None]:
         _common(files_of(facts.code), [*map(files_of, codes)], {} if are_all else dependencies),
         _common(facts.code.builds, [each.builds for each in codes], {} if are_all else builds),
     )
+
+
+def keys_to_record(facts: Facts) -> tuple[Hashes | None, bool]:
+    """
+    Return `Activate.keys` and `Activate.has_keys_of_one_host` for the leader's next entry. None: keys don't count yet.
+
+    As with files, a key is marked as ignored if it differs between the servers that must answer clients.
+    """
+    active, own, codes = facts.active, facts.code.keys, _codes_to_serve(facts)
+    before = active.keys if active else None
+    others = [each.keys for each in codes if each.keys is not None]
+    are_all = len(others) == _peer_count(facts)
+    if own is None or (before is None and not (are_all and (level_to_record(facts) or 0) >= 8)):
+        return None, False
+    is_alone = not others and (are_all or (active is not None and active.has_keys_of_one_host))
+    return _common(own, others, {} if are_all else before), is_alone
+
+
+def _codes_to_serve(facts: Facts) -> list[CodeId]:
+    """Return the code of each peer that is to answer clients under the leader's next `Activate` entry."""
+    peers = {name: each for name, each in facts.others.items() if each.code.fingerprint == facts.code.fingerprint}
+    if facts.has_inactive_code:
+        # At a switch, the majority is to serve.
+        chosen = majority(facts)
+        return [each.code for name, each in peers.items() if name in chosen or is_alike(facts, each)]
+    if facts.active is not None and facts.active.has_keys_of_one_host:
+        # The first servers that join show which keys differ from host to host.
+        facts = replace(facts, active=replace(facts.active, keys=None))
+    # Any other server that differs is part of a rollout.
+    return [each.code for each in peers.values() if is_alike(facts, each) or each.has_host_files]
+
+
+def _peer_count(facts: Facts) -> int:
+    return len({*facts.membership.members} - {facts.server_id})
 
 
 def _common(own: Hashes, others: list[Hashes], before: Hashes | None) -> Hashes:
@@ -106,7 +138,7 @@ def differs_only_in_files(facts: Facts) -> bool:
     """
     Return whether this server's code differs from the active code only in files that may belong to its host.
 
-    These are dependencies, such as a data file, and the builds of Python and of the libraries.
+    These are dependencies, such as a data file or a key, and the builds of Python and of the libraries.
     """
     active = facts.active
     if active is None or not facts.has_inactive_code:

@@ -38,8 +38,11 @@ Begins the name of a file that is being written, and of a directory into which a
 FORMAT = 1
 
 Sources = dict[str, dict[str, str]]
-"""The hashes of the dependencies by fingerprint, as txraft 0.6 has them. Today's are under that plus `SALTED`."""
-SALTED = " salted"
+"""
+The hashes of the dependencies by fingerprint, as txraft 0.6 has them. Today's are under that plus `SALTED`, and those
+of a plugin's keys under that plus `KEYS`.
+"""
+SALTED, KEYS = " salted", " keys"
 
 _MANIFEST = "txraft.json"
 _NAME = re.compile(r"(\d{8,})-([0-9a-f]{16})\.zip")
@@ -65,6 +68,7 @@ class Manifest(msgspec.Struct, frozen=True):
     :ivar surroundings: which files existed in the user's project when the archive was made; None if unknown.
     :ivar setup: only for a plugin without digests. See `txraft.deploy.control_run.Setup`.
     :ivar aliases: for the fingerprint of each `Code.alias`, its key in `codes`. `dependencies` has both fingerprints.
+    :ivar variables: the variables of the environment that `options` name, as in `$LIMIT`. None: it wasn't set.
     """
 
     format: int
@@ -82,6 +86,7 @@ class Manifest(msgspec.Struct, frozen=True):
     surroundings: FileManifest | None = None
     setup: dict[str, dict[str, str]] = {}
     aliases: dict[str, str] = {}
+    variables: dict[str, str | None] = {}
 
     def key_of(self, fingerprint: str) -> str:
         """Return the key in `codes` that a fingerprint from the log stands for."""
@@ -118,9 +123,12 @@ class Archive:
         """Return whether this archive contains the version of the user's code that the log entry `code` names."""
         if (old := self.sources.get(code.fingerprint)) is None:
             return False
+        if (keys := self.sources.get(code.fingerprint + KEYS)) is None and code.keys is not None:
+            # txraft 0.7 has written it, with any values.
+            return False
         salted = self.sources.get(code.fingerprint + SALTED, old)
         forms = [salted] if code.level >= Level.V0_7 else [old, salted]
-        return any(code.has_source(CodeId(code.fingerprint, dependencies=each)) for each in forms)
+        return any(code.has_source(CodeId(code.fingerprint, dependencies=each, keys=keys)) for each in forms)
 
 
 def module_at(name: str, path: str, data: bytes = b"") -> Module:

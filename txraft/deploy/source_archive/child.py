@@ -148,6 +148,10 @@ class _Child:
 
     def _make(self, manifest: Manifest, fingerprint: str) -> IStateMachine:
         assert manifest.machine is not None
+        for name, value in manifest.variables.items():
+            os.environ.pop(name, None)
+            if value is not None:
+                os.environ[name] = value
         plugin = plugin_of(resolve(manifest.machine), manifest.machine.attribute)
         precision, rounding, traps = manifest.decimals
         context = decimal.getcontext()

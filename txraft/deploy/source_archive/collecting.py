@@ -4,14 +4,16 @@ from __future__ import annotations
 
 import decimal
 import os
+from typing import Any
 
 from txraft.config.keys import Config
+from txraft.config.plugins import counted_values, counted_variables
 from txraft.deploy.rules.own_code import wants_protection
-from txraft.deploy.source_archive.archives import FORMAT, SALTED, Manifest
+from txraft.deploy.source_archive.archives import FORMAT, KEYS, SALTED, Manifest
 from txraft.errors import CannotStart
 from txraft.interfaces import IComparedMachine, IStateMachine
 from txraft.machine_extras import ClassPlugin, MachineExtras
-from txraft.user_code.dependencies import Source, gather
+from txraft.user_code.dependencies import Source, gather, with_keys
 from txraft.user_code.fingerprint import Code, code_of
 from txraft.user_code.layout import real_path
 from txraft.user_code.references import reference_to
@@ -45,6 +47,15 @@ def complete_codes(plugin: object, machine: IStateMachine, config: Config) -> No
     may_import = IComparedMachine.providedBy(machine)
     if codes and (why := _source_of(plugin, codes, config.machine_options, data_dir, may_import).stale):
         raise CannotStart(why)
+    # The hashes of keys are slow and cached, and this may be another thread than the reactor's.
+    keyed_code(plugin, codes, config.machine_options)
+
+
+def keyed_code(plugin: Any, codes: list[Code], options: dict[str, str]) -> Code | None:
+    """Return a protected plugin's code with the hashes of its keys. None for a typed machine, which has no keys."""
+    if not codes or isinstance(plugin, ClassPlugin):
+        return None
+    return with_keys(codes[0], counted_values(plugin, options))
 
 
 def _source_of(
@@ -66,7 +77,7 @@ def _source_of(
     return _sources[key]
 
 
-def collect(plugin: object, codes: list[Code], options: dict[str, str]) -> tuple[Manifest, Source]:
+def collect(plugin: Any, codes: list[Code], options: dict[str, str]) -> tuple[Manifest, Source]:
     """Return the index and the files for a source archive: the copy of the running code that later replays use."""
     wanted = plugin.machine if isinstance(plugin, ClassPlugin) else plugin
     source = _source_of(plugin, codes, options)
@@ -74,6 +85,7 @@ def collect(plugin: object, codes: list[Code], options: dict[str, str]) -> tuple
     modules = sorted((source.modules | source.other_modules).items()) if reference else []
     home, context = codes[0].files[0], decimal.getcontext()
     forms = [form for code in codes for form in code.forms]
+    keyed = keyed_code(plugin, codes, options)
     manifest = Manifest(
         format=FORMAT,
         codes={code.fingerprint: code.recipe for code in codes},
@@ -85,10 +97,12 @@ def collect(plugin: object, codes: list[Code], options: dict[str, str]) -> tuple
         home=(home.name, home.path),
         absent=sorted(source.absent),
         dependencies={code.fingerprint: code.dependencies_of_0_6 for code in forms}
-        | {code.fingerprint + SALTED: dict(code.dependencies) for code in forms},
+        | {code.fingerprint + SALTED: dict(code.dependencies) for code in forms}
+        | {code.fingerprint + KEYS: code.keys or {} for code in (keyed.forms if keyed else ())},
         paths={name: real_path(each) for name, each in modules},
         data={each.path: f"txraft.data/{at}/{os.path.basename(each.path)}" for at, each in enumerate(source.files)},
         surroundings=source.file_manifest,
         aliases={code.alias.fingerprint: code.fingerprint for code in codes if code.alias},
+        variables=counted_variables(plugin, options) if keyed else {},
     )
     return manifest, source

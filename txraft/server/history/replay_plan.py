@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import dataclasses
 from collections.abc import Callable, Iterator
+from operator import attrgetter
 
 import attrs
 import msgspec
@@ -261,7 +262,8 @@ class ReplayPlan:
         if ranges and ranges[-1].call_index >= first_index:
             ranges[-1].call_index = 0
         last = ranges[-1].code if ranges else None
-        if last is None or (last.fingerprint, last.dependencies) != (code.fingerprint, code.dependencies):
+        source = attrgetter("fingerprint", "dependencies", "keys")
+        if last is None or source(last) != source(code):
             ranges.append(LogRange(code, first_index))
         if first_index < at.index:
             ranges[-1].call_index = ranges[-1].call_index or first_index

@@ -1,0 +1,109 @@
+"""Real servers of a plugin get other values for its keys."""
+
+import contextlib
+
+import attrs
+import pytest
+
+from tests.support.plugin_rollouts import FRONT_END, SERVICE, PluginCluster, plugin_shop
+from tests.support.releases import check_out
+from tests.support.rollouts import KEPT, Cluster, Release, program
+
+pytestmark = pytest.mark.process
+
+TOP = """
+from txraft.frontend.options import PORT, TEXT, Key, whole
+from txraft.interfaces import IComparedMachine
+"""
+DECLARED = """keys = {
+        "shop_port": Key(PORT, None, ""), "shop_price": Key(whole(0, 99), "3", ""), "shop_token": Key(TEXT, None, "")
+    }"""
+DIGEST = """
+@implementer(IComparedMachine)
+class Compared(Book):
+    digest_method = "1"
+
+    def digest(self, progress):
+        return {"orders": b"".join(self.snapshot())}
+
+Book = Compared
+"""
+
+
+def release(has_digests=False, is_declared=False, is_embedded=False):
+    """Return a shop whose `build` takes the price from a key."""
+    ports = FRONT_END if is_embedded else SERVICE
+    source = plugin_shop("price = self.price", TOP, members=DECLARED * is_declared, ports=ports)
+    price = 'self.parse(options)["shop_price"]' if is_declared else 'int(options.get("shop_price", 3))'
+    source = source.replace("return Book()", f"book = Book()\n        book.price = {price}\n        return book")
+    return Release({"app/shop.py": source + DIGEST * has_digests} | ({"app/main.py": program()} if is_embedded else {}))
+
+
+def having(base, **variables):
+    return attrs.evolve(base, environment=base.environment | variables)
+
+
+@pytest.fixture
+def start(tmp_path):
+    def start(first, size=1, settings=()):
+        cluster = PluginCluster(tmp_path, stack, first, size, settings)
+        stack.callback(lambda: print(cluster.logs()))
+        for host in cluster.hosts:
+            host.wait_until_ready()
+        return cluster
+
+    with contextlib.ExitStack() as stack:
+        yield start
+
+
+@pytest.mark.long
+def test_a_crash_keeps_the_results_of_each_value_and_no_value_leaves_the_host(start, tmp_path):
+    first = having(release(is_embedded=True), TXRAFT_SHOP_TOKEN="hunter2")
+    cluster = start(first)
+    cluster.crash(having(first, TXRAFT_SHOP_PRICE="5"))
+    assert (cluster.outcome(), cluster.order()) == (KEPT, {"5"})
+    cluster.crash(having(first, TXRAFT_SHOP_TOKEN="hunter3"))
+    assert (cluster.outcome(), cluster.order(), cluster.logged_alarms()) == (KEPT, {"3"}, [])
+    assert cluster.hosts[0].raftctl("backup", str(tmp_path / "backup")).returncode == 0
+    assert "hunter" not in cluster.logs() and b"hunter" not in (tmp_path / "backup").read_bytes()
+
+
+@pytest.mark.long
+def test_a_replay_gets_the_old_value_of_a_variable_that_a_key_names(start):
+    first = release(is_declared=True)
+    cluster = start(first, settings=["shop_price=${PRICE:-4}"])
+    cluster.crash(having(first, PRICE="5"))
+    assert (cluster.outcome(), cluster.order()) == (KEPT, {"5"})
+    cluster.crash(having(first, PRICE="6"))
+    assert (cluster.outcome(), cluster.order(), cluster.logged_alarms()) == (KEPT, {"6"}, [])
+
+
+@pytest.mark.soak
+@pytest.mark.long
+@pytest.mark.parametrize("has_digests", [False, True])
+@pytest.mark.parametrize("event", [Cluster.rolling_restart, Cluster.crash, Cluster.midway])
+def test_three_servers_keep_each_result(start, event, has_digests):
+    cluster = start(first := release(has_digests), 3)
+    event(cluster, having(first, TXRAFT_SHOP_PRICE="5"))
+    assert {price for _, price in cluster.told.values()} <= {"3", "5"}
+    assert (cluster.outcome(), cluster.order(), cluster.logged_alarms()) == (KEPT, {"5"}, [])
+
+
+@pytest.mark.soak
+@pytest.mark.long
+@pytest.mark.parametrize("upgrade", [Cluster.rolling_restart, Cluster.crash])
+def test_the_upgrade_from_0_7_is_no_deployment_and_then_a_key_counts(start, tmp_path_factory, upgrade):
+    def has_level_8():
+        return all(host.raftctl("log").stdout.count("activate code") == 2 for host in cluster.hosts)
+
+    new, old = release(), check_out("0.7", tmp_path_factory.mktemp("old"))
+    cluster = start(having(new, PYTHONPATH=str(old)), 3, ["shop_price=4"])
+    for host in cluster.hosts:
+        with (host.directory / "raft.conf").open("a") as file:
+            print(f"shop_node={host.directory.name}", file=file)
+    upgrade(cluster, new)
+    cluster._wait(has_level_8, "the keys count")
+    assert cluster.outcome() == KEPT and "standby" not in cluster.logs()
+    assert "The servers differ in the key shop_node," in cluster.logs()
+    cluster.crash(having(new, TXRAFT_SHOP_PRICE="5"))
+    assert (cluster.outcome(), cluster.order(), cluster.logged_alarms()) == (KEPT, {"5"}, [])
