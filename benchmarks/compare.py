@@ -22,13 +22,14 @@ from typing import Any
 
 import attrs
 import calls
+import frozen
 import orders
 import pgbench
 import postgres
 import servers
 from callers import Callers
 from load import Result, joined
-from stores import ELECTION_MS, Etcd, Load, Txraft, etcd_client
+from stores import SAME_TIMEOUTS, Etcd, Load, Txraft, etcd_client
 
 Store = Txraft | Etcd
 Turn = Callable[[], Result]
@@ -242,8 +243,7 @@ class FailOver:
         return contextlib.nullcontext(lambda: self._kill(Txraft.start(3, checkout, self.network)))
 
     def peer(self, seconds: float) -> AbstractContextManager[Turn]:
-        timeouts = f"--election-timeout={ELECTION_MS}", f"--heartbeat-interval={ELECTION_MS // 10}"
-        return contextlib.nullcontext(lambda: self._kill(Etcd.start(3, *timeouts, network=self.network)))
+        return contextlib.nullcontext(lambda: self._kill(Etcd.start(3, *SAME_TIMEOUTS, network=self.network)))
 
     def _kill(self, starting: AbstractContextManager[Store]) -> Result:
         with starting as store:
@@ -257,7 +257,26 @@ class FailOver:
         return Result(1, seconds, [seconds])
 
 
-Row = StoreRow | CallRow | OrderRow | PgbenchRow | FailOver
+@attrs.frozen
+class FrozenRow:
+    """
+    The time from SIGSTOP of the leader until a client's next write has succeeded, with the same election timeouts.
+
+    :ivar timeout_s: etcd's client repeats a request after this time. It sets the ratio, so the chart lacks these rows.
+    """
+
+    name: str
+    timeout_s: float
+    peer_name = "etcd"
+
+    def txraft(self, checkout: pathlib.Path, seconds: float) -> AbstractContextManager[Turn]:
+        return contextlib.nullcontext(functools.partial(frozen.in_txraft, checkout))
+
+    def peer(self, seconds: float) -> AbstractContextManager[Turn]:
+        return contextlib.nullcontext(functools.partial(frozen.in_etcd, self.timeout_s))
+
+
+Row = StoreRow | CallRow | OrderRow | PgbenchRow | FailOver | FrozenRow
 ROWS: dict[str, Row] = {
     "embedded": CallRow("256 embedded calls in flight", 256),
     "calls": CallRow("256 calls in flight, from another process", 256, is_embedded=False),
@@ -284,6 +303,8 @@ ROWS: dict[str, Row] = {
     "five": StoreRow("five servers, one write in flight", Load(200), size=5),
     "five-connections": StoreRow("five servers, 64 connections", Load(2000, connections=64), size=5),
     "fail-over": FailOver(),
+    "frozen": FrozenRow("a frozen leader; etcd's client has etcdctl's timeout of 5 s", 5),
+    "frozen-tuned": FrozenRow("a frozen leader; etcd's client has a timeout of 0.3 s", 0.3),
 }
 DISTANT = {
     f"{key}-1ms": ROWS[key] for key in ("order", "transaction", "orders", "by-key", "write", "read", "connections")
@@ -333,7 +354,7 @@ def draw(ratios: dict[str, float], path: pathlib.Path) -> None:
     groups: dict[str, dict[str, float]] = {}
     for panel, title in titles.items():
         for key, row in ROWS.items():
-            if key in ratios and (row.peer_name, key in DISTANT) == panel:
+            if key in ratios and (row.peer_name, key in DISTANT) == panel and not isinstance(row, FrozenRow):
                 groups.setdefault(title, {})[row.name] = ratios[key]
     heights = [len(shown) for shown in groups.values()]
     with matplotlib.rc_context({"svg.fonttype": "none", "svg.hashsalt": "txraft", "font.family": "sans-serif"}):

@@ -1,7 +1,8 @@
-// Sends requests to one etcd server, as load.py does for txraft. A client in Python would be slower than etcd.
+// Sends requests to etcd, as load.py does for txraft. A client in Python would be slower than etcd.
 package main
 
 import (
+	"bufio"
 	"context"
 	"crypto/tls"
 	"crypto/x509"
@@ -22,8 +23,8 @@ import (
 )
 
 var (
-	server      = flag.String("server", "", "host:port")
-	kind        = flag.String("kind", "write", "write, read, or backup")
+	server      = flag.String("server", "", "host:port; for insist, several with commas")
+	kind        = flag.String("kind", "write", "write, read, backup, or insist")
 	operations  = flag.Int("operations", 1, "number of requests")
 	connections = flag.Int("connections", 1, "number of connections")
 	inFlight    = flag.Int("in-flight", 1, "requests in flight on each connection")
@@ -32,6 +33,7 @@ var (
 	seconds     = flag.Float64("seconds", 0, "send for this time instead of a number of requests, and count the failures")
 	pauseS      = flag.Float64("pause-s", 0, "the longest random pause before a request")
 	tlsDir      = flag.String("tls-dir", "", "directory with client.pem, client.key and ca.pem")
+	timeout     = flag.Duration("timeout", 5*time.Second, "for insist, the time after which a request is repeated")
 )
 
 func must[T any](result T, err error) T {
@@ -62,8 +64,34 @@ func ask(client *clientv3.Client, value string) (latency float64, err error) {
 	return time.Since(asked).Seconds(), err
 }
 
+// insist makes one write for each line of the input, and repeats it until it succeeds. The keepalive is etcdctl's.
+func insist() {
+	client := must(clientv3.New(clientv3.Config{
+		Endpoints:            strings.Split(*server, ","),
+		DialTimeout:          2 * time.Second,
+		DialKeepAliveTime:    2 * time.Second,
+		DialKeepAliveTimeout: 6 * time.Second,
+	}))
+	put := func() error {
+		ctx, cancel := context.WithTimeout(context.Background(), *timeout)
+		defer cancel()
+		_, err := client.Put(ctx, "account", "20")
+		return err
+	}
+	for lines := bufio.NewScanner(os.Stdin); lines.Scan(); {
+		for put() != nil {
+			time.Sleep(2 * time.Millisecond)
+		}
+		fmt.Println("ok")
+	}
+}
+
 func main() {
 	flag.Parse()
+	if *kind == "insist" {
+		insist()
+		return
+	}
 	ctx := context.Background()
 	clients := make([]*clientv3.Client, *connections)
 	for i := range clients {

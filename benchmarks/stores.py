@@ -26,6 +26,8 @@ GO_PATH = "/usr/share/gocode"
 TLS_FILES = {"cert": "server.pem", "key": "server.key", "trusted-ca": "ca.pem"}
 ELECTION_MS = 150
 """txraft's shortest election timeout. Both stores draw theirs between this and twice as much."""
+SAME_TIMEOUTS = f"--election-timeout={ELECTION_MS}", f"--heartbeat-interval={ELECTION_MS // 10}"
+"""These options give it to etcd."""
 
 
 @attrs.frozen
@@ -193,6 +195,6 @@ def etcd_client() -> pathlib.Path:
         )
     source, program = servers.ROOT / "benchmarks" / "etcd_client.go", servers.ROOT / "build" / "etcd_client"
     if not program.exists() or program.stat().st_mtime < source.stat().st_mtime:
-        environment = os.environ | {"GO111MODULE": "off", "GOPATH": GO_PATH}
+        environment = os.environ | {"GO111MODULE": "off", "GOPATH": GO_PATH, "CGO_ENABLED": "0"}
         subprocess.run(["go", "build", "-o", program, source], env=environment, check=True)
     return program

@@ -1,0 +1,88 @@
+"""
+Measures how long a client waits after SIGSTOP of the leader, for txraft and for etcd. `compare.py` has the rows.
+
+Each client is a process that knows all servers. For each line on its input it makes one write, and prints a line when
+that has succeeded. For txraft, that process runs this file.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import pathlib
+import random
+import signal
+import subprocess
+import sys
+import time
+import urllib.request
+from collections.abc import Sequence
+
+import callers
+import servers
+from load import Result
+from stores import SAME_TIMEOUTS, Etcd, etcd_client
+
+from txraft.client import connect
+
+sys.path.append(str(servers.BANK))
+from bank import Bank
+
+
+def in_txraft(checkout: pathlib.Path) -> Result:
+    """Start a cluster and a blocking client, both with their default timeouts. Measure once."""
+    settings = "state_machine=bank:Bank"
+    with (
+        servers.cluster(settings=settings, port_key="client_port", has_admin=True, checkout=checkout) as cluster,
+        callers.running(__file__, [[_addresses(cluster)]], checkout) as [client],
+    ):
+        _warm_up(client)
+        [leader] = filter(_leads, cluster)
+        return _freeze(leader, client)
+
+
+def in_etcd(timeout_s: float) -> Result:
+    """Do the same with txraft's election timeouts, and a client that repeats each request after `timeout_s`."""
+    with Etcd.start(3, *SAME_TIMEOUTS) as store, contextlib.ExitStack() as stack:
+        store.roles()
+        command = [etcd_client(), f"-server={_addresses(store.servers)}", "-kind=insist", f"-timeout={timeout_s}s"]
+        pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": subprocess.DEVNULL}
+        client = stack.enter_context(subprocess.Popen(command, text=True, **pipes))
+        stack.callback(client.kill)
+        _warm_up(client)
+        return _freeze(store.roles()[0], client)
+
+
+def _addresses(cluster: Sequence[servers.Server]) -> str:
+    return ",".join(f"{server.host}:{server.port}" for server in cluster)
+
+
+def _leads(server: servers.Server) -> bool:
+    opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+    with opener.open(f"http://{server.host}:{server.admin_port}/v1/status", timeout=servers.DEADLINE_S) as response:
+        return bool(json.load(response)["role"] == "leader")
+
+
+def _warm_up(client: subprocess.Popen[str]) -> None:
+    """Write for a second, so that all servers are up. etcd's client takes them in turn, so the count must vary."""
+    callers.ask(client, "")
+    end = time.monotonic() + 1 + random.random() / 10
+    while time.monotonic() < end:
+        callers.ask(client, "")
+
+
+def _freeze(leader: servers.Server, client: subprocess.Popen[str]) -> Result:
+    began = time.perf_counter()
+    leader.process.send_signal(signal.SIGSTOP)
+    # Otherwise one of the leader's threads could still answer.
+    os.waitid(os.P_PID, leader.process.pid, os.WSTOPPED)
+    callers.ask(client, "")
+    seconds = time.perf_counter() - began
+    return Result(1, seconds, [seconds])
+
+
+if __name__ == "__main__":
+    with connect(Bank, sys.argv[1]) as bank:
+        for _ in sys.stdin:
+            print(bank.deposit("account", 20), flush=True)
