@@ -117,6 +117,19 @@ def test_a_command_that_was_sent_is_never_repeated_elsewhere() -> None:
     assert [line for line in servers.seen if "POST" in line] == [f"{A} POST /v1/call"]
 
 
+def test_a_watch_leaves_a_server_that_freezes_but_a_slow_query_moves_only_once() -> None:
+    def idle(path: str, body: Any) -> Reply:
+        return None if path == "/v1/watch" else serving(path, body)
+
+    servers = Servers(idle, idle, idle)
+    servers.client.watch({})
+    for server in (A, B):
+        servers.pass_time(3)
+        servers.handlers[server] = frozen
+        servers.pass_time(2)
+        assert [line for line in servers.seen if "POST" in line] == [f"{A} POST /v1/watch", f"{B} POST /v1/watch"]
+
+
 def test_servers_that_are_all_frozen_share_one_timeout() -> None:
     servers = Servers(frozen, frozen, frozen)
     assert str(servers.outcome(servers.client.health(), 11.5)) == f"no answer from {A}: timeout"

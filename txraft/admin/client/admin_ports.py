@@ -73,6 +73,7 @@ class AdminPorts:
         """When the client has last waited in vain, by admin port and timeout."""
         self._answered = "", -math.inf
         """The port that has answered the last request, and when."""
+        self._watch_moved_at = -math.inf
         self._unverified: dict[str, tuple[Answer, str]] = {}
         """For each of `members_seen` that has yet to be used: its member, and the admin port that has listed it."""
         self._asker = asker
@@ -207,7 +208,7 @@ class AdminPorts:
         answer = self._asker.ask(server, "POST", path, body, download=download)
         # A download has its own progress bar.
         show = show or (self._show_progress if download is None else lambda progress: None)
-        watching = Deferred.fromCoroutine(self._watch(server, show, download, path.endswith(RELAY) and not download))
+        watching = Deferred.fromCoroutine(self._watch(server, path, show, download))
         is_silent = False
 
         def give_up(_: object) -> None:
@@ -229,14 +230,15 @@ class AdminPorts:
         finally:
             watching.cancel()
 
-    async def _watch(
-        self, server: str, show: Callable[[Answer], None], download: Download | None, is_relayed: bool
-    ) -> None:
+    async def _watch(self, server: str, path: str, show: Callable[[Answer], None], download: Download | None) -> None:
         """Show the progress of a change on `server`. Return when the server stops answering."""
+        is_relayed = path.endswith(RELAY) and not download
         while True:
             await deferLater(self._asker.clock, POLL_S)
             received = download and download.received
             try:
+                if path.startswith("/v1/watch") and await self._should_watch_elsewhere(server):
+                    return
                 await self.learn_members(server)
                 show(await self.get(server, f"/v1/progress?{RELAY}" if is_relayed else "/v1/progress"))
             except ErrorResponse:
@@ -245,6 +247,21 @@ class AdminPorts:
                 # A download into a slow pipe may have kept this process from reading the answer in time.
                 if download is None or download.received == received:
                     return
+
+    async def _should_watch_elsewhere(self, server: str) -> bool:
+        """Return whether another member answers while `server` is silent."""
+        seconds = self._asker.clock.seconds
+        # The query itself may keep its server busy. It must not do that to one after the other, and never finish.
+        if seconds() < self._watch_moved_at + REMEMBER_S:
+            return False
+        with contextlib.closing(RollCall(self._asker, self._timeout_s, needs_leader=False)) as roll_call:
+            other = await roll_call.first_to_answer(server, lambda more: [*self._known(), *more], PROBE_S)
+        if other != server:
+            self._watch_moved_at = seconds()
+            with contextlib.suppress(Unreachable):
+                await self.verify(other)
+                return True
+        return False
 
     # -- go through a follower
 
