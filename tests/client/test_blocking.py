@@ -24,11 +24,12 @@ import pytest
 
 from tests.support.client_bank import Bank
 from tests.support.processes import wait_until
+from tests.support.socket_server import MAX_COMMAND_BYTES, answer, listening, serve, until_reset
 from txraft import Machine, command
 from txraft.client import AsyncClient, disconnect
 from txraft.client.blocking import _Client, _Method, connect
 from txraft.client.driver import result_of
-from txraft.client.protocol import Ready
+from txraft.client.protocol import CONNECT_S, Ready
 from txraft.errors import CommandTooLarge, OutcomeUnknown, Unavailable
 from txraft.typed.calls.methods import encode_result, signature_of
 from txraft.typed.calls.wire import (
@@ -45,7 +46,6 @@ from txraft.typed.calls.wire import (
     encode,
 )
 
-MAX_COMMAND_BYTES = 1000
 LONG = "x" * MAX_COMMAND_BYTES
 
 
@@ -57,38 +57,6 @@ def client() -> Iterator[_Client]:
         client = _Client(f"127.0.0.1:{listener.getsockname()[1]}", 30.0, None)
         yield client
         client.close()
-
-
-def serve(listener: socket.socket, handle: Any = None) -> None:
-    with contextlib.suppress(OSError):
-        while True:
-            connection, _ = listener.accept()
-            threading.Thread(target=handle or answer, args=(connection,), daemon=True).start()
-
-
-# A client may close its connection before it has read the answer to a `Hello`.
-@contextlib.contextmanager
-def until_reset() -> Iterator[None]:
-    with contextlib.suppress(ConnectionError):
-        yield
-
-
-@until_reset()
-def answer(connection: socket.socket, leader: str = "") -> None:
-    reader: Reader[Request] = Reader(Request, 1 << 20)
-    deposits = 0
-    while data := connection.recv(1 << 16):
-        for request in reader.feed(data):
-            reply: Any = None
-            match request:
-                case Hello():
-                    reply = Welcome(1, (), leader, MAX_COMMAND_BYTES)
-                case Open():
-                    reply = Opened(request.id, "1-00000000", 100)
-                case Command():
-                    deposits += 1
-                    reply = Result(request.id, encode_result(signature_of(Bank.deposit), deposits))
-            connection.sendall(encode(reply))
 
 
 def test_a_command_that_is_too_large_does_not_harm_the_next_one(client: _Client) -> None:
@@ -197,9 +165,10 @@ def test_a_client_finds_the_server_that_answers_behind_a_host_name(cluster: str)
     assert asyncio.run(deposit()) == 1
 
 
-def test_an_attempt_that_a_slow_look_up_has_prolonged_gets_no_more_time(client: _Client) -> None:
+def test_an_attempt_that_is_noticed_late_gets_no_more_time(client: _Client) -> None:
     client.protocol.query(b"query", 0)
-    assert client.protocol.ready(client.protocol.ready(0).wake_at + 0.2).disconnect
+    client.protocol.ready(0)
+    assert client.protocol.ready(CONNECT_S + 0.2).disconnect
 
 
 def test_a_connection_without_with_stays_open(client: _Client) -> None:
@@ -462,16 +431,9 @@ def test_a_command_moves_to_a_new_session_if_the_server_has_closed_the_idle_conn
         assert bank.deposit("ann", 1) == 2
 
 
-@contextlib.contextmanager
-def listening(handle) -> Iterator[str]:
-    with socket.create_server(("127.0.0.1", 0)) as listener:
-        threading.Thread(target=serve, args=(listener, handle), daemon=True).start()
-        yield f"127.0.0.1:{listener.getsockname()[1]}"
-
-
 @pytest.mark.parametrize("is_background", [False, True])
 def test_calls_go_on_at_a_follower_until_the_leader_answers_and_then_use_that_connection(is_background, monkeypatch):
-    for module in ("protocol", "blocking_connection"):
+    for module in ("protocol", "background"):
         monkeypatch.setattr(f"txraft.client.{module}.CONNECT_S", 60)
     accepted, outcomes = SimpleQueue(), SimpleQueue()
 

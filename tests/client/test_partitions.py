@@ -5,35 +5,10 @@ from __future__ import annotations
 import pytest
 
 from tests.support.client_bank import Bank
-from tests.support.simulated_clients import Network, Watcher
+from tests.support.simulated_clients import Site, Watcher
 from txraft.client import stale
 from txraft.client.driver import result_of
-from txraft.testing.world.cluster import Cluster
 from txraft.typed.calls.wire import VERSION, Hello, encode
-from txraft.typed.state_machine import TypedStateMachine
-
-
-class Site:
-    def __init__(self, seed=0):
-        self.cluster = Cluster(seed, machine=lambda: TypedStateMachine(Bank))
-        self.network = Network(self.cluster, seed)
-        self.cluster.start()
-        self.leader = self.cluster.elect().settings.server_id
-        self.follower, self.third = self.others(self.leader)
-        self.cluster.run(0.5)
-        self.balances = []
-
-    def others(self, server_id):
-        return sorted({*self.cluster.servers} - {server_id})
-
-    def cut_off(self, server_id):
-        self.cluster.network.partition([server_id], self.others(server_id))
-
-    def deposit(self, client):
-        client.call(Bank.deposit, ("ann", 1), {}, lambda got: self.balances.append(result_of(Bank.deposit, got)))
-
-    def has_deposits(self, count, within_s):
-        return self.cluster.run_until(lambda: sorted(self.balances) == [*range(1, count + 1)], within_s)
 
 
 def make_old(client):

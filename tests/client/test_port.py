@@ -84,6 +84,9 @@ class Node:
         self.sessions = SessionTable()
         self.running = True
         self.inspector = SimpleNamespace(client_addresses=lambda: ("c.0.1", ("s1:1", "s2:1"), "s1:1"))
+        self.inspector.server = SimpleNamespace(
+            live=SimpleNamespace(leader_id="s1", term=7), addresses=SimpleNamespace(client="s2:1"), patient_until=-1
+        )
         self.watches = SimpleNamespace(wait=lambda request, is_news, index: self._ask(is_news))
         self.watches.shared_query = None
         self.watches.index_of_known = self.watches.record_answer = lambda request, answer: None
@@ -157,6 +160,7 @@ class Client:
 
 def test_hello_tells_where_the_servers_and_the_leader_are() -> None:
     welcome = Welcome(VERSION, ("s1:1", "s2:1"), "s1:1", 1000, joins=True, cluster_id="c.0.1", answers_stale=True)
+    welcome.term, welcome.address = 7, "s2:1"
     assert Client().send(Hello(VERSION)) == [welcome]
 
 

@@ -355,25 +355,30 @@ def test_a_slow_command_is_no_reason_to_leave_a_server_that_answers_hello() -> N
     server = client.address
     while client.now < 20:
         client.sleep()
-        client.welcome()
+        if HELLO in client.requests:
+            client.welcome()
     assert client.address == server
 
 
 def test_an_attempt_to_connect_has_a_limit() -> None:
     client = Client()
     client.query()
-    first = client.protocol.ready(0)
+    first = step = client.protocol.ready(0)
     assert first.connect is not None
-    assert first.wake_at == CONNECT_S
+    while step.wake_at < CONNECT_S:
+        step = client.protocol.ready(step.wake_at)
+    assert (step.disconnect, step.wake_at) == (False, CONNECT_S)
     second = client.protocol.ready(CONNECT_S)
     assert second.disconnect
     assert second.connect not in (None, first.connect)
 
 
 def test_an_overloaded_client_gives_an_attempt_more_time_but_not_for_ever() -> None:
-    client = Client()
+    client = Client("10.0.0.1:1")
     client.query()
-    steps = [client.protocol.ready(0)]
+    client.protocol.ready(0)
+    client.protocol.ready(0.5)
+    steps = [client.protocol.ready(1)]
     for _ in range(4):
         steps.append(client.protocol.ready(steps[-1].wake_at + 0.5))
     assert [each.disconnect for each in steps] == [False, False, False, False, True]

@@ -13,11 +13,12 @@ from twisted.python.failure import Failure
 
 from tests.support.client_bank import Bank
 from txraft import Machine
-from txraft.client.driver import Driver, Link, news_of
+from txraft.client.driver import Driver, Link, news_of, result_of
 from txraft.frontend import Connection, ConnectionFactory, Host
 from txraft.testing.checks.machine_truth import Witness
 from txraft.testing.world.cluster import Cluster
 from txraft.typed.port import listen
+from txraft.typed.state_machine import TypedStateMachine
 
 
 class Wire:
@@ -31,6 +32,7 @@ class Wire:
         self._arrivals = {True: 0.0, False: 0.0}
         self._server: Connection = network.factories[server_id].buildProtocol(None)
         self._server.makeConnection(self)
+        network.wires.add(self)
         link.made(partial(self._later, True), self.abortConnection)
 
     def write(self, data: bytes) -> None:
@@ -38,12 +40,16 @@ class Wire:
 
     def _later(self, to_server: bool, data: bytes) -> None:
         clock = self._network.cluster.clock
-        arrival = max(self._arrivals[to_server], clock.now + self._network.rng.uniform(0.0001, 0.002))
+        arrival = max(
+            self._arrivals[to_server], clock.now + self._network.delay_s + self._network.rng.uniform(0.0001, 0.002)
+        )
         self._arrivals[to_server] = arrival
         clock.callLater(arrival - clock.now, self._arrive, to_server, data)
 
     def _arrive(self, to_server: bool, data: bytes) -> None:
-        if self._is_open and to_server:
+        if self.server_id in self._network.frozen:
+            self._network.held.append(partial(self._arrive, to_server, data))
+        elif self._is_open and to_server:
             self._server.dataReceived(data)
         elif self._is_open:
             self._link.received(data)
@@ -83,7 +89,8 @@ class PackingHost(Host):
 class Network:
     """
     The ports of all servers of a cluster. Clients can't reach the servers in `unreachable`, and their attempts
-    to connect to those in `silent` get no answer. `attempts` has the server of each attempt.
+    to connect to those in `silent` get no answer. `attempts` has the server of each attempt. Those in `frozen`
+    accept connections, but their data waits for `thaw`. All data takes `delay_s` longer in each direction.
 
     :param has_users: whether clients may have to log in.
     """
@@ -93,6 +100,9 @@ class Network:
         self.unreachable: set[str] = set()
         self.silent: set[str] = set()
         self.attempts: list[str] = []
+        self.frozen: set[str] = set()
+        self.held: list[Callable[[], None]] = []
+        self.delay_s = 0.0
         self.cluster = cluster
         self.rng = random.Random(seed)
         self.wires: set[Wire] = set()
@@ -114,6 +124,11 @@ class Network:
         self.cluster.crash(server_id)
         self.reset(lambda wire: wire.server_id == server_id)
 
+    def thaw(self) -> None:
+        held, self.held, self.frozen = self.held, [], set()
+        for arrive in held:
+            arrive()
+
     def reset(self, is_hit: Callable[[Wire], bool]) -> None:
         """Break these connections."""
         for wire in sorted(self.wires, key=lambda wire: wire.server_id):
@@ -127,13 +142,13 @@ class Network:
         if self.cluster.servers[host].node is None or host in self.unreachable:
             self.cluster.clock.callLater(0.001, link.lost, "Connection refused")
         else:
-            self.cluster.clock.callLater(0.001, self._made, link, host)
+            self.cluster.clock.callLater(0.001 + 2 * self.delay_s, self._made, link, host)
 
     def _made(self, link: Link, host: str) -> None:
         if self.cluster.servers[host].node is None:
             link.lost("Connection refused")
         else:
-            self.wires.add(Wire(self, host, link))
+            Wire(self, host, link)
 
     def client(
         self,
@@ -146,6 +161,31 @@ class Network:
         clock, rng = self.cluster.clock, random.Random(self.rng.getrandbits(64))
         times = clock.seconds, clock.callLater, partial(clock.callLater, 0)
         return Driver(machine, servers, timeout_s, *times, self.connect, rng, login)
+
+
+class Site:
+    """Three servers of the bank, with a leader. `balances` has the results of `deposit`."""
+
+    def __init__(self, seed=0):
+        self.cluster = Cluster(seed, machine=lambda: TypedStateMachine(Bank))
+        self.network = Network(self.cluster, seed)
+        self.cluster.start()
+        self.leader = self.cluster.elect().settings.server_id
+        self.follower, self.third = self.others(self.leader)
+        self.cluster.run(0.5)
+        self.balances = []
+
+    def others(self, server_id):
+        return sorted({*self.cluster.servers} - {server_id})
+
+    def cut_off(self, server_id):
+        self.cluster.network.partition([server_id], self.others(server_id))
+
+    def deposit(self, client):
+        client.call(Bank.deposit, ("ann", 1), {}, lambda got: self.balances.append(result_of(Bank.deposit, got)))
+
+    def has_deposits(self, count, within_s):
+        return self.cluster.run_until(lambda: sorted(self.balances) == [*range(1, count + 1)], within_s)
 
 
 class Watcher:

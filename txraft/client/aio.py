@@ -3,22 +3,24 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import mmap
-import socket
 import ssl
 import time
 from collections.abc import AsyncGenerator, Awaitable, Callable
+from functools import partial
 from typing import Any, Generic, TypeVar, cast
 
+from txraft.client.background import why_no_address
 from txraft.client.blocking_connection import RECEIVE_BYTES
 from txraft.client.blocking_pool import BlockingPool
-from txraft.client.driver import Driver, Link, Methods, in_random_order, news_of, result_of
+from txraft.client.driver import Driver, Link, Methods, in_turn, news_of, result_of
 from txraft.client.protocol import TIMEOUT_S
 from txraft.client.remote import LoopCaller, part_for
 from txraft.client.signatures import AnyClient, AsyncioClient, typed_like
 from txraft.client.threads import HomeLoop
-from txraft.net.addresses import is_ip_address
 from txraft.net.client_tls import make_context
+from txraft.net.lookups import begin_lookup
 
 M = TypeVar("M")
 R = TypeVar("R")
@@ -62,6 +64,7 @@ class AsyncClient(Generic[M]):
         loop = self._home.loop
         clock = loop.time, loop.call_later, loop.call_soon
         self._driver = Driver(*self._arguments, *clock, self._connect, login=self._login)
+        self._driver.protocol.why_no_address = why_no_address
         self._pool = BlockingPool(*self._arguments[1:], self._tls_dir, self._login, self._driver.protocol)
         return self
 
@@ -137,10 +140,7 @@ class AsyncClient(Generic[M]):
 async def _connect(link: Link, host: str, port: int, tls: ssl.SSLContext | None) -> None:
     loop, problem = asyncio.get_running_loop(), OSError(f"{host} has no address")
     try:
-        # A look-up waits for one of the loop's few threads.
-        found = [(host, port)]
-        if not is_ip_address(host):
-            found = in_random_order(await loop.getaddrinfo(host, port, type=socket.SOCK_STREAM))
+        found = in_turn(await _find_addresses(host, port), link.turn)
     except OSError as error:
         found, problem = [], error
     for address in found:
@@ -150,6 +150,16 @@ async def _connect(link: Link, host: str, port: int, tls: ssl.SSLContext | None)
         except OSError as error:
             problem = error
     link.lost(str(problem), problem)
+
+
+async def _find_addresses(host: str, port: int) -> list[tuple[str, int]]:
+    lookup, done = begin_lookup(host), asyncio.Event()
+    if wait_s := lookup.wait_s(TIMEOUT_S):
+        lookup.when_done(partial(asyncio.get_running_loop().call_soon_threadsafe, done.set))
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(wait_s):
+                await done.wait()
+    return lookup.addresses(port)
 
 
 class _Connection(asyncio.BufferedProtocol):

@@ -14,7 +14,6 @@ from __future__ import annotations
 import _socket
 import contextlib
 import heapq
-import importlib
 import logging
 import select
 import socket
@@ -32,9 +31,10 @@ from time import monotonic
 from types import ModuleType
 from typing import Any
 
-from txraft.client.driver import Driver, Link, OnOutcome, in_random_order
+from txraft.client.driver import Driver, Link, OnOutcome, in_turn
 from txraft.client.protocol import CONNECT_S, ClientProtocol
 from txraft.net.client_tls import make_context
+from txraft.net.lookups import NameServerSilent, begin_lookup, find_addresses, original
 
 MIN_SWEEP_S, MAX_SWEEP_S = 0.02, 1.0
 """
@@ -48,12 +48,6 @@ _SELECT_S = 0.2
 """On Windows, Ctrl-C takes effect only when `select` returns."""
 
 _log = logging.getLogger("txraft.client")
-
-
-def original(module: str, name: str) -> Any:
-    """Return something of the standard library as it was before gevent replaced it."""
-    monkey = sys.modules.get("gevent.monkey")
-    return getattr(importlib.import_module(module), name) if monkey is None else monkey.get_original(module, name)
 
 
 def _original_of(module: ModuleType, name: str) -> Any:
@@ -107,6 +101,7 @@ class Background:
         self._driver = Driver(
             object, servers, timeout_s, monotonic, later, partial(later, 0), self._connect, login=login
         )
+        self._driver.protocol.why_no_address = why_no_address
         self._call_count = 0
         self._connections: dict[int, _Connection] = {}  # By file. The second one is a scout's.
         self._numbers = count()
@@ -212,7 +207,7 @@ class Background:
             end(error)
 
     def _connect(self, link: Link, host: str, port: int) -> None:
-        """Connect in another thread, since no timeout ends the look-up of a name."""
+        """Connect in another thread, since the look-up and the handshakes block."""
 
         def work() -> None:
             try:
@@ -292,21 +287,31 @@ def wait_for_sockets(
     return ready
 
 
-def open_socket(host: str, port: int, wait_s: float, find: Callable[[Any, str], Any] = getattr) -> socket.socket:
-    """
-    Connect to any address of a host. This blocks. The socket has the timeout `wait_s`.
+def why_no_address(host: str) -> str:
+    """See `ClientProtocol.why_no_address`."""
+    try:
+        begin_lookup(host).addresses(0)
+    except (OSError, ValueError) as error:
+        return str(error) if isinstance(error, NameServerSilent) else ""
+    return ""
 
+
+def open_socket(host: str, port: int, turn: int, find: Callable[[Any, str], Any] = getattr) -> socket.socket:
+    """
+    Connect to any address of a host. This blocks. The socket has the timeout `CONNECT_S`.
+
+    :param turn: see `in_turn`.
     :param find: see `wait_for_sockets`.
     :raises OSError: no address can be reached.
-    :raises TimeoutError: an address has been silent for `wait_s`, so the time for this attempt is over.
+    :raises TimeoutError: an address has been silent for `CONNECT_S`, so the time for this attempt is over.
     """
     problem = OSError(f"{host} has no address")
-    for address in in_random_order(find(socket, "getaddrinfo")(host, port, type=socket.SOCK_STREAM)):
+    for address in in_turn(find_addresses(host, port, CONNECT_S, find(time, "sleep")), turn):
         try:
             with contextlib.ExitStack() as on_failure:
                 made: socket.socket = find(socket, "socket")(socket.AF_INET6 if ":" in address[0] else socket.AF_INET)
                 on_failure.callback(made.close)
-                made.settimeout(wait_s)
+                made.settimeout(CONNECT_S)
                 made.connect(address)
                 made.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
                 on_failure.pop_all()
@@ -328,7 +333,7 @@ class _Connection:
         self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
         context = make_context(tls_dir)
         self._tls = None if context is None else context.wrap_bio(self._incoming, self._outgoing)
-        self.socket = open_socket(host, port, CONNECT_S, _original_of)
+        self.socket = open_socket(host, port, link.turn, _original_of)
         try:
             while self._tls is not None and not self._shake_hands(self._tls):
                 self._incoming.write(self._receive())

@@ -1,4 +1,4 @@
-"""A blocking connection to a cluster, which any number of threads share. It needs no thread of its own."""
+"""A blocking connection to a cluster, which any number of threads share. It needs a thread only to connect."""
 
 from __future__ import annotations
 
@@ -7,22 +7,25 @@ import os
 import random
 import socket
 import ssl
+import sys
 import threading
 import time
 import weakref
 from collections import deque
 from collections.abc import Callable
 from functools import partial
+from itertools import count
 from math import inf
 from time import monotonic
 from typing import Any, Self
 
 import attrs
 
-from txraft.client.background import Bell, open_socket, wait_for_sockets
+from txraft.client.background import Bell, open_socket, wait_for_sockets, why_no_address
 from txraft.client.driver import begin
-from txraft.client.protocol import CONNECT_S, SILENCE_S, ClientProtocol, Ready
+from txraft.client.protocol import SILENCE_S, ClientProtocol, Ready
 from txraft.client.scout import Scout
+from txraft.client.signals import raise_if_from_handler
 from txraft.errors import OutcomeUnknown, Unavailable
 from txraft.net.client_tls import make_context
 from txraft.typed.calls.methods import encode_call, signature_of
@@ -106,6 +109,7 @@ class BlockingConnection:
         self.tls_dir = tls_dir and os.path.abspath(tls_dir)
         self._locks: dict[int, threading.Lock] = {}
         self._socket: socket.socket | None = None
+        self._dialling: _Dialling | None = None
         self._unsent = b""
         self._unshared_s = UNSHARED_S
         self.is_closed = False
@@ -124,6 +128,7 @@ class BlockingConnection:
         self._disconnect()
         self.protocol = ClientProtocol(self.servers, random.Random(), self.timeout_s, self.login)
         self.protocol.numbering, self.protocol.max_excuses = numbering, 0
+        self.protocol.why_no_address = why_no_address
         if self.is_closed:
             self.protocol.close(monotonic())
         self._threads: dict[int, _Call] = {}
@@ -133,7 +138,8 @@ class BlockingConnection:
         self._bell: Bell | None = None
         self._outcomes: list[tuple[int, bytes | Exception]] = []
         self._is_polling = self._is_starting = False
-        self._scouting = _Scouting(None, None)
+        self._scouting: _Dialling | None = None
+        self._turns = count(random.Random().getrandbits(16))
         self._read_at = -inf
         self.on_begin()
         # This comes last, since it lets other threads pass `notice_fork`.
@@ -249,24 +255,14 @@ class BlockingConnection:
                 now = monotonic()
                 if limit is not None:
                     self._apply_limit(call, limit, now)
-                ready, scouted = self._act(now), None
-                if ready.scout is not self._scouting.scout:
-                    scouted, self._scouting = self._scouting.take(ready.connect), _Scouting(ready.scout, self.tls)
-                try:
-                    if ready.connect is not None:
-                        # Also if this call is over, since the protocol object waits for the attempt.
-                        self._socket = scouted or _connect(ready.connect, self.tls, _wait_s(ready.wake_at, limit))
-                        self._socket.setblocking(False)
-                        self.protocol.connected(monotonic())
-                    elif call.outcome is None:
-                        self._exchange(_wait_s(min(ready.wake_at, end), limit), limit)
-                    elif self._unsent:
-                        self._send()
-                except TimeoutError:
-                    continue
-                except OSError as error:
-                    self.protocol.disconnected(str(error), monotonic(), error)
-                    self._disconnect()
+                ready = self._act(now)
+                if ready.connect or ready.scout or self._scouting:
+                    # Also if this call is over, since the protocol object waits for the attempts.
+                    self._dial(ready)
+                if call.outcome is None:
+                    self._exchange(_wait_s(min(ready.wake_at, end), limit), limit)
+                elif self._unsent:
+                    self._send()
         except BaseException:
             # Such as Ctrl-C. It may have come between any two steps. The next thread sends all calls again.
             self.protocol.interrupted(monotonic())
@@ -324,28 +320,59 @@ class BlockingConnection:
 
         A command that was sent there would count as possibly executed, so it couldn't move to a new session.
         """
-        try:
-            while self._socket is not None and self.protocol.is_connected and self._receive(self._socket):
-                pass
-        except OSError as error:
-            self.protocol.disconnected(str(error), monotonic(), error)
+        self._end_dialling()
+        while self._socket is not None and self.protocol.is_connected and self._receive(self._socket):
+            pass
+
+    def _dial(self, ready: Ready) -> None:
+        """Begin the attempts to connect that the protocol object asks for."""
+        scouting = self._scouting
+        if ready.connect is not None:
+            is_scouted = scouting and scouting.scout and scouting.scout.has_reached(ready.connect)
+            self._dialling = scouting if is_scouted else _Dialling(ready.connect, self.tls, next(self._turns))
+        if (scout := ready.scout) is None:
+            self._scouting = None
+        elif scouting is None or scouting.scout is not scout:
+            self._scouting = _Dialling(scout.host_and_port, self.tls, next(self._turns), scout)
+        elif scout.must_ask:
+            scout.must_ask = False
+            scouting.start()
+
+    def _end_dialling(self) -> bool:
+        """Return whether the attempt to connect has just ended, and report that."""
+        if (dialling := self._dialling) is None or not (dialling.socket or dialling.error):
+            return False
+        self._dialling = None
+        if dialling.error is None:
+            self._socket = dialling.take()
+            self.protocol.connected(monotonic())
+        elif not isinstance(dialling.error, OSError):
+            raise dialling.error
+        elif not isinstance(dialling.error, TimeoutError):  # The protocol object has the same timeout.
+            self._fail(dialling.error)
+        return True
+
+    def _fail(self, error: OSError) -> None:
+        raise_if_from_handler(error)
+        self.protocol.disconnected(str(error), monotonic(), error)
+        self._disconnect()
 
     def _exchange(self, wait_s: float, limit: Limit | None) -> None:
         """Send what is possible. Then wait for the server or for another thread, for `wait_s` at most."""
-        connection = self._socket
-        if connection is None:
-            # Looked up now, since gevent may have replaced it after the import.
-            (time.sleep if limit is None else limit.closed.wait)(wait_s)
+        if self._scouting is not None:
+            wait_s = min(wait_s, UNSHARED_S)
+        if (connection := self._socket) is None:
+            self._wait_unconnected(wait_s, limit)
             return
-        if self._unsent:
-            self._send()
+        if self._unsent and not self._send():
+            return
         if self._bell is None and (limit is not None or len(self._calls) > 1):
-            with contextlib.suppress(OSError):
+            try:
                 self._bell = Bell()
+            except OSError as error:
+                raise_if_from_handler(error)
         if (bell := self._bell) is None:
             wait_s = min(wait_s, self._unshared_s)
-        if self._scouting.scout is not None:
-            wait_s = min(wait_s, UNSHARED_S)
         # First this, then the look at the news. So each of them is either seen, or rings the bell.
         self._is_polling = True
         has_news = self._news or (limit is not None and limit.closed.is_set)
@@ -354,63 +381,124 @@ class BlockingConnection:
         if connection.fileno() in ready:
             self._receive(connection)
 
+    def _wait_unconnected(self, wait_s: float, limit: Limit | None) -> None:
+        if self._end_dialling():
+            return
+        if self._dialling is not None:
+            # Most attempts take less than a millisecond.
+            wait_s = min(wait_s, UNSHARED_S, (monotonic() - self._dialling.began_at) / 4)
+        # Looked up now, since gevent may have replaced it after the import.
+        (time.sleep if limit is None or self._dialling else limit.closed.wait)(wait_s)
+
     def _receive(self, connection: socket.socket) -> bool:
         """Return whether the server has sent something."""
         try:
-            data = connection.recv(RECEIVE_BYTES)
-        except _NOT_NOW:
+            if not (data := connection.recv(RECEIVE_BYTES)):
+                raise ConnectionError("the server has closed the connection")
+        except _NOT_NOW as error:
+            raise_if_from_handler(error)
             return False
-        if not data:
-            raise ConnectionError("the server has closed the connection")
+        except OSError as error:
+            self._fail(error)
+            return False
         self._read_at = monotonic()
         self.protocol.received(data, self._read_at)
         return True
 
-    def _send(self) -> None:
+    def _send(self) -> bool:
+        """Return False if the connection is lost."""
         assert self._socket is not None
         try:
             self._unsent = self._unsent[self._socket.send(self._unsent) :]
-        except _NOT_NOW:
-            return
+        except _NOT_NOW as error:
+            raise_if_from_handler(error)
+        except OSError as error:
+            self._fail(error)
+            return False
+        return True
 
     def _close(self) -> None:
         self.on_close()
         self.protocol.close(monotonic())
         self._disconnect()
-        self._bell, self._scouting = None, _Scouting(None, None)
+        self._bell, self._scouting = None, None
 
     def _disconnect(self) -> None:
-        self._unsent = b""
+        self._unsent, self._dialling = b"", None
         connection, self._socket = self._socket, None
         if connection is not None:
             connection.close()
 
 
-class _Scouting:
-    """Runs a scout in a thread. The socket is closed when both that thread and the client have dropped this object."""
+class _Dialling:
+    """
+    Connects in a thread, so that the client can try another server meanwhile. It also asks a scout's questions there.
 
-    def __init__(self, scout: Scout | None, tls: ssl.SSLContext | None) -> None:
-        self.scout = scout
-        if scout is not None:
-            try:
-                threading.Thread(target=self._run, args=(scout, tls), name="txraft scout", daemon=True).start()
-            except RuntimeError:
-                scout.is_lost = True
+    The socket is closed when both that thread and the client have dropped this object.
 
-    def _run(self, scout: Scout, tls: ssl.SSLContext | None) -> None:
-        with contextlib.suppress(OSError):
-            self._socket = _connect(scout.host_and_port, tls, CONNECT_S)
-            self._closing = weakref.finalize(self, self._socket.close)
-            scout.is_made = True
-            self._socket.settimeout(SILENCE_S)
-            self._socket.sendall(scout.hello)
-            while not (scout.welcome or scout.is_lost) and (data := self._socket.recv(RECEIVE_BYTES)):
-                scout.received(data)
-        scout.is_lost |= scout.welcome is None
+    :ivar socket: None until the connection is made. If it can't be made, `error` says why.
+    """
 
-    def take(self, server: tuple[str, int] | None) -> socket.socket | None:
-        """Return the socket if it leads to this server. Then the caller owns it."""
-        return self._socket if self.scout and self.scout.has_reached(server) and self._closing.detach() else None
+    def __init__(self, server: tuple[str, int], tls: ssl.SSLContext | None, turn: int, scout: Scout | None = None):
+        self.scout, self.began_at = scout, monotonic()
+        self.socket: socket.socket | None = None
+        self.error: Exception | None = None
+        self._server, self._tls, self._turn = server, tls, turn
+        self.start()
+
+    def start(self) -> None:
+        """Connect if necessary, and send the scout's `hello`."""
+        try:
+            if sys.is_finalizing():
+                raise RuntimeError("a new thread would never run")
+            threading.Thread(target=self._run, name="txraft connecting", daemon=True).start()
+        except RuntimeError as error:
+            raise_if_from_handler(error)
+            # The program is ending, or has too many threads.
+            if self.scout is None:
+                self._run()
+            else:
+                self.scout.is_lost = True
+
+    def _run(self) -> None:
+        try:
+            connection = self.socket or self._connect()
+            if self.scout is not None:
+                _ask(connection, self.scout)
+        except Exception as error:
+            raise_if_from_handler(error)
+            # The traceback refers to this object, and would keep the socket open.
+            self.error = error.with_traceback(None)
+            if self.scout is not None:
+                self.scout.is_lost = True
+
+    def _connect(self) -> socket.socket:
+        connection = open_socket(*self._server, self._turn)
+        if self._tls is not None:
+            connection = self._tls.wrap_socket(connection)
+        self._closing = weakref.finalize(self, connection.close)
+        self._closing.atexit = False
+        self.socket = connection
+        return connection
+
+    def take(self) -> socket.socket:
+        """Return the socket, which the caller then owns. It doesn't block."""
+        assert self.socket is not None
+        self.socket.setblocking(False)
+        self._closing.detach()
+        return self.socket
+
+
+def _ask(connection: socket.socket, scout: Scout) -> None:
+    """Send a scout's `hello`, and wait for the answer."""
+    scout.is_made = True
+    connection.settimeout(SILENCE_S)
+    connection.sendall(scout.hello)
+    is_answered = False
+    while not (is_answered or scout.is_lost):
+        if not (data := connection.recv(RECEIVE_BYTES)):
+            raise ConnectionError("the server has closed the connection")
+        is_answered = scout.received(data)
 
 
 def _wait_s(wake_at: float, limit: Limit | None) -> float:
@@ -446,8 +534,3 @@ class Limit:
     closed: Flag
     timeout_s: float
     deadline: float
-
-
-def _connect(server: tuple[str, int], tls: ssl.SSLContext | None, wait_s: float) -> socket.socket:
-    connection = open_socket(*server, wait_s)
-    return connection if tls is None else tls.wrap_socket(connection)

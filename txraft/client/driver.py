@@ -91,11 +91,13 @@ class Link:
     One connection, or the attempt to make one. The driver's event loop calls its methods.
 
     :ivar abort: ends it at once.
+    :ivar turn: see `in_turn`.
     :ivar scout: takes its events until it becomes the driver's `link`.
     """
 
     def __init__(self, driver: Driver, scout: Scout | None = None) -> None:
         self.scout = scout
+        self.turn = 0
         self._driver = driver
         self.abort: Callable[[], object] = lambda: None
         self.write: Callable[[bytes], object] = lambda data: None
@@ -172,6 +174,7 @@ class Driver:
         self._waiting: dict[int, OnOutcome] = {}
         self._limits: dict[int, Timer] = {}  # For calls with a timeout of their own.
         self._outcomes: list[tuple[int, bytes | Exception]] = []
+        self._turns = count(random.Random().getrandbits(16))
         self._own_ids = count(-1, -1)
         self._new_calls = 0
         # Whether the program has lately made one call at a time.
@@ -291,10 +294,13 @@ class Driver:
             link.abort()
         if ready.scout is not self._scouting.scout:
             self._change_scout(ready, now)
+        elif ready.scout is not None and ready.scout.must_ask:
+            ready.scout.must_ask = False
+            self._scouting.write(ready.scout.hello)
         if ready.connect is not None and self.link is None:
             self.pid = self.pid or os.getpid()
             self.link = Link(self)
-            self.connect(self.link, *ready.connect)
+            self._dial(self.link, ready.connect)
         if ready.data and self.link is not None:
             self.link.write(ready.data)
         if self._timer is None or ready.wake_at < self._timer_at:
@@ -311,7 +317,11 @@ class Driver:
         else:
             link.abort()
         if ready.scout is not None:
-            self.connect(self._scouting, *ready.scout.host_and_port)
+            self._dial(self._scouting, ready.scout.host_and_port)
+
+    def _dial(self, link: Link, server: tuple[str, int]) -> None:
+        link.turn = next(self._turns)
+        self.connect(link, *server)
 
     def _wake_at(self, time: float) -> None:
         """Call `run` at this time."""
@@ -339,14 +349,16 @@ class Driver:
         self.run()
 
 
-def in_random_order(found: Sequence[Any]) -> list[tuple[str, int]]:
+def in_turn(addresses: Sequence[tuple[str, int]], turn: int) -> list[tuple[str, int]]:
     """
-    Return the addresses in what `getaddrinfo` has found.
+    Return a host's addresses in the order for one attempt to connect. A client counts its turns from a random number.
 
-    A host name may have the addresses of several servers. One that is down may take all the time for an attempt to
-    connect. So it mustn't always come first.
+    A host name may have the addresses of several servers. One that is frozen takes all the time of an attempt. So the
+    next attempt begins with another.
     """
-    return [(address[0], address[1]) for *_, address in random.sample(found, len(found))]
+    ordered = sorted({*addresses})
+    first = turn % len(ordered)
+    return ordered[first:] + ordered[:first]
 
 
 def begin(protocol: ClientProtocol, method: Callable[..., Any], request: bytes, seen: bytes | None, now: float) -> int:

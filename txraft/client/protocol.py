@@ -9,8 +9,9 @@ A driver owns the connection and the clock. It tells this object what happened, 
 
 One server gets all calls: the leader, if possible. If that server is a follower, or is cut off from the leader, a
 `Scout` tries another one. The client moves only when that one has answered, so a server that is out of reach delays no
-call. After a move or a lost connection, all calls without an outcome are sent again. Commands belong to a session, so
-the cluster executes each of them once. See docs/sessions.md.
+call. A scout also asks another server if this one falls silent; see `txraft.client.silence`. After a move or a lost
+connection, all calls without an outcome are sent again. Commands belong to a session, so the cluster executes each of
+them once. See docs/sessions.md.
 
 Commands that wait together travel as a pack (`txraft.typed.calls.packs`), once the server has sent `Costs`. Drivers
 don't notice that: each call keeps its id, its deadline and its outcome.
@@ -30,6 +31,7 @@ import msgspec
 
 from txraft.client.scout import Scout
 from txraft.client.server_choice import MIN_AVOID_S, REFUSED_S, ServerChoice, pause_s
+from txraft.client.silence import SPREAD_S, Patience, Silence
 from txraft.errors import (
     AnswerNotKept,
     CommandTooLarge,
@@ -173,6 +175,7 @@ class _Call(msgspec.Struct, eq=False):
     :ivar is_unchanged: whether the server has said so, and will tell when it changes. Then no deadline counts.
     :ivar refusals: how often a server has refused it for now.
     :ivar may_have_run: whether an attempt may have been applied, although it has no answer.
+    :ivar has_left_silence: whether a server fell silent while it had this call, and the client has left it early.
     :ivar is_alone: whether it must not travel in a pack.
     :ivar pack: the pack in which it travels.
     :ivar members: the calls of a pack.
@@ -197,6 +200,7 @@ class _Call(msgspec.Struct, eq=False):
     pack: _Call | None = None
     members: Sequence[_Call] = ()
     wanted: int = 0
+    has_left_silence: bool = False
 
 
 @attrs.define
@@ -250,6 +254,9 @@ class _Connection:
     :ivar check_s: how long after the last `Hello` to say it again, if requests are pending.
     :ivar dead_at: when to give the server up, unless it sends something.
     :ivar excuses: how often `dead_at` was postponed since the last `Welcome`.
+    :ivar overdue_at: when the server should have sent something; infinite if it owes nothing.
+    :ivar sent_at: when the last request was sent.
+    :ivar silence: None until an answer is overdue, and again when the server has sent something.
     :ivar is_made: whether it is more than an attempt.
     :ivar welcome: the newest answer to `Hello`. Before the first one, no requests are sent.
     :ivar pending: the requests without an answer, except for watches.
@@ -262,6 +269,9 @@ class _Connection:
 
     address: str
     dead_at: float
+    overdue_at: float
+    sent_at: float
+    silence: Silence | None = None
     hello_at: float = inf
     check_s: float = MIN_CHECK_S / 2
     excuses: int = 0
@@ -276,6 +286,11 @@ class _Connection:
     scout: Scout | None = None
     leave_at: float = inf
     costs: _Costs | None = None
+
+    @property
+    def own_address(self) -> str:
+        """The server's address as the other servers know it, if it has said that."""
+        return (self.welcome and self.welcome.address) or self.address
 
     def add(self, call: _Call) -> None:
         if call.kind is WATCH:
@@ -333,6 +348,7 @@ class ClientProtocol:
     ) -> None:
         self._choice = ServerChoice(servers, rng)
         self._rng = rng
+        self._patience = Patience()
         self._timeout_s = timeout_s
         self._hello = encode(Hello(VERSION, True, *login, packs=True, scouts=True))
         self._ids = count(1)
@@ -356,6 +372,8 @@ class ClientProtocol:
         """Returns the address of the server in this process while that is ready. It is preferred to the leader."""
         self.max_excuses = MAX_EXCUSES
         """A driver without an event loop sets this to 0."""
+        self.why_no_address: Callable[[str], str] = lambda host: ""
+        """Returns why a host's addresses are still unknown, or an empty string. A driver that looks them up sets it."""
         self.numbering = Numbering()
         """A driver that has the machine's class replaces this."""
 
@@ -490,6 +508,8 @@ class ClientProtocol:
         assert connection is not None
         if connection.dead_at < inf:
             connection.dead_at = now + SILENCE_S
+        if connection.silence is not None:
+            self._end_silence(connection, connection.silence, now)
         reason = ""
         try:
             for reply in connection.reader.feed(data):
@@ -500,6 +520,11 @@ class ClientProtocol:
             return
         if reason:
             self._leave(reason, now)
+        elif connection.pending or connection.dead_at < inf:
+            # The longer a call waits at a server that answers, the less often the client checks.
+            connection.overdue_at = now + max(self._patience.seconds, now - connection.sent_at)
+        else:
+            connection.overdue_at = inf
 
     # -- what the driver does
 
@@ -515,8 +540,11 @@ class ClientProtocol:
             self._time_out(connection, now)
         deadline = self._end_late_calls(now) if self._calls else inf
         connect = None
-        if (connection := self._connection) is not None and connection.wants_better:
-            deadline = min(deadline, self._scout(connection, now))
+        if (connection := self._connection) is not None and now >= connection.overdue_at:
+            self._begin_silence(connection, now)
+        if connection is not None and (connection.wants_better or connection.silence):
+            look = self._scout if connection.wants_better else self._ask_witness
+            deadline = min(deadline, look(connection, now))
             if now >= connection.leave_at:
                 connect, deadline = self._move(connection, now), self._end_late_calls(now)
         if now >= self._retry_at:
@@ -526,7 +554,7 @@ class ClientProtocol:
             connect = self._connect(self._choice.next_address(now), now)
         if (connection := self._connection) is not None:
             data = self._fill(connection, now)
-            wake_at = min(self._retry_at, deadline, connection.dead_at, connection.hello_at)
+            wake_at = min(self._retry_at, deadline, connection.dead_at, connection.hello_at, connection.overdue_at)
         else:
             data, wake_at = b"", min(self._retry_at, deadline, self._choice.connect_at if self._calls else inf)
         scout = connection.scout if connection else None
@@ -538,7 +566,7 @@ class ClientProtocol:
     # -- the connection
 
     def _connect(self, address: str, now: float) -> tuple[str, int]:
-        self._connection = _Connection(address, dead_at=now + CONNECT_S)
+        self._connection = _Connection(address, now + CONNECT_S, now + self._patience.seconds, now)
         return parse_address(address, None)
 
     def _scout(self, connection: _Connection, now: float) -> float:
@@ -566,10 +594,13 @@ class ClientProtocol:
     def _move(self, connection: _Connection, now: float) -> tuple[str, int]:
         """Go to the server that has answered the scout."""
         assert connection.scout is not None
-        # A move is no problem, and must not hide one.
-        problem = self._problem
-        self._leave("", now)
-        self._problem = problem
+        if connection.wants_better:
+            # A move is no problem, and must not hide one.
+            problem = self._problem
+            self._leave("", now)
+            self._problem = problem
+        else:
+            self._desert(connection, now)
         return self._connect(connection.scout.address, now)
 
     def _time_out(self, connection: _Connection, now: float) -> None:
@@ -603,6 +634,73 @@ class ClientProtocol:
         self._queries.clear()
         self._refused, self._retry_at = [], inf
         self._send_again(self._calls.values())
+
+    # -- a silent server
+
+    def _begin_silence(self, connection: _Connection, now: float) -> None:
+        """An answer is overdue. Say `Hello`, unless one is under way."""
+        connection.overdue_at = inf
+        if connection.silence is None and (connection.welcome is None or connection.welcome.term is not None):
+            connection.silence = Silence(now, now + self._patience.seconds + self._rng.uniform(0, SPREAD_S))
+            if connection.hello_at < inf:
+                connection.hello_at = now
+
+    def _end_silence(self, connection: _Connection, silence: Silence, now: float) -> None:
+        connection.silence = None
+        # The first answer has also waited for the look-up, the handshakes and the login.
+        if connection.welcome is not None:
+            self._patience.learn(now - silence.since, now)
+        if not connection.wants_better:
+            connection.scout, connection.leave_at = None, inf
+
+    def _ask_witness(self, connection: _Connection, now: float) -> float:
+        """Ask another server about the silent one, and set `leave_at` if it gives a reason. Return when to go on."""
+        silence, scout = connection.silence, connection.scout
+        assert silence is not None
+        connection.leave_at = inf
+        if now < silence.ask_at:
+            return silence.ask_at
+        if scout is not None and not scout.is_lost and (scout.welcome is not None or now < scout.dead_at):
+            return self._hear_witness(connection, silence, scout, now)
+        if scout is not None:
+            self._choice.avoid(scout.address, now, REFUSED_S if scout.is_lost else MIN_AVOID_S)
+            silence.witness_s *= 1 if scout.is_lost else 2
+            connection.scout = None
+            return silence.pause(self._rng, now)
+        if self._may_desert(connection) and (address := self._choice.next_witness(connection.own_address, now)):
+            connection.scout = Scout(address, self._hello, now + silence.witness_s)
+        return connection.scout.dead_at if connection.scout else inf
+
+    def _hear_witness(self, connection: _Connection, silence: Silence, scout: Scout, now: float) -> float:
+        """Do what `_ask_witness` does, while a scout is under way."""
+        if (welcome := scout.welcome) is None:
+            return scout.dead_at
+        if welcome is silence.heard:
+            scout.ask_again(now + SILENCE_S)
+            return scout.dead_at
+        if welcome.is_cut_off or self._why_unfit(scout.address, welcome, now):
+            connection.scout = None
+            return silence.pause(self._rng, now)
+        address = connection.own_address if connection.is_made else ""
+        connection.leave_at = silence.leave_at(connection.welcome, welcome, address)
+        if connection.leave_at < inf:
+            return connection.leave_at
+        silence.heard = welcome
+        return silence.pause(self._rng, now)
+
+    def _may_desert(self, connection: _Connection) -> bool:
+        """Each call leaves only one silent server early. It may be a slow query, which would stop the next one, too."""
+        calls = [*connection.pending.values(), *connection.watches.values()]
+        is_suspect = any(call.has_left_silence and not call.is_unchanged for call in calls)
+        return bool(self._calls) and not is_suspect and connection.address != self.home()
+
+    def _desert(self, connection: _Connection, now: float) -> None:
+        """Leave a silent server before its timeout."""
+        for call in [*connection.pending.values(), *connection.watches.values()]:
+            call.has_left_silence = True
+        if connection.welcome is not None:
+            self._choice.deserted = self._choice.deserted or connection.address
+        self._lose(self._silence(), now)
 
     # -- replies. These methods return why to leave this server; empty to stay.
 
@@ -694,7 +792,10 @@ class ClientProtocol:
         connection.dead_at, connection.excuses = inf, 0
         connection.hello_at = now + (connection.check_s if connection.pending or connection.watches else REFRESH_S)
         has_better = self._choice.find_better(connection.address, self.home(), now) or welcome.is_cut_off
-        connection.wants_better = has_better and self._needs_leader and not welcome.no_queries
+        if not self._needs_leader:
+            has_better = self._choice.find_deserted(connection.address, now)
+        connection.wants_better = has_better and not welcome.no_queries
+        self._patience.learn(0, now)
         if not connection.wants_better or (before and before.leader != welcome.leader):
             connection.scout, connection.leave_at = None, inf
         return ""
@@ -735,8 +836,10 @@ class ClientProtocol:
                 self._is_opening = True
                 self._queries.append(_Call(next(self._ids), OPEN, b"", inf))
             frames = self._requests(connection, connection.welcome)
-            if frames and now + connection.check_s < connection.hello_at < inf:
-                connection.hello_at = now + connection.check_s
+            if frames:
+                connection.sent_at = now
+                if now + connection.check_s < connection.hello_at < inf:
+                    connection.hello_at = now + connection.check_s
         if connection.forgotten:
             frames += [encode(Forget(call_id)) for call_id in connection.forgotten]
             connection.forgotten.clear()
@@ -744,6 +847,8 @@ class ClientProtocol:
             connection.hello_at, connection.dead_at = inf, now + SILENCE_S
             connection.check_s = min(2 * connection.check_s, CHECK_S)
             frames.append(self._hello)
+        if frames and now + self._patience.seconds < connection.overdue_at:
+            connection.overdue_at = now + self._patience.seconds
         return b"".join(frames)
 
     def _requests(self, connection: _Connection, welcome: Welcome) -> list[bytes]:
@@ -886,8 +991,10 @@ class ClientProtocol:
     def _silence(self) -> str:
         """Return why to give up a server that sends nothing."""
         connection = self._connection
-        is_stranger = connection is not None and connection.is_made and connection.welcome is None
-        return f"no answer in time{_WRONG_PORT if is_stranger else ''}"
+        assert connection is not None
+        if not connection.is_made:
+            return self.why_no_address(parse_address(connection.address, None)[0]) or "no answer in time"
+        return f"no answer in time{_WRONG_PORT if connection.welcome is None else ''}"
 
     def _unconfirm(self, call: _Call, now: float) -> None:
         """The server doesn't watch this call any more. Its deadline counts from now on."""

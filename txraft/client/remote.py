@@ -153,13 +153,24 @@ class Remote:
         :raises TimeoutError: the time of `within` is over.
         :raises Unavailable: as for `txraft.client.watch`.
         """
+        return cast(R, await self._wait(is_wanted, query, args, kwargs))
+
+    async def _wait(self, is_wanted: Any, query: Any, args: Any, kwargs: Any, if_late: object = TimeoutError) -> Any:
+        """
+        Do what `wait` does. If the time is over, return `if_late`, if there is one.
+
+        txraft's own parts use that, since a `TimeoutError` that they catch may come from a signal's handler.
+        """
         function, seen = _function_of(query), b""
         end = None if self._timeout_s is None else self.seconds() + self._timeout_s
         while True:
             left_s = None if end is None else end - self.seconds()
-            result, seen = news_of(function, await self._caller.outcome(function, args, kwargs, seen, left_s))
+            outcome = await self._caller.outcome(function, args, kwargs, seen, left_s)
+            if isinstance(outcome, TimeoutError) and if_late is not TimeoutError:
+                return if_late
+            result, seen = news_of(function, outcome)
             if is_wanted(result):
-                return cast(R, result)
+                return result
 
     def within(self, seconds: float | None) -> Remote:
         """

@@ -11,7 +11,7 @@ from collections import Counter
 from functools import lru_cache
 from math import inf
 
-from txraft.net.addresses import format_address, parse_address
+from txraft.net.addresses import format_address, is_ip_address, parse_address
 from txraft.typed.calls.wire import DEFAULT_PORT, Welcome
 
 MIN_PAUSE_S, MAX_PAUSE_S = 0.02, 1.0
@@ -30,6 +30,7 @@ class ServerChoice:
 
     :ivar members: the addresses that a server has named last.
     :ivar leader: the address to try next; empty if none is preferred.
+    :ivar deserted: the server that a client with only stale queries has left early, until it is back there.
     :ivar moves: how often the client has left a server since its last result. Set it to 0 at each result.
     :ivar connect_at: the earliest time for the next attempt. `scout_at` is that for the next scout.
     """
@@ -40,7 +41,7 @@ class ServerChoice:
         self._configured = [format_address(*parse_address(each.strip(), DEFAULT_PORT)) for each in servers.split(",")]
         rng.shuffle(self._configured)
         self._rng = rng
-        self.cluster_id = self.leader = ""
+        self.cluster_id = self.leader = self.deserted = ""
         self.members: list[str] = []
         self.moves = 0
         self.connect_at = self.scout_at = -inf
@@ -57,8 +58,23 @@ class ServerChoice:
         """Return the server for the attempt that begins now. Return an empty string if `but` is the only one."""
         address, self.leader = self.leader, ""
         if not self._may_follow(address, now):
-            others = [each for each in self._candidates(now) if each != but]
-            address = min(others, key=lambda each: self._tried.get(each, 0), default="")
+            return self._next_of([each for each in self._candidates(now) if each != but])
+        return self._next_of([address])
+
+    def next_witness(self, silent: str, now: float) -> str:
+        """Return the server to ask about a silent one, or an empty string."""
+        members = [each for each in self.members if each != silent]
+        if self.members and not members:
+            return ""
+        # A configured address may be another name of the silent server, so the members come first.
+        others = [each for each in members if self._may_follow(each, now)]
+        # A name may have the addresses of several servers.
+        is_name = not self.members and not is_ip_address(parse_address(silent, None)[0])
+        return self._next_of(others or [each for each in [*self._configured, *members] if each != silent or is_name])
+
+    def _next_of(self, addresses: list[str]) -> str:
+        """Return the address whose last attempt is longest ago, and count an attempt."""
+        address = min(addresses, key=lambda each: self._tried.get(each, 0), default="")
         self._tried[address] = max(self._tried.values(), default=0) + 1
         return address
 
@@ -134,6 +150,13 @@ class ServerChoice:
             self.leader = home
         # If the leader can't be reached from here, the connected server may still forward requests to it.
         return self._may_follow(self.leader, now) and home != address
+
+    def find_deserted(self, address: str, now: float) -> bool:
+        """Return whether to try `deserted` now. The user may have named it because it is the nearest server."""
+        if self.deserted == address:
+            self.deserted = ""
+        self.leader = self.deserted or self.leader
+        return self._may_follow(self.deserted, now)
 
 
 def pause_s(rng: random.Random, attempts: int) -> float:

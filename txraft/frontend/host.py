@@ -71,7 +71,6 @@ class Host(MultiService):
         self.query: Callable[[bytes], object] = node.query
         # For txraft's own ports. A method or a documented attribute would be public.
         self.read_each, self.tunnels, self.typed_tunnels = node.read_each, node.tunnels, node.typed_tunnels
-        self.client_addresses = lambda: node.inspector.client_addresses()
         self.isolation = node.isolation
 
     def listen(
@@ -199,6 +198,14 @@ class Host(MultiService):
     def status(self) -> txraft.node.NodeStatus:
         """Return this server's role, the leader and the members. Cheap."""
         return self._node.status()
+
+    def _about_servers(self) -> tuple[str, tuple[str, ...], str, int, str, bool]:
+        """Return `cluster_id`, `servers`, `leader`, `term`, `address` and `was_busy` for a client's `Welcome`."""
+        inspector = self._node.inspector
+        server = inspector.server
+        term = 0 if (raft := server.live) is None or raft.leader_id is None else raft.term
+        was_busy = self.reactor.seconds() < server.patient_until
+        return *inspector.client_addresses(), term, server.addresses.client, was_busy
 
     def elapsed_ms(self) -> int:
         """Return the cluster's elapsed time, by which timers are due. It is 0 before the start."""

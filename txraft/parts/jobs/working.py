@@ -291,10 +291,7 @@ class _Loop(Generic[T]):
         while ahead := await self.remote.wait(lambda ahead: ahead is not None, turn, name, queue):
             # Behind many dead workers, the others must not all lose their patience at the same moment.
             patient = self.remote.within(TURN_S * min(ahead, MAX_TURNS + ahead % MAX_TURNS / 2))
-            try:
-                if await patient.wait(lambda ahead: not ahead, turn, name, queue) == 0:
-                    return
-            except TimeoutError:
+            if await patient._wait(lambda ahead: not ahead, turn, (name, queue), {}, if_late=0) == 0:
                 return
 
     async def _read_batch(self, count: int) -> list[Job[T]]:

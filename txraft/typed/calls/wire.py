@@ -153,6 +153,10 @@ class Welcome(_Message, tag=0):
     why the client's user may send none, and are empty otherwise. `cluster_id` is empty if the server belongs to no
     cluster yet, and None if it runs a release before 0.3. `answers_stale`: the server also understands `StaleQuery`.
     `is_cut_off`: it has had no leader for longer than an election takes. A client that waits is told so unasked.
+
+    The other fields help a client whose server is silent; see `txraft.client.silence`. `term` is that of the leader, 0
+    if the server knows none, and None if it runs a release before 0.8. `address` is its own among `servers`.
+    `was_busy`: it has just applied a slow command, so other servers may be silent for the same reason.
     """
 
     version: int
@@ -165,6 +169,9 @@ class Welcome(_Message, tag=0):
     cluster_id: str | None = None
     answers_stale: bool = False
     is_cut_off: bool = False
+    term: int | None = None
+    address: str = ""
+    was_busy: bool = False
 
 
 class Opened(_Message, tag=1):
