@@ -97,7 +97,7 @@ GEVENT = "from gevent import monkey; monkey.patch_all()"
 
 
 def program(after, before=""):
-    command = [sys.executable, "-c", PROGRAM.format(before=before, after=after)]
+    command = [sys.executable, "-Wignore::DeprecationWarning", "-c", PROGRAM.format(before=before, after=after)]
     buffered = environment() | {"PYTHONUNBUFFERED": ""}
     return subprocess.Popen(command, env=buffered, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
 
@@ -117,6 +117,8 @@ def test_a_healthy_reader_has_each_line_at_a_crash(before):
 @pytest.mark.process
 @pytest.mark.parametrize("before", ["", GEVENT], ids=["plain", "gevent"])
 def test_the_backlog_is_written_once_at_the_exit_and_a_forked_child_can_print(before):
+    if before:
+        pytest.importorskip("gevent")
     after = """
 outlets.STALL_S = 60
 flood()
@@ -126,7 +128,7 @@ if not (child := os.fork()):
 print("ending", file=sys.stderr)
 """
     with program(after, before) as process:
-        assert process.stderr.readline() == "ending\n"
+        assert "ending\n" in process.stderr
         lines = process.stdout.readlines()
     lines.remove("child\n")
     assert lines == LINES

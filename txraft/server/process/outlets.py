@@ -174,7 +174,7 @@ def protect(*files: IO[Any], say: Callable[[str], object] = _warn) -> None:
             if isinstance(binary, io.BufferedWriter | io.FileIO) and not stat.S_ISREG(status.st_mode):
                 outlet = outlet_for((status.st_dev, status.st_ino), str(binary.name).strip("<>"), say)
                 binary.flush()
-                binary.write = partial(outlet.write, binary)
+                binary.write = partial(outlet.write, binary)  # type: ignore[method-assign]
 
 
 def drain() -> None:
