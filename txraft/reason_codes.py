@@ -128,6 +128,7 @@ LOG_DIFFERS = _code("log_differs")
 
 MACHINE_UPGRADE = _code("machine_upgrade")
 UNPROTECTED = _code("unprotected")
+NOT_COMPARABLE = _code("not_comparable")
 HOSTS_DIFFER = _code("hosts_differ")
 TABLES_DIFFER = _code("tables_differ")
 MIGRATION_WAITS = _code("migration_waits")

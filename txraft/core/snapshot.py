@@ -31,7 +31,8 @@ class SnapshotMeta:
     is empty if they hadn't begun; see `Log.chain_state`. A snapshot never has a server's term or vote.
 
     All members are known to have `level`, so the file may have the format of that release. It says nothing about the
-    state: equality ignores it, and the offer of a snapshot leaves it out.
+    state: equality ignores it, and the offer of a snapshot leaves it out. The same holds for `replaced_index`:
+    once this snapshot is durable, the store may delete the one that ends there, instead of its oldest.
     """
 
     cluster_id: str
@@ -44,6 +45,7 @@ class SnapshotMeta:
     elapsed_ms: int = 0
     chain: bytes = b""
     level: Level = field(default=Level.V0_1, compare=False, repr=False)
+    replaced_index: int = field(default=0, compare=False, repr=False)
 
     def marks(self) -> list[Mark]:
         """

@@ -189,13 +189,15 @@ class Monitor(Periodic):
         if self._last is None or not self._last.servers:
             return
         before = {server.server_id: server for server in self._last.servers}
+        # Timed snapshots would push out all other events within minutes.
+        are_rare = not self._health.node.replicas.timed.is_on
         for server in health.servers:
             old, role = before.pop(server.server_id, None), _place(server.role)
             if old is None or _place(old.role) != role:
                 yield "members", f"{server.server_id} is {role if role == 'catching up' else f'now a {role}'}."
             elif old.address != server.address:
                 yield "members", f"{server.server_id} has moved to {server.address}."
-            elif old.snapshot_index is not None and (server.snapshot_index or 0) > old.snapshot_index:
+            elif are_rare and old.snapshot_index is not None and (server.snapshot_index or 0) > old.snapshot_index:
                 yield "snapshot", f"{server.server_id} has a new snapshot, up to entry {server.snapshot_index:,}."
         for server_id in before:
             yield "members", f"{server_id} was removed."

@@ -7,6 +7,9 @@ The comparison of replicas, as the log records it.
 
 The table is part of the replicated state. So an alarm survives restarts, snapshots and changes of the leader.
 
+A machine without digests is compared by hashes of its snapshots, at *timed* checks. A difference there proves nothing.
+So it makes a `Suspicion` instead of an `Alarm`; see `txraft.deploy.replicas.timed_checks`.
+
 The table also knows which code is active, see `txraft.sessions.active_code`.
 
 **Log entries** of the kind CHECK are msgpack maps with a field `type`. In a snapshot, the table is a record of the
@@ -20,12 +23,16 @@ from collections.abc import Iterable, Mapping
 
 import msgspec
 from msgspec import UNSET, Struct, UnsetType
+from msgspec.structs import replace
 
 from txraft.sessions.active_code import Activate
 
 LETTER = b"k"
 CODE_LETTER = b"f"
 _LENGTH_BYTES = 4
+
+ATTEMPTS = 3
+"""A server's snapshots must differ from a majority's at so many checks in a row."""
 
 
 class Point(Struct, frozen=True, order=True):
@@ -41,11 +48,13 @@ class Check(Struct, frozen=True, tag="check"):
 
     :ivar halves: the voters. While they change, both the old and the new ones need a majority.
     :ivar members: the data directory id of each member; 0 if it isn't known.
+    :ivar attempt: 1 for a timed check, and up to `ATTEMPTS` for its repetitions. All members must run release 0.8.
     """
 
     cluster_id: str
     halves: tuple[tuple[str, ...], ...]
     members: dict[str, int]
+    attempt: int | UnsetType = UNSET
 
 
 class Report(Struct, frozen=True, tag="report"):
@@ -127,6 +136,13 @@ class Alarm(Struct, frozen=True):
         return not directory or self.directory in (0, directory)
 
 
+class Suspicion(Struct, frozen=True):
+    """The snapshots of the server with this data directory have differed from a majority's, `count` times in a row."""
+
+    directory: int
+    count: int
+
+
 class Round(Struct):
     """A check, and the reports on it so far, by server id."""
 
@@ -143,6 +159,11 @@ class Round(Struct):
     def compared(self) -> list[Report]:
         """The reports that have a digest, sorted by server id."""
         return [report for _, report in sorted(self.reports.items()) if not report.problem]
+
+    def of_snapshots(self) -> Round:
+        """Return this round with only the hashes of snapshots, as if they were digests."""
+        hashed = [each for each in self.reports.values() if each.problem and each.digests]
+        return Round(self.check, self.at, {each.server_id: replace(each, problem="") for each in hashed})
 
     def like(self, report: Report) -> list[str]:
         """Return the servers that have reported this state."""
@@ -165,6 +186,7 @@ class Findings(Struct):
     :ivar all_agreed: the last check at which all members had the same state.
     :ivar agreed: by server id, the last check at which that server had the majority's state.
     :ivar sources: the servers from which others may be rebuilt: the last majority, or the operator's choice.
+    :ivar suspicions: by server id. It is unset until the first timed check, so that earlier releases have equal tables.
     """
 
     current: Round
@@ -173,11 +195,24 @@ class Findings(Struct):
     agreed: dict[str, Point] = {}
     alarms: dict[str, Alarm] = {}
     sources: list[str] = []
+    suspicions: dict[str, Suspicion] | UnsetType = UNSET
 
     @property
     def has_difference(self) -> bool:
         """Whether confirmed states are known to differ. A rebuild after a deployment is no sign of that."""
-        return any(alarm.parts for alarm in self.alarms.values())
+        # A suspicion restricts no server, except as the source of a rebuild.
+        return any(alarm.parts or self.outliers(self.current.check.members) for alarm in self.alarms.values())
+
+    def outliers(self, members: Mapping[str, int]) -> list[str]:
+        """Return those of these members, with these data directories, whose snapshots have differed often enough."""
+        found = sorted((self.suspicions or {}).items())
+        return [name for name, each in found if each.count == ATTEMPTS and members.get(name) in (0, each.directory)]
+
+    @property
+    def next_attempt(self) -> int:
+        """The `Check.attempt` that would test a suspicion; 0 if none is due. An operator's check only interrupts."""
+        counts = {each.count for each in (self.suspicions or {}).values()} - {ATTEMPTS}
+        return max((count + 1 for count in counts if self.current.check.attempt in (count, UNSET)), default=0)
 
     @property
     def changed(self) -> dict[str, tuple[str, ...]]:
@@ -195,6 +230,9 @@ class Findings(Struct):
         self.previous, self.current = self.current, round_
         self.agreed = {server_id: at for server_id, at in self.agreed.items() if server_id in members}
         self.alarms = self.alarms_of(members)
+        if round_.check.attempt == 1:
+            known = self.suspicions or {}
+            self.suspicions = {server_id: known[server_id] for server_id in self.outliers(members)}
 
     def alarms_of(self, members: Mapping[str, int]) -> dict[str, Alarm]:
         """Return the alarms about these servers with these data directories, sorted by server id."""
@@ -217,6 +255,26 @@ class Findings(Struct):
         if not (report.asks_again and report.server_id in current.reports):
             current.reports[report.server_id] = report
             self._judge()
+            self._judge_snapshots()
+
+    def _judge_snapshots(self) -> None:
+        if self.suspicions is UNSET:
+            if not self.current.check.attempt:
+                return
+            self.suspicions = {}
+        # After a deployment, the machine may have digests.
+        hashed = self.current if self.current.compared else self.current.of_snapshots()
+        if (majority := hashed.majority()) is None:
+            return
+        self.sources = hashed.like(majority)
+        for report in hashed.compared:
+            known = self.suspicions.get(report.server_id, Suspicion(report.directory, 0))
+            if report.says_same(majority):
+                self.suspicions.pop(report.server_id, None)
+                self.agreed[report.server_id] = hashed.at
+            elif hashed.check.attempt == known.count + 1 and len(self.sources) > 1:
+                # A single voter is a majority, but agrees with itself whatever its snapshots contain.
+                self.suspicions[report.server_id] = Suspicion(report.directory, known.count + 1)
 
     def _judge(self) -> None:
         current = self.current
@@ -258,6 +316,10 @@ class Findings(Struct):
             self.alarms[server_id] = Alarm(directory, before.parts if before else (), True, index)
             self.current.reports.pop(server_id, None)
         self.sources = [server_id for server_id in self.sources if server_id not in entry.servers]
+        if self.suspicions:
+            self.suspicions = {
+                name: each for name, each in self.suspicions.items() if name not in (*entry.servers, entry.kept)
+            }
 
 
 def differing_parts(report: Report, others: Iterable[Report]) -> tuple[str, ...]:

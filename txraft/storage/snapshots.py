@@ -122,8 +122,10 @@ class SnapshotDirectory:
                 self._files.unlink(self._join(name))
         return newest
 
-    def _retire(self, path: str) -> None:
-        if self._history is None or not self._history.keep(path):
+    def _retire(self, path: str, is_replaced: bool = False) -> None:
+        # Replaced snapshots would crowd the history. But a backup that is being made may be about to open this one.
+        history = self._history
+        if history is None or (is_replaced and not history.is_held) or not history.keep(path):
             self._files.unlink(path)
 
     def _examine(self, name: str, whole: bool) -> Snapshot:
@@ -219,22 +221,22 @@ class SnapshotDirectory:
         snapshot = verify(self._files, path)
         if snapshot.meta != meta:
             raise damaged(path, f"it is for {snapshot.meta}, not for {meta}")
-        self._make_newest(path, snapshot)
+        self._make_newest(path, snapshot, meta.replaced_index)
         return snapshot
 
     def discard(self, meta: SnapshotMeta) -> None:
         """Remove the file at `temporary_path`."""
         unlink_if_there(self._files, self._syncs, self.temporary_path(meta))
 
-    def _make_newest(self, path: str, snapshot: Snapshot) -> None:
+    def _make_newest(self, path: str, snapshot: Snapshot, replaced_index: int = 0) -> None:
         self._files.rename(path, self.path_of(snapshot.meta))
         self._syncs.directory_of(path)
-        others = (each for each in self.kept if self.path_of(each.meta) != self.path_of(snapshot.meta))
+        others = (each for each in self.kept if each.meta.last_index not in (snapshot.meta.last_index, replaced_index))
         newest_first = sorted([snapshot, *others], key=lambda each: each.meta.last_index, reverse=True)
         self.kept = tuple(newest_first[: self._keep])
         self._move_aside()
         self.problem = ""
-        self._remove_others()
+        self._remove_others(replaced_index)
 
     def set_aside(self, name: str, index: int) -> str:
         """Make a directory for the snapshots before `index`, and return its path. See `ISnapshotArchive`."""
@@ -261,13 +263,13 @@ class SnapshotDirectory:
                 self._syncs.directory_of(path)
         self._aside = "", 0
 
-    def _remove_others(self) -> None:
+    def _remove_others(self, replaced_index: int) -> None:
         """Remove old and damaged snapshots. A failure only costs disk space."""
         wanted = {self.path_of(each.meta) for each in self.kept}
         try:
             for name in self._files.list_directory(self.path):
                 if _NAME.fullmatch(name) and self._join(name) not in wanted:
-                    self._retire(self._join(name))
+                    self._retire(self._join(name), is_replaced=last_entry_of(name)[0] == replaced_index)
         except StorageError as error:
             _log.warn("can't delete old snapshots: {error}", error=error)
 

@@ -5,7 +5,8 @@ table with the verdict.
 The leader decides when to check. Each member digests its state at the check, and proposes its report. A server that the
 table quarantines refuses its clients and transfers the leadership. It still votes, and still stores entries.
 
-A machine without digests is checked only when an operator asks. Its snapshots are hashed then, and raise no alarm.
+When an operator checks a machine without digests, its snapshots are hashed, and raise no alarm. If it is protected, it
+also gets the checks of `txraft.deploy.replicas.timed_checks`.
 
 A server with an unconfirmed state pauses at the check, and reports its digest only if another server's digest confirms
 it. See `txraft.deploy.replicas.confirmation`. After a restart, a server with the user's code also pauses at the last
@@ -16,6 +17,7 @@ reads the environment may give another result in a replay.
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterator, Mapping
+from functools import partial
 from typing import Any
 
 import attrs
@@ -42,7 +44,8 @@ from txraft.deploy.replicas.confirmation import (
 )
 from txraft.deploy.replicas.digests import Digest, Digester
 from txraft.deploy.replicas.rebuilding import Rebuilder, RebuildSender, can_take
-from txraft.deploy.replicas.status import alarm_of, describe_findings
+from txraft.deploy.replicas.status import alarm_of, describe_findings, with_outliers
+from txraft.deploy.replicas.timed_checks import TimedChecks
 from txraft.deploy.rules.facts import Unconfirmed
 from txraft.deploy.tracked_state import TrackedState
 from txraft.errors import CheckRefused, Quarantined, Refusal, Stopped
@@ -111,6 +114,7 @@ class Replicas:
         self._rebuilder = Rebuilder(server, state, store, snapshots, forker)
         self._sender = RebuildSender(server, store, snapshots)
         self._snapshots = snapshots
+        self.timed = TimedChecks(server, state, snapshots, self.digester, lambda raft: self.is_rolling(raft))
         self.confirmation = Confirmation()
         self.verified_replicas: Callable[[Raft], Collection[str]] = lambda raft: ()
         self.is_rolling: Callable[[Raft], bool] = lambda raft: False
@@ -217,7 +221,10 @@ class Replicas:
             if self._has_missed(raft, findings):
                 self._state.unchecked_index = index
             is_replayed = index == self._state.unchecked_index and self._table.code is not None
-            if not self.rebuild_index and (is_replayed or self._needs_digest(raft, findings)):
+            if findings.current.check.attempt:
+                self._digesting = self.timed.hash_at(raft, findings.current)
+                self._digesting.addCallbacks(partial(self._hashed, index), lambda failure: failure.trap(CancelledError))
+            elif not self.rebuild_index and (is_replayed or self._needs_digest(raft, findings)):
                 if is_replayed or self._state.unconfirmed_index:
                     self._confirming = Confirmation(index, is_live=not self._server.is_replaying)
                 self._digest(raft, index)
@@ -350,6 +357,10 @@ class Replicas:
             cost_ms = int((self._clock.seconds() - self._checked_at) * 1000)
             self._report = msgspec.structs.replace(report, problem=problem, cost_ms=min(cost_ms, 60_000))
 
+    def _hashed(self, index: int, fields: dict[str, Any] | None) -> None:
+        self._digesting, self._due_at = None, 0.0
+        self._report = None if fields is None else self._new_report(index, **fields)
+
     def _new_report(self, index: int, **fields: Any) -> Report:
         identity = self._server.identity
         return Report(index, identity.server_id, identity.incarnation, self._state.origin, **fields)
@@ -357,7 +368,7 @@ class Replicas:
     def _forget_digest(self) -> None:
         if self._digesting is not None:
             self._digesting.cancel()
-        self._report = self._confirming = None
+        self._digesting = self._report = self._confirming = None
 
     def end(self, stopped: Stopped) -> None:
         """Shut down: cancel child processes and snapshot transfers, and fail waiting requests with `stopped`."""
@@ -390,9 +401,16 @@ class Replicas:
             self._log_alarms(raft)
             self._advance_rebuilds(raft, findings, leader)
             while self._waiters and not self._awaited(raft, findings):
-                self._waiters.pop(0).callback(self.status())
+                self._waiters.pop(0).callback(self._last_result())
         if leader is not None and self._is_check_due(leader, findings, now):
             self._propose_quietly(self._check_entry(raft))
+        elif self.timed.is_on:
+            self._advance_timed(raft, findings)
+
+    def _advance_timed(self, raft: Raft, findings: Findings | None) -> None:
+        attempt = self.timed.tick(raft, findings, self._stale_since, self._pause_s(findings))
+        if attempt and self._may_propose(raft) and not (findings and self._awaited(raft, findings)):
+            self._propose_quietly(msgspec.structs.replace(self._check_entry(raft), attempt=attempt))
 
     def quarantined(self) -> list[str]:
         """Return the members that must not answer clients, because their state has diverged from the others'."""
@@ -476,7 +494,7 @@ class Replicas:
         slowest server's time. None: periodic comparisons are off.
         """
         percent = self._server.settings.check_percent
-        return _cost_s(findings) * 100 / percent if percent else None
+        return max(_cost_s(findings), self.timed.disk_s) * 100 / percent if percent else None
 
     def _awaited(self, raft: Raft, findings: Findings) -> list[str]:
         """Return the running members that have yet to report the hash of their state for the last comparison."""
@@ -513,7 +531,7 @@ class Replicas:
         findings = self._findings
         assert findings is not None
         # While reports are on their way, a majority may still come about.
-        if not (findings.alarms or self._logged) or self._awaited(raft, findings):
+        if not (findings.alarms or findings.suspicions or self._logged) or self._awaited(raft, findings):
             return
         sentences = alarm_of(self.status())
         if sentences == self._logged or not _is_up_to_date(raft):
@@ -532,6 +550,7 @@ class Replicas:
         own = last_own_digest(raft, raft.applied_index + 1, raft.log.last_index)
         self._state.unchecked_index = own.index if own is not None else 0
         self._earlier = [own] if own is not None else []
+        self.timed.start(raft)
 
     def keep_state(self, raft: Raft) -> None:
         """
@@ -635,12 +654,14 @@ class Replicas:
             return Rebuild({server_id: members[server_id]})
         alarms = findings.alarms_of(members) if findings is not None else {}
         if findings is not None and self.digester.machine is None:
-            if not keep:
+            if not keep and server_id not in findings.outliers(members):
                 raise CheckRefused(
                     "without digests, you must choose the state to keep: `raftctl rebuild --keep SERVER`"
                 )
             if self.is_rolling(raft):
                 raise CheckRefused("a deployment or a rebuild is under way; finish that first")
+            if not keep:
+                return Rebuild({server_id: members[server_id]})
         elif findings is None or not alarms:
             raise CheckRefused("no state is known to differ, so nothing needs a rebuild. `raftctl check` compares now")
         quarantined = [each for each, alarm in alarms.items() if alarm.is_quarantined]
@@ -664,11 +685,17 @@ class Replicas:
 
     def status(self) -> ComparisonStatus:
         """Return whether the replicas' states were found equal, and which differ. Also works on a stopped server."""
+        raft, findings, status = self._server.raft, self._findings, self._last_result()
+        return status if raft is None or findings is None else with_outliers(status, findings, _members(raft))
+
+    def _last_result(self) -> ComparisonStatus:
         raft, findings = self._server.raft, self._findings
         if raft is None:
             return ComparisonStatus(why_unchecked="this server is not running")
         why, pause_s = self._why_no_checks(raft, findings), self._pause_s(findings)
-        only_asked = _ONLY_ASKED if self.digester.machine is None else ""
+        only_asked = (
+            _ONLY_ASKED if self.digester.machine is None and not (self.timed.is_on and pause_s is not None) else ""
+        )
         if findings is None:
             why = only_asked or why or ("check_percent is 0" if pause_s is None else "no check has been made yet")
             return ComparisonStatus(unchecked=tuple(raft.membership.members), why_unchecked=why)
@@ -679,7 +706,10 @@ class Replicas:
         return describe_findings(findings, _members(raft), raft.time_ms, is_pending, why)
 
     def reasons(self) -> Iterator[Reason]:
-        """Yield a message for operators if a disk error delays the replacement of this server's diverged state."""
+        """Yield a message for operators if a disk error delays a rebuild, or if snapshots can't be compared."""
+        raft, findings = self._server.raft, self._findings
+        if raft is not None and findings is not None and self.timed.is_on:
+            yield from self.timed.reasons(findings, bool(self._awaited(raft, findings)))
         if self.rebuild_index and self._rebuilder.problem:
             yield Reason(reason_codes.DIVERGED, f"The rebuild of this server has to wait: {self._rebuilder.problem}.")
 

@@ -5,11 +5,16 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from itertools import chain, zip_longest
 
+import attrs
+
 from txraft import reason_codes
 from txraft.compat.sentences import SNAPSHOTS_DIFFER
 from txraft.node.diagnosis.machine_status import DIFFERS, EQUAL, NOT_CHECKED, ComparisonStatus
 from txraft.node.reason import Reason
 from txraft.sessions.comparisons import Findings, Point, Report, Round
+
+IN_SNAPSHOTS = ("the snapshots",)
+"""`ComparisonStatus.parts` if only the snapshots of a machine without digests are known to differ."""
 
 
 def describe_findings(
@@ -55,6 +60,24 @@ def describe_findings(
     )
 
 
+def with_outliers(status: ComparisonStatus, findings: Findings, members: Mapping[str, int]) -> ComparisonStatus:
+    """Add the servers whose snapshots keep differing from a majority's, unless digests or a rebuild say more."""
+    outliers = findings.outliers(members)
+    if not outliers or status.result == DIFFERS:
+        return status
+    agreed = min(findings.agreed.get(server_id, Point()) for server_id in outliers)
+    return attrs.evolve(
+        status,
+        result=DIFFERS,
+        agreed_index=agreed.index,
+        agreed_time_ms=agreed.time_ms,
+        equal=tuple(each for each in status.equal if each not in outliers),
+        differing=tuple(outliers),
+        unchecked=tuple(each for each in status.unchecked if each not in outliers),
+        parts=IN_SNAPSHOTS,
+    )
+
+
 def _snapshots_differ(reports: list[Report], shown: Round) -> str:
     """Return what it means if a machine without digests has written different snapshots; else empty."""
     if shown.compared or all(each.says_same(reports[0]) for each in reports):
@@ -91,6 +114,13 @@ def alarm_of(status: ComparisonStatus) -> list[str]:
         if status.agreed_index
         else "The states were never found equal."
     )
+    if status.parts == IN_SNAPSHOTS:
+        return [
+            f"The snapshots of {server_id} differ from the majority's, so its state has probably diverged. It still "
+            f"answers clients. {agreed} Correct the cause, then run `raftctl rebuild {server_id}`. See "
+            "docs/replicas.md#a-machine-of-bytes."
+            for server_id in status.differing
+        ]
     sentences = [
         f"The state of {server_id} is being rebuilt. Until then, {server_id} gives clients no results."
         if server_id in status.rebuilding

@@ -2,6 +2,9 @@
 Everything that a node does with snapshots: it restores, takes, sends and receives them.
 
 `taking` writes this server's own state. `transfer` exchanges snapshots with other servers.
+
+A timed snapshot only shortens the replay after a crash. The next snapshot replaces it, and the log is compacted as if
+it didn't exist. So followers and the history lose nothing, however often one is taken.
 """
 
 from __future__ import annotations
@@ -25,7 +28,7 @@ from txraft.interfaces import IPreparedRestore
 from txraft.node.forking import IForker
 from txraft.node.local_server import LocalServer
 from txraft.node.machine.state import Restore, State, prepare
-from txraft.node.snapshots.taking import SnapshotTaker, TakingStatus
+from txraft.node.snapshots.taking import SnapshotTaker, TakingStatus, Tap
 from txraft.node.snapshots.transfer import SnapshotReceiver, SnapshotSender, TransferStatus
 from txraft.seams import ILogStore, ISnapshotReader, ISnapshotStore, Snapshot
 
@@ -119,10 +122,14 @@ class SnapshotKeeper:
         self.taker = SnapshotTaker(state, store, self._describe, clock, forker, server.settings)
         self.limit = LogLimit()
         self._applied = LogGrowth()
+        self._timed = range(0)
+        """The entries after the newest regular snapshot, up to the last timed one."""
+        self._replaced_index = 0
+        """The last entry of the timed snapshot that the next snapshot replaces; 0 if there is none."""
         self._restore_stall_s: float | None = None
         self.look_at_bytes = 0
         self._due_for: int | None = None
-        self._due_at_bytes = self._log_bytes = 0
+        self._bytes_before = self._log_bytes = 0
         self._compacted: tuple[object, ...] = ()
         self._waiters: list[_Waiter] = []
 
@@ -153,6 +160,19 @@ class SnapshotKeeper:
         return kept[0].meta.last_index if kept else 0
 
     @property
+    def newest_size(self) -> int:
+        """The size of the newest snapshot in bytes; 0 if there is none."""
+        return next((each.size for each in self._store.kept()), 0)
+
+    @property
+    def regular_index(self) -> int:
+        """Like `newest_index`, but without timed snapshots."""
+        return self._without_timed(self.newest_index)
+
+    def _without_timed(self, index: int) -> int:
+        return self._timed.start - 1 if index in self._timed else index
+
+    @property
     def is_due(self) -> bool:
         """Whether the log after the newest snapshot is large enough for the next one."""
         return self.limit.bytes >= self.taker.due_bytes()
@@ -175,30 +195,31 @@ class SnapshotKeeper:
         kept = self._store.kept()
         newest, newest_index = (kept[0], kept[0].meta.last_index) if kept else (None, 0)
         is_busy = self._waiters or self._sender.is_sending
-        self.look_at_bytes = 0 if is_busy else self._due_at(raft.log, newest_index)
+        regular_index = self._without_timed(newest_index)
+        self.look_at_bytes = 0 if is_busy else self._due_at(raft.log, regular_index)
         if newest is not None:
             # Compact again only if one of these values has changed. `is_applied` is among them, since a received
             # snapshot may be ahead of the machine.
-            is_applied = raft.applied_index >= newest.meta.last_index
-            key = (newest.meta.last_index, is_applied, leader, leader and leader.snapshots.held_index)
+            is_applied = raft.applied_index >= newest_index
+            key = (newest_index, regular_index, is_applied, leader, leader and leader.snapshots.held_index)
             if key != self._compacted:
                 self._compacted = key
-                self._compact(raft, newest)
-        self._take_if_due(raft, newest_index)
+                self._compact(raft, regular_index)
+        self._take_if_due(raft, newest_index, regular_index)
         if self._waiters:
             self._end_waiters(lambda waiter: waiter.index <= raft.applied_index, None)
 
-    def _due_at(self, log: Log, newest_index: int) -> int:
+    def _due_at(self, log: Log, regular_index: int) -> int:
         """Return the `Log.added_bytes` before which no snapshot is due and no limit is reached."""
-        if newest_index != self._due_for:
-            first_index = min(max(newest_index, log.base_index), log.last_index) + 1
-            left = self.taker.due_bytes() - log.bytes_between(first_index, log.last_index + 1)
-            self._due_for, self._due_at_bytes = newest_index, log.added_bytes + left
-        return self._due_at_bytes
+        if regular_index != self._due_for:
+            first_index = min(max(regular_index, log.base_index), log.last_index) + 1
+            self._due_for = regular_index
+            self._bytes_before = log.added_bytes - log.bytes_between(first_index, log.last_index + 1)
+        return self._bytes_before + self.taker.due_bytes()
 
-    def _compact(self, raft: Raft, snapshot: Snapshot) -> None:
+    def _compact(self, raft: Raft, index: int) -> None:
         before = raft.log.base_index
-        if raft.compact(snapshot.meta.last_index):
+        if raft.compact(index):
             self._log_store.compact(raft.log.first_index).addErrback(self._server.on_failure)
         if raft.log.base_index == before + raft.settings.max_dropped_entries:
             # There may be more to drop.
@@ -229,12 +250,34 @@ class SnapshotKeeper:
         return maybeDeferred(self.taker.take, anew).addCallback(self._taken)
 
     def _taken(self, snapshot: Snapshot) -> Snapshot:
+        # It may be a timed one, if nothing was applied since. It counts as regular from now on.
+        self._timed, self._replaced_index = range(0), 0
         self._wake()
         return snapshot
 
+    def take_timed(self, raft: Raft, tap: Tap) -> Deferred[bytes | None]:
+        """Take a timed snapshot of the state as it is now. See `SnapshotTaker.take_timed`."""
+
+        def taken(summary: bytes | None) -> bytes | None:
+            self._replaced_index = index
+            return summary
+
+        index = raft.applied_index
+        self._timed = range(self.regular_index + 1, index + 1)
+        return self.taker.take_timed(tap).addCallback(taken)
+
+    def found_timed(self) -> None:
+        """
+        At the start, record that the newest snapshot is a timed one.
+
+        No later snapshot replaces it, since this process may compute another state from the same entries.
+        """
+        older = [each.meta.last_index for each in self._store.kept()[1:]]
+        self._timed = range(max(older, default=0) + 1, self.newest_index + 1)
+
     def _describe(self) -> SnapshotMeta:
         self.require_savable()
-        meta = self.describe()
+        meta = dataclasses.replace(self.describe(), replaced_index=self._replaced_index)
         self._server.extension.before_taking(meta)
         return meta
 
@@ -252,9 +295,9 @@ class SnapshotKeeper:
         level = Level(max(self._server.found_level, self._state.extras.txraft_level))
         return dataclasses.replace(raft.snapshot_meta(index), machine=self._server.identity.machine, level=level)
 
-    def _take_if_due(self, raft: Raft, newest_index: int) -> None:
+    def _take_if_due(self, raft: Raft, newest_index: int, regular_index: int) -> None:
         """Take a snapshot if one is due. Call this even if nothing was applied, so that a failed attempt is retried."""
-        log_bytes = self._log_bytes = self._applied.measure(raft.log, newest_index, raft.applied_index)
+        log_bytes = self._log_bytes = self._applied.measure(raft.log, regular_index, raft.applied_index)
         # The newest snapshot was deleted or damaged, and there is a gap between the older one and the log.
         is_missing = newest_index < raft.log.base_index
         if raft.is_restored and self.taker.is_due(log_bytes, is_missing):

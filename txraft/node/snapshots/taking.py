@@ -3,13 +3,16 @@ Taking a snapshot of this server's state: when one is due, and how it gets to di
 
 There are three ways; see `txraft.interfaces.SnapshotWay`. In each of them the state and its index are taken in the same
 turn of the reactor, so that nothing is applied between the two.
+
+A *timed* snapshot is one that the size of the log doesn't call for; see `txraft.deploy.replicas.timed_checks`. The
+server can do without it. So it gets one attempt, and its failure is no problem of the server's health.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
 from itertools import chain, repeat
-from typing import Any
+from typing import Any, Protocol
 
 import attrs
 from twisted.internet.defer import CancelledError, Deferred, fail, succeed
@@ -53,6 +56,19 @@ REPAIR_SHARE = 64
 If the machine refuses a snapshot, only a command can repair its state. So after each refusal, the log may grow beyond
 its limit by `snapshot_log_bytes` divided by this.
 """
+
+SMALL_BYTES = 256 << 10
+"""A server that can't fork takes a timed snapshot only of a state up to this size, since that blocks the server."""
+
+
+class Tap(Protocol):
+    """Looks at the machine's chunks in the child that writes them."""
+
+    def read(self, make_chunks: Callable[[], Iterable[bytes]], alive: Callable[[], None]) -> Iterable[bytes]:
+        """Call `make_chunks` once, and pass on its chunks."""
+
+    def summary(self) -> bytes:
+        """Return a result for the parent, after the last chunk."""
 
 
 @attrs.frozen
@@ -116,6 +132,9 @@ class SnapshotTaker:
         self._waiters: list[Deferred[Snapshot]] = []
         self._running: Deferred[Any] | None = None
         self._is_stopped = False
+        self._tap: Tap | None = None
+        """Set while a timed snapshot is being taken."""
+        self._summary: bytes | None = None
         self._way: SnapshotWay | None = None
         self._started = self._stall_s = 0.0
         self._retry_at: float | None = None
@@ -164,8 +183,8 @@ class SnapshotTaker:
         """
         Take a snapshot now. Fires with the snapshot when it is durable and verified.
 
-        If a snapshot is being taken, this waits for that one. If nothing was applied since the newest snapshot, this
-        fires with that snapshot, unless `anew` is set.
+        If a snapshot is being taken, this waits for that one, and takes another if it was timed. If nothing was applied
+        since the newest snapshot, this fires with that snapshot, unless `anew` is set.
 
         Fails with `SnapshotRefused` if nothing was applied yet or the server is stopping, with `StorageError`, or with
         the exception of the machine.
@@ -183,6 +202,28 @@ class SnapshotTaker:
             self._begin()
         else:
             self._waiters.append(done)
+            if self._tap is not None:
+                done.addBoth(lambda _: self.take(anew))
+        return done
+
+    @property
+    def would_stall(self) -> bool:
+        """Whether a snapshot would block this server for long, because it can't fork and the state may be large."""
+        if self._forker is not None or (self._image is not None and self._image.snapshot_way is not SnapshotWay.FORK):
+            return False
+        return next((each.size for each in self._store.kept()), self._log_bytes) > SMALL_BYTES
+
+    def take_timed(self, tap: Tap) -> Deferred[bytes | None]:
+        """
+        Take a timed snapshot. No other may be running. Fails like `take`, but neither logs nor records anything then.
+
+        Fires with the summary of `tap`, or with None if no child has written the snapshot.
+        """
+        assert self._running is None
+        done: Deferred[Any] = Deferred()
+        self._waiters.append(done.addCallback(lambda _: self._summary))
+        self._tap, self._summary = tap, None
+        self._begin()
         return done
 
     def status(self) -> TakingStatus:
@@ -219,7 +260,7 @@ class SnapshotTaker:
                     # For example, the disk is full. Another way would fail, too, and the log needs the space that is
                     # left.
                     raise StorageError(str(error)) from error
-                if error.raised not in ("", MemoryError.__name__):
+                if error.raised not in ("", MemoryError.__name__) or self._tap is not None:
                     # Don't retry in this process. The machine would raise the same error, and a large state would block
                     # the server meanwhile.
                     raise SnapshotRefused(str(error)) from error
@@ -256,14 +297,16 @@ class SnapshotTaker:
         return chunks
 
     async def _by_fork(self, writer: ISnapshotWriter) -> Snapshot:
-        def write(alive: Callable[[], None]) -> None:
-            writer.write_here(self._sessions.chunks(), self._chunks(), alive)
+        def write(alive: Callable[[], None]) -> bytes | None:
+            tap = self._tap
+            writer.write_here(self._sessions.chunks(), tap.read(self._chunks, alive) if tap else self._chunks(), alive)
+            return tap.summary() if tap else None
 
         assert self._forker is not None, "no way to fork"
         started = self._clock.seconds()
         done = self._forker.run(write)
         self._record_stall(started)
-        await done
+        self._summary = await done
         return await writer.adopt()
 
     async def _in_slices(self, writer: ISnapshotWriter, writes: Iterator[_Write], started: float) -> Snapshot:
@@ -298,19 +341,23 @@ class SnapshotTaker:
 
     def _succeeded(self, snapshot: Snapshot) -> None:
         seconds = self._clock.seconds() - self._started
-        self._log.info(
-            "snapshot at {index}: {size} bytes in {seconds:.2f} s, {way}; the longest stall was {stall:.1f} ms",
-            index=snapshot.meta.last_index,
-            size=snapshot.size,
-            seconds=seconds,
-            way=self._way.value if self._way else "",
-            stall=self._stall_s * 1000,
-        )
+        if self._tap is None:
+            self._log.info(
+                "snapshot at {index}: {size} bytes in {seconds:.2f} s, {way}; the longest stall was {stall:.1f} ms",
+                index=snapshot.meta.last_index,
+                size=snapshot.size,
+                seconds=seconds,
+                way=self._way.value if self._way else "",
+                stall=self._stall_s * 1000,
+            )
         self._retry_at, self._repair_bytes = None, 0
         self._last = TakingStatus("", snapshot.meta.last_index, seconds, self._stall_s, self._last.taken + 1, "")
         self._end(snapshot)
 
     def _failed(self, failure: Failure) -> None:
+        if self._tap is not None:
+            self._end(failure)
+            return
         why = failure.getErrorMessage()
         if not self._is_stopped:
             self._log.error("no snapshot was taken: {why}", why=why)
@@ -324,7 +371,7 @@ class SnapshotTaker:
         self._end(failure)
 
     def _end(self, result: Snapshot | Failure) -> None:
-        self._way = self._running = None
+        self._way = self._running = self._tap = None
         waiters, self._waiters = self._waiters, []
         for waiter in waiters:
             waiter.callback(result)  # Twisted turns a Failure into an errback.

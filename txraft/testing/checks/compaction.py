@@ -73,7 +73,9 @@ class Forgetting:
     def _check_bound(self, raft: Raft, leader: Leader | None, newest_index: int) -> None:
         """Entries in a snapshot may only be kept for followers that are receiving one, and up to a size limit."""
         node, clock, log = self._server.node, self._server.clock, raft.log
-        stop_index = newest_index - raft.settings.log_keep_entries + 1
+        # No entry is dropped for a timed snapshot.
+        regular_index = node.snapshots.regular_index if node is not None else newest_index
+        stop_index = regular_index - raft.settings.log_keep_entries + 1
         if log.first_index >= stop_index or newest_index > raft.applied_index:
             self._overdue_from = None
             return

@@ -157,7 +157,7 @@ class Cluster:
             lambda: self._wall_ms() + server.wall_shift_ms,
             FakeForker(server, rng),
         )
-        node.replicas.digester.cpu_s = server.clock.seconds
+        node.replicas.digester.cpu_s, node.replicas.timed.sleep = server.clock.seconds, lambda seconds: None
         server.node = node
         try:
             node.startService()

@@ -1,0 +1,357 @@
+"""A protected plugin without digests takes snapshots soon after its commands, and compares them."""
+
+import pickle
+
+import pytest
+from twisted.logger import formatEvent
+
+from tests.support.seeds import seeds
+from tests.support.simulated_deployments import show_code
+from tests.support.tills import plain, plain_capped
+from tests.support.timed_worlds import TimedWorld
+from txraft.core.change import Change
+from txraft.deploy.replicas import timed_checks
+from txraft.errors import CheckRefused
+from txraft.node.snapshots import taking
+from txraft.testing.world import server as simulated
+
+DELAY_S = 1.0
+"""Replaces the real delay, since each simulated second costs time."""
+QUIET_S = 3 * DELAY_S
+
+
+@pytest.fixture(autouse=True)
+def quick(monkeypatch):
+    show_code(monkeypatch)
+    monkeypatch.setattr(simulated, "DEATHS", 0)
+    monkeypatch.setattr(timed_checks, "DELAY_S", DELAY_S)
+
+
+def last_index(world):
+    return world.node(world.leader()).raft.log.last_index
+
+
+def why(world, name="s1"):
+    return " ".join(world.node(name).status().waiting_for)
+
+
+# -- keeping the past
+
+
+@pytest.mark.parametrize("size", [1, 3])
+def test_a_crash_into_another_environment_keeps_the_results(size):
+    world = TimedWorld(size=size)
+    world.sell(20)
+    assert world.sell_and_save(5000) == 5020
+    world.limits = dict.fromkeys(world.ids, 1000)
+    world.restart(*world.ids)
+    assert (world.sell(1), world.totals()) == (5021, [5021] * size)
+
+
+def test_each_server_calls_snapshot_once_and_then_the_cluster_is_idle():
+    world = TimedWorld()
+    world.run(QUIET_S)
+    assert not world.calls
+    world.sell_and_save(20)
+    index = last_index(world)
+    world.run(QUIET_S)
+    assert (sorted(world.calls), last_index(world)) == ([*world.ids], index)
+    assert world.node("s1").status().comparison.result == "equal"
+
+
+@pytest.mark.parametrize("options", [{"check_percent": 0}, {"protected": False}])
+def test_they_can_be_turned_off(options):
+    world = TimedWorld(**options)
+    world.sell(20)
+    world.run(QUIET_S)
+    assert not world.calls
+
+
+def test_a_new_leader_makes_the_check_that_the_old_one_has_missed():
+    world = TimedWorld()
+    world.sell(20)
+    world.totals()
+    world.kill(world.leader())
+    world.wait(world.is_saved, QUIET_S)
+
+
+def test_an_operators_check_does_not_replace_the_snapshot():
+    world = TimedWorld()
+    world.sell(20)
+    assert world.ask(lambda replicas: replicas.check()).result == "equal"
+    world.wait(world.is_saved, QUIET_S)
+
+
+def test_a_start_in_the_wrong_environment_can_be_taken_back_for_a_while(monkeypatch):
+    monkeypatch.setattr(timed_checks, "RESTART_DELAY_S", 2 * QUIET_S)
+    world = TimedWorld(size=1)
+    world.sell(5000)
+    for limit in (1000, 9000):
+        world.limits["s1"] = limit
+        world.restart("s1")
+        world.run(QUIET_S)
+    assert (world.totals(), world.calls) == ([5000], [])
+    world.wait(world.is_saved)
+
+
+def test_a_replayed_check_takes_no_snapshot():
+    world = TimedWorld(size=1)
+    world.cluster.servers["s1"].snapshot_seconds = lambda: 0.3
+    world.sell(5000)
+    world.wait(lambda: world.calls)
+    world.restart("s1")
+    world.run(QUIET_S)
+    assert (world.calls, world.snapshots_of("s1")) == (["s1"], [])
+
+
+def test_a_large_state_is_written_less_often(monkeypatch):
+    monkeypatch.setattr(timed_checks, "DISK_BYTES_PER_S", 100_000)
+    world = TimedWorld(size=1, extra=lambda name, now_s: bytes(10_000))
+    world.sell_and_save(20)
+    began = world.cluster.clock.seconds()
+    world.sell_and_save(20)
+    assert 5 <= world.cluster.clock.seconds() - began <= 6
+
+
+def test_none_is_taken_during_a_rollout():
+    world = TimedWorld()
+    world.deploy("s1", plain_capped)
+    world.sell(5000)
+    world.run(QUIET_S)
+    assert world.node("s2").sessions.comparisons.last is None
+    world.deploy("s1", plain)
+    world.wait(world.is_saved)
+
+
+def test_a_server_that_is_busy_with_a_snapshot_takes_another_afterwards():
+    world = TimedWorld(size=1)
+    server = world.cluster.servers["s1"]
+    world.sell(20)
+    server.snapshot_seconds, usual = (lambda: DELAY_S * 0.6), server.snapshot_seconds
+    world.run(DELAY_S * 0.6)
+    world.node("s1").snapshots.take()
+    server.snapshot_seconds = usual
+    world.sell(20)
+    world.wait(world.is_saved, QUIET_S)
+
+
+# -- what they must not cost
+
+
+def test_a_timed_snapshot_replaces_the_last_one_and_compacts_nothing():
+    world = TimedWorld()
+    world.sell(1)
+    regular = world.ask(lambda replicas: world.node("s1").snapshots.take()).meta.last_index
+    world.kill("s3")
+    for _ in range(3):
+        world.sell_and_save(20)
+    assert world.snapshots_of("s1")[1:] == [regular]
+    world.restart("s1", "s2")
+    assert [world.node(name).raft.log.base_index <= regular for name in ("s1", "s2")] == [True, True]
+    world.start("s3")
+    assert (world.totals(), world.node("s3").snapshots.status().received) == ([61] * 3, 0)
+
+
+def test_the_size_of_the_log_still_causes_a_compaction():
+    world = TimedWorld(size=1, snapshot_log_bytes=2000)
+    for _ in range(8):
+        world.sell_and_save(20)
+        log = world.node("s1").raft.log
+        assert log.bytes_between(log.first_index, log.last_index + 1) < 2000
+    assert log.base_index
+
+
+def test_an_operators_snapshot_has_all_commands_and_compacts():
+    world = TimedWorld(size=1)
+    world.cluster.servers["s1"].snapshot_seconds = lambda: 0.3
+    world.sell(20)
+    world.wait(lambda: world.calls)
+    world.sell(20)
+    index = world.node("s1").raft.applied_index
+    assert world.ask(lambda replicas: world.node("s1").snapshots.take()).meta.last_index >= index
+    world.wait(lambda: world.node("s1").raft.log.base_index >= index)
+
+
+def test_a_child_that_dies_ends_them_with_one_line_and_without_a_fallback(monkeypatch, logged):
+    world = TimedWorld(size=1)
+    monkeypatch.setattr(simulated, "DEATHS", 1)
+    world.sell(20)
+    world.run(QUIET_S + simulated.HANG_S)
+    monkeypatch.setattr(simulated, "DEATHS", 0)
+    world.sell(20)
+    world.run(QUIET_S)
+    assert (world.calls, why(world)) == ([], "")
+    world.restart("s1")
+    world.sell_and_save(20)
+    [line] = [line for line in map(formatEvent, logged) if "snapshot" in line and "log to" not in line]
+    assert line.startswith("a timed snapshot has failed")
+
+
+def test_a_server_that_cannot_fork_takes_them_only_while_its_state_is_small(monkeypatch):
+    monkeypatch.setattr(taking, "SMALL_BYTES", 5000)
+    world = TimedWorld(size=1, extra=lambda name, now_s: bytes(len(world.told) * 3000))
+    world.node("s1").snapshots.taker._forker = None
+    world.sell_and_save(20)
+    world.sell_and_save(20)
+    world.sell(20)
+    world.run(QUIET_S)
+    assert len(world.calls) == 2
+
+
+# -- differences
+
+
+def diverged(name="s3", **options):
+    world = TimedWorld(limits={name: 1000}, **options)
+    world.sell(20)
+    world.sell(5000)
+    world.wait(world.differences, QUIET_S)
+    return world
+
+
+def test_a_host_with_another_variable_is_reported_after_three_checks_and_serves_on():
+    world = diverged()
+    world.run(QUIET_S)
+    [sentence] = world.differences()
+    assert sentence.startswith("The snapshots of s3 differ") and "`raftctl rebuild s3`" in sentence
+    assert world.calls.count("s3") == 3 and world.serves("s3")
+    world.restart(*world.ids)
+    world.wait(lambda: all(sentence in why(world, name) for name in world.ids))
+
+
+def test_an_operators_check_answers_as_ever_and_starts_no_alarm():
+    world = diverged()
+    found = world.ask(lambda replicas: replicas.check())
+    assert (found.result, found.equal) == ("not checked", ("s1", "s2"))
+    assert found.why_unchecked.startswith("the snapshots differ") and world.differences()
+    world = TimedWorld()
+    world.sell_and_save(20)
+    world.cluster.servers["s3"].machine.total += 1
+    for _ in range(4):
+        world.ask(lambda replicas: replicas.check())
+    assert not world.differences()
+
+
+def test_an_operators_check_between_the_repetitions_does_not_end_them():
+    world = TimedWorld(limits={"s3": 1000})
+    world.sell(5000)
+    world.wait(lambda: len(world.calls) > 3)
+    world.ask(lambda replicas: replicas.check())
+    world.wait(world.differences, QUIET_S)
+
+
+@pytest.mark.parametrize("size", [3, 5])
+def test_a_rebuild_takes_the_majoritys_state_even_if_a_server_that_differs_leads(size):
+    world = TimedWorld(size=size)
+    leader = world.leader()
+    other = next(name for name in world.ids if name != leader)
+    outliers = [other, leader] if size == 5 else [leader]
+    for name in outliers:
+        world.cluster.servers[name].machine.most = 1000
+    world.sell(5000)
+    world.wait(lambda: len(world.differences()) == len(outliers))
+    for name in outliers:
+        assert isinstance(world.ask(lambda replicas, name=name: replicas.rebuild(name)), int)
+        world.wait(lambda name=name: world.cluster.servers[name].machine.total == 5000)
+        world.wait(lambda: all(map(world.serves, world.ids)))
+        world.run(1)
+    assert (world.totals(), world.differences()) == ([5000] * size, [])
+
+
+def test_only_a_server_that_differs_is_rebuilt_without_a_choice():
+    world = diverged()
+    assert world.ask(lambda replicas: replicas.rebuild("s1")).check(CheckRefused)
+    world.ask(lambda replicas: replicas.rebuild("s3", keep=True))
+    world.wait(lambda: world.totals() == [1020] * 3 and not world.differences())
+
+
+def test_an_equal_check_ends_the_alarm():
+    world = diverged()
+    machines = {name: server.machine for name, server in world.cluster.servers.items()}
+    machines["s3"].total, machines["s3"].receipts = machines["s1"].total, {**machines["s1"].receipts}
+    world.sell_and_save(1)
+    assert not world.differences()
+
+
+def test_removing_the_server_ends_the_alarm():
+    world = diverged()
+    world.ask(lambda replicas: world.node(world.leader()).change_membership(Change(removed=("s3",))))
+    world.kill("s3")
+    world.wait(lambda: not world.differences(), QUIET_S)
+
+
+def test_a_finding_does_not_hold_up_a_rollout():
+    world = diverged(has_copies=False)
+    for name in world.ids:
+        world.deploy(name, plain_capped)
+        world.sell(1)
+    world.wait(lambda: world.all_serve(plain_capped) and not world.differences())
+    assert not world.alarms()
+
+
+@pytest.mark.parametrize("limits", [{"s2": 1000}, {"s2": 1000, "s3": 100}])
+def test_without_a_majority_only_why_says_so(limits):
+    world = TimedWorld(size=len(limits) + 1, limits=limits)
+    world.sell_and_save(5000)
+    world.run(QUIET_S)
+    assert (world.differences(), world.calls.count("s1")) == ([], 1)
+    assert "no majority agrees" in why(world) and "`digest`" in why(world)
+
+
+def test_a_single_voter_is_no_majority_against_its_learner():
+    world = TimedWorld(size=1, passive=1, extra=lambda name, now_s: name.encode())
+    world.start("s2", plain)
+    world.ask(lambda replicas: world.node("s1").change_membership(Change(learners=("s2",))))
+    world.sell_and_save(20)
+    world.run(QUIET_S)
+    assert not world.differences()
+
+
+def test_a_difference_in_two_checks_is_forgotten():
+    world = TimedWorld(extra=lambda name, now_s: b"odd" * (name == "s3" and world.calls.count(name) % 3 != 0))
+    for _ in range(2):
+        world.sell(20)
+        assert not world.cluster.run_until(world.differences, QUIET_S)
+    assert world.calls.count("s3") == 6
+
+
+@pytest.mark.parametrize("skew_s", [-3, 1.5, 40])
+def test_a_time_stamp_from_a_wrong_clock_raises_no_alarm(skew_s):
+    world = TimedWorld(extra=lambda name, now_s: b"#" * int(100 + now_s + skew_s * (name == "s3")))
+    for _ in range(2):
+        world.sell(20)
+        assert not world.cluster.run_until(world.differences, 2 * DELAY_S)
+    assert world.calls.count("s3") > 2
+
+
+def test_pickles_are_never_compared_and_why_says_so():
+    world = TimedWorld(extra=lambda name, now_s: pickle.dumps(name == "s3"))
+    world.sell_and_save(20)
+    world.run(QUIET_S)
+    assert (world.differences(), world.calls.count("s1")) == ([], 1)
+    assert "pickled or compressed" in why(world) and "`digest`" in why(world)
+
+
+@pytest.mark.parametrize("seed", seeds(2, 24))
+def test_restarts_catch_ups_and_rollouts_raise_no_alarm_and_lose_nothing(seed):
+    def extra(name, now_s):
+        return b"#" * int(now_s + 5 * (name == "s3")) if seed % 2 else bytes(world.rng.sample(b"a set", 5))
+
+    world = TimedWorld(seed, extra=extra, snapshot_log_bytes=[3000, 1 << 20][seed // 2 % 2])
+    rng, amounts, code = world.rng, [1, 5000], plain
+    world.keep_selling(amounts, pause_s=0.3)
+    for _ in range(6):
+        if rng.random() < 0.25:
+            code = plain_capped if code is plain else plain
+            for name in world.ids:
+                world.deploy(name, code)
+        else:
+            some = rng.sample(world.ids, rng.choice([1, 1, 3]))
+            rng.choice([world.stop, world.kill])(*some)
+            world.run(rng.choice([0, 2.5]))
+            for name in some:
+                world.start(name)
+        assert not world.cluster.run_until(world.differences, rng.uniform(0.5, 3))
+    amounts.clear()
+    world.check(code)
+    assert not world.alarms()

@@ -1,0 +1,102 @@
+"""
+Hashes a snapshot of any format while a child writes it, so that equal states get equal hashes as often as possible.
+
+The hash ignores the order of the bytes, since a set or a protobuf map has another order in each process. It is made of
+sums: each byte is looked up in a shuffled table, and Adler-32 adds up the results. Both steps run at about 1 GB a
+second. Two snapshots with other bytes get the same sum from one table with a chance of about 1 in 300.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import re
+import socket
+import zlib
+from collections.abc import Callable, Iterable, Iterator
+from functools import cache
+
+import msgspec
+
+_SUMS = 4
+_STEP_BYTES = 1 << 16
+_NAP_S = 0.25
+
+_EDGE_BYTES = 256
+"""A snapshot may begin or end with a description of itself. So many bytes are searched for that."""
+
+_OPAQUE = rb"""(?x)
+    \A\x80[\x02-\x05] | \x80[\x04\x05]\x95 | \x80[\x02\x03][]}(c] | gA[SW]V                  # pickle, also in Base64
+    | \A\([dl]p[01]\n | \Accopy_reg\n | \A[{\xfb][\xda\xe9\xfa]                              # pickle as text, marshal
+    | \x1f\x8b\x08 | H4sI | \Ax[\x01\x5e\x9c\xda] | BZh[1-9]1AY | \xfd7zXZ | \A\x5d\0\0      # gzip, zlib, bzip2, xz
+    | \x28\xb5\x2f\xfd | \x04\x22\x4d\x18 | sNaPpY | PK\x03\x04 | SQLite\ format             # zstd, LZ4, Snappy, files
+"""
+"""Formats in which equal states have other bytes, depending on their order, or on which objects are shared."""
+
+_OPAQUE_CHUNKS = 3
+"""The format of so many chunks is tested, since a header may come first."""
+
+
+class SnapshotHash(msgspec.Struct, frozen=True):
+    """
+    :ivar problem: why the snapshot can't be compared; empty if it can.
+    :ivar cost_ms: the processor time of the child.
+    """
+
+    value: bytes
+    problem: str
+    cost_ms: int
+
+
+class SnapshotHasher:
+    """
+    A `Tap` whose summary is an encoded `SnapshotHash`.
+
+    :param delay_s: how long the child sleeps before it calls the machine. Its state stays as it was at the fork.
+    """
+
+    def __init__(self, delay_s: float, sleep: Callable[[float], None], cpu_s: Callable[[], float]) -> None:
+        self._delay_s, self._sleep, self._cpu_s = delay_s, sleep, cpu_s
+        self._began_s, self._size, self._sums = 0.0, 0, [0] * _SUMS
+        self._heads: list[bytes] = []
+        self._tail = b""
+
+    def read(self, make_chunks: Callable[[], Iterable[bytes]], alive: Callable[[], None]) -> Iterator[bytes]:
+        self._began_s = self._cpu_s()
+        for _ in range(round(self._delay_s / _NAP_S)):
+            self._sleep(_NAP_S)
+            alive()
+        for chunk in make_chunks():
+            if len(self._heads) < _OPAQUE_CHUNKS:
+                self._heads.append(bytes(chunk[:_EDGE_BYTES]))
+            for start in range(0, len(chunk), _STEP_BYTES):
+                self._add(bytes(chunk[start : start + _STEP_BYTES]))
+                alive()
+            yield chunk
+
+    def _add(self, data: bytes) -> None:
+        self._size += len(data)
+        self._tail = (self._tail + data[-_EDGE_BYTES:])[-_EDGE_BYTES:]
+        # The upper half of Adler-32 depends on the order.
+        self._sums = [zlib.adler32(data.translate(_table(at)), each) & 0xFFFF for at, each in enumerate(self._sums)]
+
+    def summary(self) -> bytes:
+        problem = ""
+        if any(re.search(_OPAQUE, head) for head in self._heads):
+            problem = "its snapshots are pickled or compressed"
+        elif _names_this_process(b" ".join([*self._heads[:1], self._tail])):
+            problem = "its snapshots have the name of its host, or a process id"
+        value, cost_s = msgspec.msgpack.encode([self._size, *self._sums]), self._cpu_s() - self._began_s
+        return msgspec.msgpack.encode(SnapshotHash(value, problem, int(cost_s * 1000)))
+
+
+@cache
+def _table(number: int) -> bytes:
+    """Return all 256 bytes in an order that is random, but the same on each server."""
+    return bytes(sorted(range(256), key=lambda byte: hashlib.sha256(bytes([number, byte])).digest()))
+
+
+def _names_this_process(text: bytes) -> bool:
+    """Two of three servers may have such names with the same bytes, such as db-12 and db-21. Short ones mean little."""
+    names = socket.gethostname().partition(".")[0], str(os.getpid()), str(os.getppid())
+    return any(re.search(rb"\b%b\b" % re.escape(os.fsencode(name)), text) for name in names if len(name) > 2)

@@ -1,0 +1,223 @@
+"""
+Watches a protected machine without digests. Nothing can verify its replay, but a command in a snapshot is never
+replayed. So the leader appends a check soon after a command, and each server takes a *timed snapshot* there.
+
+The servers also compare hashes of these snapshots. Equal states may have different snapshots, so a difference counts
+only if a majority agrees, and the same server differs in two repetitions, too. `Findings` has that rule.
+
+Two servers may agree on a time stamp by chance, again and again, while a third has a wrong clock. So in a repetition,
+the servers deliberately call `snapshot` at different times. With a time stamp, no majority agrees then.
+"""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Callable, Iterator
+from typing import Any
+
+import msgspec
+from twisted.internet.defer import Deferred, succeed
+from twisted.logger import Logger
+from twisted.python.failure import Failure
+
+from txraft import reason_codes
+from txraft.core.leader import Leader
+from txraft.core.levels import Level
+from txraft.core.log import EntryKind
+from txraft.core.raft import Raft
+from txraft.deploy.replicas.confirmation import NO_DIGEST, unapplied
+from txraft.deploy.replicas.digests import Digester
+from txraft.deploy.replicas.snapshot_hash import SnapshotHash, SnapshotHasher
+from txraft.deploy.tracked_state import TrackedState
+from txraft.errors import SnapshotRefused
+from txraft.node.local_server import LocalServer
+from txraft.node.reason import Reason
+from txraft.node.snapshots.keeper import SnapshotKeeper
+from txraft.sessions.comparisons import Check, Findings, Report, Round, decode
+
+DELAY_S = 10.0
+"""A check comes this long after a command, if its cost allows that."""
+
+RESTART_DELAY_S = 600.0
+"""
+A check comes this long after a restart, if no command follows. The server may have replayed its log in the wrong
+environment. Until a snapshot keeps that state, a start in the right one still repairs it.
+"""
+
+DISK_BYTES_PER_S = 5_000_000
+"""`check_percent` is a share of this rate, too: by default, timed snapshots write at most 100 kB a second."""
+
+STAGGER_S = 1.5
+"""The time between two servers' calls of `snapshot` in the first repetition of a check. It doubles in the second."""
+
+METHOD = "unordered"
+"""The `Report.method` of a server that has taken a timed snapshot."""
+
+Fields = dict[str, Any]
+"""The fields of a `Report` that say what a server has found."""
+
+_FAILED = "a timed snapshot has failed; see its log"
+_NO_CHILD = "no child process writes its snapshots"
+_LASTING = _FAILED, _NO_CHILD
+_DOCS = "docs/replicas.md#a-machine-of-bytes"
+
+_log = Logger()
+
+
+class TimedChecks:
+    """
+    Decides when a timed check is due, and takes this server's snapshot there.
+
+    :ivar sleep: what a child calls to wait.
+    """
+
+    def __init__(
+        self,
+        server: LocalServer,
+        state: TrackedState,
+        snapshots: SnapshotKeeper,
+        digester: Digester,
+        is_rolling: Callable[[Raft], bool],
+    ) -> None:
+        self.sleep: Callable[[float], None] = time.sleep
+        self._server, self._clock, self._state = server, server.clock, state
+        self._snapshots, self._digester, self._is_rolling = snapshots, digester, is_rolling
+        self._replayed = 0, 0
+        """The term and the index of the last entry that the log had at the start."""
+        self._checked_index, self._checked_at = 0, -math.inf
+        self._changed_at: float | None = None
+        self._has_failed = self._is_owed = False
+
+    @property
+    def is_on(self) -> bool:
+        """Whether the cluster has timed checks, unless `check_percent` is 0."""
+        code = self._state.sessions.comparisons.code
+        return code is not None and code.lacks_digests and code.level >= Level.V0_8
+
+    @property
+    def disk_s(self) -> float:
+        """What a check costs the disk, in seconds at `DISK_BYTES_PER_S`."""
+        return self._snapshots.newest_size / DISK_BYTES_PER_S if self.is_on else 0.0
+
+    def start(self, raft: Raft) -> None:
+        """Call this before the log is replayed or compacted."""
+        log, index = raft.log, self._snapshots.newest_index
+        self._replayed = log.term(log.last_index), log.last_index
+        if log.base_index < index <= log.last_index and (run := log.runs(index, index + 1)[0]).kind is EntryKind.CHECK:
+            last = decode(run.commands[0])
+            if _is_timed(last) or (isinstance(last, Report) and last.method == METHOD):
+                self._snapshots.found_timed()
+
+    def _is_new(self, raft: Raft, index: int) -> bool:
+        """Return whether an applied entry has come after the start. A later leader may have replaced the log's end."""
+        return (raft.log.term(max(index, raft.log.base_index)), index) > self._replayed
+
+    # -- when
+
+    def tick(self, raft: Raft, findings: Findings | None, stale_since: float | None, pause_s: float | None) -> int:
+        """
+        Return the `Check.attempt` that this server should append now; 0 if none is due. Make up for a missed snapshot.
+
+        :param stale_since: since when a command, a restart or a new member calls for a check.
+        :param pause_s: the time between two checks that their cost demands. None: they are turned off.
+        """
+        now, changed_index = self._clock.seconds(), self._state.changed_index
+        if self._is_owed and not self._obstacle(raft):
+            self._take(raft, 0.0)
+        if self._changed_at is None and changed_index > self._checked_index and self._is_new(raft, changed_index):
+            self._changed_at = now
+        if pause_s is None or not isinstance(raft.role, Leader) or self._server.holds_commands:
+            return 0
+        due_at = math.inf if self._changed_at is None else self._changed_at + DELAY_S
+        if stale_since is not None:
+            # A deployment or a new snapshot may have repaired a server that differs.
+            is_urgent = findings is not None and findings.outliers(findings.current.check.members)
+            due_at = min(due_at, stale_since + (DELAY_S if is_urgent else RESTART_DELAY_S))
+        attempt = (findings.next_attempt if findings else 0) or int(now >= max(due_at, self._checked_at + pause_s))
+        return 0 if not attempt or self._is_rolling(raft) else attempt
+
+    # -- at a check
+
+    def hash_at(self, raft: Raft, round_: Round) -> Deferred[Fields | None]:
+        """
+        Take a snapshot at the timed check that was just applied. Cancelling the Deferred doesn't end the snapshot.
+
+        Fires with what to report, or with None if the check is an old one.
+        """
+        if not self._is_new(raft, round_.at.index) or any(_is_timed(entry) for _, entry in unapplied(raft)):
+            return succeed(None)
+        self._checked_index, self._checked_at, self._changed_at = round_.at.index, self._clock.seconds(), None
+        if obstacle := self._obstacle(raft):
+            self._is_owed = self._state.changed_index > self._snapshots.newest_index
+            return succeed({"problem": obstacle})
+        done: Deferred[Fields | None] = Deferred()
+        self._take(raft, _delay_s(round_.check, raft.server_id)).addCallback(done.callback)
+        return done
+
+    def _obstacle(self, raft: Raft) -> str:
+        """Return why this server can't take a timed snapshot now; empty if it can."""
+        snapshots = self._snapshots
+        if self._has_failed:
+            return _FAILED
+        if snapshots.taker.would_stall:
+            return _NO_CHILD
+        if not self.is_on or self._server.is_quarantined or self._is_rolling(raft):
+            return "a deployment or a rebuild is under way"
+        if snapshots.taker.status().way or snapshots.newest_index >= raft.applied_index:
+            return "it was busy with another snapshot"
+        try:
+            snapshots.require_savable()
+        except SnapshotRefused as refusal:
+            return str(refusal)
+        return ""
+
+    def _take(self, raft: Raft, delay_s: float) -> Deferred[Fields]:
+        self._is_owed, cpu_s = False, self._digester.cpu_s
+        began_s = cpu_s()
+        taking = self._snapshots.take_timed(raft, SnapshotHasher(delay_s, self.sleep, cpu_s))
+        return taking.addCallbacks(_fields_of, self._failed, callbackArgs=(int((cpu_s() - began_s) * 1000),))
+
+    def _failed(self, failure: Failure) -> Fields:
+        self._has_failed = True
+        if self._server.live is not None:
+            _log.warn(
+                "a timed snapshot has failed, so this server takes no more of them until its restart, and replays more "
+                "commands after a crash: {why}",
+                why=failure.getErrorMessage(),
+            )
+        return {"problem": _FAILED}
+
+    # -- for operators
+
+    def reasons(self, findings: Findings, is_pending: bool) -> Iterator[Reason]:
+        """Yield why the last timed check couldn't compare the replicas, if that will last. It's no matter of health."""
+        rounds = [findings.previous] if is_pending else [findings.current, findings.previous]
+        last = next((each for each in rounds if each is not None and each.check.attempt), None)
+        if last is None or len(last.check.members) < 2:
+            return
+        hashed = last.of_snapshots()
+        lasting = [each for each in last.reports.values() if each.method == METHOD or each.problem in _LASTING]
+        causes = sorted(f"{each.server_id} says that {each.problem}" for each in lasting if not each.digests)
+        if hashed.majority() is None and any(not each.says_same(hashed.compared[0]) for each in hashed.compared):
+            causes.append("their snapshots differ, and no majority agrees. They may have a time stamp, or be diverged")
+        if causes:
+            sentence = f"The replicas can't be compared: {causes[0]}. With a `digest` they could; see {_DOCS}."
+            yield Reason(reason_codes.NOT_COMPARABLE, sentence, grace_s=math.inf)
+
+
+def _is_timed(entry: object) -> bool:
+    return isinstance(entry, Check) and bool(entry.attempt)
+
+
+def _delay_s(check: Check, server_id: str) -> float:
+    """Return how long a server waits with its snapshot. Of each three voters in a row, no two wait equally long."""
+    ranked = [*check.halves[0], *check.members, server_id]
+    return ranked.index(server_id) % 3 * STAGGER_S * ((check.attempt or 1) - 1)
+
+
+def _fields_of(summary: bytes | None, own_ms: int) -> Fields:
+    found = SnapshotHash(b"", _NO_CHILD, 0) if summary is None else msgspec.msgpack.decode(summary, type=SnapshotHash)
+    # As at an operator's check, the problem keeps the hash from counting as a digest.
+    digests, cost_ms = {} if found.problem else {"snapshot": found.value}, own_ms + found.cost_ms
+    return {"method": METHOD, "digests": digests, "problem": found.problem or NO_DIGEST, "cost_ms": cost_ms}
