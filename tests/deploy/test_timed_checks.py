@@ -213,7 +213,7 @@ def test_a_host_with_another_variable_is_reported_after_three_checks_and_serves_
     world = diverged()
     world.run(QUIET_S)
     [sentence] = world.differences()
-    assert sentence.startswith("The snapshots of s3 differ") and "`raftctl rebuild s3`" in sentence
+    assert sentence.startswith("The state of s3 probably differs") and "`raftctl rebuild s3`" in sentence
     assert world.calls.count("s3") == 3 and world.serves("s3")
     world.restart(*world.ids)
     world.wait(lambda: all(sentence in why(world, name) for name in world.ids))

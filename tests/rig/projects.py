@@ -12,7 +12,8 @@ which event brings it. After each event, the promises of docs/deploy.md must hol
 - Any other keeps each result, too, or its verdict says that the past is in doubt.
 
 Each seed that leaves 3 when divided by 4, from 100 on, draws a plugin without digests. Nothing checks its replays, so
-its price depends only on what counts as its code.
+its price depends only on what counts as its code. From 200 on, its snapshots have one of the `FORMATS`, in which equal
+states may differ. With the habit "digests", its servers compare them all the time, and must raise no alarm.
 
 Each change shows in a result or an exception. A change of only the state, after the last digest, isn't covered by the
 promises, and isn't drawn. A seed doesn't decide the timing of the processes.
@@ -34,6 +35,7 @@ import attrs
 
 from tests.support.plugin_rollouts import FRONT_END, SERVICE, PluginCluster, plugin_shop
 from tests.support.rollouts import KEPT, SCHEMA, Cluster, Release, installed, program, shop
+from tests.support.snapshot_formats import FORMATS, QUICK_CHECKS, await_timed_checks, in_format
 
 LAYOUTS = {
     "flat": ("shop", "rates"),
@@ -124,6 +126,7 @@ class Project:
     steps: tuple[tuple[str, str], ...]
     """A change, and the event that brings it."""
     is_plugin: bool = False
+    snapshot_format: str = ""
 
     @classmethod
     def draw(cls, seed):
@@ -147,6 +150,7 @@ class Project:
             size=size,
             steps=tuple(("nothing" if seed % 5 == 0 else each, rng.choice(EVENTS[size])) for each in changes),
             is_plugin=is_plugin,
+            snapshot_format=rng.choice([*FORMATS]) if is_plugin and seed >= 200 else "",
         )
 
     @property
@@ -158,6 +162,11 @@ class Project:
             return self.reads == "constant" and self.imports not in ("computed", "registry")
         is_own = self.layout != "flat" or PLACES[self.place][0] == "app" or self.reads == "relative path"
         return self.reads == "constant" or (self.reads in OWN_FILES and is_own and not self.reads_in_command)
+
+    @property
+    def has_quick_checks(self):
+        """Whether a plugin's timed checks come so soon that most commands are in a snapshot."""
+        return bool(self.snapshot_format and "digests" in self.habits and self.check_percent)
 
     def is_deployment(self, change):
         """Return whether a change must put a server on standby, even if the old code can't be kept."""
@@ -194,7 +203,9 @@ class Project:
         (body if self.imports_in_command else top).insert(0, statement)
         if self.is_plugin:
             ports = FRONT_END if "embedded" in self.habits else SERVICE
-            return plugin_shop("\n".join(body), "\n".join(top), ports=ports, is_ordered="sets" not in self.habits)
+            top += [QUICK_CHECKS] * self.has_quick_checks
+            source = plugin_shop("\n".join(body), "\n".join(top), ports=ports, is_ordered="sets" not in self.habits)
+            return in_format(source, self.snapshot_format) if self.snapshot_format else source
         if "sets" in self.habits:
             body.append("labels = list({name, 'green', 'loose', 'organic', 'fair'})")
         if "timer" in self.habits:
@@ -258,6 +269,9 @@ def deploy(project, cluster, rng):
         if outcome.alarms:
             return [*results, " and ".join(sorted(outcome.alarms))]
         assert cluster.order() == {str(price) if price else None}, f"{step} isn't active"
+        if project.has_quick_checks:
+            await_timed_checks(cluster)
+            assert cluster.logged_alarms() == before, f"{step} has a false alarm: {cluster.logged_alarms()}"
         results.append("kept")
     return results
 

@@ -531,7 +531,9 @@ class Replicas:
         findings = self._findings
         assert findings is not None
         # While reports are on their way, a majority may still come about.
-        if not (findings.alarms or findings.suspicions or self._logged) or self._awaited(raft, findings):
+        if not (findings.alarms or findings.outliers(findings.current.check.members) or self._logged) or self._awaited(
+            raft, findings
+        ):
             return
         sentences = alarm_of(self.status())
         if sentences == self._logged or not _is_up_to_date(raft):

@@ -116,9 +116,8 @@ def alarm_of(status: ComparisonStatus) -> list[str]:
     )
     if status.parts == IN_SNAPSHOTS:
         return [
-            f"The snapshots of {server_id} differ from the majority's, so its state has probably diverged. It still "
-            f"answers clients. {agreed} Correct the cause, then run `raftctl rebuild {server_id}`. See "
-            "docs/replicas.md#a-machine-of-bytes."
+            f"The state of {server_id} probably differs from the majority's, since its snapshots do. It still answers "
+            f"clients. {agreed} Correct the cause, then run `raftctl rebuild {server_id}`."
             for server_id in status.differing
         ]
     sentences = [

@@ -103,7 +103,7 @@ class TimedChecks:
     def start(self, raft: Raft) -> None:
         """Call this before the log is replayed or compacted."""
         log, index = raft.log, self._snapshots.newest_index
-        self._replayed = log.term(log.last_index), log.last_index
+        self._replayed = log.term(log.last_index) or 0, log.last_index
         if log.base_index < index <= log.last_index and (run := log.runs(index, index + 1)[0]).kind is EntryKind.CHECK:
             last = decode(run.commands[0])
             if _is_timed(last) or (isinstance(last, Report) and last.method == METHOD):
@@ -111,7 +111,7 @@ class TimedChecks:
 
     def _is_new(self, raft: Raft, index: int) -> bool:
         """Return whether an applied entry has come after the start. A later leader may have replaced the log's end."""
-        return (raft.log.term(max(index, raft.log.base_index)), index) > self._replayed
+        return (raft.log.term(max(index, raft.log.base_index)) or 0, index) > self._replayed
 
     # -- when
 

@@ -128,8 +128,8 @@ class SnapshotKeeper:
         """The last entry of the timed snapshot that the next snapshot replaces; 0 if there is none."""
         self._restore_stall_s: float | None = None
         self.look_at_bytes = 0
-        self._due_for: int | None = None
-        self._bytes_before = self._log_bytes = 0
+        self._due_for = -1, -1
+        self._due_at_bytes = self._bytes_before = self._log_bytes = 0
         self._compacted: tuple[object, ...] = ()
         self._waiters: list[_Waiter] = []
 
@@ -167,9 +167,7 @@ class SnapshotKeeper:
     @property
     def regular_index(self) -> int:
         """Like `newest_index`, but without timed snapshots."""
-        return self._without_timed(self.newest_index)
-
-    def _without_timed(self, index: int) -> int:
+        index = self.newest_index
         return self._timed.start - 1 if index in self._timed else index
 
     @property
@@ -195,8 +193,8 @@ class SnapshotKeeper:
         kept = self._store.kept()
         newest, newest_index = (kept[0], kept[0].meta.last_index) if kept else (None, 0)
         is_busy = self._waiters or self._sender.is_sending
-        regular_index = self._without_timed(newest_index)
-        self.look_at_bytes = 0 if is_busy else self._due_at(raft.log, regular_index)
+        regular_index = self.regular_index if self._timed else newest_index
+        self.look_at_bytes = 0 if is_busy else self._due_at(raft.log, newest_index, regular_index)
         if newest is not None:
             # Compact again only if one of these values has changed. `is_applied` is among them, since a received
             # snapshot may be ahead of the machine.
@@ -209,13 +207,17 @@ class SnapshotKeeper:
         if self._waiters:
             self._end_waiters(lambda waiter: waiter.index <= raft.applied_index, None)
 
-    def _due_at(self, log: Log, regular_index: int) -> int:
+    def _due_at(self, log: Log, newest_index: int, regular_index: int) -> int:
         """Return the `Log.added_bytes` before which no snapshot is due and no limit is reached."""
-        if regular_index != self._due_for:
+        if regular_index != self._due_for[1]:
             first_index = min(max(regular_index, log.base_index), log.last_index) + 1
-            self._due_for = regular_index
             self._bytes_before = log.added_bytes - log.bytes_between(first_index, log.last_index + 1)
-        return self._bytes_before + self.taker.due_bytes()
+        if (newest_index, regular_index) != self._due_for:
+            self._due_for, self._due_at_bytes = (
+                (newest_index, regular_index),
+                self._bytes_before + self.taker.due_bytes(),
+            )
+        return self._due_at_bytes
 
     def _compact(self, raft: Raft, index: int) -> None:
         before = raft.log.base_index

@@ -220,11 +220,12 @@ class SnapshotTaker:
         Fires with the summary of `tap`, or with None if no child has written the snapshot.
         """
         assert self._running is None
-        done: Deferred[Any] = Deferred()
-        self._waiters.append(done.addCallback(lambda _: self._summary))
+        done: Deferred[Snapshot] = Deferred()
+        summarized: Deferred[bytes | None] = done.addCallback(lambda _: self._summary)
+        self._waiters.append(done)
         self._tap, self._summary = tap, None
         self._begin()
-        return done
+        return summarized
 
     def status(self) -> TakingStatus:
         """Return how snapshots are taken here."""
