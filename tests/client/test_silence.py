@@ -8,7 +8,7 @@ from tests.support.client_bank import Bank
 from tests.support.clients import HELLO, Client
 from tests.support.simulated_clients import Site, Watcher
 from txraft.client import stale
-from txraft.client.protocol import CHECK_S, SILENCE_S
+from txraft.client.protocol import SILENCE_S
 from txraft.client.silence import MEMORY_S
 from txraft.typed.calls.wire import VERSION, Unchanged, Welcome, encode
 
@@ -119,10 +119,8 @@ def test_a_silent_server_that_still_leads_keeps_its_client_who_asks_on_one_conne
 def test_a_client_asks_nobody_for_a_while_after_a_false_alarm():
     site = Site()
     client = served_client(site, site.leader)
-    for count, pause_s, attempts in [(2, 0, 1), (3, 1, 1), (4, MEMORY_S + CHECK_S, 2)]:
+    for count, pause_s, attempts in [(2, 0, 1), (3, 1, 1), (4, MEMORY_S, 2)]:
         site.cluster.run(pause_s)
-        assert reads(site, client, 0.1)
-        site.cluster.run(CHECK_S)
         site.network.frozen.add(site.leader)
         site.deposit(client)
         site.cluster.run(0.8)
@@ -192,6 +190,18 @@ def test_a_silent_witness_is_replaced():
     client = waiting_client(welcome())
     assert [next_scout(client).address, next_scout(client).address] == ["b:1", "c:1"]
     assert client.now < 1
+
+
+def test_a_witness_that_is_connected_has_time_for_a_crowd():
+    client = waiting_client(welcome())
+    next_scout(client).is_made = True
+    assert next_scout(client) is None
+
+
+def test_an_overloaded_client_does_not_blame_its_witness():
+    client = waiting_client(welcome())
+    scout = next_scout(client)
+    assert client.protocol.ready(client.wake_at + 0.5).scout is scout
 
 
 def test_nobody_is_asked_about_a_server_of_an_earlier_release():

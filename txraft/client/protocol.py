@@ -660,9 +660,16 @@ class ClientProtocol:
         connection.leave_at = inf
         if now < silence.ask_at:
             return silence.ask_at
-        if scout is not None and not scout.is_lost and (scout.welcome is not None or now < scout.dead_at):
-            return self._hear_witness(connection, silence, scout, now)
+        if scout is not None and scout.welcome is not None and not scout.is_lost:
+            return self._hear_witness(connection, silence, scout, scout.welcome, now)
         if scout is not None:
+            # A witness may be slow because all clients ask it now, and new attempts would make that worse. But before
+            # a greeting, the witness may be the silent server itself, under another name.
+            dead_at = scout.dead_at + (SILENCE_S if scout.is_made and connection.welcome else 0)
+            if self.max_excuses and now > dead_at + LATE_S:
+                dead_at = scout.dead_at = now + silence.witness_s  # This client is overloaded itself.
+            if now < dead_at and not scout.is_lost:
+                return dead_at
             self._choice.avoid(scout.address, now, REFUSED_S if scout.is_lost else MIN_AVOID_S)
             silence.witness_s *= 1 if scout.is_lost else 2
             connection.scout = None
@@ -671,10 +678,10 @@ class ClientProtocol:
             connection.scout = Scout(address, self._hello, now + silence.witness_s)
         return connection.scout.dead_at if connection.scout else inf
 
-    def _hear_witness(self, connection: _Connection, silence: Silence, scout: Scout, now: float) -> float:
-        """Do what `_ask_witness` does, while a scout is under way."""
-        if (welcome := scout.welcome) is None:
-            return scout.dead_at
+    def _hear_witness(
+        self, connection: _Connection, silence: Silence, scout: Scout, welcome: Welcome, now: float
+    ) -> float:
+        """Do what `_ask_witness` does, when the scout has an answer."""
         if welcome is silence.heard:
             scout.ask_again(now + SILENCE_S)
             return scout.dead_at
@@ -795,7 +802,6 @@ class ClientProtocol:
         if not self._needs_leader:
             has_better = self._choice.find_deserted(connection.address, now)
         connection.wants_better = has_better and not welcome.no_queries
-        self._patience.learn(0, now)
         if not connection.wants_better or (before and before.leader != welcome.leader):
             connection.scout, connection.leave_at = None, inf
         return ""
@@ -830,6 +836,8 @@ class ClientProtocol:
     def _fill(self, connection: _Connection, now: float) -> bytes:
         """Return what to send now: all calls for which there is room."""
         frames: list[bytes] = []
+        if now >= self._patience.until:
+            self._patience.reset()
         if connection.welcome is not None and (self._commands or self._queries):
             can_open = self._session is None and not self._is_opening and not connection.welcome.no_commands
             if self._commands and can_open:

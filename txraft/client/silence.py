@@ -28,22 +28,26 @@ MEMORY_S = 10.0
 SPREAD_S = 0.1
 """Clients begin step 2 at random within this time, so that they don't all connect at once."""
 WITNESS_S = 0.5
-"""How long the first witness may take to answer. It may be frozen, too. Each further one gets twice as long."""
+"""How long the first witness may take to connect. It may be dead, too. Each further one gets twice as long."""
 FOLLOWER_S = 0.5
 """No election shows that a follower is gone. So a client waits at least this long after step 1 before it leaves one."""
 
 
 @attrs.define
 class Patience:
-    """After how many `seconds` an answer is overdue, for one client."""
+    """After how many `seconds` an answer is overdue, for one client. Call `reset` at the time `until`."""
 
     seconds: float = MIN_PATIENCE_S
-    _until: float = inf
+    until: float = inf
 
     def learn(self, late_s: float, now: float) -> None:
-        """A server has answered so long after its answer was overdue; 0 if it was in time."""
-        if late_s > self.seconds or now >= self._until:
-            self.seconds, self._until = min(max(late_s, MIN_PATIENCE_S), MAX_PATIENCE_S), now + MEMORY_S
+        """A server has answered so long after its answer was overdue."""
+        if late_s > self.seconds:
+            self.seconds, self.until = min(late_s, MAX_PATIENCE_S), now + MEMORY_S
+
+    def reset(self) -> None:
+        """Forget the late answer."""
+        self.seconds, self.until = MIN_PATIENCE_S, inf
 
 
 @attrs.define
@@ -54,7 +58,7 @@ class Silence:
     :ivar ask_at: when to ask a witness next.
     :ivar questions: how often a witness has given no reason to move.
     :ivar heard: the last answer that gave none.
-    :ivar witness_s: how long the present witness may take to answer.
+    :ivar witness_s: how long the present witness may take to connect.
     """
 
     since: float
