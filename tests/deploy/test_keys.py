@@ -87,11 +87,20 @@ def test_a_standby_names_the_key_and_its_way_out_works():
     assert (world.totals(), world.alarms()) == ([5021] * 3, [])
 
 
-def test_with_digests_a_key_that_changes_no_state_stops_counting_after_a_while(monkeypatch):
-    monkeypatch.setattr(recording, "HOST_FILES_S", 2)
-    world = with_a_past(keyed(plain_hashed))
-    world.deploy("s2", keyed(plain_hashed, debug="yes"))
-    wait_for(world, {"debug": ""})
+def test_a_limit_that_no_command_reaches_for_a_long_time_still_counts(monkeypatch):
+    monkeypatch.setattr(recording, "HOST_FILES_S", 1)
+    world = world_of(keyed(plain_hashed))
+    world.deploy("s2", keyed(plain_hashed, limit="1000"))
+    world.sell(20)
+    world.run(4)
+    assert (world.sell(5000, "s2"), world.recorded()) == (5020, {})
+
+
+def test_with_digests_the_first_server_that_joins_may_have_a_file_and_a_key_of_its_own(monkeypatch):
+    monkeypatch.setattr(recording, "HOST_FILES_S", 1)
+    world = with_a_past(keyed(plain_hashed, node="s1"), size=1, passive=1, files={"s2": {"host.json": "s2"}})
+    join(world, "s2", keyed(plain_hashed, node="s2"))
+    wait_for(world, {"node": ""})
 
 
 def test_a_key_that_differs_between_the_initial_members_never_keeps_a_new_member_on_standby():

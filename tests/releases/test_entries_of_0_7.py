@@ -7,17 +7,18 @@ from txraft.core.membership import Membership
 from txraft.deploy.rules import recording
 from txraft.deploy.rules.facts import Facts
 from txraft.deploy.rules.peer_status import DeploymentStatus
-from txraft.sessions.active_code import Activate, CodeId
+from txraft.deploy.source_archive.archives import KEYS, Archive
+from txraft.sessions.active_code import UNCOUNTED, Activate, CodeId
 
 FILES, BUILDS = {"prices": "1"}, {"Python": "3"}
 ACTIVE = Activate("f", {}, 1, {}, {}, FILES, BUILDS, stated_level=7)
 CODE = CodeId("f", {}, FILES, BUILDS)
 
 
-def facts_of(level, active=ACTIVE):
-    others = {"b": DeploymentStatus(CODE, True, True, False, 0, "", False)}
+def facts_of(level, active=ACTIVE, code=CODE):
+    others = {"b": DeploymentStatus(code, True, True, False, 0, "", False)}
     members = Membership("c", ("a", "b"))
-    return Facts(server_id="a", membership=members, active=active, level=level, others=others, code=CODE)
+    return Facts(server_id="a", membership=members, active=active, level=level, others=others, code=code)
 
 
 def test_the_level_is_recorded_once_all_members_have_it():
@@ -32,3 +33,25 @@ def test_the_recorded_level_never_falls():
 def test_an_entry_has_the_level_that_it_states():
     levels = [replace(ACTIVE, stated_level=each).level for each in (None, 7, 8, 99)]
     assert levels == [Level.V0_6, Level.V0_7, Level.V0_8, CURRENT]
+
+
+def test_keys_count_only_with_the_level():
+    code = replace(CODE, keys={"limit": "1"})
+    assert recording.keys_to_record(facts_of(7, code=code)) == (None, False)
+    assert recording.keys_to_record(facts_of(8, code=code)) == ({"limit": "1"}, False)
+
+
+def test_a_typed_machine_records_no_keys():
+    assert recording.keys_to_record(facts_of(8)) == (None, False)
+
+
+def test_an_entry_with_keys_needs_an_archive_that_is_known_to_have_their_values():
+    of_0_7 = Archive("", 1, "", {"f": FILES})
+    without, limited = (Archive("", 2, "", {"f": FILES, "f" + KEYS: keys}) for keys in ({}, {"limit": "1"}))
+    entries = [replace(ACTIVE, keys=keys) for keys in (None, {}, {"limit": "1"}, {"limit": UNCOUNTED})]
+    assert [[archive for archive in (of_0_7, without, limited) if archive.has(entry)] for entry in entries] == [
+        [of_0_7, without, limited],
+        [without],
+        [limited],
+        [without, limited],
+    ]

@@ -33,6 +33,9 @@ def _text(name: str, value: object) -> str:
         return in_quotes(value)
     if isinstance(value, list | tuple):
         return ",".join(map(str, value))
+    if isinstance(value, set) and value:
+        # Each process has another order, and a plugin's key with another text is a deployment.
+        return f"{{{', '.join(sorted(map(repr, value)))}}}"
     return "yes" if value is True else str(value)
 
 

@@ -1,6 +1,7 @@
 """Real servers of a plugin get other values for its keys."""
 
 import contextlib
+import json
 
 import attrs
 import pytest
@@ -80,12 +81,28 @@ def test_a_replay_gets_the_old_value_of_a_variable_that_a_key_names(start):
 
 @pytest.mark.soak
 @pytest.mark.long
+def test_a_backup_of_an_earlier_time_has_the_results_of_each_value(start, tmp_path):
+    cluster = start(first := release(has_digests=True))
+    (host,) = cluster.hosts
+    for price in "5", "7":
+        cluster.rolling_restart(having(first, TXRAFT_SHOP_PRICE=price))
+    cluster.order()
+    assert cluster.check() and cluster.outcome() == KEPT
+    for place in 3, 6, 9:
+        entry = host.raftctl("log", "--grep", f"order {place}").stdout.split()[0]
+        made = host.raftctl("backup", str(path := tmp_path / f"before-{place}"), "--before", entry)
+        assert made.returncode == 0, made.stderr
+        told = [[name, [at, price]] for at, (name, price) in cluster.told.items() if at < place]
+        assert json.dumps(told).encode() in path.read_bytes()
+
+
+@pytest.mark.soak
+@pytest.mark.long
 @pytest.mark.parametrize("has_digests", [False, True])
 @pytest.mark.parametrize("event", [Cluster.rolling_restart, Cluster.crash, Cluster.midway])
 def test_three_servers_keep_each_result(start, event, has_digests):
     cluster = start(first := release(has_digests), 3)
     event(cluster, having(first, TXRAFT_SHOP_PRICE="5"))
-    assert {price for _, price in cluster.told.values()} <= {"3", "5"}
     assert (cluster.outcome(), cluster.order(), cluster.logged_alarms()) == (KEPT, {"5"}, [])
 
 

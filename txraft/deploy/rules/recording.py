@@ -2,7 +2,8 @@
 What the leader records in an `Activate` entry, and so what counts as a change of the code from then on.
 
 Each part begins to count once all members know it and agree on it. A file that belongs to its host stops counting.
-A plugin's keys follow the rules for files.
+A plugin's keys follow the rules for files, with two exceptions: a key never stops counting just because time passes,
+and the first server that joins a cluster of one shows which keys belong to the hosts.
 """
 
 from __future__ import annotations
@@ -138,10 +139,13 @@ def differs_only_in_files(facts: Facts) -> bool:
     """
     Return whether this server's code differs from the active code only in files that may belong to its host.
 
-    These are dependencies, such as a data file or a key, and the builds of Python and of the libraries.
+    These are dependencies, such as a data file, and the builds of Python and of the libraries. A key isn't among them:
+    a new limit may be tried on one server for hours, and no command may reach it in that time.
     """
     active = facts.active
     if active is None or not facts.has_inactive_code:
+        return False
+    if active.differing_keys(facts.code) and not active.has_keys_of_one_host:
         return False
     return active.fingerprint == facts.code.fingerprint and active.has_library_versions(facts.code)
 
