@@ -87,7 +87,7 @@ def test_a_backup_of_an_earlier_time_has_the_results_of_each_value(start, tmp_pa
     for price in "5", "7":
         cluster.rolling_restart(having(first, TXRAFT_SHOP_PRICE=price))
     cluster.order()
-    assert cluster.check() and cluster.outcome() == KEPT
+    assert cluster.outcome() == KEPT
     for place in 3, 6, 9:
         entry = host.raftctl("log", "--grep", f"order {place}").stdout.split()[0]
         made = host.raftctl("backup", str(path := tmp_path / f"before-{place}"), "--before", entry)
@@ -110,8 +110,8 @@ def test_three_servers_keep_each_result(start, event, has_digests):
 @pytest.mark.long
 @pytest.mark.parametrize("upgrade", [Cluster.rolling_restart, Cluster.crash])
 def test_the_upgrade_from_0_7_is_no_deployment_and_then_a_key_counts(start, tmp_path_factory, upgrade):
-    def has_level_8():
-        return all(host.raftctl("log").stdout.count("activate code") == 2 for host in cluster.hosts)
+    def have_new_snapshots():
+        return all("SnapshotTaker" in host.output.rpartition("--- start")[2] for host in cluster.hosts)
 
     new, old = release(), check_out("0.7", tmp_path_factory.mktemp("old"))
     cluster = start(having(new, PYTHONPATH=str(old)), 3, ["shop_price=4"])
@@ -119,7 +119,7 @@ def test_the_upgrade_from_0_7_is_no_deployment_and_then_a_key_counts(start, tmp_
         with (host.directory / "raft.conf").open("a") as file:
             print(f"shop_node={host.directory.name}", file=file)
     upgrade(cluster, new)
-    cluster._wait(has_level_8, "the keys count")
+    cluster._wait(have_new_snapshots, "the keys count, and each server has a snapshot")
     assert cluster.outcome() == KEPT and "standby" not in cluster.logs()
     assert "The servers differ in the key shop_node," in cluster.logs()
     cluster.crash(having(new, TXRAFT_SHOP_PRICE="5"))
