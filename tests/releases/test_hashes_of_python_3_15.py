@@ -6,6 +6,7 @@ import sys
 
 import attrs
 import pytest
+from msgspec.structs import replace
 
 from tests.support.plugin_rollouts import PluginCluster, plugin_shop
 from tests.support.processes import RAFTCTL, TWISTD, run
@@ -15,7 +16,7 @@ from tests.support.rollouts import KEPT, Cluster, Release, shop
 from txraft.deploy.rules.own_code import id_of
 from txraft.deploy.texts import changes
 from txraft.sessions.active_code import Activate
-from txraft.user_code.dependencies import source_of
+from txraft.user_code.dependencies import source_of, with_keys
 from txraft.user_code.fingerprint import code_of
 
 LIKE_3_15 = """
@@ -79,6 +80,15 @@ def test_an_entry_matches_the_same_code_and_names_only_what_has_changed(old_txra
         assert (entry.names(id_of(code, entry)), changes(code, entry)) == (False, f" (in {title})")
     code = loaded(project, "shop.bank:Bank", BANK | {"shop/rates.py": "import math\nRATE = 2"})
     assert (id_of(code, entry).fingerprint, changes(code, entry)) == (code.fingerprint, " (in shop.rates)")
+
+
+def test_keys_count_under_an_entry_with_the_old_hashes(old_txraft, project):
+    code = loaded(project, "shop.bank:Bank", BANK)
+    entry = recorded_by(old_txraft, project)
+    one, other = (with_keys(code, {"bank_limit": value}) for value in "12")
+    entry = replace(entry, stated_level=8, keys=id_of(one, entry).keys)
+    assert entry.names(id_of(one, entry)) and not changes(one, entry)
+    assert (entry.names(id_of(other, entry)), changes(other, entry)) == (False, " (in the key bank_limit)")
 
 
 def test_a_copy_by_the_old_txraft_is_the_code_of_its_entry(old_txraft, project):

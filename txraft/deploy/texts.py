@@ -40,7 +40,7 @@ LAST_CONFIRMED_STATE = (
 OTHER_LIBRARIES = (
     "No server had the active versions of the libraries and of Python, so this one has replayed commands with its own."
 )
-OTHER_FILES = "The code's files or keys have changed, and no server could replay the commands with the old ones."
+OTHER_FILES = "No server could replay the commands with the old files and keys."
 OTHER_REPLAY = "A command may read the environment, a file or a clock. No other server is known to have the old state."
 NO_REPLAY = "No server could replay the last commands with the old code, so the new code has applied them."
 SAME_OUTCOMES = f"{NO_REPLAY} Their results were the same, but nothing confirms the state."
