@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import msgspec
 import pytest
 
 from txraft.deploy.replicas.status import alarm_of, describe_findings
@@ -143,3 +144,16 @@ def test_a_damaged_entry_is_ignored(data):
     table = ComparisonTable()
     table.apply(Point(1, 1), data)
     assert table.records() == []
+
+
+def test_hashes_of_snapshots_change_nothing_in_the_table_before_the_first_timed_check():
+    """Servers of release 0.7 must have the same table."""
+    log = Log()
+    log.check("")
+    for word in ("a1", "b1", "c2"):
+        log.report(word, problem="no digest")
+    [record] = log.table.records()
+    _, stored = msgspec.msgpack.decode(record[5:])
+    assert [*stored] == ["current", "previous", "all_agreed", "agreed", "alarms", "sources"]
+    assert [*stored["current"]["check"]] == ["type", "cluster_id", "halves", "members"]
+    assert (stored["agreed"], stored["sources"]) == ({}, [])

@@ -10,9 +10,14 @@ from tests.support.simulated_deployments import show_code
 from tests.support.tills import plain, plain_capped
 from tests.support.timed_worlds import TimedWorld
 from txraft.core.change import Change
+from txraft.core.levels import Level
 from txraft.deploy.replicas import timed_checks
 from txraft.errors import CheckRefused
+from txraft.monitoring.health import Health
+from txraft.monitoring.monitor import History, Monitor
 from txraft.node.snapshots import taking
+from txraft.sessions.active_code import Activate
+from txraft.sessions.comparisons import Check, encode
 from txraft.testing.world import server as simulated
 
 DELAY_S = 1.0
@@ -62,6 +67,14 @@ def test_each_server_calls_snapshot_once_and_then_the_cluster_is_idle():
 @pytest.mark.parametrize("options", [{"check_percent": 0}, {"protected": False}])
 def test_they_can_be_turned_off(options):
     world = TimedWorld(**options)
+    world.sell(20)
+    world.run(QUIET_S)
+    assert not world.calls
+
+
+def test_they_wait_for_the_log_to_say_that_all_members_have_them(monkeypatch):
+    monkeypatch.setattr(Activate, "level", Level.V0_7)
+    world = TimedWorld(size=1)
     world.sell(20)
     world.run(QUIET_S)
     assert not world.calls
@@ -127,11 +140,12 @@ def test_a_server_that_is_busy_with_a_snapshot_takes_another_afterwards():
     world = TimedWorld(size=1)
     server = world.cluster.servers["s1"]
     world.sell(20)
-    server.snapshot_seconds, usual = (lambda: DELAY_S * 0.6), server.snapshot_seconds
-    world.run(DELAY_S * 0.6)
+    server.snapshot_seconds, usual = (lambda: 0.45), server.snapshot_seconds
+    world.run(DELAY_S - 0.15)
     world.node("s1").snapshots.take()
     server.snapshot_seconds = usual
     world.sell(20)
+    world.wait(lambda: "busy" in world.node("s1").status().comparison.why_unchecked, QUIET_S)
     world.wait(world.is_saved, QUIET_S)
 
 
@@ -185,6 +199,26 @@ def test_a_child_that_dies_ends_them_with_one_line_and_without_a_fallback(monkey
     world.sell_and_save(20)
     [line] = [line for line in map(formatEvent, logged) if "snapshot" in line and "log to" not in line]
     assert line.startswith("a timed snapshot has failed")
+
+
+def test_a_stop_during_a_snapshot_is_no_failure(logged):
+    world = TimedWorld(size=1)
+    world.sell_and_save(20)
+    world.cluster.servers["s1"].snapshot_seconds = lambda: 0.4
+    check = Check(world.node("s1").identity.cluster_id, (("s1",),), {"s1": 0}, attempt=1)
+    world.node("s1").propose_check_entry(encode(check), forward=False)
+    world.wait(lambda: len(world.calls) == 2)
+    world.stop("s1")
+    assert not [line for line in map(formatEvent, logged) if "failed" in line]
+
+
+def test_they_do_not_push_out_the_other_events():
+    world, history = TimedWorld(size=1), History()
+    clock = world.cluster.servers["s1"].clock
+    Monitor(Health(world.node("s1"), clock.seconds), history, clock).startService()
+    world.sell_and_save(20)
+    world.run(2)
+    assert "snapshot" not in [event.kind for event in history.events]
 
 
 def test_a_server_that_cannot_fork_takes_them_only_while_its_state_is_small(monkeypatch):

@@ -51,6 +51,13 @@ class Server:
             self.store.compact(self.index + 1)
         return self
 
+    def replace(self):
+        """Write an entry, and a snapshot that replaces the newest."""
+        self.index += 1
+        self.store.write(None, [run(self.index, [LARGE], time_ms=self.index)], self.index - 1)
+        meta = SnapshotMeta("c", self.index, 1, self.index, b"", 0, replaced_index=self.index - 1)
+        self.store.snapshots.begin(meta).commit()
+
     def starts(self):
         self.history.prune()
         return [each.index for each in self.archive.look().starts]
@@ -293,3 +300,11 @@ def test_a_file_that_is_in_both_folders_counts_once():
     for path, new_path in server.archive.misplaced():
         server.disk.pwrite(server.disk.create(new_path), 0, server.disk.read_file(path))
     assert (server.starts(), [*server.archive.misplaced()]) == ([0, 3, 6, 9, 12], [])
+
+
+@pytest.mark.parametrize(("is_held", "retired"), [(False, [3]), (True, [3, 6, 7])])
+def test_a_replaced_snapshot_is_deleted_unless_a_backup_may_need_it(is_held, retired):
+    server = Server().grow("aa")
+    server.history.is_held = is_held
+    server.replace(), server.replace()
+    assert [each.index for each in server.archive.look().snapshots] == [*retired, 8]

@@ -405,7 +405,9 @@ class Config:
         whole(0, 50),
         "2",
         "How much of a server's time the comparison of replicas may take, in percent. Raise it to compare a large "
-        "state more often. With 0, only `raftctl check` and deployments compare. The leader's value counts.",
+        "state more often. It also limits the timed snapshots of a plugin without digests, which write up to 50 kB a "
+        "second for each percent. With 0, there are none, and only `raftctl check` and deployments compare. The "
+        "leader's value counts.",
     )
     accept_changed_code: str | None = key(
         FINGERPRINT,
