@@ -145,8 +145,8 @@ def test_a_server_that_is_busy_with_a_snapshot_takes_another_afterwards():
     world.node("s1").snapshots.take()
     server.snapshot_seconds = usual
     world.sell(20)
-    world.wait(lambda: "busy" in world.node("s1").status().comparison.why_unchecked, QUIET_S)
     world.wait(world.is_saved, QUIET_S)
+    assert "busy" in world.node("s1").sessions.comparisons.last.current.reports["s1"].problem
 
 
 # -- what they must not cost
