@@ -107,6 +107,16 @@ def test_a_start_in_the_wrong_environment_can_be_taken_back_for_a_while(monkeypa
     world.wait(world.is_saved)
 
 
+def test_replayed_commands_get_into_a_snapshot_also_after_an_operators_check(monkeypatch):
+    monkeypatch.setattr(timed_checks, "RESTART_DELAY_S", QUIET_S)
+    world = TimedWorld(size=2)
+    world.sell(5000)
+    world.restart(*world.ids)
+    world.ask(lambda replicas: replicas.check())
+    assert not world.is_saved()
+    world.wait(world.is_saved, 2 * QUIET_S)
+
+
 def test_a_replayed_check_takes_no_snapshot():
     world = TimedWorld(size=1)
     world.cluster.servers["s1"].snapshot_seconds = lambda: 0.3

@@ -408,7 +408,7 @@ class Replicas:
             self._advance_timed(raft, findings)
 
     def _advance_timed(self, raft: Raft, findings: Findings | None) -> None:
-        attempt = self.timed.tick(raft, findings, self._stale_since, self._pause_s(findings))
+        attempt = self.timed.tick(raft, findings, self._stale_since is not None, self._pause_s(findings))
         if attempt and self._may_propose(raft) and not (findings and self._awaited(raft, findings)):
             self._propose_quietly(msgspec.structs.replace(self._check_entry(raft), attempt=attempt))
 

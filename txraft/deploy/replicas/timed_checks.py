@@ -86,7 +86,7 @@ class TimedChecks:
         self._replayed = 0, 0
         """The term and the index of the last entry that the log had at the start."""
         self._checked_index, self._checked_at = 0, -math.inf
-        self._changed_at: float | None = None
+        self._due_at = math.inf
         self._has_failed = self._is_owed = False
 
     @property
@@ -115,26 +115,26 @@ class TimedChecks:
 
     # -- when
 
-    def tick(self, raft: Raft, findings: Findings | None, stale_since: float | None, pause_s: float | None) -> int:
+    def tick(self, raft: Raft, findings: Findings | None, is_stale: bool, pause_s: float | None) -> int:
         """
         Return the `Check.attempt` that this server should append now; 0 if none is due. Make up for a missed snapshot.
 
-        :param stale_since: since when a command, a restart or a new member calls for a check.
+        :param is_stale: whether a command, a restart or a new member calls for a check.
         :param pause_s: the time between two checks that their cost demands. None: they are turned off.
         """
         now, changed_index = self._clock.seconds(), self._state.changed_index
         if self._is_owed and not self._obstacle(raft):
             self._take(raft, 0.0)
-        if self._changed_at is None and changed_index > self._checked_index and self._is_new(raft, changed_index):
-            self._changed_at = now
+        is_changed = changed_index > self._checked_index
+        if is_changed or is_stale:
+            # A deployment or a new snapshot may have repaired a server that differs.
+            has_outliers = findings is not None and findings.outliers(findings.current.check.members)
+            is_urgent = has_outliers or (is_changed and self._is_new(raft, changed_index))
+            self._due_at = min(self._due_at, now + (DELAY_S if is_urgent else RESTART_DELAY_S))
         if pause_s is None or not isinstance(raft.role, Leader) or self._server.holds_commands:
             return 0
-        due_at = math.inf if self._changed_at is None else self._changed_at + DELAY_S
-        if stale_since is not None:
-            # A deployment or a new snapshot may have repaired a server that differs.
-            is_urgent = findings is not None and findings.outliers(findings.current.check.members)
-            due_at = min(due_at, stale_since + (DELAY_S if is_urgent else RESTART_DELAY_S))
-        attempt = (findings.next_attempt if findings else 0) or int(now >= max(due_at, self._checked_at + pause_s))
+        is_due = now >= max(self._due_at, self._checked_at + pause_s)
+        attempt = (findings.next_attempt if findings else 0) or int(is_due)
         return 0 if not attempt or self._is_rolling(raft) else attempt
 
     # -- at a check
@@ -147,7 +147,7 @@ class TimedChecks:
         """
         if not self._is_new(raft, round_.at.index) or any(_is_timed(entry) for _, entry in unapplied(raft)):
             return succeed(None)
-        self._checked_index, self._checked_at, self._changed_at = round_.at.index, self._clock.seconds(), None
+        self._checked_index, self._checked_at, self._due_at = round_.at.index, self._clock.seconds(), math.inf
         if obstacle := self._obstacle(raft):
             self._is_owed = self._state.changed_index > self._snapshots.newest_index
             return succeed({"problem": obstacle})
