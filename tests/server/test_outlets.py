@@ -49,11 +49,18 @@ def test_a_slow_reader_loses_nothing(pipe, monkeypatch, is_blocking):
     reader, writer = pipe
     monkeypatch.setattr(outlets, "STALL_S", DEADLINE_S)
     os.set_blocking(writer.fileno(), is_blocking)
+    monkeypatch.setattr(outlets, "DRAIN_S", DEADLINE_S)
     [outlet], lines = outlets._outlets.values(), [*LINES, "y" * 1_000_000 + "\n", *LINES]
-    writing = threading.Thread(target=writer.writelines, args=[lines])
-    writing.start()
+
+    def write() -> None:
+        with writer:
+            writer.writelines(lines)
+            outlet.drain()
+
+    (writing := threading.Thread(target=write)).start()
     wait_until(lambda: len(outlet._backlog) >= outlets.MAX_BACKLOG, "the backlog is full")
-    assert [reader.readline() for _ in lines] == lines
+    is_whole = reader.readlines() == lines
+    assert is_whole
     writing.join()
 
 

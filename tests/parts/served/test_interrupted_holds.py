@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import gc
 import itertools
+import signal
 import sys
 from types import FrameType
 
@@ -13,6 +14,7 @@ import pytest
 from twisted.internet import defer
 
 from tests.support.interruptions import Interrupted, interruptions
+from tests.support.lone_parts import seconds
 from tests.support.processes import wait_until
 from tests.support.served_parts import DAY, Run, Server, Shop
 from txraft.client import Remote
@@ -125,6 +127,24 @@ class Cancelling:
                 step, value = self._coroutine.send, (yield awaited)
             except BaseException as error:
                 step, value = self._coroutine.throw, error
+
+
+def test_a_handlers_timeout_reaches_a_waiter(shop: Shop, name: str, monkeypatch, stack) -> None:
+    def give_up(number: int, frame: FrameType | None) -> None:
+        raise TimeoutError("of the program")
+
+    def signal_then_wait(caller, function, args, kwargs, seen, *rest):
+        if seen is not None:
+            signal.raise_signal(signal.SIGUSR2)
+        return outcome(caller, function, args, kwargs, seen, *rest)
+
+    stack.callback(signal.signal, signal.SIGUSR2, signal.signal(signal.SIGUSR2, give_up))
+    with contextlib.closing(Remote.of(shop.locks).twin()) as twin:
+        outcome = (kind := type(twin._caller)).outcome
+    monkeypatch.setattr(kind, "outcome", signal_then_wait)
+    with shop.locks.hold(name), pytest.raises(TimeoutError, match="of the program"):
+        shop.locks.hold(name, timeout=seconds(2)).__enter__()
+    assert shop.locks.owner(name) is None
 
 
 def test_a_lock_that_was_entered_without_with_stays_held(shop: Shop, name: str) -> None:

@@ -171,8 +171,7 @@ class Hold:
 
     async def _wait_for_turn(self, remote: Remote, limit_s: float) -> None:
         if limit_s > 0:
-            with contextlib.suppress(TimeoutError):
-                await remote.within(limit_s).wait(bool, self._locks.token, self._name, self._claim)
+            await remote.within(limit_s)._wait(bool, self._locks.token, (self._name, self._claim), {}, if_late=None)
 
     def _keep(self) -> None:
         """Let the keeper renew the lease until the body ends, and tell the body if the lock is lost."""

@@ -25,6 +25,8 @@ from typing import IO, Any
 
 from twisted.logger import Logger
 
+from txraft.net.lookups import original
+
 PAUSE_S = 0.05
 """How long a caller waits for a reader that takes nothing. This is too short to cause an election."""
 STALL_S = 1.0
@@ -36,6 +38,10 @@ MAX_BACKLOG = 10_000
 _LOOK_S = 0.005
 
 _Write = Callable[[], object]
+
+# Under gevent, a greenlet that blocks in a write would block all others.
+_start_thread, _get_ident = original("_thread", "start_new_thread"), original("_thread", "get_ident")
+_new_lock, _select = original("_thread", "allocate_lock"), original("select", "select")
 
 _log = Logger()
 _outlets: dict[Hashable, Outlet] = {}
@@ -59,7 +65,7 @@ class Outlet:
         self._thread_id: int | None = None
         # It is reentrant, since a signal handler or a finalizer may print. No wait happens inside of it.
         self._lock = _thread.RLock()
-        self._has_work, self._has_moved = _real("allocate_lock")(), _real("allocate_lock")()
+        self._has_work, self._has_moved = _new_lock(), _new_lock()
 
     def write(self, file: IO[bytes], data: bytes) -> int:
         """Stand for `file.write`. This never raises `OSError`."""
@@ -107,7 +113,7 @@ class Outlet:
     def _add(self, writes: Sequence[tuple[_Write, int]]) -> int:
         """Return the length of the backlog to wait for. It is below the old one, so that the reader catches up."""
         try:
-            self._thread_id = self._thread_id or _real("start_new_thread")(self._work, ())
+            self._thread_id = self._thread_id or _start_thread(self._work, ())
         except RuntimeError:
             # Python 3.12 starts no thread in `atexit`, for example.
             with suppress(OSError):
@@ -123,7 +129,7 @@ class Outlet:
 
     def _wait(self, goal: int, patience_s: float, end: float = float("inf")) -> bool:
         """Wait until the backlog is this short. Return False if the reader has taken nothing for `patience_s`."""
-        while len(self._backlog) > goal and self._thread_id != _real("get_ident")():
+        while len(self._backlog) > goal and self._thread_id != _get_ident():
             if monotonic() >= min(self._moved_at + patience_s, end):
                 return False
             # The bell wakes only one of several waiting threads.
@@ -203,15 +209,9 @@ def _write_all(descriptor: int, data: bytes) -> None:
             data = data[os.write(descriptor, data) :]
         except BlockingIOError:
             # Another process has set the flag.
-            _real("select", select)([], [descriptor], [])
+            _select([], [descriptor], [])
 
 
 def _ring(bell: _thread.LockType) -> None:
     with suppress(RuntimeError):
         bell.release()
-
-
-def _real(name: str, module: Any = _thread) -> Any:
-    """Return a function as it was before gevent replaced it. A greenlet that blocks in a write would block all."""
-    monkey = sys.modules.get("gevent.monkey")
-    return getattr(module, name) if monkey is None else monkey.get_original(module.__name__, name)
