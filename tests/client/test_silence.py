@@ -8,7 +8,7 @@ from tests.support.client_bank import Bank
 from tests.support.clients import HELLO, Client
 from tests.support.simulated_clients import Site, Watcher
 from txraft.client import stale
-from txraft.client.protocol import SILENCE_S
+from txraft.client.protocol import CONNECT_S, SILENCE_S
 from txraft.client.silence import MEMORY_S
 from txraft.typed.calls.wire import VERSION, Unchanged, Welcome, encode
 
@@ -202,6 +202,16 @@ def test_an_overloaded_client_does_not_blame_its_witness():
     client = waiting_client(welcome())
     scout = next_scout(client)
     assert client.protocol.ready(client.wake_at + 0.5).scout is scout
+
+
+def test_a_client_that_no_server_greets_makes_hardly_more_attempts_than_without_witnesses():
+    client, attempts = Client(), 0
+    client.query()
+    while client.now < 20:
+        ready = client.protocol.ready(client.now)
+        attempts += ready.connect is not None
+        client.scouts[ready.scout], client.now = client.now, ready.wake_at
+    assert attempts + len(client.scouts.keys() - {None}) <= 20 / CONNECT_S + 2
 
 
 def test_nobody_is_asked_about_a_server_of_an_earlier_release():

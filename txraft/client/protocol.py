@@ -607,6 +607,8 @@ class ClientProtocol:
         """Give up a silent server, unless the answer may wait in this client's own event loop."""
         late_s = now - connection.dead_at
         if late_s < LATE_S or connection.excuses == self.max_excuses:
+            # Perhaps all servers are overloaded. Then early questions would only add to that.
+            self._patience.learn(SILENCE_S, now)
             self._lose(self._silence(), now)
         else:
             # A connection takes several turns of that loop.
@@ -671,7 +673,7 @@ class ClientProtocol:
             if now < dead_at and not scout.is_lost:
                 return dead_at
             self._choice.avoid(scout.address, now, REFUSED_S if scout.is_lost else MIN_AVOID_S)
-            silence.witness_s *= 1 if scout.is_lost else 2
+            silence.witness_s *= 1 if scout.is_lost else 4
             connection.scout = None
             return silence.pause(self._rng, now)
         if self._may_desert(connection) and (address := self._choice.next_witness(connection.own_address, now)):

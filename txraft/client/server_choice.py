@@ -112,6 +112,8 @@ class ServerChoice:
 
     def avoid(self, address: str, now: float, avoid_s: float) -> None:
         """Follow no redirect to this server for a while: for `avoid_s` the first time."""
+        # Scouts may have tried all other servers meanwhile. Those still come first.
+        self._next_of([address])
         period_s, until = self._avoided.get(address, (avoid_s / 2, -inf))
         if now >= until:
             period_s = min(2 * period_s, MAX_AVOID_S)

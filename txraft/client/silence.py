@@ -28,7 +28,7 @@ MEMORY_S = 10.0
 SPREAD_S = 0.1
 """Clients begin step 2 at random within this time, so that they don't all connect at once."""
 WITNESS_S = 0.5
-"""How long the first witness may take to connect. It may be dead, too. Each further one gets twice as long."""
+"""How long the first witness may take to connect. It may be dead, too. Each further one gets four times as long."""
 FOLLOWER_S = 0.5
 """No election shows that a follower is gone. So a client waits at least this long after step 1 before it leaves one."""
 
