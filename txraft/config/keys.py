@@ -393,7 +393,7 @@ class Config:
         whole(1, 10**6),
         "2000",
         "How many clients may be connected to client_port at the same time, and how many to api_port. Each needs an "
-        "open file. It also holds for a plugin's port without limits of its own. kv has kv_max_connections instead.",
+        "open file. It also holds for a plugin's port, unless that sets `connections`. kv has kv_max_connections.",
     )
     apply_slice_ms: int = key(
         milliseconds(1000),
