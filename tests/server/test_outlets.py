@@ -64,6 +64,16 @@ def test_a_slow_reader_loses_nothing(pipe, monkeypatch, is_blocking):
     writing.join()
 
 
+def test_a_line_is_in_the_pipe_when_print_returns(pipe):
+    reader, writer = pipe
+    [outlet] = outlets._outlets.values()
+    outlet._patience_s = DEADLINE_S
+    os.set_blocking(reader.fileno(), False)
+    for line in LINES:
+        writer.write(line)
+        assert os.read(reader.fileno(), 1000) == line.encode()
+
+
 def test_two_files_of_one_reader_keep_their_order(pipe, monkeypatch):
     reader, writer = pipe
     monkeypatch.setattr(outlets, "MAX_BACKLOG", len(LINES))

@@ -128,7 +128,7 @@ def test_a_holder_is_called_back_if_the_look_up_of_the_server_hangs_or_fails(
     try:
         hold = shop.locks.hold(name, lease=SHORT, on_lost=lost.set)
         with pytest.raises(LockLost, match=why), hold, monkeypatch.context() as patch:
-            patch.setattr("socket.getaddrinfo", broken)
+            patch.setattr("txraft.client.background.find_addresses", broken)
             assert lost.wait(DEADLINE_S)
     finally:
         is_over.set()
