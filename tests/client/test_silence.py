@@ -214,6 +214,12 @@ def test_a_client_that_no_server_greets_makes_hardly_more_attempts_than_without_
     assert attempts + len(client.scouts.keys() - {None}) <= 20 / CONNECT_S + 2
 
 
+def test_a_client_whose_server_has_crashed_waits_for_the_greeting_of_the_next_one():
+    client = waiting_client(welcome())
+    client.lose()
+    assert next_scout(client) is None
+
+
 def test_nobody_is_asked_about_a_server_of_an_earlier_release():
     assert next_scout(waiting_client(welcome("", term=None))) is None
 

@@ -349,6 +349,7 @@ class ClientProtocol:
         self._choice = ServerChoice(servers, rng)
         self._rng = rng
         self._patience = Patience()
+        self._crowded_until = -inf
         self._timeout_s = timeout_s
         self._hello = encode(Hello(VERSION, True, *login, packs=True, scouts=True))
         self._ids = count(1)
@@ -493,6 +494,9 @@ class ClientProtocol:
         elif connection is not None and connection.is_made and connection.welcome is None:
             # Other servers' port, `rpc_port`, closes it without a word. So does a server without room.
             why += _WRONG_PORT
+        elif connection is not None and connection.welcome is not None:
+            # After a crash, all clients connect at once. Witnesses would double the handshakes that they wait for.
+            self._crowded_until = now + SILENCE_S
         is_refused = connection is not None and not connection.is_made
         self._lose(why, now, REFUSED_S if is_refused else MIN_AVOID_S)
 
@@ -642,7 +646,8 @@ class ClientProtocol:
     def _begin_silence(self, connection: _Connection, now: float) -> None:
         """An answer is overdue. Say `Hello`, unless one is under way."""
         connection.overdue_at = inf
-        if connection.silence is None and (connection.welcome is None or connection.welcome.term is not None):
+        may_ask = now >= self._crowded_until if connection.welcome is None else connection.welcome.term is not None
+        if may_ask and connection.silence is None:
             connection.silence = Silence(now, now + self._patience.seconds + self._rng.uniform(0, SPREAD_S))
             if connection.hello_at < inf:
                 connection.hello_at = now
