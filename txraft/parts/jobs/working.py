@@ -10,6 +10,7 @@ import math
 import os
 import sys
 import traceback
+import weakref
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator
 from datetime import timedelta
 from functools import partial
@@ -25,6 +26,7 @@ from txraft.parts.jobs.state import Jobs
 from txraft.parts.jobs.stopping import Cause, Orders
 from txraft.parts.jobs.texts import valid
 from txraft.parts.leases import FRESH, GOODBYE_S, PASSING, RENEWED, TRUSTED, Lease, clock, log
+from txraft.parts.statements import watched
 
 T = TypeVar("T")
 R = TypeVar("R")
@@ -76,6 +78,7 @@ class Job(Generic[T]):
         self._loop = loop
         self._lease = lease
         self._state: Literal["new", "running", "over"] = "new"
+        self._statement: weakref.ref[Any] | None = None
 
     def __repr__(self) -> str:
         return f"<Job {self.id}, attempt {self.attempt}>"
@@ -94,6 +97,7 @@ class Job(Generic[T]):
             raise RuntimeError("this job comes from `async for`; write `async with job`")
         return self._begin()
 
+    @watched
     def __exit__(self, _: object, error: BaseException | None, __: object) -> bool:
         return self._loop.remote.run(self._loop.end(self, error))
 
@@ -101,11 +105,16 @@ class Job(Generic[T]):
         leases.require_may_await(self._loop.remote, "with job")
         return self._begin()
 
+    @watched
     async def __aexit__(self, _: object, error: BaseException | None, __: object) -> bool:
         return await self._loop.end(self, error)
 
+    @property
+    def _is_entered(self) -> bool:
+        return self._state != "new"
+
     def _begin(self) -> Self:
-        if self._state != "new":
+        if self._is_entered:
             raise RuntimeError(f"job {self.id} was already used, or its loop has ended; {_ONE_AT_A_TIME}")
         self._state = "running"
         return self
@@ -114,6 +123,11 @@ class Job(Generic[T]):
         self._state = "over"
         if not self._lease.is_inherited:
             self._lease.stop()
+        self._statement = None
+
+    def _abandon(self) -> None:
+        """Stop renewing, because an exception has ended `with` before the attempt's end was reported."""
+        self._end()
 
 
 class Worker(Generic[T]):
