@@ -12,7 +12,7 @@ from tests.support.tills import (
     plain_reformatted,
     plain_reworded,
 )
-from txraft.errors import MachineError, SnapshotRefused
+from txraft.errors import MachineError, Refusal, SnapshotRefused
 from txraft.testing.world import server as simulated
 
 
@@ -54,12 +54,21 @@ def test_the_old_code_serves_on_through_two_standbys_that_have_raised():
     world.check(plain)
 
 
+def test_a_standby_that_has_raised_gives_no_result_of_its_own():
+    world, outcomes = with_failed_standbys("s1", "s2"), []
+    machine_of(world, "s3").query = lambda request: iter([])
+    world.node("s1").read(b"").addBoth(outcomes.append)
+    world.wait(lambda: outcomes)
+    assert outcomes[0].check(Refusal)
+
+
 def test_code_that_has_raised_becomes_active_only_after_a_restart():
     world = with_failed_standbys("s1", "s2")
     old = world.active("s3")
     world.stop("s3")
     world.run(20)
     assert [(world.active(name), has_failed(world, name)) for name in world.up()] == [(old, True)] * 2
+    assert "an operator must act" in str(world.node("s1").deployments.refusal(world.node("s1").raft))
     for name in ("s1", "s2"):
         world.stop(name)
         world.start(name)
@@ -151,7 +160,7 @@ def test_two_standbys_with_a_new_format_survive_the_last_old_server():
 def test_a_confirmed_standby_takes_the_leaders_snapshot_when_one_is_due():
     world = with_confirmed_standbys("s1")
     keeper, index = world.node("s1").snapshots, world.node("s1")._state.changed_index
-    keeper.taker.due_bytes, keeper._due_for = lambda: 500, None
+    keeper.taker.due_bytes, keeper._due_for = lambda: 500, (-1, -1)
     world.wait(lambda: keeper.status().received)
     assert (keeper.newest_index >= index, world.node("s1").replicas.is_unconfirmed) == (True, False)
 

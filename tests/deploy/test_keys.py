@@ -79,12 +79,45 @@ def test_a_standby_names_the_key_and_its_way_out_works():
     world = with_a_past(keyed(plain, zone="north"))
     world.deploy("s2", keyed(plain, zone="south"))
     sentence = world.reasons("s2")["changed_code"].sentence
-    assert "(in the key zone)" in sentence and "a new value of its own" in sentence and "south" not in sentence
+    assert "(in the key zone)" in sentence and "docs/configure.md" in sentence and "south" not in sentence
     assert (world.sell(1, "s2"), world.serves("s2")) == (5021, False)
-    for name in ("s1", "s3"):
+    for name in IDS:
+        world.deploy(name, keyed(plain))
+    wait_for(world, {})
+    for name in IDS:
         world.deploy(name, keyed(plain, zone=name))
     wait_for(world, {"zone": ""})
     assert (world.totals(), world.alarms()) == ([5021] * 3, [])
+
+
+@BOTH
+@pytest.mark.parametrize(
+    ("old", "first", "second"),
+    [
+        ({"limit": "5000"}, {"limit": "100"}, {"limit": "1000"}),
+        ({"limit": "5000"}, {"limit": "5000", "debug": "1"}, {"limit": "1000"}),
+        ({}, {"debug": "1"}, {"limit": "1000"}),
+    ],
+)
+def test_of_standbys_with_different_values_only_one_serves_after_the_switch(code, old, first, second):
+    world = with_a_past(keyed(code, **old))
+    world.deploy("s1", keyed(code, **first))
+    world.deploy("s2", keyed(code, **second))
+    world.stop("s3")
+    world.sell(5000)
+    (serving,) = filter(world.serves, world.up())
+    assert world.recorded() == {"s1": first, "s2": second}[serving]
+
+
+def test_a_key_of_one_host_does_not_count_while_that_host_is_being_replaced():
+    world = with_a_past({name: keyed(plain, zone="b" if name == "s3" else "a") for name in IDS}, passive=1)
+    world.kill("s3")
+    world.run(1)
+    removed = world.cluster.elect().change_membership(Change(removed=("s3",)))
+    world.wait(lambda: removed.called)
+    world.run(1)
+    join(world, "s4", keyed(plain, zone="b"))
+    wait_for(world, {"zone": ""})
 
 
 def test_a_limit_that_no_command_reaches_for_a_long_time_still_counts(monkeypatch):
@@ -121,7 +154,7 @@ def test_a_new_release_is_not_blamed_for_keys_that_cannot_be_compared():
     world = world_of(keyed(plain, token="salted by the old source"))
     world.deploy("s1", keyed(plain_capped, token="salted by the new source", new="1"))
     sentence = world.reasons("s1")["changed_code"].sentence
-    assert "the key new" in sentence and "token" not in sentence and "of its own" not in sentence
+    assert "the key new" in sentence and "token" not in sentence and "typo" not in sentence
 
 
 @BOTH

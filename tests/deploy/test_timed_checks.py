@@ -7,7 +7,7 @@ from twisted.logger import formatEvent
 
 from tests.support.seeds import seeds
 from tests.support.simulated_deployments import show_code
-from tests.support.tills import plain, plain_capped
+from tests.support.tills import plain, plain_capped, plain_reworded
 from tests.support.timed_worlds import TimedWorld
 from txraft.core.change import Change
 from txraft.core.levels import Level
@@ -399,3 +399,32 @@ def test_restarts_catch_ups_and_rollouts_raise_no_alarm_and_lose_nothing(seed):
     amounts.clear()
     world.check(code)
     assert not world.alarms()
+
+
+@pytest.mark.parametrize("order", [("s1", "s2", "s3"), ("s3", "s1", "s2")])
+@pytest.mark.parametrize("is_hurried", [False, True])
+def test_a_deployment_never_spreads_the_state_of_the_server_that_differs(order, is_hurried):
+    world = diverged()
+    world.limits = {}
+    if is_hurried:
+        world.stop(*order[:2])
+        for name in order[:2]:
+            world.start(name, plain_reworded)
+        world.wait(lambda: world.node("s3").raft.leader_id)
+        world.run(2)
+        world.sell(1)
+    for name in order[2 * is_hurried :]:
+        world.deploy(name, plain_reworded)
+        world.sell(1)
+    world.wait(lambda: world.all_serve(plain_reworded))
+    assert world.totals() == [5022 if is_hurried else 5023] * 3
+
+
+def test_a_rebuild_that_has_not_helped_is_followed_by_another_warning():
+    world = diverged()
+    machine = world.cluster.servers["s3"].machine
+    restore = machine.restore
+    machine.restore = lambda chunks: (restore(chunks), setattr(machine, "total", 7))
+    world.ask(lambda replicas: replicas.rebuild("s3"))
+    world.wait(lambda: machine.total == 7 and world.serves("s3") and not world.differences())
+    world.wait(world.differences, 30)

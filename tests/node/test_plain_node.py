@@ -15,7 +15,11 @@ from txraft.testing.simulation import run_seed
 class PlainNode(Node):
     # The simulator asks whether a server is being rebuilt, since only then may its state go back.
     replicas = SimpleNamespace(
-        digester=SimpleNamespace(), rebuild_index=0, is_unconfirmed=False, status=ComparisonStatus
+        digester=SimpleNamespace(),
+        timed=SimpleNamespace(),
+        rebuild_index=0,
+        is_unconfirmed=False,
+        status=ComparisonStatus,
     )
 
 

@@ -104,7 +104,7 @@ def test_a_log_that_is_compacted_only_in_memory_is_found(monkeypatch):
     monkeypatch.setattr(
         cluster.node(server_id).snapshots,
         "_compact",
-        lambda raft, newest: raft.compact(newest.meta.last_index),
+        lambda raft, index: raft.compact(index),
     )
     with pytest.raises(InvariantBroken, match="log entries were dropped, but their files were not released"):
         snapshots_between_writes(cluster, server_id, 1)

@@ -257,6 +257,11 @@ class Deployments:
             return False
         return not (self._state.is_trusted and all(each.serves for each in self.statuses.others(raft).values()))
 
+    def has_standby(self, raft: Raft) -> bool:
+        """Return whether a peer has other code than the active one, or needs a snapshot to confirm its state."""
+        peers = self.statuses.others(raft).values()
+        return any(each.wanted_index or not peer_codes.is_active(self._table.code, each) for each in peers)
+
     def status(self, raft: Raft, facts: Facts) -> DeploymentStatus:
         """Return the deployment status that this server sends to its peers."""
         last, active = self._replicas.confirmation.result, facts.active

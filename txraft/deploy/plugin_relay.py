@@ -353,7 +353,7 @@ class PluginRelay:
         state, items, results = self._state, call.request.items, [*map(self._decoded, reply.results or ())]
         # With the active code, an unconfirmed state is the outcome of a wrong replay.
         is_fit = (state.has_inactive_code or state.is_trusted) and not self._server.is_quarantined
-        has_own = is_fit and raft.is_restored and reply.index <= raft.applied_index
+        has_own = is_fit and state.failure is None and raft.is_restored and reply.index <= raft.applied_index
         for number, result in enumerate(results):
             if isinstance(result, CannotTravel) and not has_own:
                 raise result

@@ -81,7 +81,7 @@ class Protection(Extension):
         replicas.verified_replicas = deployments.verified_replicas
         replicas.on_compared = deployments.evaluate
         replicas.on_other_replay = self.verifier.record_own_mismatch
-        replicas.is_rolling = deployments.is_rolling
+        replicas.is_rolling, replicas.has_standby = deployments.is_rolling, deployments.has_standby
         replicas.is_starting = lambda: self.verifier.is_starting
         replicas.on_same_replay = self.verifier.record_verified
         replicas.is_disputed = deployments.is_disputed

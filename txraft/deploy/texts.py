@@ -22,7 +22,8 @@ _MAX_NAMES = 5
 _PAGE = "See docs/deploy.md."
 
 FOR_CLIENTS = {
-    reason_codes.PAST_UNCONFIRMED: ("the code has changed or a replay differs, and no server has a confirmed state"),
+    reason_codes.PAST_UNCONFIRMED: "the code has changed or a replay differs, and no server has a confirmed state",
+    reason_codes.CODE_DIFFERS: "the changed code has failed, and no server has the active code",
     reason_codes.NO_COMMON_CODE: "no majority of the servers has the same code",
 }
 """Why nobody serves, by the code of the reason."""
@@ -201,8 +202,7 @@ def _way_out(facts: Facts) -> str:
     if not (keys := facts.active.differing_keys(facts.code)):
         return ""
     return (
-        f" If {_some(keys)} should differ between the hosts, and no command depends on that, restart each other server "
-        "with a new value of its own. Or let the service read a variable of the environment instead. See "
+        f" Check {_some(keys)} for a typo. To let a key differ between the hosts, if no command depends on it, see "
         "docs/configure.md#change-a-key-of-a-plugin."
     )
 

@@ -201,7 +201,8 @@ class Findings(Struct):
     def has_difference(self) -> bool:
         """Whether confirmed states are known to differ. A rebuild after a deployment is no sign of that."""
         # A suspicion restricts no server, except as the source of a rebuild.
-        return any(alarm.parts or self.outliers(self.current.check.members) for alarm in self.alarms.values())
+        has_outlier = bool(self.alarms and self.outliers(self.current.check.members))
+        return has_outlier or any(alarm.parts for alarm in self.alarms.values())
 
     def outliers(self, members: Mapping[str, int]) -> list[str]:
         """Return those of these members, with these data directories, whose snapshots have differed often enough."""

@@ -147,6 +147,12 @@ def test_a_crash_and_a_rewording_keep_a_price_whose_digits_a_child_has_in_anothe
     assert (cluster.outcome(), "so this server keeps its own" in cluster.logs()) == (KEPT, True)
 
 
+def test_a_crash_and_a_release_whose_service_sets_such_a_price_keep_the_old_one(start):
+    cluster = start(release("price = self.price", members="Book.price = 12"))
+    cluster.crash(release("price = self.price", members="Book.price = 12", ports=set_up("machine.price = 21")))
+    assert (cluster.outcome(), cluster.order()) == (KEPT, {"21"})
+
+
 def test_a_harmless_rollout_restores_no_snapshot_into_a_used_machine(start):
     only_once = "lambda self, chunks, restore=Book.restore: os._exit(3) if self.orders else restore(self, chunks)"
     first = release(members=f"Book.restore = {only_once}")

@@ -76,6 +76,7 @@ HURRIED_S = 0.5
 _UNCONFIRMED = "its code has changed, and nothing has confirmed its state"
 _UNCONFIRMED_LEADER = "the code has changed, and the leader's state is unconfirmed; see `raftctl health`"
 _ONLY_ASKED = f"{NO_DIGEST}, so only `raftctl check` compares"
+_REBUILT_FIRST = "a deployment could spread the differing state of {servers}, so the majority's state replaces it now"
 _MAX_PROBLEM_CHARACTERS = 300
 
 _log = Logger("txraft.node.replicas.comparison.Replicas")
@@ -88,6 +89,7 @@ class Replicas:
     :ivar confirmation: the result of the last check at which this server's state was in doubt, as after a code change.
     :ivar verified_replicas: returns the running peers whose state is known to be right.
     :ivar is_rolling: returns whether a rollout is under way. Checks then also hash details such as the order of dicts.
+    :ivar has_standby: returns whether a peer has other code, or waits for a snapshot because it had.
     :ivar is_disputed: returns whether the peers' states may be as wrong as this server's. See `recovery.is_disputed`.
     :ivar is_starting: returns `ReplayVerifier.is_starting`.
     :ivar on_same_replay: called with the index of a digest from before the restart that the replay has reached.
@@ -118,6 +120,7 @@ class Replicas:
         self.confirmation = Confirmation()
         self.verified_replicas: Callable[[Raft], Collection[str]] = lambda raft: ()
         self.is_rolling: Callable[[Raft], bool] = lambda raft: False
+        self.has_standby: Callable[[Raft], bool] = lambda raft: False
         self.is_disputed: Callable[[Raft], bool] = lambda raft: False
         self.is_starting: Callable[[], bool] = lambda: False
         self.on_same_replay: Callable[[int], None] = lambda index: None
@@ -408,9 +411,24 @@ class Replicas:
             self._advance_timed(raft, findings)
 
     def _advance_timed(self, raft: Raft, findings: Findings | None) -> None:
+        if findings and (spreading := self._spreading(raft, findings)) and self._may_propose(raft):
+            _log.warn(_REBUILT_FIRST, servers=", ".join(spreading))
+            self._propose_quietly(Rebuild(spreading))
         attempt = self.timed.tick(raft, findings, self._stale_since is not None, self._pause_s(findings))
         if attempt and self._may_propose(raft) and not (findings and self._awaited(raft, findings)):
             self._propose_quietly(msgspec.structs.replace(self._check_entry(raft), attempt=attempt))
+
+    def _spreading(self, raft: Raft, findings: Findings) -> dict[str, int]:
+        """
+        As the leader, return the outliers whose state a rollout may spread, with the ids of their data directories.
+
+        All servers get the state of the last old one. If that is an outlier, acknowledged writes are lost.
+        """
+        if not findings.suspicions or not isinstance(raft.role, Leader) or self._server.holds_commands:
+            return {}
+        members, confirmed = _members(raft), [raft.server_id, *self.verified_replicas(raft)]
+        outliers = findings.outliers(members) if self.has_standby(raft) else ()
+        return {server_id: members[server_id] for server_id in outliers if server_id in confirmed}
 
     def quarantined(self) -> list[str]:
         """Return the members that must not answer clients, because their state has diverged from the others'."""

@@ -117,7 +117,8 @@ def alarm_of(status: ComparisonStatus) -> list[str]:
     if status.parts == IN_SNAPSHOTS:
         return [
             f"The state of {server_id} probably differs from the majority's, since its snapshots do. It still answers "
-            f"clients. {agreed} Correct the cause, then run `raftctl rebuild {server_id}`."
+            f"clients. {agreed} The cause may be a host's environment, or a `restore` that keeps old data. Correct "
+            f"it, then run `raftctl rebuild {server_id}`."
             for server_id in status.differing
         ]
     sentences = [

@@ -131,6 +131,9 @@ class TimedChecks:
             has_outliers = findings is not None and findings.outliers(findings.current.check.members)
             is_urgent = has_outliers or (is_changed and self._is_new(raft, changed_index))
             self._due_at = min(self._due_at, now + (DELAY_S if is_urgent else RESTART_DELAY_S))
+        if findings is not None and any(each.rebuild_index > self._checked_index for each in findings.alarms.values()):
+            # A rebuild ends the suspicion. Only another check shows whether it has worked.
+            self._due_at = min(self._due_at, now + DELAY_S)
         if pause_s is None or not isinstance(raft.role, Leader) or self._server.holds_commands:
             return 0
         is_due = now >= max(self._due_at, self._checked_at + pause_s)

@@ -93,7 +93,7 @@ def keys_to_record(facts: Facts) -> tuple[Hashes | None, bool]:
     """
     Return `Activate.keys` and `Activate.has_keys_of_one_host` for the leader's next entry. None: keys don't count yet.
 
-    As with files, a key is marked as ignored if it differs between the servers that must answer clients.
+    A key is marked as ignored if it differs between the servers that must answer clients, from its first use on.
     """
     active, own, codes = facts.active, facts.code.keys, _codes_to_serve(facts)
     before = active.keys if active else None
@@ -102,7 +102,12 @@ def keys_to_record(facts: Facts) -> tuple[Hashes | None, bool]:
     if own is None or (before is None and not (are_all and (level_to_record(facts) or 0) >= 8)):
         return None, False
     is_alone = not others and (are_all or (active is not None and active.has_keys_of_one_host))
-    return _common(own, others, {} if are_all else before), is_alone
+    if facts.has_inactive_code and active and before is not None and not active.has_keys_of_one_host:
+        # Other differences are a typo, or a rollout that has changed course. Those servers must stay on standby.
+        added = [name for name in own.keys() - before.keys() if all(name in each for each in others)]
+        return _common(own, [own | {name: each[name] for name in added} for each in others], before), is_alone
+    # An even number of members may be waiting for a replacement, which will differ like the server that was removed.
+    return _common(own, others, {} if are_all and len(others) % 2 == 0 else before), is_alone
 
 
 def _codes_to_serve(facts: Facts) -> list[CodeId]:

@@ -174,7 +174,9 @@ class _Child:
         state = replay(machine, request, sessions, chunks, runs, self._alive)
         if not request.is_control and (request.expected is None or request.expected.index < state.changed_index):
             self._require_old_modules()
-        if (found := control_result(state, request, self._alive)) is not None:
+        # The server's own replay has had the new service's setup. So the old service must have set up the same.
+        has_same_setup = request.is_control or self._lacked == request.harmless
+        if has_same_setup and (found := control_result(state, request, self._alive)) is not None:
             self._send(Kind.DIGEST, msgspec.msgpack.encode(found._replace(lacked=self._lacked)))
         else:
             self._save(state)
