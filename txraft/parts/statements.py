@@ -8,6 +8,8 @@ covers those moments, and a lease would then be renewed for ever. But the statem
 
 from __future__ import annotations
 
+import opcode
+import sys
 import weakref
 from collections.abc import Callable
 from functools import partial
@@ -15,6 +17,9 @@ from types import CoroutineType
 from typing import Any, Protocol, TypeVar, cast
 
 F = TypeVar("F", bound=Callable[..., Any])
+
+_WITH = {opcode.opmap.get(name) for name in ("BEFORE_WITH", "BEFORE_ASYNC_WITH", "LOAD_SPECIAL")}
+"""The instructions with which `with` looks up `__exit__`. The same statement calls `__enter__` next."""
 
 
 class _Manager(Protocol):
@@ -39,8 +44,10 @@ class _WatchedExit:
         self._method = method
 
     def __get__(self, manager: _Manager | None, owner: type | None = None) -> Any:
-        # `ExitStack` asks the class, and a program that calls the methods itself asks later. Neither is watched.
-        if manager is None or manager._is_entered:
+        # Anybody else, such as a debugger or `ExitStack`, may drop the method while the body still runs.
+        caller = sys._getframe().f_back
+        is_with = caller is not None and caller.f_code.co_code[caller.f_lasti] in _WITH
+        if manager is None or manager._is_entered or not is_with:
             return self._method.__get__(manager, owner)
         # A bound method wouldn't do, since Python drops it when the call begins.
         return _watch(manager, partial(self._call, manager))

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import gc
+import inspect
 import itertools
 import signal
 import sys
@@ -160,3 +161,12 @@ def test_a_lock_that_was_entered_without_with_stays_held(shop: Shop, name: str) 
         assert lock.is_held and other.is_held
     lock.__exit__(None, None, None)
     assert shop.locks.owner(name) is None
+
+
+def test_an_earlier_look_up_of_exit_cannot_release_a_lock(shop: Shop, name: str) -> None:
+    lock = shop.locks.hold(name)
+    members = inspect.getmembers(lock)
+    with contextlib.ExitStack() as stack:
+        stack.enter_context(lock)
+        del members
+        assert lock.is_held
