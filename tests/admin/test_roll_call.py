@@ -135,6 +135,22 @@ def test_servers_that_are_all_frozen_share_one_timeout() -> None:
     assert str(servers.outcome(servers.client.health(), 11.5)) == f"no answer from {A}: timeout"
 
 
+@pytest.mark.parametrize("name", ["call", "add", "snapshot"])
+def test_a_request_that_no_frozen_server_has_got_has_done_nothing(name: str) -> None:
+    servers = Servers(frozen, frozen)
+    problem = problem_of(servers.outcome(REQUESTS[name](servers.client), 12))
+    assert (problem.code, servers.requests_at(A), servers.requests_at(B)) == ("no_answer", [], [])
+    assert "Nothing was done. The server took the connection" in problem.sentence
+
+
+@pytest.mark.parametrize("name", ["call", "add", "snapshot"])
+@pytest.mark.parametrize("delay_s", [0, 9.5])
+def test_a_request_that_one_frozen_server_has_got_may_still_happen(name: str, delay_s: float) -> None:
+    servers = Servers(frozen, lambda path, body: (200, ANSWER) if path == "/v1/status" else None)
+    servers.delays_s[B] = delay_s
+    assert "may still" in problem_of(servers.outcome(REQUESTS[name](servers.client), 90)).sentence
+
+
 def test_a_cancelled_request_leaves_no_question_pending() -> None:
     servers = Servers(frozen, frozen)
     servers.clock.callLater(2, (pending := servers.client.jobs()).cancel)

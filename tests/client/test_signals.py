@@ -15,7 +15,8 @@ from tests.support.client_bank import Bank
 from tests.support.each_client import blocking, of_helpers
 from tests.support.socket_server import answer, listening
 from txraft.client import Remote, connect
-from txraft.client.signals import raise_if_from_handler
+from txraft.typed.calls import methods
+from txraft.util.signals import raise_if_from_handler
 
 ERRORS = [
     TimeoutError(),
@@ -96,6 +97,16 @@ def test_it_arrives_while_a_part_waits_for_a_limited_time():
     with listening(handle) as address, connect(Bank, address) as bank, arriving(TimeoutError()):
         remote = Remote.of(bank)
         remote.run(remote.within(5)._wait(bool, bank.balance, ("ann",), {}, if_late="late"))
+
+
+@pytest.mark.parametrize("step", ["encode_plain", "decode_plain"])
+def test_it_arrives_while_a_call_is_encoded_or_its_result_is_decoded(step, monkeypatch):
+    with listening(answer) as address, blocking(address, 5) as deposit:
+        deposit()
+        owner = methods if step == "encode_plain" else methods.signature_of(Bank.deposit).result
+        monkeypatch.setattr(owner, step, lambda *_: interrupt())
+        with arriving(TimeoutError()):
+            deposit()
 
 
 class Alarm:

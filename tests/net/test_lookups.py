@@ -44,14 +44,30 @@ def find(limit_s: float = DEADLINE_S) -> list[str]:
 
 @pytest.mark.parametrize("host", ["10.1.2.3", "::1", "fe80::1%eth0"])
 def test_an_ip_address_needs_no_look_up(host: str) -> None:
-    lookup = begin_lookup(host)
-    assert (lookup.is_done, lookup.addresses(80)) == (True, [(host, 80)])
+    lookup = begin_lookup(host, 80)
+    assert (lookup.is_done, lookup.addresses()) == (True, [(host, 80)])
 
 
 def test_a_changed_address_is_used_at_once(dns: NameServer) -> None:
     assert find() == ["10.0.0.1"]
     dns.names["db.test"] = ["10.0.0.2", "10.0.0.3"]
     assert find() == ["10.0.0.2", "10.0.0.3"]
+
+
+def test_a_patch_of_getaddrinfo_may_answer_by_port(dns: NameServer, monkeypatch: pytest.MonkeyPatch) -> None:
+    pins = {("db.test", 80): [(0, 0, 0, "", ("10.0.0.8", 8080))]}
+    monkeypatch.setattr(socket, "getaddrinfo", lambda *address, **_: pins[address])
+    assert find_addresses("db.test", 80) == [("10.0.0.8", 8080)]
+    with pytest.raises(KeyError):
+        find_addresses("db.test", 81)
+
+
+def test_a_fork_without_hooks_starts_its_own_look_up(dns: NameServer, monkeypatch: pytest.MonkeyPatch) -> None:
+    dns.answers.clear()
+    of_parent = begin_lookup("db.test", 80)
+    with monkeypatch.context() as patch:
+        patch.setattr("os.getpid", lambda: -1)
+        assert begin_lookup("db.test", 80) is not of_parent
 
 
 def test_callers_share_a_look_up_that_hangs_and_learn_the_cause(dns: NameServer) -> None:
@@ -71,8 +87,8 @@ def test_the_next_attempt_uses_a_late_result_without_waiting(dns: NameServer, mo
         patch.setattr(lookups, "SLOW_S", 0)
         dns.finish()
     dns.answers.clear()
-    lookup = begin_lookup("db.test")
-    assert (lookup.wait_s(5), lookup.addresses(80)) == (0, [("10.0.0.1", 80)])
+    lookup = begin_lookup("db.test", 80)
+    assert (lookup.wait_s(5), lookup.addresses()) == (0, [("10.0.0.1", 80)])
 
 
 def test_a_slow_look_up_leaves_the_last_address_until_it_ends(dns: NameServer, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -203,7 +219,7 @@ def getaddrinfo(host, port, **options):
     return [(socket.AF_INET, socket.SOCK_STREAM, 6, "", ("10.0.0.1", port))]
 
 socket.getaddrinfo = getaddrinfo
-begin_lookup("db.test")
+begin_lookup("db.test", 1)
 warnings.simplefilter("ignore")
 if os.fork() == 0:
     print(find_addresses("db.test", 1, 10), flush=True)

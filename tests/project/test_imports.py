@@ -36,7 +36,7 @@ RULES = {
     "storage": "core.cluster_id core.log core.machine_id core.messages core.snapshot errors formats seams util",
     "net": "__version__ compat.moved core.cluster_id core.levels core.machine_id core.membership core.messages "
     "errors formats seams util",
-    "net.lookups": "",
+    "net.lookups": "util.green",
     "net.tcp": "net.addresses net.lookups",
     "node": "__version__ compat core errors interfaces machine_extras reason_codes seams sessions util",
     "deploy": "compat core errors interfaces machine_extras node reason_codes seams sessions user_code util",
@@ -48,9 +48,10 @@ RULES = {
     "frontend": "config_values core.levels errors interfaces net.addresses net.listening net.open_files net.tcp node "
     "reason_codes sessions util",
     "client": "errors formats.framing net.addresses net.client_tls net.lookups net.tcp net.tls typed.calls "
-    "typed.model.machine typed.model.numbering typed.model.parts typed.values.generics util.exports",
+    "typed.model.machine typed.model.numbering typed.model.parts typed.values.generics util.exports util.green "
+    "util.signals",
     "typed": "compat.moved core.levels errors user_code interfaces machine_extras util.development util.duplicates "
-    "util.decorators util.durations util.replay util.tracebacks",
+    "util.decorators util.durations util.replay util.signals util.tracebacks",
     "typed.backups": "core.machine_id errors interfaces storage.backup_file typed",
     "typed.plugin": "errors frontend interfaces machine_extras typed user_code.fingerprint",
     "typed.port": "errors frontend sessions.table typed.calls typed.relay util.presence util.slices",

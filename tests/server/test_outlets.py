@@ -30,7 +30,7 @@ def pipe(request, monkeypatch, stack):
     return reader, writer
 
 
-def test_a_stalled_reader_gets_the_first_lines_and_the_number_of_the_others(pipe, monkeypatch):
+def test_a_stalled_reader_gets_the_first_and_last_lines_and_the_number_of_the_others(pipe, monkeypatch):
     reader, writer = pipe
     monkeypatch.setattr(outlets, "STALL_S", 0.1)
     writer.writelines(LINES)
@@ -38,10 +38,24 @@ def test_a_stalled_reader_gets_the_first_lines_and_the_number_of_the_others(pipe
     kept = []
     while "dropped" not in (line := reader.readline()):
         kept.append(line)
-    assert kept == LINES[: len(kept)]
+    assert kept == LINES[: len(kept) - 99] + LINES[-99:]
     assert line.startswith(f"{len(LINES) - len(kept)} lines were dropped")
     writer.write("later\n")
     assert reader.readline() == "later\n"
+
+
+def test_a_reader_that_is_too_slow_for_the_backlog_gets_the_last_lines_at_the_end(pipe, monkeypatch):
+    reader, writer = pipe
+    for name, value in {"MAX_BACKLOG": len(LINES), "STALL_S": 0.01, "LAST_S": DEADLINE_S}.items():
+        monkeypatch.setattr(outlets, name, value)
+    [outlet] = outlets._outlets.values()
+    writer.writelines(LINES)
+    (ending := threading.Thread(target=lambda: (outlet.finish(), writer.close()))).start()
+    wait_until(lambda: len(outlet._backlog) <= outlets.LAST_LINES + 1, "the older lines are dropped")
+    *kept, notice = reader.readlines()
+    ending.join()
+    assert kept == LINES[: len(kept) - outlets.LAST_LINES] + LINES[-outlets.LAST_LINES :]
+    assert notice.startswith(f"{len(LINES) - len(kept)} lines were dropped")
 
 
 @pytest.mark.parametrize("is_blocking", [True, False])
@@ -137,7 +151,7 @@ def test_the_backlog_is_written_once_at_the_exit_and_a_forked_child_can_print(be
     if before:
         pytest.importorskip("gevent")
     after = """
-outlets.STALL_S = 60
+outlets.STALL_S = outlets.DRAIN_S = 60
 flood()
 if not (child := os.fork()):
     print("child", flush=True)
@@ -153,5 +167,5 @@ print("ending", file=sys.stderr)
 
 @pytest.mark.process
 def test_a_program_ends_although_nobody_reads():
-    with program("outlets.STALL_S = 0.1; flood(); print('unflushed'); sys.exit(7)") as process:
+    with program("outlets.STALL_S = outlets.LAST_S = 0.1; flood(); print('unflushed'); sys.exit(7)") as process:
         assert (process.wait(DEADLINE_S), process.stderr.read()) == (7, "")

@@ -118,6 +118,10 @@ class NoAnswer(TxraftError):
         self.server, self.why = server, why
 
 
+class NotSent(NoAnswer):
+    """The admin port `server` took the connection, but answered no first question. So it didn't get the request."""
+
+
 def has_timed_out(error: TxraftError) -> bool:
     """Return whether a server has kept a request for too long. A server without a majority does that, too."""
     return isinstance(error, NoAnswer) and error.why is Silence.TIMED_OUT
@@ -322,6 +326,8 @@ def problem_of(error: BaseException) -> Problem:
         kind = attrs.evolve(kind, advice="Nothing was changed.")
     elif isinstance(error, CallUnknown):
         kind = attrs.evolve(kind, advice=_MAY_HAVE_RUN)
+    elif isinstance(error, NotSent):
+        kind = attrs.evolve(kind, advice="Nothing was done. The server took the connection, but is busy or frozen.")
     return Problem(kind, message, facts)
 
 

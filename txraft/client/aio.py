@@ -11,7 +11,6 @@ from collections.abc import AsyncGenerator, Awaitable, Callable
 from functools import partial
 from typing import Any, Generic, TypeVar, cast
 
-from txraft.client.background import why_no_address
 from txraft.client.blocking_connection import RECEIVE_BYTES
 from txraft.client.blocking_pool import BlockingPool
 from txraft.client.driver import Driver, Link, Methods, in_turn, news_of, result_of
@@ -64,7 +63,6 @@ class AsyncClient(Generic[M]):
         loop = self._home.loop
         clock = loop.time, loop.call_later, loop.call_soon
         self._driver = Driver(*self._arguments, *clock, self._connect, login=self._login)
-        self._driver.protocol.why_no_address = why_no_address
         self._pool = BlockingPool(*self._arguments[1:], self._tls_dir, self._login, self._driver.protocol)
         return self
 
@@ -153,13 +151,13 @@ async def _connect(link: Link, host: str, port: int, tls: ssl.SSLContext | None)
 
 
 async def _find_addresses(host: str, port: int) -> list[tuple[str, int]]:
-    lookup, done = begin_lookup(host), asyncio.Event()
+    lookup, done = begin_lookup(host, port), asyncio.Event()
     if wait_s := lookup.wait_s(TIMEOUT_S):
         lookup.when_done(partial(asyncio.get_running_loop().call_soon_threadsafe, done.set))
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(wait_s):
                 await done.wait()
-    return lookup.addresses(port)
+    return lookup.addresses()
 
 
 class _Connection(asyncio.BufferedProtocol):

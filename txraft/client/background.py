@@ -12,6 +12,7 @@ handlers and the garbage collector may call it.
 from __future__ import annotations
 
 import _socket
+import _thread
 import contextlib
 import heapq
 import logging
@@ -28,13 +29,13 @@ from functools import partial
 from itertools import count
 from math import inf
 from time import monotonic
-from types import ModuleType
 from typing import Any
 
 from txraft.client.driver import Driver, Link, OnOutcome, in_turn
 from txraft.client.protocol import CONNECT_S, ClientProtocol
 from txraft.net.client_tls import make_context
-from txraft.net.lookups import NameServerSilent, begin_lookup, find_addresses, original
+from txraft.net.lookups import find_addresses
+from txraft.util.green import original
 
 MIN_SWEEP_S, MAX_SWEEP_S = 0.02, 1.0
 """
@@ -50,15 +51,11 @@ _SELECT_S = 0.2
 _log = logging.getLogger("txraft.client")
 
 
-def _original_of(module: ModuleType, name: str) -> Any:
-    return original(module.__name__, name)
-
-
 def start_real_thread(name: str, work: Callable[[], object]) -> None:
     """Do something in a thread of the operating system, which doesn't delay the end of the program."""
     monkey = sys.modules.get("gevent.monkey")
     if monkey is not None and monkey.is_module_patched("threading"):
-        original("_thread", "start_new_thread")(work, ())
+        original(_thread, "start_new_thread")(work, ())
     else:
         threading.Thread(target=work, name=f"txraft {name}", daemon=True).start()
 
@@ -101,7 +98,6 @@ class Background:
         self._driver = Driver(
             object, servers, timeout_s, monotonic, later, partial(later, 0), self._connect, login=login
         )
-        self._driver.protocol.why_no_address = why_no_address
         self._call_count = 0
         self._connections: dict[int, _Connection] = {}  # By file. The second one is a scout's.
         self._numbers = count()
@@ -109,7 +105,7 @@ class Background:
         self._timers: list[tuple[float, int, Timer]] = []
         self._arrivals: deque[tuple[float, int, Timer]] = deque()
         self._wakes_at = -inf
-        self._running = original("_thread", "allocate_lock")()
+        self._running = original(_thread, "allocate_lock")()
         self._bell: Bell | None = None
 
     def call_later(self, seconds: float, function: Callable[[], object]) -> Timer:
@@ -177,7 +173,7 @@ class Background:
         self._wakes_at = min(end, self._timers[0][0]) if self._timers else end
         wait_s = 0 if self._arrivals else max(0, self._wakes_at - monotonic())
         files, bell = {file: bool(each.unsent) for file, each in self._connections.items()}, self._bell
-        ready = wait_for_sockets(files, bell, wait_s, _original_of)
+        ready = wait_for_sockets(files, bell, wait_s, original)
         self._wakes_at = -inf
         for file in ready:
             if file in self._connections:
@@ -287,31 +283,24 @@ def wait_for_sockets(
     return ready
 
 
-def why_no_address(host: str) -> str:
-    """See `ClientProtocol.why_no_address`."""
-    try:
-        begin_lookup(host).addresses(0)
-    except (OSError, ValueError) as error:
-        return str(error) if isinstance(error, NameServerSilent) else ""
-    return ""
-
-
-def open_socket(host: str, port: int, turn: int, find: Callable[[Any, str], Any] = getattr) -> socket.socket:
+def open_socket(
+    host: str, port: int, turn: int, find: Callable[[Any, str], Any] = getattr, limit_s: float = CONNECT_S
+) -> socket.socket:
     """
-    Connect to any address of a host. This blocks. The socket has the timeout `CONNECT_S`.
+    Connect to any address of a host. This blocks. The socket has the timeout `limit_s`.
 
     :param turn: see `in_turn`.
     :param find: see `wait_for_sockets`.
     :raises OSError: no address can be reached.
-    :raises TimeoutError: an address has been silent for `CONNECT_S`, so the time for this attempt is over.
+    :raises TimeoutError: an address has been silent for `limit_s`, so the time for this attempt is over.
     """
     problem = OSError(f"{host} has no address")
-    for address in in_turn(find_addresses(host, port, CONNECT_S, find(time, "sleep")), turn):
+    for address in in_turn(find_addresses(host, port, limit_s, find(time, "sleep")), turn):
         try:
             with contextlib.ExitStack() as on_failure:
                 made: socket.socket = find(socket, "socket")(socket.AF_INET6 if ":" in address[0] else socket.AF_INET)
                 on_failure.callback(made.close)
-                made.settimeout(CONNECT_S)
+                made.settimeout(limit_s)
                 made.connect(address)
                 made.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
                 on_failure.pop_all()
@@ -333,7 +322,7 @@ class _Connection:
         self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
         context = make_context(tls_dir)
         self._tls = None if context is None else context.wrap_bio(self._incoming, self._outgoing)
-        self.socket = open_socket(host, port, link.turn, _original_of)
+        self.socket = open_socket(host, port, link.turn, original)
         try:
             while self._tls is not None and not self._shake_hands(self._tls):
                 self._incoming.write(self._receive())

@@ -21,15 +21,16 @@ from typing import Any, Self
 
 import attrs
 
-from txraft.client.background import Bell, open_socket, wait_for_sockets, why_no_address
+from txraft.client.background import Bell, open_socket, wait_for_sockets
 from txraft.client.driver import begin
-from txraft.client.protocol import SILENCE_S, ClientProtocol, Ready
+from txraft.client.protocol import CONNECT_S, SILENCE_S, ClientProtocol, Ready
 from txraft.client.scout import Scout
-from txraft.client.signals import raise_if_from_handler
 from txraft.errors import OutcomeUnknown, Unavailable
 from txraft.net.client_tls import make_context
 from txraft.typed.calls.methods import encode_call, signature_of
 from txraft.typed.model.numbering import Numbering
+from txraft.util.green import is_partly_eventlet, is_partly_gevent
+from txraft.util.signals import raise_if_from_handler
 
 RECEIVE_BYTES = 64 << 10
 """From 128 KiB on, the C library would map and unmap the memory for each `recv`."""
@@ -128,7 +129,6 @@ class BlockingConnection:
         self._disconnect()
         self.protocol = ClientProtocol(self.servers, random.Random(), self.timeout_s, self.login)
         self.protocol.numbering, self.protocol.max_excuses = numbering, 0
-        self.protocol.why_no_address = why_no_address
         if self.is_closed:
             self.protocol.close(monotonic())
         self._threads: dict[int, _Call] = {}
@@ -329,11 +329,11 @@ class BlockingConnection:
         scouting = self._scouting
         if ready.connect is not None:
             is_scouted = scouting and scouting.scout and scouting.scout.has_reached(ready.connect)
-            self._dialling = scouting if is_scouted else _Dialling(ready.connect, self.tls, next(self._turns))
+            self._dialling = scouting if is_scouted else _Dialling(ready.connect, self)
         if (scout := ready.scout) is None:
             self._scouting = None
         elif scouting is None or scouting.scout is not scout:
-            self._scouting = _Dialling(scout.host_and_port, self.tls, next(self._turns), scout)
+            self._scouting = _Dialling(scout.host_and_port, self, scout)
         elif scout.must_ask:
             scout.must_ask = False
             scouting.start()
@@ -439,30 +439,31 @@ class _Dialling:
     :ivar socket: None until the connection is made. If it can't be made, `error` says why.
     """
 
-    def __init__(self, server: tuple[str, int], tls: ssl.SSLContext | None, turn: int, scout: Scout | None = None):
+    def __init__(self, server: tuple[str, int], client: BlockingConnection, scout: Scout | None = None):
         self.scout, self.began_at = scout, monotonic()
         self.socket: socket.socket | None = None
         self.error: Exception | None = None
-        self._server, self._tls, self._turn = server, tls, turn
+        self._server, self._tls, self._turn = server, client.tls, next(client._turns)
+        self._timeout_s = client.timeout_s
         self.start()
 
     def start(self) -> None:
         """Connect if necessary, and send the scout's `hello`."""
         try:
-            if sys.is_finalizing():
-                raise RuntimeError("a new thread would never run")
+            if sys.is_finalizing() or is_partly_gevent() or is_partly_eventlet():
+                raise RuntimeError("a new thread might never run")
             threading.Thread(target=self._run, name="txraft connecting", daemon=True).start()
         except RuntimeError as error:
             raise_if_from_handler(error)
-            # The program is ending, or has too many threads.
+            # Or the program has too many threads.
             if self.scout is None:
-                self._run()
+                self._run(min(CONNECT_S, self._timeout_s))
             else:
                 self.scout.is_lost = True
 
-    def _run(self) -> None:
+    def _run(self, limit_s: float = CONNECT_S) -> None:
         try:
-            connection = self.socket or self._connect()
+            connection = self.socket or self._connect(limit_s)
             if self.scout is not None:
                 _ask(connection, self.scout)
         except Exception as error:
@@ -472,8 +473,8 @@ class _Dialling:
             if self.scout is not None:
                 self.scout.is_lost = True
 
-    def _connect(self) -> socket.socket:
-        connection = open_socket(*self._server, self._turn)
+    def _connect(self, limit_s: float) -> socket.socket:
+        connection = open_socket(*self._server, self._turn, limit_s=limit_s)
         if self._tls is not None:
             connection = self._tls.wrap_socket(connection)
         self._closing = weakref.finalize(self, connection.close)

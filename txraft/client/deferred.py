@@ -13,13 +13,12 @@ from twisted.internet.task import deferLater
 from twisted.python.failure import Failure
 from twisted.python.threadable import isInIOThread
 
-from txraft.client.background import why_no_address
 from txraft.client.blocking_pool import BlockingPool
 from txraft.client.driver import Driver, Link, Start, in_turn, news_of, result_of
 from txraft.client.protocol import TIMEOUT_S
 from txraft.client.remote import LoopCaller, part_for
 from txraft.client.signatures import AnyClient, TwistedClient, typed_like
-from txraft.net.tcp import has_system_resolver, host_endpoint, tune, why_lost, why_not_connected, write_now
+from txraft.net.tcp import host_endpoint, tune, why_lost, why_not_connected, write_now
 
 M = TypeVar("M")
 R = TypeVar("R")
@@ -60,8 +59,6 @@ class DeferredClient(Generic[M]):
         self._secure = _unchanged if tls_dir is None else _tls(tls_dir, reactor)
         clock = reactor.seconds, reactor.callLater, partial(reactor.callLater, 0)
         self._driver = Driver(machine, servers, timeout, *clock, self._connect, login=(user, password))
-        if has_system_resolver(reactor):
-            self._driver.protocol.why_no_address = why_no_address
         self._machine = machine
         self._pool = BlockingPool(servers, timeout, tls_dir, (user, password), self._driver.protocol)
         if not getattr(reactor, "running", True):

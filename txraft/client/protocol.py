@@ -44,6 +44,7 @@ from txraft.errors import (
 )
 from txraft.net.addresses import parse_address
 from txraft.net.client_tls import TlsFault, tls_fault
+from txraft.net.lookups import why_no_address
 from txraft.typed.calls import packs
 from txraft.typed.calls.methods import name_of_call
 from txraft.typed.calls.wire import (
@@ -373,8 +374,6 @@ class ClientProtocol:
         """Returns the address of the server in this process while that is ready. It is preferred to the leader."""
         self.max_excuses = MAX_EXCUSES
         """A driver without an event loop sets this to 0."""
-        self.why_no_address: Callable[[str], str] = lambda host: ""
-        """Returns why a host's addresses are still unknown, or an empty string. A driver that looks them up sets it."""
         self.numbering = Numbering()
         """A driver that has the machine's class replaces this."""
 
@@ -1008,7 +1007,7 @@ class ClientProtocol:
         connection = self._connection
         assert connection is not None
         if not connection.is_made:
-            return self.why_no_address(parse_address(connection.address, None)[0]) or "no answer in time"
+            return why_no_address(*parse_address(connection.address, None)) or "no answer in time"
         return f"no answer in time{_WRONG_PORT if connection.welcome is None else ''}"
 
     def _unconfirm(self, call: _Call, now: float) -> None:

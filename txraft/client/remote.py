@@ -21,6 +21,7 @@ from txraft.typed.values.generics import class_of
 
 P = ParamSpec("P")
 R = TypeVar("R")
+_RAISE = object()
 
 
 class Caller(Protocol):
@@ -155,9 +156,9 @@ class Remote:
         """
         return cast(R, await self._wait(is_wanted, query, args, kwargs))
 
-    async def _wait(self, is_wanted: Any, query: Any, args: Any, kwargs: Any, if_late: object = TimeoutError) -> Any:
+    async def _wait(self, is_wanted: Any, query: Any, args: Any, kwargs: Any, if_late: object = _RAISE) -> Any:
         """
-        Do what `wait` does. If the time is over, return `if_late`, if there is one.
+        Do what `wait` does. If the time is over, return `if_late`, if it is given.
 
         txraft's own parts use that, since a `TimeoutError` that they catch may come from a signal's handler.
         """
@@ -166,7 +167,7 @@ class Remote:
         while True:
             left_s = None if end is None else end - self.seconds()
             outcome = await self._caller.outcome(function, args, kwargs, seen, left_s)
-            if isinstance(outcome, TimeoutError) and if_late is not TimeoutError:
+            if isinstance(outcome, TimeoutError) and if_late is not _RAISE:
                 return if_late
             result, seen = news_of(function, outcome)
             if is_wanted(result):

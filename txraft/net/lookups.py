@@ -2,16 +2,16 @@
 Looks up host names, so that a slow or dead name server holds up neither a connection nor the end of the program.
 
 Nothing can interrupt `getaddrinfo`, and it takes 5 s if the first name server is dead. So it runs in a daemon thread,
-one at a time for each name, and may finish after its caller has given up. Each attempt to connect asks again, because
-an address can change. If the answer is late, the attempt uses the last addresses that the process has found.
+one at a time for each name and port, and may finish after its caller has given up. Each attempt to connect asks again,
+because an address can change. If the answer is late, the attempt uses the last addresses that the process has found.
 
 This module takes no lock, since signal handlers may call it. It uses threads of the system also under gevent.
 """
 
 from __future__ import annotations
 
+import _thread
 import contextlib
-import importlib
 import ipaddress
 import math
 import os
@@ -21,6 +21,8 @@ import time
 from collections.abc import Callable, Iterator
 from contextvars import ContextVar
 from typing import Any
+
+from txraft.util.green import is_partly_eventlet, original
 
 SLOW_S = 0.5
 """A look-up that takes longer is slow. A caller waits only this long if the name has addresses from an earlier one."""
@@ -35,17 +37,12 @@ class NameServerSilent(socket.gaierror):
         return f"the name server didn't answer for {self.args[0]}"
 
 
-def original(module: str, name: str) -> Any:
-    """Return something of the standard library as it was before gevent replaced it."""
-    monkey = sys.modules.get("gevent.monkey")
-    return getattr(importlib.import_module(module), name) if monkey is None else monkey.get_original(module, name)
-
-
 class Lookup:
     """One call of `getaddrinfo`, which all callers that need this name meanwhile share. Get it from `begin_lookup`."""
 
-    def __init__(self, host: str) -> None:
-        self.host = host
+    def __init__(self, host: str, port: int) -> None:
+        self.host, self.port = host, port
+        self._key = os.getpid(), host, port
         self.is_done = False
         self._began_at = time.monotonic()
         self._fresh_until = 0.0
@@ -55,7 +52,7 @@ class Lookup:
 
     def wait_s(self, limit_s: float) -> float:
         """Return how much longer a caller should wait before it takes `addresses`; at most `limit_s`."""
-        now, good = time.monotonic(), _last_good.get(self.host)
+        now, good = time.monotonic(), _last_found(self.host, self.port)
         if self.is_done or (good is not None and now < good._fresh_until):
             return 0.0
         return max(0.0, limit_s if good is None else min(limit_s, self._began_at + SLOW_S - now))
@@ -66,24 +63,31 @@ class Lookup:
         if self.is_done:
             self._tell_listeners()
 
-    def addresses(self, port: int) -> list[tuple[str, int]]:
+    def addresses(self) -> list[tuple[str, int]]:
         """
         Return the best addresses that are known now, in the system's order. This never blocks.
 
         :raises NameServerSilent: the name server hasn't answered, and no earlier look-up has found an address.
         :raises OSError: the name is unknown.
         """
-        best = self if self._found else _last_good.get(self.host)
+        best = self if self._found else _last_found(self.host, self.port)
         if best is not None:
-            return [(host, found_port or port) for host, found_port in best._found]
+            return [(host, port or self.port) for host, port in best._found]
         error = self._error
         if error is None or getattr(error, "errno", None) == socket.EAI_AGAIN:
             raise NameServerSilent(self.host)
         raise error.with_traceback(None)
 
+    def _run_in_thread(self) -> None:
+        is_patched_after_gevent = original(socket, "getaddrinfo") is not _getaddrinfo()
+        self._run()
+        if is_patched_after_gevent and (gevent := sys.modules.get("gevent")):
+            # The program's patch may have called gevent's function, which makes an event loop for each thread.
+            gevent.get_hub().destroy(destroy_loop=True)
+
     def _run(self) -> None:
         try:
-            found = original("socket", "getaddrinfo")(self.host, 0, type=socket.SOCK_STREAM)
+            found = _getaddrinfo()(self.host, self.port, type=socket.SOCK_STREAM)
             # A link-local IPv6 address is of no use without its interface.
             self._found = [(f"{at[0]}%{at[3]}" if any(at[3:]) else at[0], at[1]) for *_, at in found]
         except Exception as error:
@@ -92,11 +96,12 @@ class Lookup:
         is_slow = now > self._began_at + SLOW_S
         if self._found:
             self._fresh_until = now + FRESH_S if is_slow else 0.0
-            _last_good[self.host] = self
+            _last_good[self.host, self.port] = self
         elif not is_slow and getattr(self._error, "errno", None) == socket.EAI_NONAME:
             # The name is gone, and its address may be another host's by now. macOS also says this after a timeout.
-            _last_good.pop(self.host, None)
-        _running.pop(self.host, None)
+            for port in (self.port, 0):
+                _last_good.pop((self.host, port), None)
+        _running.pop(self._key, None)
         self.is_done = True
         self._tell_listeners()
 
@@ -109,36 +114,49 @@ class Lookup:
                     listener()
 
 
-_running: dict[str, Lookup] = {}
-_last_good: dict[str, Lookup] = {}
+_running: dict[tuple[int, str, int], Lookup] = {}
+"""By process id, host and port. A forked child has none of the threads, and uWSGI forks without Python's hooks."""
+_last_good: dict[tuple[str, int], Lookup] = {}
 _limit_s = ContextVar("limit_s", default=math.inf)
 
-if hasattr(os, "register_at_fork"):
-    # The child has none of the threads.
-    os.register_at_fork(after_in_child=_running.clear)
+
+def _getaddrinfo() -> Callable[..., list[Any]]:
+    """Return the present function, which may be the program's patch, unless it is gevent's own."""
+    is_gevents = str(getattr(socket.getaddrinfo, "__globals__", {}).get("__name__")).startswith("gevent.")
+    return original(socket, "getaddrinfo") if is_gevents else socket.getaddrinfo
 
 
-def begin_lookup(host: str) -> Lookup:
+def _last_found(host: str, port: int) -> Lookup | None:
+    """A patch of `getaddrinfo` may answer by port. So only port 0, which checks a configuration, counts for others."""
+    return _last_good.get((host, port)) or _last_good.get((host, 0))
+
+
+def why_no_address(host: str, port: int) -> str:
+    """Return a sentence if an attempt to connect still waits for the name server, and an empty string otherwise."""
+    is_waiting = (os.getpid(), host, port) in _running and _last_found(host, port) is None
+    return str(NameServerSilent(host)) if is_waiting else ""
+
+
+def begin_lookup(host: str, port: int) -> Lookup:
     """Start to look up a host, or return the look-up that is under way. That of an IP address is done at once."""
-    new = Lookup(host)
+    new = Lookup(host, port)
     with contextlib.suppress(ValueError):
         ipaddress.ip_address(host)
         new._found, new.is_done = [(host, 0)], True
         return new
-    start_thread = original("_thread", "start_new_thread")
-    if (running := _running.setdefault(host, new)) is not new:
+    if (running := _running.setdefault(new._key, new)) is not new:
         return running
     try:
-        if sys.is_finalizing():
-            raise RuntimeError("a new thread would never run")
-        start_thread(new._run, ())
+        if sys.is_finalizing() or is_partly_eventlet():
+            raise RuntimeError("a new thread might never run")
+        original(_thread, "start_new_thread")(new._run_in_thread, ())
     except RuntimeError:
         # The program is ending, or has too many threads.
-        _running.pop(host, None)
+        _running.pop(new._key, None)
         new._run()
     except BaseException:
         # A signal's handler has raised this. Nobody may wait for a look-up that hasn't begun.
-        _running.pop(host, None)
+        _running.pop(new._key, None)
         raise
     return new
 
@@ -151,11 +169,11 @@ def find_addresses(
 
     :param sleep: None means `time.sleep`. Unlike a wait for a lock, it lets gevent's other greenlets run.
     """
-    lookup, end, pause_s = begin_lookup(host), time.monotonic() + min(limit_s, _limit_s.get()), 0.0001
+    lookup, end, pause_s = begin_lookup(host, port), time.monotonic() + min(limit_s, _limit_s.get()), 0.0001
     while wait_s := lookup.wait_s(end - time.monotonic()):
         (sleep or time.sleep)(min(wait_s, pause_s))
         pause_s = min(1.5 * pause_s, 0.02)
-    return lookup.addresses(port)
+    return lookup.addresses()
 
 
 @contextlib.contextmanager

@@ -235,7 +235,7 @@ class NamedEndpoint:
         return await endpoint.connect(factory)
 
     async def _addresses(self) -> list[tuple[str, int]]:
-        lookup = begin_lookup(self._host)
+        lookup = begin_lookup(self._host, self._port)
         if wait_s := lookup.wait_s(math.inf):
             ended: Deferred[None] = Deferred()
             lookup.when_done(
@@ -248,7 +248,7 @@ class NamedEndpoint:
             except DeferredTimeout:
                 pass
         try:
-            return self._arrange(lookup.addresses(self._port))
+            return self._arrange(lookup.addresses())
         except NameServerSilent:
             raise
         except (OSError, UnicodeError):

@@ -134,7 +134,8 @@ def test_a_server_serves_on_counts_what_it_drops_and_stops(tmp_path, stack, kind
         termios.tcflow(server.writer, termios.TCOON)
     text = server.read_until(DROPPED)
     kept = numbers_in(text)
-    assert kept == [*range(len(kept))]
+    first = next(place for place, number in enumerate(kept) if place != number)
+    assert kept == [*range(first), *range(kept[first], TOO_MANY)]
     # The server's own lines, such as one about the slow command, count too.
     assert 0 <= len(kept) + int(re.search(DROPPED, text)[1]) - TOO_MANY < 5
     assert server.talk(way, 5000) == 5000

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 
 from txraft.admin.client.asking import Answer, ErrorResponse, NotConnectedYet, problem_in, read_address
-from txraft.admin.problems import BadAnswer, NoAnswer, Unreachable, as_sentence, has_timed_out
+from txraft.admin.problems import BadAnswer, NoAnswer, NotSent, Unreachable, as_sentence, has_timed_out
 from txraft.errors import TxraftError
 
 ATTEMPTS = 20
@@ -116,7 +116,11 @@ class AnyServer:
 
 def _how_telling(error: TxraftError) -> tuple[bool, ...]:
     """A verdict tells more than a refusal, and a server that runs tells more than one that is down."""
-    return isinstance(error, Unavailable), isinstance(error, ErrorResponse), may_pass(error)
+    return isinstance(error, Unavailable), isinstance(error, ErrorResponse), may_pass(error), _may_have_run(error)
+
+
+def _may_have_run(error: TxraftError) -> bool:
+    return (isinstance(error, NoAnswer) and not isinstance(error, NotSent)) or _code_of(error) == "outcome_unknown"
 
 
 class TheLeader:
@@ -159,7 +163,7 @@ class TheLeader:
             if isinstance(error, ErrorResponse):
                 error.is_repeated = self._unknown is not None
             raise error
-        if isinstance(error, NoAnswer) or _code_of(error) == "outcome_unknown":
+        if _may_have_run(error):
             if self.is_relayed:
                 raise error
             self._unknown = error

@@ -15,7 +15,7 @@ from twisted.internet.defer import Deferred
 from twisted.python.failure import Failure
 
 from txraft.admin.client.asking import Answer, Asker
-from txraft.admin.problems import Unreachable, has_timed_out
+from txraft.admin.problems import NotSent, Silence, Unreachable, has_timed_out
 from txraft.errors import TxraftError
 from txraft.net.addresses import format_address, is_ip_address, parse_address
 from txraft.net.lookups import Lookup, begin_lookup
@@ -50,11 +50,11 @@ class RollCall:
 
         :param stand_ins: gets the single addresses behind host names, and returns the servers that may be asked.
         :raises Unreachable: `server` can't be reached.
-        :raises NoAnswer: neither `server` nor a stand-in has answered within the timeout.
+        :raises NotSent: neither `server` nor a stand-in has answered within the timeout.
         """
-        host, seconds = parse_address(server, 1)[0], self._asker.clock.seconds
+        (host, port), seconds = parse_address(server, 80), self._asker.clock.seconds
         if has_system_resolver(self._asker.clock) and not is_ip_address(host) and host != "localhost":
-            self._lookups[server] = begin_lookup(host)
+            self._lookups[server] = begin_lookup(host, port)
         elif {*stand_ins(self._addresses())} <= {server} and server not in self._questions:
             return server
         # A question that is pending from an earlier attempt has had its head start.
@@ -90,8 +90,10 @@ class RollCall:
         """Return a server whose question has ended, or raise its failure. A later attempt asks it again."""
         del self._questions[server]
         error = outcome.value if isinstance(outcome := self._outcomes.pop(server), Failure) else None
-        if isinstance(error, Unreachable) or (isinstance(error, TxraftError) and has_timed_out(error)):
+        if isinstance(error, Unreachable):
             raise error
+        if isinstance(error, TxraftError) and has_timed_out(error):
+            raise NotSent(server, Silence.TIMED_OUT)
         return server
 
     def close(self) -> None:
@@ -102,9 +104,9 @@ class RollCall:
     def _addresses(self) -> list[str]:
         """Return the addresses of each name that may stand for several servers."""
         found = []
-        for server, lookup in self._lookups.items():
+        for lookup in self._lookups.values():
             with contextlib.suppress(OSError, UnicodeError):
-                addresses = lookup.addresses(parse_address(server, 80)[1])
+                addresses = lookup.addresses()
                 found += [format_address(*each) for each in addresses if len(addresses) > 1]
         return found
 

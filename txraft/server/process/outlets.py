@@ -25,14 +25,16 @@ from typing import IO, Any
 
 from twisted.logger import Logger
 
-from txraft.net.lookups import original
+from txraft.util.green import original
 
 PAUSE_S = 0.05
 """How long a caller waits for a reader that takes nothing. This is too short to cause an election."""
 STALL_S = 1.0
-"""How long it waits if the line would be lost otherwise: when the backlog is full, or the process ends."""
-DRAIN_S = 10.0
+"""How long it waits if the backlog is full, before it drops the oldest lines."""
+DRAIN_S = 4.0
 """The longest wait for the whole backlog, however steadily a slow reader reads."""
+LAST_LINES, LAST_S = 50, 5.0
+"""The last lines say why the process ends, so they get more time. A slow reader takes a block every few seconds."""
 MAX_BACKLOG = 10_000
 """So many lines wait in memory. A long line counts once for each `PIPE_BUF` bytes."""
 _LOOK_S = 0.005
@@ -40,8 +42,8 @@ _LOOK_S = 0.005
 _Write = Callable[[], object]
 
 # Under gevent, a greenlet that blocks in a write would block all others.
-_start_thread, _get_ident = original("_thread", "start_new_thread"), original("_thread", "get_ident")
-_new_lock, _select = original("_thread", "allocate_lock"), original("select", "select")
+_start_thread, _get_ident = original(_thread, "start_new_thread"), original(_thread, "get_ident")
+_new_lock, _select = original(_thread, "allocate_lock"), original(select, "select")
 
 _log = Logger()
 _outlets: dict[Hashable, Outlet] = {}
@@ -74,7 +76,8 @@ class Outlet:
             # No other thread runs any more, and one of them may have kept the lock.
             with suppress(OSError):
                 _write_all(descriptor, b"" if self._backlog else data)
-        elif self._admits(data.count(b"\n")):
+        else:
+            self._make_space()
             with self._lock:
                 written = 0 if self._backlog or self._dropped else _write_at_once(descriptor, data)
                 if written == len(data):
@@ -87,10 +90,10 @@ class Outlet:
 
     def call(self, write: _Write) -> None:
         """Write one line with a function that may block."""
-        if self._admits(1):
-            with self._lock:
-                goal = self._add([(write, 1)])
-            self._wait(goal, self._patience_s)
+        self._make_space()
+        with self._lock:
+            goal = self._add([(write, 1)])
+        self._wait(goal, self._patience_s)
 
     def drain(self) -> None:
         """Wait until the backlog is written, unless the reader stalls."""
@@ -99,16 +102,22 @@ class Outlet:
 
     def finish(self) -> None:
         """Drain once, because the process ends. Each later line waits longer for the reader."""
-        if self._patience_s != STALL_S:
-            self._patience_s = STALL_S
+        if self._patience_s != LAST_S:
+            self._patience_s = LAST_S
             self.drain()
+            self._keep_newest(LAST_LINES)
+            self._wait(0, LAST_S, monotonic() + LAST_S)
 
-    def _admits(self, lines: int) -> bool:
-        """Wait for space in the backlog. Without it, count the lines as dropped, and return False."""
-        if len(self._backlog) < MAX_BACKLOG or self._wait(MAX_BACKLOG - 1, STALL_S):
-            return True
-        self._dropped += lines
-        return False
+    def _make_space(self) -> None:
+        if len(self._backlog) >= MAX_BACKLOG and not self._wait(MAX_BACKLOG - 1, STALL_S):
+            self._keep_newest(MAX_BACKLOG - 2)
+
+    def _keep_newest(self, count: int) -> None:
+        """Drop the older writes, except for the first one, which the thread is making."""
+        with self._lock:
+            while len(self._backlog) > count + 1:
+                self._dropped += self._backlog[1][1]
+                del self._backlog[1]
 
     def _add(self, writes: Sequence[tuple[_Write, int]]) -> int:
         """Return the length of the backlog to wait for. It is below the old one, so that the reader catches up."""
@@ -143,13 +152,15 @@ class Outlet:
                 try:
                     write()
                     self._moved_at = monotonic()
-                    dropped, self._dropped = self._dropped, 0
-                    if dropped:
+                    # An earlier notice might be dropped itself.
+                    if self._dropped and len(self._backlog) == 1:
+                        dropped, self._dropped = self._dropped, 0
                         self._say(f"{dropped} lines were dropped, because nobody read {self._name}")
                 except Exception:
                     # The reader has gone. A named pipe may get a new one.
                     self._dropped += lines
-                self._backlog.popleft()
+                with self._lock:
+                    self._backlog.popleft()
                 _ring(self._has_moved)
 
 

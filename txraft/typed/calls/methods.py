@@ -39,6 +39,7 @@ from txraft.typed.values.encoding import LONG, MAX_DEPTH, Codec, encode_plain, i
 from txraft.typed.values.stand_ins import Source
 from txraft.typed.values.types import Description, describe
 from txraft.util.decorators import functions_of, title_of
+from txraft.util.signals import raise_if_from_handler
 
 Method = Callable[..., Any]
 
@@ -91,8 +92,9 @@ def encode_call(method: Method, args: tuple[Any, ...], kwargs: dict[str, Any]) -
                 if about.has_records and encode_plain(arrived) != call:
                     warn_of_changes(_name(method), codec, call, kind(*args, **kwargs), arrived)
                 return call
-        except Exception:
-            pass  # Such as a default before a keyword, a long integer, or a mistake that needs a good message.
+        except Exception as error:
+            # Such as a default before a keyword, a long integer, or a mistake that needs a good message.
+            raise_if_from_handler(error)
     return _encode_any_call(method, about, args, kwargs)
 
 
@@ -219,8 +221,9 @@ def decode_outcome(method: Method, outcome: bytes) -> object:
     if kind == b"=":
         try:
             return signature_of(method).result.decode_plain(content)
-        except Exception:
-            pass  # Such as a long integer, or a mistake that needs a good message.
+        except Exception as error:
+            # Such as a long integer, or a mistake that needs a good message.
+            raise_if_from_handler(error)
     if kind == b"!":
         raise _decode_error(method, content)
     if kind == b"?":
