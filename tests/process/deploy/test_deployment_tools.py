@@ -123,7 +123,7 @@ def test_status_members_and_the_dashboard_show_who_has_which_code(tmp_path, stac
     assert table.endswith(f"\nActive: Bank v1, code {active}\n")
     for text in (status, table):
         assert re.search(rf"(?m)^{old.server_id} .* v1 +active$", text)
-        assert re.search(rf"(?m)^{new.server_id} .* v2 +changed \({changed}\)$", text)
+        assert re.search(rf"(?m)^{new.server_id} .* v2 +changed \({changed}\), on standby$", text)
 
     browser = stack.enter_context(chromium(tmp_path / "profile"))
     browser.open(new)
