@@ -257,7 +257,10 @@ def deploy(project, cluster, rng):
         edits, web = edits + ("edit" in change), web + (change == "web.py")
         must_keep = project.is_all_source or change in ("nothing", "web.py")
         before = cluster.logged_alarms()
-        with cluster.under_load() if must_keep and "load" in project.habits else contextlib.nullcontext():
+        # The old directory is deleted before its server stops. A command that reads from it would fail on one host.
+        loses_files = "new directories" in project.habits and not project.is_all_source
+        has_load = must_keep and "load" in project.habits and not loses_files
+        with cluster.under_load() if has_load else contextlib.nullcontext():
             getattr(cluster, event)(project.release(number, price, edits, web))
         must_keep |= event == "rolling_restart" and (project.size == 1 or project.is_deployment(change))
         outcome = cluster.outcome(may_refuse=not must_keep)
