@@ -89,7 +89,8 @@ class Lookup:
         try:
             found = _getaddrinfo()(self.host, self.port, type=socket.SOCK_STREAM)
             # A link-local IPv6 address is of no use without its interface.
-            self._found = [(f"{at[0]}%{at[3]}" if any(at[3:]) else at[0], at[1]) for *_, at in found]
+            hosts = [(f"{at[0]}%{at[3]}" if any(at[3:]) else at[0], at[1]) for *_, at in found]
+            self._found = [(host, 0 if port == self.port else port) for host, port in hosts]
         except Exception as error:
             self._error = error
         now = time.monotonic()
@@ -97,6 +98,8 @@ class Lookup:
         if self._found:
             self._fresh_until = now + FRESH_S if is_slow else 0.0
             _last_good[self.host, self.port] = self
+            if not any(port for _, port in self._found):
+                _last_good[self.host, 0] = self
         elif not is_slow and getattr(self._error, "errno", None) == socket.EAI_NONAME:
             # The name is gone, and its address may be another host's by now. macOS also says this after a timeout.
             for port in (self.port, 0):
@@ -127,7 +130,7 @@ def _getaddrinfo() -> Callable[..., list[Any]]:
 
 
 def _last_found(host: str, port: int) -> Lookup | None:
-    """A patch of `getaddrinfo` may answer by port. So only port 0, which checks a configuration, counts for others."""
+    """The addresses of a host count for all its ports, unless a patch of `getaddrinfo` has changed the port."""
     return _last_good.get((host, port)) or _last_good.get((host, 0))
 
 
