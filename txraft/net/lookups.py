@@ -78,13 +78,6 @@ class Lookup:
             raise NameServerSilent(self.host)
         raise error.with_traceback(None)
 
-    def _run_in_thread(self) -> None:
-        is_patched_after_gevent = original(socket, "getaddrinfo") is not _getaddrinfo()
-        self._run()
-        if is_patched_after_gevent and (gevent := sys.modules.get("gevent")):
-            # The program's patch may have called gevent's function, which makes an event loop for each thread.
-            gevent.get_hub().destroy(destroy_loop=True)
-
     def _run(self) -> None:
         try:
             found = _getaddrinfo()(self.host, self.port, type=socket.SOCK_STREAM)
@@ -150,9 +143,11 @@ def begin_lookup(host: str, port: int) -> Lookup:
     if (running := _running.setdefault(new._key, new)) is not new:
         return running
     try:
-        if sys.is_finalizing() or is_partly_eventlet():
+        # A patch may call gevent's function. In a thread, that can abort the process when Python ends.
+        is_patched_after_gevent = original(socket, "getaddrinfo") is not _getaddrinfo()
+        if sys.is_finalizing() or is_partly_eventlet() or is_patched_after_gevent:
             raise RuntimeError("a new thread might never run")
-        original(_thread, "start_new_thread")(new._run_in_thread, ())
+        original(_thread, "start_new_thread")(new._run, ())
     except RuntimeError:
         # The program is ending, or has too many threads.
         _running.pop(new._key, None)
