@@ -109,6 +109,14 @@ def test_it_arrives_while_a_call_is_encoded_or_its_result_is_decoded(step, monke
             deposit()
 
 
+def test_it_arrives_while_the_exception_of_a_command_is_decoded(monkeypatch):
+    data = methods._ERROR.encode(("ValueError", ["no"], {}))
+    assert type(methods._decode_error(Bank.deposit, data)) is ValueError
+    monkeypatch.setattr(methods, "_with_text", lambda error: interrupt())
+    with arriving(TimeoutError()):
+        methods._decode_error(Bank.deposit, data)
+
+
 class Alarm:
     def ring(self, number, frame):
         raise TimeoutError

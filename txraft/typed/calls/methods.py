@@ -344,8 +344,9 @@ def _decode_error(method: Method, data: bytes) -> Exception:
                 # `pickle` would call `kind(*arguments)`, and a process pool that can't unpickle an error hangs.
                 copyreg.dispatch_table.setdefault(kind, reduce_error)
             return _with_text(error)
-        except Exception:
-            pass  # The class refuses these arguments.
+        except Exception as refusal:
+            # The class refuses these arguments.
+            raise_if_from_handler(refusal)
     return CommandFailed(name, ", ".join(map(str, arguments)))
 
 
