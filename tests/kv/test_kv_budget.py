@@ -272,8 +272,8 @@ def test_a_transaction_that_only_reads_notices_that_a_watched_key_has_changed_or
     assert transact(server, [("GET", "a")], client) == ("*", b"-1")
     server.node.pass_time(1)
     client.ask("WATCH", "a")
+    server.node.pass_time(100)
     before = server.machine.snapshot()
-    server.machine.read_elapsed_ms = lambda: server.node.elapsed_ms + 100
     assert transact(server, [("GET", "a")], client) == ("*", b"-1")
     assert server.machine.snapshot() == before
 

@@ -59,32 +59,19 @@ class EndTests(SynchronousTestCase):
         self.ask("PERSIST a")
         self.assertIsNone(machine.next_timer_ms)
 
-    def test_a_read_between_two_entries_does_not_see_a_key_that_has_ended(self) -> None:
-        """The state stays as it is until the next entry."""
+    def test_between_two_entries_only_the_time_to_live_changes(self) -> None:
         machine = self.server.machine
         self.ask("SET a 1 PX 1000")
-        self.ask("SET b 1")
         before = machine.snapshot()
         now_ms = self.server.node.elapsed_ms
         machine.read_elapsed_ms = lambda: now_ms + 400
         self.assertEqual((self.ask("GET a"), self.ask("PTTL a")), (b"$1\r\n1\r\n", b":600\r\n"))
-        machine.read_elapsed_ms = lambda: now_ms + 1000
-        for read, reply in (
-            ("GET a", NULL),
-            ("MGET a b", b"*2\r\n$-1\r\n$1\r\n1\r\n"),
-            ("EXISTS a b", b":1\r\n"),
-            ("STRLEN a", b":0\r\n"),
-            ("TYPE a", b"+none\r\n"),
-            ("TTL a", b":-2\r\n"),
-            ("DBSIZE", b":1\r\n"),
-            ("KEYS *", b"*1\r\n$1\r\nb\r\n"),
-            ("SCAN 0", b"*2\r\n$1\r\n0\r\n*1\r\n$1\r\nb\r\n"),
-            ("HGET a x", NULL),
-        ):
-            self.assertEqual(self.ask(read), reply, read)
+        machine.read_elapsed_ms = lambda: now_ms + 1002
+        self.assertEqual(machine.query(bytes([Query.GET]) + b"a"), b"1")
+        self.assertEqual(machine.query(pack_fields(Query.CALL, [b"pttl", b"a"])), 1)
         self.assertEqual(machine.snapshot(), before)
         # Its entry has an earlier time.
-        self.assertEqual(self.ask("INCR a"), b":2\r\n")
+        self.assertEqual(self.client.ask("EVAL", "return redis.call('pttl', 'a')", 0), b":1000\r\n")
 
     def test_a_key_that_has_ended_counts_as_changed_for_watch(self) -> None:
         self.ask("SET a 1 PX 1000")

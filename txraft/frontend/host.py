@@ -209,9 +209,11 @@ class Host(MultiService):
 
     def elapsed_ms(self) -> int:
         """Return the cluster's elapsed time, by which timers are due. It is 0 before the start."""
-        self._node.inspector.server.wake()
         raft = self._node.raft
-        return 0 if raft is None else raft.elapsed_ms
+        if raft is None or not raft.elapsed_ms:
+            return 0
+        # The core has the time of its last input.
+        return raft.elapsed_ms + int(self._node.meters.seconds() * 1000) - raft.monotonic_ms
 
     @property
     def is_leader(self) -> bool:

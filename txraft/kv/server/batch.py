@@ -26,6 +26,7 @@ class Batch:
 
     `received_bytes` is about the size of the requests on the wire. For local commands, `requests` has their results.
     `unread_bytes` is about the size of the results, if the client was behind when they came.
+    `lacks_entry` says that the reads have met a key that is due, and have waited in vain for the entry that expires it.
     """
 
     __slots__ = (
@@ -35,6 +36,7 @@ class Batch:
         "is_answered",
         "is_done",
         "kind",
+        "lacks_entry",
         "max_requests",
         "received_bytes",
         "requests",
@@ -51,7 +53,7 @@ class Batch:
         self.received_bytes = 0
         self.unread_bytes = 0
         self.is_answered = False
-        self.is_done = False
+        self.is_done = self.lacks_entry = False
         # How many results to format at a time, for about `_PART_BYTES`. The last ones show how large they are.
         self._step = 2
 
@@ -67,9 +69,15 @@ class Batch:
         """Whether it has reads that may take long, or need much memory, however short their requests are."""
         return self.kind is Kind.READ and max(self.requests)[0] >= Query.CALL
 
+    @property
+    def queries(self) -> list[bytes]:
+        """The queries for the machine, in a batch that is neither local nor of the kind WRITE."""
+        return [each.make() for each in self.requests if each.is_read] if self.kind is Kind.IN_ORDER else self.requests
+
     def split_off(self, count: int) -> Batch:
         """Return a new batch that takes over the first requests."""
         first = Batch(self.kind, self.formats)
+        first.lacks_entry = self.lacks_entry
         first.requests, self.requests = self.requests[:count], self.requests[count:]
         return first
 

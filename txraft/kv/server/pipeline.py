@@ -8,6 +8,9 @@ effects of those before it.
 Most clients wait for each reply. Such a lone request goes to the node and back without a batch and without a Deferred.
 As soon as anything else happens on its connection, it gets a batch after all.
 
+A key expires only at an entry. So a read that meets a key that is due first proposes an entry, which has the present
+time. Reads of other keys don't wait, and no read waits twice.
+
 No request may keep the reactor from sending heartbeats. So long replies are formatted in parts, as fast as the client
 reads them, and reads of collections stop while the client leaves too much unread. Searches such as KEYS run in
 slices. All clients share the time of each turn, see `Turn`.
@@ -31,7 +34,7 @@ from txraft.kv.server.batch import ALONE, MERGE_BYTES, Batch, memory_of
 from txraft.kv.server.connection import Session
 from txraft.kv.server.transactions import InOrder, not_stored, pack_loads
 from txraft.kv.store.commands import Kind
-from txraft.kv.store.entries import Query
+from txraft.kv.store.entries import Op, Query
 from txraft.kv.store.resp import Formats, Raw
 from txraft.kv.store.values import Refused
 from txraft.net.tcp import write_now
@@ -43,6 +46,12 @@ MAX_SCRIPTS = 8
 """How many scripts of one client are in the log at a time. A short one may return many MB."""
 
 SCRIPT_PREFIX = bytes([Query.SCRIPT])
+
+EXPIRY_WAIT_S = 1.0
+"""How long a read waits for the entry that expires a key."""
+
+_NOTHING = bytes([Op.DELETE])
+_NOT_EXPIRED = Refused(b"TRYAGAIN a key is due to expire, but the cluster can't write that to its log; see raftctl why")
 
 # An attribute of an Enum costs each request as much as a call.
 _WRITE, _READ, _FIRST_COSTLY = Kind.WRITE, Kind.READ, int(Query.CALL)
@@ -62,6 +71,7 @@ class Pipeline:
         self._session = session
         self._context = session.context
         self._host = connection.host
+        self._machine = session.context.machine
         self._turn = session.context.turn
         self._max_unread_bytes = connection.limits.unread_bytes
         # All batches with missing replies, in order. The last of them also wait for the node.
@@ -109,7 +119,10 @@ class Pipeline:
                 self._adopt_lone()
                 self.add(kind, formats, item)
                 return
-            if not self._batches and (kind is _WRITE or (kind is _READ and item[0] < _FIRST_COSTLY)):
+            is_quick = kind is _READ and item[0] < _FIRST_COSTLY
+            if not self._batches and (
+                kind is _WRITE or (is_quick and not (self._machine.deadlines and self._machine.meets_due_key((item,))))
+            ):
                 self._lone, self._is_lone_at_node = (kind, formats, item), False
                 self._connection.pending += 1
                 return
@@ -231,12 +244,22 @@ class Pipeline:
                 self._scripts_at_node += batch.scripts
                 self._kind_at_node = kind
                 self._batches_at_node += 1
-                self._start(batch)
+                if kind is not _WRITE and self._machine.deadlines and self._machine.meets_due_key(batch.queries):
+                    # Later reads must not overtake these.
+                    self._kind_at_node = Kind.SEARCH
+                    proposed = self._host.propose(_NOTHING).addTimeout(EXPIRY_WAIT_S, self._host.reactor)
+                    proposed.addBoth(self._start_after_entry, batch)
+                else:
+                    self._start(batch)
             waiting.popleft()
         # What comes after a message must also be sent after it.
         is_open = waiting and waiting[-1] is self._batches[-1] and waiting[-1].received_bytes < MERGE_BYTES
         self._open = waiting[-1] if is_open else None
         self._is_submitting = False
+
+    def _start_after_entry(self, outcome: object, batch: Batch) -> None:
+        batch.lacks_entry = isinstance(outcome, Failure)
+        self._start(batch)
 
     def _start(self, batch: Batch) -> None:
         if batch.kind is Kind.WRITE:
@@ -258,7 +281,7 @@ class Pipeline:
         elif (query := request.make())[0] < Query.TRANSACTION:
             asked = self._host.read(query)
         else:
-            sources = not_stored(self._context.machine, request.scripts)
+            sources = not_stored(self._machine, request.scripts)
             # If this fails, EVALSHA answers NOSCRIPT, and the client sends the script again.
             asked = self._host.propose(pack_loads(sources)) if sources else succeed(None)
             asked.addBoth(lambda _: self._host.read_many([])).addCallback(lambda _: self._query_in_turn(query))
@@ -349,6 +372,14 @@ class Pipeline:
 
     def _settle(self, batch: Batch, results: Sequence[object], is_counted: bool = False) -> None:
         """The replies of `batch` can be sent now. They count as unread if `is_counted`, or if the client is behind."""
+        if batch.lacks_entry:
+            # The key's value is too old, and its absence might not last. A listing is still of use.
+            results = [
+                result
+                if isinstance(result, Exception) or not self._machine.meets_due_key([query], or_lists=False)
+                else _NOT_EXPIRED
+                for query, result in zip(batch.queries, results, strict=True)
+            ]
         self._connection.pending -= len(batch.requests)
         self._context.requests += len(batch.requests)
         self._connection.pending_bytes -= batch.received_bytes

@@ -219,7 +219,7 @@ def _remaining(unit: bytes) -> Callable[[Keyspace, Sequence[bytes]], object]:
         end_ms = keys.end_of(key)
         if end_ms is None:
             return -1
-        left_ms = end_ms - keys.now_ms + (keys.time_ms if is_time_of_day else 0)
+        left_ms = end_ms - keys.now_ms + keys.time_ms if is_time_of_day else keys.left_ms(end_ms)
         return (left_ms + scale // 2) // scale
 
     return remaining

@@ -22,8 +22,9 @@ is written meanwhile.
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
+from itertools import chain
 from types import GeneratorType
 from typing import Any
 
@@ -142,6 +143,21 @@ def _name_of(request: bytes) -> bytes:
     return b"append" if kind == Op.APPEND else b""
 
 
+def _keys_in(query: bytes) -> Iterable[bytes | None]:
+    """Return the keys that a query names, and perhaps other arguments. None stands for all keys."""
+    match query[0]:
+        case Query.GET | Query.LENGTH | Query.TYPE:
+            return [query[1:]]
+        case Query.GET_MANY | Query.EXISTS | Query.CALL if _name_of(query) != b"randomkey":
+            return unpack_fields(query)
+        case Query.SCRIPT:
+            return unpack_fields(query[1:])
+        case Query.TRANSACTION:
+            watched, requests = unpack_transaction(query)
+            return chain(dict(watched), *(_keys_in(request) for _, request in requests))
+    return [None]
+
+
 _SCRIPTS = frozenset(name.encode() for name in scripts.NAMES)
 _SETS = frozenset((Op.SET, Op.SET_WITH, Op.SET_NEW, Op.SET_EXPIRING))
 
@@ -155,8 +171,6 @@ class KeyValueMachine(Keyspace, MachineExtras):
     All keys and values, and the commands and queries on them.
 
     :ivar applied_index: the index of the last entry with a command, or at which a key has ended; 0 before the first.
-    :ivar read_elapsed_ms: returns the cluster's elapsed time now, as far as this server knows it. With it, a query
-        doesn't see a key that has ended since the last entry.
     :ivar on_restored: called when a snapshot has replaced the state. `notify` isn't told of the changes in it.
     """
 
@@ -176,10 +190,7 @@ class KeyValueMachine(Keyspace, MachineExtras):
         # The first index of the present batch, and its results up to now. They tell the index of the present command.
         self._batch: tuple[int, list[object]] = (0, [])
         self._order = ScanOrder()
-        self.read_elapsed_ms: Callable[[], int] = lambda: 0
         self.on_restored: Callable[[], None] = lambda: None
-        # Whether a query has looked at the server's own clock since the last command. True until time is counted.
-        self._has_looked = True
 
     def __len__(self) -> int:
         return self.count
@@ -187,7 +198,7 @@ class KeyValueMachine(Keyspace, MachineExtras):
     @property
     def expiring(self) -> int:
         """How many keys have a deadline."""
-        return len(self._deadlines)
+        return len(self.deadlines)
 
     @property
     def version_in_force(self) -> int:
@@ -250,12 +261,12 @@ class KeyValueMachine(Keyspace, MachineExtras):
 
     @property
     def next_timer_ms(self) -> int | None:
-        if not self._deadlines:
+        if not self.deadlines:
             return None
         clock = self._clock
         if not clock.began_elapsed_ms:
             return 1
-        wait_ms = self._deadlines.runs[0][0][0] - clock.now_ms
+        wait_ms = self.deadlines.runs[0][0][0] - clock.now_ms
         return clock.began_elapsed_ms + clock.now_ms + max(wait_ms, 1)
 
     def advance(self, index: int, time_ms: int, elapsed_ms: int) -> None:
@@ -263,7 +274,7 @@ class KeyValueMachine(Keyspace, MachineExtras):
         if self.version == 1:
             return
         self._clock.tell(time_ms, elapsed_ms)
-        for key in self._deadlines.take_ended(self._clock.now_ms) if self._deadlines else ():
+        for key in self.deadlines.take_ended(self._clock.now_ms) if self.deadlines else ():
             self._discard(self._pop(key))
             if self.notify is not None:
                 self.notify(b"expired", key)
@@ -271,25 +282,30 @@ class KeyValueMachine(Keyspace, MachineExtras):
                 self._watched.pop(key, None)
             # Else SCAN would use an old list of keys, and its pages would differ between servers.
             self.applied_index = index
-        self._see_time(self._clock.now_ms)
+        self._see_time()
 
-    def _see_time(self, now_ms: int) -> None:
-        self.now_ms = now_ms
-        self._has_ended = bool(self._deadlines) and self._deadlines.has_ended(now_ms)
+    def _see_time(self) -> None:
+        self.now_ms = self._clock.now_ms
+        self._has_ended = bool(self.deadlines) and self.deadlines.has_ended(self.now_ms)
 
-    def _look_at_clock(self) -> None:
-        """Let the next query see the present time."""
-        clock = self._clock
-        elapsed_ms = self.read_elapsed_ms() if clock.began_elapsed_ms else 0
-        self._see_time(max(clock.now_ms, elapsed_ms - clock.began_elapsed_ms))
-        self._has_looked = True
+    def meets_due_key(self, queries: Iterable[bytes], or_lists: bool = True) -> bool:
+        """
+        Return whether one of the queries names a key that is due by this server's clock, but not yet by the log.
 
-    def _return_to_log(self, time_ms: int) -> None:
-        """Let the next commands see the time of their entries, which is the same on every server."""
-        self._see_time(self._clock.now_ms)
-        self._has_looked = not self._clock.began_elapsed_ms
-        if self._has_looked:
-            self._clock.began_time_ms = time_ms
+        Such a query would still see the key. Its caller should have an entry applied first.
+
+        :param or_lists: count queries such as KEYS and DBSIZE as naming every key.
+        """
+        present_ms, deadlines = self.present_ms(), self.deadlines
+        if not deadlines.has_ended(present_ms):
+            return False
+        for key in chain.from_iterable(map(_keys_in, queries)):
+            if key is not None:
+                if self.now_ms < deadlines.get(key, 0) <= present_ms:
+                    return True
+            elif or_lists and deadlines.count_ended(self.now_ms) < deadlines.count_ended(present_ms):
+                return True
+        return False
 
     def apply(self, first_index: int, commands: Sequence[bytes], time_ms: int) -> list[object]:
         """See `IStateMachine`. Bytes that aren't a command give `CORRUPT`, so that they can't stop the cluster."""
@@ -299,8 +315,8 @@ class KeyValueMachine(Keyspace, MachineExtras):
         self, first_index: int, commands: Sequence[bytes], time_ms: int, is_late: Callable[[], bool]
     ) -> list[object]:
         """See `ISlicedMachine`."""
-        if self._has_looked:
-            self._return_to_log(time_ms)
+        if not self._clock.began_elapsed_ms:
+            self._clock.began_time_ms = time_ms
         results: list[object] = []
         self._batch, self._is_in_entry = (first_index, results), True
         rest = iter(commands)
@@ -329,7 +345,7 @@ class KeyValueMachine(Keyspace, MachineExtras):
         """
         if self.notify is not None:
             return next(commands, None)
-        state, watched, deadlines = self._state, self._watched, self._deadlines
+        state, watched, deadlines = self._state, self._watched, self.deadlines
         used, most = self.used_bytes, self.max_bytes or _NO_LIMIT
         for command in commands:
             size = len(command)
@@ -371,8 +387,6 @@ class KeyValueMachine(Keyspace, MachineExtras):
     def query(self, request: bytes) -> object:
         """See `IStateMachine`. Bytes that aren't a query give `CORRUPT`."""
         self._is_in_entry = False
-        if self._deadlines:
-            self._look_at_clock()
         try:
             return self._QUERIES[request[0]](self, request)
         except WrongType:
@@ -393,7 +407,7 @@ class KeyValueMachine(Keyspace, MachineExtras):
         self._store(key, value)
         if self._watched:
             self._watched.pop(key, None)
-        self._deadlines.set(key, self.now_ms + expires_ms)
+        self.deadlines.set(key, self.now_ms + expires_ms)
         return True
 
     def _set_with(self, command: bytes) -> object:
@@ -484,7 +498,7 @@ class KeyValueMachine(Keyspace, MachineExtras):
         if self._has_ended and self._is_over(key):
             if self.notify is not None:
                 self.notify(b"expired", key)
-            self._deadlines.drop(key)
+            self.deadlines.drop(key)
             self._discard(self._pop(key))
             self._watched.pop(key, None)
 
@@ -608,7 +622,7 @@ class KeyValueMachine(Keyspace, MachineExtras):
         return len(self)
 
     def _keys(self, request: bytes) -> object:
-        deadlines = self._deadlines.copy() if self._has_ended else {}
+        deadlines = self.deadlines.copy() if self._has_ended else {}
         return begun(_matching(list(self._state), request[1:], deadlines, self.now_ms))
 
     def _scan(self, request: bytes) -> object:
@@ -621,14 +635,13 @@ class KeyValueMachine(Keyspace, MachineExtras):
             self._order.sort_slice(self._state, self.applied_index)
             if len(self._state) > SLICE_KEYS:
                 yield
-                self._look_at_clock()
         found = list(filter(self.holds, page.keys))
         if kind:
             found = [key for key in found if type_name(self._state[key]) == kind]
         return [b"%d" % page.cursor, (yield from matching(found, glob_matcher(pattern)))]
 
     def digest(self, progress: Callable[[int], None]) -> dict[str, bytes]:
-        return digest_of(self._state, self._deadlines, self.scripts, progress)
+        return digest_of(self._state, self.deadlines, self.scripts, progress)
 
     def snapshot(self) -> list[bytes]:
         """See `IStateMachine`. Servers with the same state return the same bytes."""
@@ -663,7 +676,7 @@ class KeyValueMachine(Keyspace, MachineExtras):
 
     def _chunks(self, state: Mapping[bytes, Any], watched: Mapping[bytes, int]) -> Iterator[bytes]:
         clock, sources = attrs.evolve(self._clock), list(self.scripts.values())
-        others = other_parts(clock, self._deadlines.pairs(), sources, self.max_bytes, self.max_steps)
+        others = other_parts(clock, self.deadlines.pairs(), sources, self.max_bytes, self.max_steps)
         return chunks_of(self.version, self.applied_index, state, watched, others)
 
     def restore(self, chunks: Sequence[bytes]) -> None:
@@ -684,7 +697,8 @@ class KeyValueMachine(Keyspace, MachineExtras):
         self.scripts = restored.scripts
         # No image has the new collections.
         self._images = 0
-        self._order, self._has_looked = ScanOrder(), True
+        self._order = ScanOrder()
+        self._see_time()
         self.on_restored()
 
     _COMMANDS: dict[int, Callable[[KeyValueMachine, bytes], object]] = {

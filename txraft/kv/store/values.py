@@ -170,7 +170,9 @@ class Keyspace:
     :ivar is_full: whether the present entry may add no more data.
     :ivar budget: that of the transaction or script query that is running. None at other times, and in version 2.
     :ivar scripts: the Lua scripts that clients have sent, by SHA. The last one was used last.
-    :ivar now_ms: in a command, the time of its entry, see `Clock`. In a query, the server's own clock may be ahead.
+    :ivar now_ms: the time of the last entry, see `Clock`.
+    :ivar read_elapsed_ms: returns the cluster's elapsed time now, as far as this server knows it. A restart or a new
+        leader may set that time back, so no key expires by it.
     :ivar notify: called with the event and the key of each change. None if nobody wants to know.
     """
 
@@ -189,10 +191,11 @@ class Keyspace:
         self._listed: list[bytes] = []
         self._draws_left = 0
         self._images = 0
-        self._deadlines = Deadlines()
+        self.deadlines = Deadlines()
         self._clock = Clock()
         self._has_ended = False
         self.now_ms = 0
+        self.read_elapsed_ms: Callable[[], int] = lambda: 0
         self.notify: Callable[[bytes, bytes], None] | None = None
         self.scripts: OrderedDict[bytes, bytes] = OrderedDict()
 
@@ -203,12 +206,21 @@ class Keyspace:
     @property
     def count(self) -> int:
         """How many keys there are."""
-        return len(self._state) - (self._deadlines.count_ended(self.now_ms) if self._has_ended else 0)
+        return len(self._state) - (self.deadlines.count_ended(self.now_ms) if self._has_ended else 0)
 
     @property
     def time_ms(self) -> int:
         """The time of day, in ms since 1970."""
         return self._clock.began_time_ms + self.now_ms
+
+    def present_ms(self) -> int:
+        """Return `now_ms` by this server's own clock, which may be ahead of the log. It differs between servers."""
+        began_ms = self._clock.began_elapsed_ms
+        return max(self.now_ms, began_ms and self.read_elapsed_ms() - began_ms)
+
+    def left_ms(self, end_ms: int) -> int:
+        """Return the time until the deadline of a key that hasn't expired. A query uses this server's clock."""
+        return end_ms - self.now_ms if self._is_in_entry else max(end_ms - self.present_ms(), 1)
 
     def carry_out(self, is_command: bool, request: bytes) -> object:
         """Return the result of a command or query that is part of another command. If it fails, that is its result."""
@@ -224,7 +236,7 @@ class Keyspace:
 
     def _is_over(self, key: bytes) -> bool:
         """Return whether `key` has ended. Ask only if `_has_ended`, to save time."""
-        end_ms = self._deadlines.get(key)
+        end_ms = self.deadlines.get(key)
         return end_ms is not None and end_ms <= self.now_ms
 
     def get(self, key: bytes) -> Any:
@@ -307,15 +319,15 @@ class Keyspace:
         self._store(key, value)
         if self._watched:
             self._watched.pop(key, None)
-        if self._deadlines:
-            self._deadlines.drop(key)
+        if self.deadlines:
+            self.deadlines.drop(key)
 
     def update(self, key: bytes, value: bytes | Collection, event: bytes) -> None:
         """Change the value of `key`. It ends when it did before."""
         if self.notify is not None:
             self._announce(event, key)
         if self._has_ended and self._is_over(key):
-            self._deadlines.drop(key)
+            self.deadlines.drop(key)
         self._store(key, value)
         if self._watched:
             self._watched.pop(key, None)
@@ -344,9 +356,9 @@ class Keyspace:
 
     def _replace(self, state: dict[bytes, Any], deadlines: Deadlines, used_bytes: int, order: list[bytes]) -> None:
         """Replace all keys. The old ones are freed in slices, and so is SCAN's `order` of them."""
-        parts = [self._state, self._deadlines, *self._deadlines.runs, order, self._listed]
+        parts = [self._state, self.deadlines, *self.deadlines.runs, order, self._listed]
         self._garbage.add(parts, self.used_bytes, used_bytes)
-        self._state, self._deadlines, self.used_bytes, self._listed = state, deadlines, used_bytes, []
+        self._state, self.deadlines, self.used_bytes, self._listed = state, deadlines, used_bytes, []
 
     def free_slice(self) -> bool:
         """Free some of the memory of removed values. Each call of `apply` does this. Return whether more is left."""
@@ -367,8 +379,8 @@ class Keyspace:
             self.notify(event, key)
         if self._watched and key in self._state:
             self._watched.pop(key, None)
-        if self._deadlines:
-            self._deadlines.drop(key)
+        if self.deadlines:
+            self.deadlines.drop(key)
         return self._pop(key)
 
     def copy_of(self, key: bytes) -> bytes | Collection | None:
@@ -382,7 +394,7 @@ class Keyspace:
 
     def end_of(self, key: bytes) -> int | None:
         """Return when `key`, which exists, ends. None: never."""
-        return self._deadlines.get(key)
+        return self.deadlines.get(key)
 
     def set_end(self, key: bytes, end_ms: int | None, event: bytes | None) -> None:
         """Let `key`, which exists, end at this time. If that has come, remove it now. None: it never ends."""
@@ -394,6 +406,6 @@ class Keyspace:
         if self._watched:
             self._watched.pop(key, None)
         if end_ms is None:
-            self._deadlines.drop(key)
+            self.deadlines.drop(key)
         else:
-            self._deadlines.set(key, end_ms)
+            self.deadlines.set(key, end_ms)
