@@ -225,6 +225,18 @@ def milliseconds(maximum: int = 3_600_000, minimum: int = 1, plausible_ms: int =
     return Kind(f"A time from {allowed}", parse, plausible_ms)
 
 
+def or_off(kind: Kind) -> Kind:
+    """Return the kind whose values are those of `kind`, or None for `off`."""
+
+    def parse(text: str) -> Any:
+        try:
+            return None if text.lower() in (*_NO, "none") or _amount(text, UNITS_MS) == 0 else kind.parse(text)
+        except ValueError as error:
+            raise ValueError(f"{error}, or off") from None
+
+    return Kind(f"{kind.words}, or off", parse, kind.plausible_ms)
+
+
 def show_time(ms: int) -> str:
     """Return a time as raft.conf spells it, in the largest unit that divides it: 120000 is "2min"."""
     unit = next(unit for unit in ("d", "h", "min", "s", "ms") if ms % UNITS_MS[unit] == 0)

@@ -34,9 +34,9 @@ def done(cluster, deferred):
 def start(cluster, name, **settings):
     if cluster.servers[name].node is not None:
         cluster.crash(name)
-    usual, cluster._settings = cluster._settings, cluster._settings | settings
+    usual, cluster.settings = cluster.settings, cluster.settings | settings
     cluster.start(name)
-    cluster._settings = usual
+    cluster.settings = usual
 
 
 def wipe(cluster, *names):

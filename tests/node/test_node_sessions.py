@@ -168,7 +168,7 @@ def test_a_session_has_the_limits_of_the_leader_that_opened_it_on_every_server()
     """C08: the tables are equal, although the servers have different settings."""
     cluster = Cluster(seed=1)
     for server_id, count in zip(cluster.ids, (1, 2, 3), strict=True):
-        cluster._settings["max_sessions"] = count
+        cluster.settings["max_sessions"] = count
         cluster.start(server_id)
     leader = move_leadership(cluster, "s2")
     first = opened(cluster, leader)

@@ -53,7 +53,7 @@ def test_the_ledger_holds_while_servers_crash_and_has_something_to_judge() -> No
 
 @pytest.mark.long
 @pytest.mark.parametrize(
-    ("seed", "profile"), [*enumerate(sorted(PROFILES, key=lambda name: (name == "auto-join", name)))]
+    ("seed", "profile"), [*enumerate(sorted(PROFILES, key=lambda name: (name in ("auto-join", "read-leases"), name)))]
 )
 def test_the_ledger_holds_under_all_faults(seed: int, profile: str) -> None:
     run_options(Options.expand(seed, profile, "tests.support.audited:plugin"))

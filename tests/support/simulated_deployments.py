@@ -203,9 +203,9 @@ class World:
     def start(self, name, code=None, **settings):
         self.codes[name] = code or self.codes[name]
         self.cluster.servers[name].machine_id = self.machine_id(self.codes[name])
-        usual, self.cluster._settings = self.cluster._settings, self.cluster._settings | settings
+        usual, self.cluster.settings = self.cluster.settings, self.cluster.settings | settings
         self.cluster.start(name)
-        self.cluster._settings = usual
+        self.cluster.settings = usual
         kept = self.node(name)._protection.replays.archive = self.kept.setdefault(name, KeptCode(self, name))
         evidence = self.node(name).evidence
         evidence.store = self.notes.setdefault(name, Notes())

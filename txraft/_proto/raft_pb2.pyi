@@ -330,14 +330,16 @@ class Proposed(_message.Message):
     def __init__(self, term: _Optional[int] = ..., stream: _Optional[int] = ..., id: _Optional[int] = ..., outcome: _Optional[_Union[ProposeOutcome, str]] = ..., first_index: _Optional[int] = ..., bound: _Optional[str] = ..., limit: _Optional[int] = ...) -> None: ...
 
 class ReadIndex(_message.Message):
-    __slots__ = ("term", "stream", "id")
+    __slots__ = ("term", "stream", "id", "needs_round")
     TERM_FIELD_NUMBER: _ClassVar[int]
     STREAM_FIELD_NUMBER: _ClassVar[int]
     ID_FIELD_NUMBER: _ClassVar[int]
+    NEEDS_ROUND_FIELD_NUMBER: _ClassVar[int]
     term: int
     stream: int
     id: int
-    def __init__(self, term: _Optional[int] = ..., stream: _Optional[int] = ..., id: _Optional[int] = ...) -> None: ...
+    needs_round: bool
+    def __init__(self, term: _Optional[int] = ..., stream: _Optional[int] = ..., id: _Optional[int] = ..., needs_round: bool = ...) -> None: ...
 
 class ReadIndexResponse(_message.Message):
     __slots__ = ("term", "stream", "id", "index")

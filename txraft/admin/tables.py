@@ -184,6 +184,8 @@ def status(found: Answer) -> list[str]:
     # Servers of earlier releases don't compare.
     if "comparison" in found:
         pairs.insert(-1, ("replicas", comparison(found["comparison"])))
+    if found.get("read_lease_ms"):
+        pairs.insert(5, ("read lease", f"{found['read_lease_ms']} ms"))
     if found.get("history"):
         pairs.insert(-1, ("history", _reach(found["history"])))
     if found.get("machine", {}).get("name"):

@@ -33,6 +33,7 @@ from txraft.config_values import (
     keys_of,
     milliseconds,
     one_of,
+    or_off,
     size,
     whole,
 )
@@ -484,6 +485,13 @@ class Config:
         "10000",
         "How many reads may wait while the leader confirms that it still leads. At this limit, it refuses reads as "
         "overloaded.",
+    )
+    read_lease: int | None = key(
+        or_off(milliseconds(500, 20)),
+        "off",
+        "Lets the leader answer queries without asking a majority, which saves each query a round trip. Try 100ms. A "
+        "new leader then waits 1.1 times this long before it answers. Leave it off on virtual machines whose clock "
+        "stops during a pause or a migration, since a query could return old data there. The leader's value counts.",
     )
     query_timeout: int = key(
         MILLISECONDS,

@@ -107,6 +107,9 @@ no clock. A new leader first commits its no-op, since until then it doesn't know
 so a busy leader mostly asks only the quickest one. If that quorum is far away, rounds overlap. Followers of
 release 0.5 may commit among themselves, so reads also wait for that (`ReadQueue.min_index`).
 
+With `read_lease`, a confirmed round stays good for a while, and a new leader waits for that long before it commits.
+Most reads then need no message, but they rely on the speed of clocks. `lease.py` has both rules.
+
 Membership
 ==========
 
@@ -131,8 +134,8 @@ ARCHITECTURE.md lists each departure from the paper, with its test. These matter
   chain of checksums over the log shows if two histories have the same indexes and terms (`chain.py`, `histories.py`).
 - The leader stamps entries with the time of day and with the cluster's elapsed time (`Raft.elapsed_ms`). These are the
   only clocks that a state machine may use.
-- There are no leases for reads, and no defence against a member that lies. Client sessions, which make a repeated
-  command harmless, are state like any other, in `txraft.sessions`.
+- There is no defence against a member that lies. Client sessions, which make a repeated command harmless, are state
+  like any other, in `txraft.sessions`.
 
 The order in which to read
 ==========================
@@ -143,7 +146,8 @@ The order in which to read
 4. `follower.py`, with `Log.matches` and `Log.merge` in `log.py`.
 5. `leader.py`, with `progress.py` and `read_index.py`. That is all of Raft for a fixed cluster.
 6. `membership.py` and `change.py`, then `snapshot.py`.
-7. `chain.py`, `histories.py`, `cluster_id.py`, `machine_id.py`, `levels.py` and `liveness.py`: beyond the paper.
+7. `chain.py`, `histories.py`, `cluster_id.py`, `machine_id.py`, `levels.py`, `liveness.py` and `lease.py`: beyond the
+   paper.
 
 Then read `txraft/node/node.py` for the other side of `Ready`. `docs/pitfalls.md` lists known ways to get Raft wrong.
 """

@@ -369,6 +369,20 @@ class Reconfiguration:
         if membership != raft.membership:
             self._append(membership)
 
+    def set_read_lease(self, length_ms: int) -> None:
+        """
+        Write another length of the read lease into the log, unless it is too early for that. Then call this again.
+
+        The first commit of this leader shows that it has waited out the leases of all earlier ones. Before it, a
+        shorter length could let the next leader commit while one of them still answers reads.
+        """
+        raft = self._raft
+        is_committed = raft.commit_index >= raft.memberships.current_index
+        # A removed server of an earlier release would refuse this entry, and might not learn of its removal.
+        is_busy = self.has_steps or self.transfer_to or self.departing
+        if raft.log.term(raft.commit_index) == raft.term and is_committed and not is_busy:
+            self._append(dataclasses.replace(raft.membership, read_lease_ms=length_ms))
+
     def leadership_began(self, progress: dict[str, Progress]) -> None:
         """Continue what the previous leader had begun. Called when a leadership begins."""
         memberships = self._raft.memberships

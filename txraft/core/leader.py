@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, ClassVar
 from txraft.core.chain import CHAIN_START
 from txraft.core.change import Reconfiguration
 from txraft.core.errors import InvalidMessage, UncommittedFull
+from txraft.core.lease import Lease
 from txraft.core.log import ENTRY_OVERHEAD_BYTES, EntryKind, LogSlice
 from txraft.core.membership import Membership
 from txraft.core.messages import (
@@ -54,6 +55,7 @@ class Leader(Role):
         super().__init__(raft)
         self.leader_id = raft.server_id
         self.reads = ReadQueue()
+        self.lease = Lease(raft)
         self.uncommitted_bytes = raft.log.bytes_between(raft.commit_index + 1, raft.log.last_index + 1)
         self.progress = {
             server_id: Progress(raft.log.last_index + 1)
@@ -283,7 +285,7 @@ class Leader(Role):
         # The leader writes while it replicates. Its own copy counts once it is durable (thesis §10.2.1).
         matches[raft.server_id] = raft.log.durable_index
         index = committed_index(raft.memberships.current, matches.__getitem__)
-        if index > raft.commit_index and raft.log.term(index) == raft.term:
+        if index > raft.commit_index and raft.log.term(index) == raft.term and not self.lease.holds_commits:
             self.uncommitted_bytes -= raft.log.bytes_between(raft.commit_index + 1, index + 1)
             raft.commit_to(index)
 
@@ -291,7 +293,9 @@ class Leader(Role):
 
     def prepare(self) -> None:
         """Confirm waiting reads, and send each peer the entries that it lacks, or a heartbeat if one is due."""
-        raft, reads = self.raft, self.reads
+        raft, reads, lease = self.raft, self.reads, self.lease
+        if lease.holds_commits and lease.end_wait():
+            self._advance_commit()
         if self.reconfiguration.has_steps:
             self.reconfiguration.advance(self)
             if raft.role is not self:
@@ -299,12 +303,14 @@ class Leader(Role):
         # End the last round first, so that reads which arrived during it can begin the next one now.
         if reads.under_way:
             self._confirm_reads()
-        # Until an entry of this term is committed, an earlier leader may have committed more than this one knows, and
-        # answered clients (thesis §6.4).
+        if lease.reads:
+            self._read_by_lease()
         asked: Sequence[str] = ()
         may_begin = not reads.under_way or (self._is_quorum_far and raft.monotonic_ms > self._round_began_ms)
-        if reads.waiting and may_begin and not raft.holds_reads and raft.log.term(raft.commit_index) == raft.term:
+        if reads.waiting and may_begin and self._may_read():
             asked = self._begin_round()
+        if (self._heartbeat_due or asked) and raft.memberships.current.read_lease_ms:
+            lease.begin_round(reads.skip_round())
         if self._heartbeat_due:
             self.silent_voters = self._find_silent_voters()
         for server_id, progress in self.progress.items():
@@ -321,6 +327,27 @@ class Leader(Role):
         silent = [*filter(self.is_silent, self.progress)]
         return tuple(sorted(filter(self.raft.membership.is_voter, silent))) if silent else ()
 
+    def _may_read(self) -> bool:
+        # Until an entry of this term is committed, an earlier leader may have committed more than this one knows, and
+        # answered clients (thesis §6.4).
+        raft = self.raft
+        return not raft.holds_reads and raft.log.term(raft.commit_index) == raft.term
+
+    def _read_by_lease(self) -> None:
+        """Confirm the new reads at the commit index if the lease is valid. Otherwise they wait for a round."""
+        raft, lease = self.raft, self.lease
+        read_ids, lease.reads = lease.reads, []
+        if lease.rounds:
+            lease.confirm(self._confirmed_round())
+        is_valid, is_half_used = lease.check()
+        if not (is_valid and self._may_read() and self.reads.min_index <= raft.commit_index):
+            self.reads.waiting += read_ids
+            return
+        for read_id in read_ids:
+            raft.confirmed_reads.append((read_id, raft.commit_index))
+            raft.lease_reads += 1
+        self._heartbeat_due |= is_half_used
+
     def _begin_round(self) -> Sequence[str]:
         """
         Begin to confirm the waiting reads. Return the peers to ask, unless a heartbeat asks all.
@@ -336,11 +363,14 @@ class Leader(Role):
             self._confirm_reads()
         return self._quick
 
-    def _confirm_reads(self) -> None:
-        raft, reads = self.raft, self.reads
+    def _confirmed_round(self) -> int:
+        """Return the newest round that a quorum has confirmed."""
         rounds = {server_id: progress.confirmed_round for server_id, progress in self.progress.items()}
-        rounds[raft.server_id] = reads.round
-        round_ = committed_index(raft.memberships.current, rounds.__getitem__)
+        rounds[self.raft.server_id] = self.reads.round
+        return committed_index(self.raft.memberships.current, rounds.__getitem__)
+
+    def _confirm_reads(self) -> None:
+        raft, reads, round_ = self.raft, self.reads, self._confirmed_round()
         if done := reads.confirmed(round_, raft.commit_index):
             raft.confirmed_reads += done
             self._quick = self._quick or [

@@ -37,6 +37,8 @@ class Membership:
     `incarnations` has pairs of server id and data directory id, as far as they are known. A server with another data
     directory isn't that member. `addresses` has pairs of server id and host:port, for members that aren't reached at
     their id.
+
+    `read_lease_ms` is the longest lease that a leader may use, or 0 if it may use none. See `txraft.core.lease`.
     """
 
     cluster_id: str
@@ -47,6 +49,7 @@ class Membership:
     next_learners: tuple[str, ...] = ()
     incarnations: tuple[tuple[str, int], ...] = ()
     addresses: tuple[tuple[str, str], ...] = ()
+    read_lease_ms: int = 0
     members: tuple[str, ...] = field(init=False, repr=False, compare=False)
     """All servers that the log is replicated to, sorted."""
 
@@ -95,6 +98,9 @@ class Membership:
         fields: dict[str, object] = {name: sorted(getattr(self, name)) for name in _LISTS}
         fields |= {name: dict(getattr(self, name)) for name in _FACTS}
         fields["cluster_id"] = self.cluster_id
+        if self.read_lease_ms:
+            # Releases before 0.8 refuse an entry with this field.
+            fields["read_lease_ms"] = self.read_lease_ms
         return json.dumps(fields, sort_keys=True, separators=(",", ":")).encode()
 
     @classmethod
@@ -108,10 +114,11 @@ class Membership:
             fields = json.loads(data)
             lists = {name: tuple(fields[name]) for name in _LISTS}
             facts = {name: tuple(sorted(fields[name].items())) for name in _FACTS}
-            membership = cls(fields["cluster_id"], **lists, **facts)
+            membership = cls(fields["cluster_id"], **lists, **facts, read_lease_ms=fields.get("read_lease_ms", 0))
             is_text = all(isinstance(name, str) for name in (membership.cluster_id, *membership.members))
             is_known = all(is_one(value) for name, is_one in _FACTS.items() for _, value in facts[name])
-            is_canonical = is_text and is_known and membership.encode() == data
+            is_time = type(membership.read_lease_ms) is int and membership.read_lease_ms >= 0
+            is_canonical = is_text and is_known and is_time and membership.encode() == data
         except (ValueError, KeyError, TypeError, AttributeError, RecursionError) as error:
             raise ValueError(f"not a membership: {error!r}") from error
         if not is_canonical:
@@ -151,6 +158,8 @@ class MembershipHistory:
         """The active membership: the newest in the log, committed or not (paper §6)."""
         self.current_index = index
         """The index of its entry; 0 if the log has none."""
+        self.has_had_lease = membership.read_lease_ms > 0
+        """Whether any membership so far had a `read_lease_ms`."""
 
     def at(self, index: int) -> Membership:
         """
@@ -174,6 +183,7 @@ class MembershipHistory:
         self._indexes.append(index)
         self._memberships.append(membership)
         self.current_index, self.current = index, membership
+        self.has_had_lease |= membership.read_lease_ms > 0
 
     def compact(self, index: int) -> None:
         """Drop the memberships before `at(index)`."""

@@ -229,11 +229,16 @@ class Proposed:
 
 @dataclass(slots=True)
 class ReadIndex:
-    """Ask the leader of `term` for its read index, for the reads `id` of a stream and all earlier ones."""
+    """
+    Ask the leader of `term` for its read index, for the reads `id` of a stream and all earlier ones.
+
+    :ivar needs_round: the leader must ask a quorum, although it may have a lease.
+    """
 
     term: int
     stream: int
     id: int
+    needs_round: bool = False
 
 
 @dataclass(slots=True)

@@ -59,6 +59,8 @@ class RaftSettings:
     """How many entries compaction drops at once. To free the memory of millions would delay heartbeats."""
     tick_ms: float = 10
     """How long a tick is, to compare timeouts with round trips."""
+    read_lease_ms: int = 0
+    """The longest lease that this server uses when it leads; 0: none. See `txraft.core.lease`."""
 
     def __post_init__(self) -> None:
         if not 0 < self.heartbeat_ticks < self.min_election_ticks < self.max_election_ticks:
@@ -178,6 +180,13 @@ class Raft:
     holds_reads = False
     """Set by the owner: a leader begins no round of reads yet."""
     monotonic_ms = 0
+    lease_clock_ms = 0.0
+    """
+    Set by the owner right before each `ready`, if the membership has a `read_lease_ms`. This clock never stands still,
+    not even while the host is suspended.
+    """
+    lease_reads = 0
+    """How many calls of `request_read` a lease has confirmed."""
     may_have_lost_log = False
     """This server has started with a cluster id and an empty log. It can't tell whether it ever had entries."""
     expects_cluster = False
@@ -251,6 +260,14 @@ class Raft:
     def membership(self) -> Membership:
         """The active membership: the newest in the log, committed or not."""
         return self.memberships.current
+
+    @property
+    def read_round(self) -> int:
+        """A number that changes whenever reads need a round. With a lease it is 0, since heartbeats are rounds, too."""
+        role = self.role
+        if self.memberships.current.read_lease_ms:
+            return 0
+        return role.reads.round if isinstance(role, Leader) else role.round if isinstance(role, Follower) else 0
 
     @property
     def hard_state(self) -> HardState:
@@ -494,15 +511,19 @@ class Raft:
             self.send(sender, RequestVoteResponse(self.term, granted=False))
         return not isinstance(message, PreVote | PreVoteResponse)
 
-    def request_read(self, read_id: int) -> None:
+    def request_read(self, read_id: int, needs_round: bool = False) -> None:
         """
         Confirm that this server still leads, for a linearizable read. Thesis §6.4.
 
         `read_id` comes back in `Ready.reads`, or in `Ready.dropped_reads` if the leadership ends.
 
+        :param needs_round: ask a quorum even if this leader has a lease, so that the answer depends on no clock.
         :raises NotLeading: this server is not the leader.
         """
-        self.leader().reads.request(read_id)
+        if self.memberships.current.read_lease_ms and not needs_round:
+            self.leader().lease.reads.append(read_id)
+        else:
+            self.leader().reads.request(read_id)
         self.has_news = True
 
     def persisted(self) -> None:
@@ -770,7 +791,7 @@ class Raft:
 
     def _become(self, role: Role) -> None:
         if isinstance(self.role, Leader):
-            self.dropped_reads += self.role.reads.drop()
+            self.dropped_reads += self.role.reads.drop() + self.role.lease.reads
         if isinstance(self.role, PreCandidate | Candidate):
             self.last_election = self.role
         self.role = role

@@ -60,6 +60,10 @@ class Metrics:
         yield from self._of_verdict(status)
         yield from _of_raft(status, node.meters)
         yield from _of_requests(status, node.meters)
+        by_lease = node.raft.lease_reads if node.raft else 0
+        kinds = {"lease": by_lease, "majority": node.meters.reads_confirmed - by_lease}
+        text = "How this server has confirmed reads as the leader. Reads that arrive together count once."
+        yield _labelled(CounterMetricFamily, "read_confirmations_total", text, "by", kinds)
         keys, size = node.sessions.idempotency.usage()
         yield _gauge("idempotency_keys", "The most idempotency keys that one user has.", keys)
         yield _gauge("idempotency_bytes", "The most memory that one user's idempotency keys take.", size)

@@ -19,6 +19,7 @@ class Meters:
     :ivar refused: proposals for which nothing was done.
     :ivar unknown: proposals that failed with `OutcomeUnknown`.
     :ivar reads: answered reads, by the time since the end of the turn in which they arrived.
+    :ivar reads_confirmed: how often this server has confirmed reads as the leader, by a round or by its lease.
     :ivar applying: the time that the state machine took for each batch.
     :ivar campaigns: elections in which this server was a candidate. Pre-votes don't count.
     :ivar leader_changes: terms in which this server has known a leader.
@@ -34,6 +35,7 @@ class Meters:
         self.unknown = 0
         self.reads = Histogram()
         self.reads_refused = 0
+        self.reads_confirmed = 0
         self.applying = Histogram()
         self.campaigns = 0
         self.leader_changes = 0

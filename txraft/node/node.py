@@ -86,7 +86,7 @@ from txraft.node.ticker import REST_MS, Ticker
 from txraft.node.upgrades import Upgrades
 from txraft.seams import Addresses, Identity, ILogStore, ITransport, Snapshot
 from txraft.sessions.table import Opening, SessionCommand, SessionTable
-from txraft.util.clock import use_monotonic_clock
+from txraft.util.clock import unstoppable_clock, use_monotonic_clock
 from txraft.util.patches import nothing_to_undo
 
 LONE_ENTRIES = 4
@@ -157,6 +157,7 @@ class Node(Service):
         self._store = log_store = with_defaults(log_store, LogStoreDefaults())
         self._transport = transport = with_defaults(transport, TransportDefaults())
         self._clock, self._rng, self._wall_ms = clock, rng, wall_ms
+        self._lease_clock = unstoppable_clock(clock)
         self._server = server = LocalServer(settings, transport, clock, self._flush, self.fail_with, self._wake)
         self._ticker = Ticker(clock, settings.tick_s, self._tick, self._make_up_tick)
         self.on_report: Callable[[str, bytes], None] = lambda sender, payload: None
@@ -402,7 +403,8 @@ class Node(Service):
         """
         Fire when this server has applied every write that was acknowledged before this call. Fails like `read`.
 
-        Use this before reading the table of users. Unlike `read`, it never fails with `Quarantined`.
+        Use this before reading the table of users. Unlike `read`, it never fails with `Quarantined`, and it asks a
+        majority even with `read_lease`.
         """
         return self._intake.read((), True, True, needs_state=False)
 
@@ -856,12 +858,15 @@ class Node(Service):
             self._intake.append_proposals(raft)
         if reads.new or (self._has_chores and reads):
             self._intake.request_reads(raft)
+        if raft.memberships.current.read_lease_ms:
+            raft.lease_clock_ms = 1000 * self._lease_clock()
         ready = raft.ready()
         for receiver, message in ready.messages:
             self._transport.send(receiver, message)
         for read_id in ready.dropped_reads:
             forwarder.drop_read(read_id)
         for read_id, index in ready.reads:
+            self.meters.reads_confirmed += 1
             if read_id > 0:
                 reads.confirm(read_id, index)
             else:

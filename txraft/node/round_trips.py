@@ -143,7 +143,7 @@ def _work(raft: Raft) -> object:
     if isinstance(role, Leader):
         up = [each for server_id, each in role.progress.items() if not role.is_silent(server_id)]
         is_idle = raft.applied_index == last_index and all(each.silence.applied_index == last_index for each in up)
-        return (last_index, role.reads.round) if is_idle else None
+        return (last_index, raft.read_round) if is_idle else None
     if isinstance(role, Follower) and role.leader_id is not None:
-        return (last_index, role.round) if raft.applied_index == role.silence.applied_index == last_index else None
+        return (last_index, raft.read_round) if raft.applied_index == role.silence.applied_index == last_index else None
     return raft.applied_index

@@ -38,6 +38,7 @@ class NodeSettings:
     server_catch_up_rounds: int = 10
     max_command_bytes: int = 1 << 20
     max_pending_reads: int = 10_000
+    read_lease: int | None = None
     query_timeout: int = 25_000
     max_clients: int = 2000
     max_sessions: int = 10_000
@@ -91,6 +92,7 @@ class NodeSettings:
             max_kept_bytes=max(self.snapshot_log_bytes // 4, min(self.snapshot_log_bytes, 1 << 20)),
             max_held_bytes=self.snapshot_hold_bytes,
             tick_ms=self.tick_s * 1000,
+            read_lease_ms=self.read_lease or 0,
         )
 
     def for_taking(self) -> NodeSettings:

@@ -104,9 +104,7 @@ class Ticker:
 
 def _activity(raft: Raft) -> object:
     """Return a value that changes with each election, write and read."""
-    role = raft.role
-    round_ = role.reads.round if isinstance(role, Leader) else role.round if isinstance(role, Follower) else 0
-    return role, raft.log.last_index, raft.applied_index, round_
+    return raft.role, raft.log.last_index, raft.applied_index, raft.read_round
 
 
 def _quiet_ticks(raft: Raft) -> int:

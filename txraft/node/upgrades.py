@@ -102,6 +102,8 @@ class Upgrades:
 
     def propose(self, raft: Raft) -> None:
         """If this server leads, append the upgrade that is due. Call this before commands of clients are appended."""
+        if raft.memberships.has_had_lease or raft.settings.read_lease_ms:
+            self._keep_read_lease(raft)
         self.is_settled = self._required >= max(Level.V0_3, self._server.found_level) and bool(raft.log.chain.last)
         if not self.is_settled:
             self._raise_level(raft)
@@ -118,6 +120,16 @@ class Upgrades:
         if self._server.may_owe_floor:
             self.is_settled = False
             self._token_floor.propose(leader)
+
+    def _keep_read_lease(self, raft: Raft) -> None:
+        """If this server leads, give the cluster its `read_lease`. Once the log has one, keep earlier releases out."""
+        server, leader, wanted_ms = self._server, raft.role, raft.settings.read_lease_ms
+        is_due = isinstance(leader, Leader) and wanted_ms != raft.membership.read_lease_ms
+        # A leader that can't serve may soon give way, and may be the one with the outdated raft.conf.
+        if is_due and server.can_serve and not server.holds_commands and self.all_know(Level.V0_8):
+            raft.leader().reconfiguration.set_read_lease(wanted_ms)
+        if raft.memberships.has_had_lease:
+            self.found(Level.V0_8)
 
     def _propose_upgrade(self, leader: Leader) -> None:
         upgrade = self._machine.upgrade

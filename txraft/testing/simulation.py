@@ -36,7 +36,7 @@ from txraft.testing.checks.joins import Joins
 from txraft.testing.checks.open_requests import OpenRequests
 from txraft.testing.checks.replicas import MachineBroken
 from txraft.testing.checks.time_truth import TrueTime
-from txraft.testing.faults.kinds import Faults
+from txraft.testing.faults.kinds import PATIENCE, Faults
 from txraft.testing.faults.profiles import ALL, PROFILES, profile_of
 from txraft.testing.faults.schedule import KEEPS, Action, draw
 from txraft.testing.workloads.machines import MachineWorkload
@@ -237,6 +237,10 @@ class Simulation:
         self.faults = Faults(self.cluster, rng)
         self.operators = Operators()
         self._election_s = longest / 1000
+        if profile.has_read_lease:
+            self._election_s *= PATIENCE
+            for server_id in self.cluster.ids:
+                self.faults.draw_settings(server_id)
         self._endings = Endings(
             self.cluster, self.workload, rng, self._election_s, self._ask, self.faults.restart_failed
         )

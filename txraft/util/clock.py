@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterator
-from typing import Any
+from functools import partial
+from typing import Any, cast
 
 from twisted.application.service import Service
 from twisted.internet.base import ReactorBase
@@ -43,6 +44,19 @@ class Periodic(Service):
         super().stopService()
         if self._loop.running:
             self._loop.stop()
+
+
+def unstoppable_clock(reactor: Any) -> Callable[[], float]:
+    """
+    Return a monotonic clock in seconds that goes on while the host is suspended or the process is at a breakpoint.
+
+    The clock of the timers does neither. For an object that isn't a real reactor, this returns that object's clock.
+    """
+    if not isinstance(reactor, ReactorBase):
+        return cast(Callable[[], float], reactor.seconds)
+    # Only Linux has the first. On macOS the second counts a suspend, and so does `perf_counter` on Windows.
+    clock_id = getattr(time, "CLOCK_BOOTTIME", getattr(time, "CLOCK_MONOTONIC", None))
+    return time.perf_counter if clock_id is None else partial(time.clock_gettime, clock_id)
 
 
 def use_monotonic_clock(reactor: Any, monotonic: Callable[[], float] = time.monotonic) -> Undo:

@@ -233,8 +233,8 @@ class Watch:
             self._written_index = ready.persist.last_index
         return ready
 
-    def _on_request_read(self, inner: Callable[[int], None], read_id: int) -> None:
-        inner(read_id)
+    def _on_request_read(self, inner: Callable[[int, bool], None], read_id: int, needs_round: bool = False) -> None:
+        inner(read_id, needs_round)
         self.coverage.note(situations.of_read(self))
 
     def _on_made_durable(self, inner: Callable[[int, int], None], last_index: int, last_term: int) -> None:

@@ -98,8 +98,10 @@ def describe(kind: EntryKind, data: bytes, spell: Spell, with_routine: bool = Tr
                 return [f"user {entry.kind.name.lower()} {entry.name}"]
             return ["open a session"] * with_routine if isinstance(entry, Opening) else spell(entry.command)
         if kind is EntryKind.CONFIGURATION:
-            roles = zip(_ROLES, Membership.decode(data).roles, strict=True)
-            return ["members: " + "; ".join(f"{name} {', '.join(ids)}" for name, ids in roles if ids)]
+            membership = Membership.decode(data)
+            roles = zip(_ROLES, membership.roles, strict=True)
+            lease = f"; read lease {membership.read_lease_ms} ms" if membership.read_lease_ms else ""
+            return ["members: " + "; ".join(f"{name} {', '.join(ids)}" for name, ids in roles if ids) + lease]
         if kind is EntryKind.CHECK:
             return _of_replicas(data, with_routine)
     except Exception:

@@ -107,6 +107,7 @@ class NodeStatus:
     :ivar failure: why this server has stopped by itself; empty if it hasn't.
     :ivar comparison: the last comparison of the members' states.
     :ivar machine: the state machine, with its active version and code.
+    :ivar read_lease_ms: the cluster's `read_lease`; 0 if it is off.
     """
 
     server_id: str
@@ -130,6 +131,7 @@ class NodeStatus:
     failure: str
     comparison: ComparisonStatus = attrs.field(factory=ComparisonStatus)
     machine: MachineStatus = attrs.field(factory=MachineStatus)
+    read_lease_ms: int = 0
 
     @property
     def hand_over_to(self) -> str | None:
@@ -187,6 +189,7 @@ class Inspector:
             failure=str(server.failure) if server.failure else "",
             comparison=comparison,
             machine=machine,
+            read_lease_ms=raft.membership.read_lease_ms,
         ), reasons
 
     def public_status(self) -> NodeStatus:
@@ -251,7 +254,7 @@ class Inspector:
             found += why.cluster_problems(server, raft, self.upgrades.missing(raft))
         if server.settings.auto_join and self.joining is not None:
             found = self.joining.explain(raft, found)
-        return [*found, *why.delays(server, raft), *self._checked()]
+        return [*found, *why.delays(server, raft), *why.read_lease(server, raft, self.upgrades), *self._checked()]
 
     def _checked(self) -> list[Reason]:
         return [reason for check in self.checks for reason in check()]

@@ -15,6 +15,7 @@ from txraft.core.candidate import Candidate, PreCandidate, pre_vote_receivers, r
 from txraft.core.change import newcomers
 from txraft.core.follower import Follower
 from txraft.core.leader import Leader
+from txraft.core.levels import Level
 from txraft.core.membership import Membership
 from txraft.core.messages import Refusal, RefusalReason
 from txraft.core.progress import Progress, ReplicationState
@@ -24,6 +25,7 @@ from txraft.node.local_server import LocalServer
 from txraft.node.reason import USUAL_WAIT_S, Reason
 from txraft.node.settings import NodeSettings
 from txraft.node.snapshots.keeper import SnapshotsStatus
+from txraft.node.upgrades import Upgrades
 from txraft.seams import ITransport, StorageStatus, Timing
 
 NOTABLE_S = 0.1
@@ -72,6 +74,27 @@ def delays(server: LocalServer, raft: Raft) -> Iterator[Reason]:
     if raft.applied_index < min(raft.commit_index, raft.log.durable_index) and not server.is_replaying:
         what = _entries(raft.applied_index + 1, raft.commit_index)
         yield _waits(reason_codes.SLOW_MACHINE, f"The state machine is behind: {what} committed but not applied yet.")
+
+
+def read_lease(server: LocalServer, raft: Raft, upgrades: Upgrades) -> Iterator[Reason]:
+    """Say why this server's `read_lease` has less effect than an operator expects. The cluster is still healthy."""
+    own_ms, active_ms, sentence = raft.settings.read_lease_ms, raft.membership.read_lease_ms, ""
+    needed_ms = server.settings.heartbeat_rate + math.ceil(raft.liveness.to_quorum(raft.membership) / 1000)
+    if own_ms and upgrades.active_level < Level.V0_8 and (behind := upgrades.behind(Level.V0_8)):
+        sentence = f"read_lease stays off until all members are up and run txraft 0.8 or later: {', '.join(behind)}."
+    elif own_ms != active_ms and isinstance(raft.role, Follower) and raft.leader_id and not server.is_replaying:
+        own, active = (f"{ms}ms" if ms else "off" for ms in (own_ms, active_ms))
+        sentence = (
+            f"This server has read_lease={own}, but the cluster uses {active}, since the leader's value counts. "
+            "Write the same value into raft.conf on all servers, and restart those that you change."
+        )
+    elif 0 < own_ms <= needed_ms:
+        sentence = (
+            f"read_lease={own_ms}ms ends between two heartbeats, so a query after a pause still asks a majority. It "
+            f"must be above {needed_ms} ms: heartbeat_rate plus a round trip. Raise it, or lower heartbeat_rate."
+        )
+    if sentence:
+        yield Reason(reason_codes.READ_LEASE, sentence, grace_s=math.inf)
 
 
 def late_heartbeats(raft: Raft, server: LocalServer) -> dict[str, str]:

@@ -506,7 +506,8 @@ class Forwarder:
             return
         self._reads_asked_of, self._ask_reads_at = (leader_id, raft.term), now + self._retry_s
         self._read_stream = self._read_stream or self._rng.getrandbits(64)
-        self._send(leader_id, ReadIndex(raft.term, self._read_stream, reads.last_id))
+        needs_round = reads.round_id > 0 and (raft.memberships.has_had_lease or raft.settings.read_lease_ms > 0)
+        self._send(leader_id, ReadIndex(raft.term, self._read_stream, reads.last_id, needs_round))
 
     def _on_read_index_response(self, message: ReadIndexResponse) -> None:
         if message.stream == self._read_stream:
@@ -517,7 +518,7 @@ class Forwarder:
         if isinstance(raft.role, Leader) and sender in raft.role.progress:
             self._last_question -= 1
             self._questions[self._last_question] = sender, message
-            raft.request_read(self._last_question)
+            raft.request_read(self._last_question, message.needs_round)
 
     def drop_read(self, read_id: int) -> None:
         """Forget a follower's read, since this server has stopped leading. The follower asks the next leader."""

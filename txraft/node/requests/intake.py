@@ -237,6 +237,9 @@ class Intake:
             raise
         self._server.arm_flush()
         self._reads.add(requests, is_many, waiter)
+        if not needs_state:
+            # Logins and purges must not rely on a clock.
+            self._reads.require_round()
 
     def request_reads(self, raft: Raft) -> None:
         """Ask the core to confirm the leadership, once for all new reads. If another server leads, ask that server."""
@@ -248,4 +251,4 @@ class Intake:
             self._forwarder.request_reads(raft, is_new)
         elif reads.are_asked and (is_new or role is not self._reads_requested_of):
             self._reads_requested_of = role
-            raft.request_read(reads.last_id)
+            raft.request_read(reads.last_id, reads.round_id > 0)

@@ -477,6 +477,7 @@ class Reads:
     :ivar new: the reads that no leader was asked for yet.
     :ivar confirmed: the reads that wait for the state machine, with their indexes.
     :ivar last_id: the newest read id; 0 before the first one.
+    :ivar round_id: the newest read id that no lease may confirm; 0 once that is confirmed, or if there is none.
     :ivar finish: takes over a read with a slow query; see `SlowQueries.finish`.
     """
 
@@ -485,7 +486,7 @@ class Reads:
     def __init__(self, meters: Meters | None = None) -> None:
         self._meters = meters or Meters()
         self.count = 0
-        self.last_id = 0
+        self.last_id = self.round_id = 0
         self.new: list[_Read] = []
         self._asked: dict[int, _ReadBatch] = {}
         """By read id, in ascending order."""
@@ -502,6 +503,10 @@ class Reads:
         """
         self.count += len(requests)
         self.new.append(_Read(requests, is_many, waiter))
+
+    def require_round(self) -> None:
+        """Let no lease confirm the new reads. Nor may it confirm later ones meanwhile, as that would confirm these."""
+        self.round_id = self.last_id + 1
 
     def take_new(self, deadline: float = inf) -> int | None:
         """Return the read id under which to ask for all new reads, or None if there are none."""
@@ -520,6 +525,8 @@ class Reads:
         """
         Record that a leader has confirmed the reads up to `read_id`. They are answered once `index` is applied.
         """
+        if read_id >= self.round_id:
+            self.round_id = 0
         while self._asked and (first_id := next(iter(self._asked))) <= read_id:
             self.confirmed.append((index, self._asked.pop(first_id)))
 

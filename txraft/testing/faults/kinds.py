@@ -22,6 +22,12 @@ SNAPSHOTS = "/data/snapshots"
 NOTICED_WITHIN = 20
 """In units of the longest election timeout."""
 
+DRIFTS = (0.96, 1.0, 1.05)
+"""Speeds of clocks that `read_lease` tolerates: they differ by less than a tenth."""
+
+PATIENCE = 4
+"""With `draw_settings`, a server's longest election timeout may be this many times that of the others."""
+
 
 class Faults:
     """
@@ -384,6 +390,20 @@ class Faults:
     def do_clock(self, server_id: str, rate: str) -> None:
         self.counts["clock"] += 1
         self._servers[server_id].clock_rate = float(rate)
+
+    def do_configure(self, server_id: str, milliseconds: str) -> None:
+        """Restart a server after this many milliseconds, with other settings."""
+        self.counts["configure"] += 1
+        self.do_bounce(server_id, "all", milliseconds)
+        self.draw_settings(server_id)
+
+    def draw_settings(self, server_id: str) -> None:
+        """Give a server a `read_lease`, a longest election timeout and a clock's speed, from its next start on."""
+        server, choose = self._servers[server_id], self._rng.choice
+        server.clock_rate = choose(DRIFTS)
+        # With equal timeouts, a leader steps down about when the next one is elected, which would hide a wrong lease.
+        longest_ms = choose((1, PATIENCE)) * self._cluster.settings["max_election_timeout"]
+        server.settings = {"read_lease": choose((None, 20, 100, 500, 500, 500)), "max_election_timeout": longest_ms}
 
     def do_set_clock(self, server_id: str) -> None:
         """Set a server's time of day forward or back by a day."""

@@ -72,6 +72,11 @@ class Profile:
         """Whether empty servers join by themselves. Such a run is long, so it has the slowest timing."""
         return "auto_join" in self.limits
 
+    @property
+    def has_read_lease(self) -> bool:
+        """Whether each server has a `read_lease`, a longest election timeout and a clock's speed of its own."""
+        return "configure" in self.weights
+
 
 SESSION_LIMITS = {"max_sessions": 4, "max_session_answers": 3}
 """Fewer sessions than clients, so that some sessions are evicted, and few kept answers."""
@@ -273,6 +278,17 @@ PROFILES = {
         weights="fill-disk=3 slow-snapshots=10 fail-snapshot=12 garble=3 halt-snapshot=3 blip=6 bounce=5 usurp=3 "
         "transfer=3 hiccup=4 lag=4 heal=5 halt=3 crash=2 start=4 disk=2 network=2 replay=2 reset=2",
     ),
+    # Leaders answer reads by a lease while they are cut off or paused. Servers restart with other leases and timeouts.
+    "read-leases": Profile(
+        seconds=10.0,
+        servers=(3, 3, 5),
+        spares=(0, 1),
+        requests_per_s=60.0,
+        burst=2,
+        faults_per_s=2.5,
+        at_leader=0.7,
+        weights="configure=4 blip=10 oversleep=2 hiccup=2 transfer=4 change=2 bounce=1 network=1 replay=1 snapshot=1",
+    ),
     # A single server with large records, and crashes in the middle of many of them.
     "one": Profile(
         servers=(1,),
@@ -285,11 +301,11 @@ PROFILES = {
 
 
 ALL = "all"
-"""Stands for all profiles but `auto-join`: each seed uses the next one."""
+"""Stands for all profiles but `auto-join` and `read-leases`: each seed uses the next one."""
 
 
 def profile_of(seed: int, profile: str = ALL) -> str:
     """Return the name of the profile that a seed uses."""
     # A further name here would give each seed another run than in earlier releases.
-    names = sorted(name for name, each in PROFILES.items() if not each.has_auto_join)
+    names = sorted(name for name, each in PROFILES.items() if not each.has_auto_join and not each.has_read_lease)
     return names[seed % len(names)] if profile == ALL else profile

@@ -124,7 +124,7 @@ _WORDS: dict[str, tuple[Any, ...]] = {
     "fail-snapshot": (_TARGET, _SNAPSHOT_CALLS, _ERRORS, range(1, 4)),
     "halt-snapshot": (_TARGET, KEEPS, range(1, 13)),
     "garble": (_TARGET, range(1 << 16), range(1, 13)),
-    **dict.fromkeys(("hiccup", "oversleep", "fork"), (_TARGET, _LENGTH)),
+    **dict.fromkeys(("hiccup", "oversleep", "fork", "configure"), (_TARGET, _LENGTH)),
     **dict.fromkeys(("heal", "reset", "replay", "copy-disks"), ()),
 }
 """The words of simple faults. A word is the server that is hit, the fault's length in ms, or one of some choices."""

@@ -49,6 +49,7 @@ class Cluster:
     :ivar servers: the servers, by server id.
     :ivar founders: ids of the initial members, which bootstrap the cluster. The others are passive until they are
         added.
+    :ivar settings: the fields of `NodeSettings` that differ from its defaults.
     :ivar network: use this to cut links, and to drop or delay messages.
     :ivar on_start: called with each server that has started with its own disk, before it receives a message.
     :ivar on_crash: called with each such server just before it crashes.
@@ -85,7 +86,7 @@ class Cluster:
         self._first_entry: Membership | None = None
         self._make_machine = machine_of or (lambda server_id: machine())
         self._broken: InvariantBroken | None = None
-        self._settings = {"log_keep_entries": 0, **settings}
+        self.settings = {"log_keep_entries": 0, **settings}
         self._invariants = ClusterInvariants()
         self.record = Record(lambda: self._make_machine("a replay"), self._judging)
         self._rafts: dict[str, Raft] = {}
@@ -198,7 +199,7 @@ class Cluster:
             server_id=server.server_id,
             bootstrap=self.listed(server.server_id),
             cluster_id=server.cluster_id,
-            **{"servers": server.listed or self.founders, **self._settings},
+            **{"servers": server.listed or self.founders, **self.settings, **server.settings},
         )
 
     def listed(self, server_id: str) -> tuple[str, ...]:

@@ -38,6 +38,7 @@ class Server:
     :ivar snapshot_seconds: returns the additional duration of a write to a snapshot.
     :ivar chunk_seconds: time to make one chunk of a snapshot.
     :ivar clock_rate: speed of the server's clock, from its next start on. 1.0 is normal.
+    :ivar settings: fields of `NodeSettings` in which it differs from the others, from its next start on.
     :ivar wall_shift_ms: how wrong the server's time of day is.
     :ivar apply_seconds: duration of each call of the state machine's `apply`.
     :ivar own_disk: the server's own disk while it runs with another one, else None. See `Cluster.put_in`.
@@ -71,6 +72,7 @@ class Server:
     snapshot_writer: FakeWriter | None = None
     clock: ProcessClock | None = None
     longest_busy_s: float = 0.0
+    settings: dict[str, Any] = attrs.field(factory=dict)
 
     def seconds_for_snapshot(self) -> float:
         """Return the duration of the next write to a snapshot."""

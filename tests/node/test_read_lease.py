@@ -1,0 +1,192 @@
+"""`read_lease` in simulated clusters. `tests/core/test_lease.py` has the rules one by one."""
+
+from __future__ import annotations
+
+import time
+
+import pytest
+from twisted.internet.selectreactor import SelectReactor
+
+from tests.support.nodes import Outcome, started
+from tests.support.seeds import seeds
+from txraft.core.levels import Level
+from txraft.errors import NotLeader
+from txraft.testing.simulation import Options, run_options
+from txraft.testing.world.cluster import Cluster
+from txraft.util.clock import unstoppable_clock
+
+
+def leasing(length_ms=100, **settings):
+    cluster, leader = started(3, read_lease=length_ms, **settings)
+    assert cluster.run_until(lambda: lengths(cluster) == {length_ms})
+    cluster.run(0.2)
+    return cluster, leader
+
+
+def lengths(cluster):
+    """Return the committed lengths of the lease on the running servers."""
+    return {node.raft.memberships.at(node.raft.commit_index).read_lease_ms for node in cluster.running()}
+
+
+def others(cluster, node):
+    return [each for each in cluster.running() if each is not node]
+
+
+def cut_off(cluster, node):
+    cluster.network.partition([node.settings.server_id], [each.settings.server_id for each in others(cluster, node)])
+
+
+def restart(cluster, server_id, **settings):
+    cluster.crash(server_id, "all")
+    cluster.servers[server_id].settings = settings
+    cluster.start(server_id)
+
+
+def remarks(node):
+    return [reason.sentence for reason in node.reasons() if reason.code == "read_lease"]
+
+
+def test_an_idle_leader_answers_each_read_at_once_but_in_a_later_turn():
+    cluster, leader = leasing()
+    last_index = leader.raft.log.last_index
+    for _ in range(40):
+        cluster.run(0.337)
+        read = Outcome(leader.read(b"q"))
+        assert read.fired == []
+        cluster.run(0)
+        assert len(read.fired) == 1
+    assert (leader.raft.lease_reads, leader.raft.log.last_index) == (40, last_index)
+
+
+def test_idle_servers_wake_no_more_often_than_without_the_key():
+    def timers(cluster):
+        cluster.run(5)
+        before = sum(server.clock.timers for server in cluster.servers.values())
+        cluster.run(10)
+        return sum(server.clock.timers for server in cluster.servers.values()) - before
+
+    assert timers(leasing()[0]) <= 1.02 * timers(started(3)[0])
+
+
+def test_a_followers_read_uses_the_leaders_lease():
+    cluster, leader = leasing()
+    read = Outcome(others(cluster, leader)[0].read(b"q"))
+    assert cluster.run_until(lambda: read.fired)
+    assert leader.raft.lease_reads == 1
+
+
+@pytest.mark.parametrize("at_follower", [False, True])
+def test_catch_up_asks_a_majority_also_if_other_reads_follow_it(at_follower):
+    cluster, leader = leasing()
+    node = others(cluster, leader)[0] if at_follower else leader
+    outcomes = [Outcome(node.catch_up())]
+    cluster.run(0)
+    outcomes.append(Outcome(node.read(b"q")))
+    assert cluster.run_until(lambda: all(each.fired for each in outcomes))
+    assert leader.raft.lease_reads == 0
+    later = Outcome(node.read(b"q"))
+    assert cluster.run_until(lambda: later.fired)
+    assert leader.raft.lease_reads == 1
+
+
+def last_read_and_first_write(old_rate=1.0):
+    """Cut a patient leader off. Return when it has last answered a read, and when its successor has first written."""
+    cluster = Cluster(seed=1, read_lease=500)
+    cluster.servers["s1"].settings = {"max_election_timeout": 5000, "heartbeat_rate": 20}
+    cluster.servers["s1"].clock_rate = old_rate
+    cluster.start()
+    cluster.elect().transfer_leadership("s1")
+    old = cluster.node("s1")
+    assert cluster.run_until(lambda: cluster.leader() is old and lengths(cluster) == {500})
+    cluster.run(2)
+    cut_off(cluster, old)
+    read_at, written_at = [], []
+    for _ in range(400):
+        old.read(b"q", forward=False).addCallbacks(lambda _: read_at.append(cluster.clock.now), lambda _: None)
+        for node in others(cluster, old):
+            node.propose(b"w", forward=False).addCallbacks(lambda _: written_at.append(cluster.clock.now), lambda _: 0)
+        cluster.run(0.005)
+    return max(read_at), min(written_at)
+
+
+@pytest.mark.parametrize(("old_rate", "is_safe"), [(1.0, True), (0.92, True), (0.3, False)])
+def test_a_deposed_leaders_last_read_comes_before_the_first_write_unless_its_clock_is_far_too_slow(old_rate, is_safe):
+    read_at, written_at = last_read_and_first_write(old_rate)
+    assert (read_at < written_at) == is_safe
+
+
+def test_a_leader_that_was_paused_has_no_lease_when_it_goes_on():
+    cluster, leader = leasing()
+    cut_off(cluster, leader)
+    cluster.pause(leader.settings.server_id)
+    cluster.run(1)
+    read = Outcome(leader.read(b"q", forward=False))
+    cluster.resume(leader.settings.server_id)
+    assert cluster.run_until(lambda: read.fired)
+    assert isinstance(read.value, NotLeader)
+
+
+def test_a_fail_over_takes_at_most_120_ms_longer():
+    cluster, leader = leasing()
+    cluster.crash(leader.settings.server_id, "all")
+    assert cluster.run_until(lambda: any(node.raft.role.name == "leader" for node in cluster.running()))
+    (new,) = [node for node in cluster.running() if node.raft.role.name == "leader"]
+    elected_at, written = cluster.clock.now, Outcome(new.propose(b"w"))
+    assert cluster.run_until(lambda: written.fired)
+    assert 0.110 <= cluster.clock.now - elected_at <= 0.1201
+
+
+def test_the_leaders_value_counts_and_a_server_with_another_says_so():
+    cluster, leader = leasing()
+    assert not any(map(remarks, cluster.running()))
+    server_id = others(cluster, leader)[0].settings.server_id
+    restart(cluster, server_id, read_lease=None)
+    cluster.run(1)
+    assert lengths(cluster) == {100}
+    assert "has read_lease=off, but the cluster uses 100ms" in remarks(cluster.node(server_id))[0]
+    leader.transfer_leadership(server_id)
+    assert cluster.run_until(lambda: lengths(cluster) == {0})
+    assert leader.status().read_lease_ms == 0
+
+
+def test_a_lease_that_ends_between_two_heartbeats_is_reported():
+    _, leader = leasing(80)
+    assert "read_lease=80ms ends between two heartbeats" in remarks(leader)[0]
+
+
+def test_it_stays_off_beside_an_earlier_release_and_then_keeps_that_out():
+    cluster = Cluster(seed=1, read_lease=100)
+    cluster.servers["s1"].is_old = True
+    cluster.start()
+    cluster.elect().transfer_leadership("s2")
+    cluster.run(2)
+    assert lengths(cluster) == {0}
+    assert remarks(cluster.node("s2")) == [
+        "read_lease stays off until all members are up and run txraft 0.8 or later: s1."
+    ]
+    cluster.servers["s1"].is_old = False
+    restart(cluster, "s1")
+    assert cluster.run_until(lambda: lengths(cluster) == {100})
+    restart(cluster, "s3", read_lease=None)
+    cluster.run(0.1)
+    assert {node.upgrades.active_level for node in cluster.running()} == {Level.V0_8}
+
+
+def test_it_outlasts_a_snapshot_and_a_restart_of_all():
+    cluster, _ = leasing()
+    taken = [Outcome(node.take_snapshot()) for node in cluster.running()]
+    assert cluster.run_until(lambda: all(each.fired for each in taken))
+    for server_id in cluster.ids:
+        restart(cluster, server_id)
+    assert {node.raft.membership.read_lease_ms for node in cluster.running()} == {100}
+
+
+@pytest.mark.skipif(not hasattr(time, "CLOCK_BOOTTIME"), reason="only Linux has this clock")
+def test_a_real_server_has_a_clock_that_counts_a_suspend(monkeypatch):
+    monkeypatch.setattr(time, "clock_gettime", lambda clock_id: 3600.0 * (clock_id == time.CLOCK_BOOTTIME))
+    assert unstoppable_clock(SelectReactor.__new__(SelectReactor))() == 3600
+
+
+@pytest.mark.parametrize("seed", seeds(1, 40))
+def test_reads_are_linearizable_under_faults(seed):
+    assert not run_options(Options.expand(seed, "read-leases")).is_undecided
