@@ -12,6 +12,7 @@ import concurrent.futures
 import contextlib
 import functools
 import json
+import os
 import pathlib
 import statistics
 import threading
@@ -19,6 +20,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager
 from typing import Any
+from unittest import mock
 
 import attrs
 import calls
@@ -26,6 +28,7 @@ import frozen
 import orders
 import pgbench
 import postgres
+import psutil
 import servers
 from callers import Callers
 from load import Result, joined
@@ -68,6 +71,33 @@ def by_turns(turns: list[Turn], count: int) -> list[list[Result]]:
             time.sleep(PAUSE_S)
             kept.append(turn())
     return results
+
+
+@contextlib.contextmanager
+def frozen_at_rest(starting: AbstractContextManager[Turn]) -> Iterator[Turn]:
+    """Start a cluster whose processes are suspended between its turns, so that they leave the cores to the others."""
+    before = {*psutil.Process().children(recursive=True)}
+
+    def each(action: Callable[[psutil.Process], None]) -> None:
+        for process in processes:
+            with contextlib.suppress(psutil.NoSuchProcess):
+                action(process)
+
+    def thawed_turn() -> Result:
+        each(psutil.Process.resume)
+        time.sleep(PAUSE_S)
+        result = turn()
+        time.sleep(PAUSE_S)
+        each(psutil.Process.suspend)
+        return result
+
+    with starting as turn:
+        processes = {*psutil.Process().children(recursive=True)} - before
+        each(psutil.Process.suspend)
+        try:
+            yield thawed_turn
+        finally:
+            each(psutil.Process.resume)
 
 
 def lasting(seconds: float, run: Callable[[int], Result], operations: int) -> Turn:
@@ -319,6 +349,17 @@ DISTANT = {
 }
 """These rows run with a round trip of 1 ms between any two hosts, as between the zones of a region."""
 ROWS |= DISTANT
+LEASED = {
+    f"{key}-lease": ROWS[key]
+    for key in ("by-key", "read", "fail-over", "by-key-1ms", "read-1ms", "select-8", "select-64")
+}
+"""These rows run with `read_lease=100ms`."""
+ROWS |= LEASED
+DISTANT |= {key: row for key, row in LEASED.items() if key.removesuffix("-lease") in DISTANT}
+
+
+def title_of(key: str) -> str:
+    return ROWS[key].name + ", with read_lease" * (key in LEASED)
 
 
 def compare(row: Row, options: argparse.Namespace) -> float | None:
@@ -326,18 +367,17 @@ def compare(row: Row, options: argparse.Namespace) -> float | None:
     began = time.monotonic()
     sides = [("txraft", row.txraft(options.checkout, options.seconds))]
     if options.against:
-        sides.append((options.against.name, row.txraft(options.against, options.seconds)))
+        sides += [(checkout.name, row.txraft(checkout, options.seconds)) for checkout in options.against]
+        sides = [(name, frozen_at_rest(starting)) for name, starting in sides]
     elif not options.alone:
         sides.append((row.peer_name, row.peer(options.seconds)))
     with contextlib.ExitStack() as stack:
         results = by_turns([stack.enter_context(starting) for _, starting in sides], options.turns)
     for (name, _), own in zip(sides, results, strict=True):
         print(described(name, own), flush=True)
-    if options.alone:
-        return None
-    ratios = ratios_of(*results)
-    print(f"    {summary(ratios, sides[1][0])}, in {time.monotonic() - began:.0f} s", flush=True)
-    return statistics.median(ratios)
+    for (name, _), other in zip(sides[1:], results[1:], strict=True):
+        print(f"    {summary(ratios_of(results[0], other), name)}, in {time.monotonic() - began:.0f} s", flush=True)
+    return None if options.alone else statistics.median(ratios_of(*results[:2]))
 
 
 def draw(ratios: dict[str, float], path: pathlib.Path) -> None:
@@ -353,9 +393,9 @@ def draw(ratios: dict[str, float], path: pathlib.Path) -> None:
     }
     groups: dict[str, dict[str, float]] = {}
     for panel, title in titles.items():
-        for key, row in ROWS.items():
+        for key, row in sorted(ROWS.items(), key=lambda item: [*ROWS].index(item[0].removesuffix("-lease"))):
             if key in ratios and (row.peer_name, key in DISTANT) == panel and not isinstance(row, FrozenRow):
-                groups.setdefault(title, {})[row.name] = ratios[key]
+                groups.setdefault(title, {})[title_of(key)] = ratios[key]
     heights = [len(shown) for shown in groups.values()]
     with matplotlib.rc_context({"svg.fonttype": "none", "svg.hashsalt": "txraft", "font.family": "sans-serif"}):
         figure = matplotlib.figure.Figure(figsize=(7.5, 0.6 * len(groups) + 0.3 * sum(heights)), layout="constrained")
@@ -386,7 +426,8 @@ def _options() -> argparse.Namespace:
     add("--seconds", type=float, default=1.0, help="about how long each turn takes; default: 1")
     add("--checkout", type=checkout_in, metavar="DIR", default=servers.ROOT, help="measure the txraft in this checkout")
     other = parser.add_mutually_exclusive_group()
-    other.add_argument("--against", type=checkout_in, metavar="DIR", help="compare with the txraft in this checkout")
+    against = "compare with the txraft in this checkout, and suspend the resting side; may be repeated"
+    other.add_argument("--against", type=checkout_in, action="append", metavar="DIR", help=against)
     other.add_argument("--alone", action="store_true", help="compare with nothing, such as to see the CPU times")
     add("--chart", type=path, metavar="FILE", help="draw the ratios, such as in docs/speed.svg")
     add("--ratios", type=path, metavar="FILE", help="collect the ratios of several runs in this file, for one chart")
@@ -404,7 +445,7 @@ def _options() -> argparse.Namespace:
 
 def main() -> None:
     options = _options()
-    rows = {key: ROWS[key] for key in options.row or ROWS}
+    rows = {key: ROWS[key] for key in options.row or ROWS if options.row or not (options.against and key in LEASED)}
     peers = set() if options.against or options.alone else {row.peer_name for row in rows.values()}
     if "etcd" in peers:
         etcd_client()
@@ -412,15 +453,17 @@ def main() -> None:
         postgres.programs()
     ratios = json.loads(options.ratios.read_text()) if options.ratios and options.ratios.exists() else {}
     for key, row in rows.items():
-        if key not in DISTANT:
-            print(row.name, flush=True)
-            ratios[key] = compare(row, options)
-        elif not options.row and (reason := servers.why_not_possible()):
+        if key in DISTANT and not options.row and (reason := servers.why_not_possible()):
             print(f"{key} is left out: {reason}", flush=True)
-        else:
-            print(f"{row.name}, with a round trip of 1 ms", flush=True)
-            with servers.distance(1) as hosts:
-                ratios[key] = compare(attrs.evolve(row, network=hosts), options)
+            continue
+        print(title_of(key) + ", with a round trip of 1 ms" * (key in DISTANT), flush=True)
+        # The servers inherit the variable.
+        with mock.patch.dict(os.environ, {"TXRAFT_READ_LEASE": "100ms"} if key in LEASED else {}):
+            if key in DISTANT:
+                with servers.distance(1) as hosts:
+                    ratios[key] = compare(attrs.evolve(row, network=hosts), options)
+            else:
+                ratios[key] = compare(row, options)
         if options.ratios:
             options.ratios.write_text(json.dumps(ratios, indent=1))
         if options.chart:
