@@ -14,7 +14,7 @@ kind: StatefulSet
 metadata:
   name: txraft
 spec:
-  # Change this here, together with TXRAFT_SERVERS. The next `kubectl apply` would undo a `kubectl scale`.
+  # Change this here, together with maxSkew and TXRAFT_SERVERS. The next `kubectl apply` would undo a `kubectl scale`.
   replicas: 3
   serviceName: txraft
   # No pod is ready before all three have started. By default, Kubernetes would wait for the first one for ever.
@@ -38,11 +38,18 @@ spec:
         seccompProfile: {type: RuntimeDefault}
       # No node gets a majority: a pod rather waits. To try this file on fewer than three nodes, delete this key.
       topologySpreadConstraints:
-        - maxSkew: 1
-          topologyKey: kubernetes.io/hostname
+        - topologyKey: kubernetes.io/hostname
           whenUnsatisfiable: DoNotSchedule
-          minDomains: 3
-          nodeTaintsPolicy: Honor
+          # The most pods on one node: 1 of three, 2 of five, 3 of seven.
+          maxSkew: 1
+          # Any number from `replicas` up makes maxSkew a fixed limit, however many nodes are usable.
+          minDomains: 100
+          labelSelector:
+            matchLabels: {app: txraft}
+        # Within that limit, prefer the node with the fewest pods.
+        - topologyKey: kubernetes.io/hostname
+          whenUnsatisfiable: ScheduleAnyway
+          maxSkew: 1
           labelSelector:
             matchLabels: {app: txraft}
       containers:

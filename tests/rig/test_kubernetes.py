@@ -102,6 +102,15 @@ class Operator:
         found = [each for pod in self.pods().values() for each in pod["status"].get("conditions", ())]
         return sorted(each["status"] for each in found if each["type"] == kind)
 
+    def pods_by_node(self):
+        """Wait for the scheduler's decisions. Return the pods' names, the fullest node first; None has the pending."""
+        count = int(self.do("kubectl get statefulset txraft -o jsonpath={.spec.replicas}"))
+        wait_for(lambda: len(self.conditions("PodScheduled")) == count, "the scheduler has decided")
+        found = {}
+        for name, pod in self.pods().items():
+            found.setdefault(pod["spec"].get("nodeName"), []).append(name)
+        return dict(sorted(found.items(), key=lambda item: -len(item[1])))
+
     def wait_for_voters(self, count):
         def all_vote():
             health = json.loads(self.attempt("kubectl exec txraft-0 -- raftctl health --json").stdout or "{}")
@@ -111,6 +120,7 @@ class Operator:
 
     def resize(self, count):
         self.edit(r"replicas: \d", f"replicas: {count}")
+        self.edit(r"(The most pods on one node.*\s+maxSkew:) \d", rf"\1 {(count - 1) // 2}")
         self.edit(r'"txraft-0\.txraft,.*"', json.dumps(",".join(f"txraft-{number}.txraft" for number in range(count))))
 
     def acknowledged(self):
@@ -150,6 +160,7 @@ def newcomer(prefix, tmp_path):
     yield operator
     operator.delete_all()
     operator.do("kubectl uncordon node-1 node-2 node-3")
+    operator.attempt("kubectl taint nodes --all broken-")
 
 
 @pytest.fixture
@@ -189,6 +200,24 @@ def test_a_cluster_grows_to_five_and_shrinks_again(operator):
         operator.wait_for_voters(3)
     assert "txraft-4" not in json.dumps([pod["spec"] for pod in operator.pods().values()])
     assert len({pod["spec"]["nodeName"] for pod in operator.pods().values()}) == 3
+
+
+def test_five_pods_on_three_nodes_keep_their_majority_while_a_node_is_tainted(newcomer):
+    newcomer.resize(5)
+    newcomer.do("kubectl apply -f kubernetes.yaml")
+    newcomer.wait_for_voters(5)
+    (tainted, evicted), (healthy, pair), _ = newcomer.pods_by_node().items()
+    with newcomer.writing():
+        newcomer.do(f"kubectl taint node {tainted} broken:NoSchedule; kubectl delete pod {pair[0]}")
+        assert None not in newcomer.pods_by_node()
+        newcomer.wait_for_voters(5)
+        newcomer.do(f"kubectl delete pod {' '.join(evicted)}")
+        placed = newcomer.pods_by_node()
+        assert [len(names) for names in placed.values()] == [2, 2, 1] and len(placed[None]) == 1
+        # As with a local volume, this node is the only place for its pod.
+        newcomer.do(f"kubectl delete pod {placed[healthy][0]}")
+        wait_for(lambda: len(newcomer.pods_by_node().get(healthy, ())) == 2, "the healthy node has two pods again")
+        wait_for(lambda: newcomer.conditions("Ready").count("True") == 4, "four pods are ready")
 
 
 def test_a_pod_that_has_lost_its_volume_joins_again(operator):
