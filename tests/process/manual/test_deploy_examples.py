@@ -74,6 +74,14 @@ def test_the_pods_meet_the_pod_security_level_restricted():
     assert all(volume.keys() == {"name", "secret"} for volume in spec["volumes"])
 
 
+def test_the_limit_of_pods_on_a_node_is_a_minority_however_many_nodes_are_usable():
+    """The scheduler subtracts the pods of the emptiest node, unless there are fewer nodes than `minDomains`."""
+    constraints = STATEFUL_SET["template"]["spec"]["topologySpreadConstraints"]
+    [limit] = [each for each in constraints if each["whenUnsatisfiable"] == "DoNotSchedule"]
+    assert limit["maxSkew"] == (STATEFUL_SET["replicas"] - 1) // 2
+    assert limit["minDomains"] >= len(OBJECTS["Certificate", "txraft-tls"]["uris"]), "also after scaling"
+
+
 def test_a_rollout_waits_until_each_server_is_ready():
     assert STATEFUL_SET["updateStrategy"] == {"type": "OnDelete"}, "only rollout.py deletes pods"
     assert POD["readinessProbe"]["httpGet"]["path"] == "/readyz"
@@ -453,13 +461,15 @@ def test_the_ports_are_open_at_a_name_with_only_an_ipv6_address(engine, tmp_path
     engine.output(server, "raftctl", "status", "--config", "/data/six/raft.conf")
 
 
-INSTALLING = """
+SCRATCH_HOST = """
 mkdir etc; cp -a /etc/passwd /etc/group /etc/login.defs /etc/nsswitch.conf /etc/pam.d /etc/security etc
 mount --bind etc /etc
 for directory in /opt /usr/local/bin /var /run; do mount -t tmpfs -o mode=755 scratch $directory; done
 mkdir -p /etc/systemd/system; ln -s "$1" /opt/txraft; ln -s /bin/echo /usr/local/bin/systemctl; ip link set lo up
 runuser -u nobody -- /opt/txraft/bin/python -Ic "import txraft" || exit 77
 set -x
+"""
+INSTALLING = """
 /opt/txraft/bin/raftctl init 127.0.0.1 127.0.0.2
 mkdir 127.0.0.2/raft-data; touch 127.0.0.2/raft-data/raft.state
 sh 127.0.0.2/install.sh 2>&1 | grep "a server has run"
@@ -474,16 +484,42 @@ ls -lR --full-time /etc | diff before -
 """
 
 
-@pytest.mark.long
-def test_the_install_script_replaces_nothing(tmp_path):
+INSTALLING_ON_A_DISK = """
+disk="/var/100% disk"; mkdir "$disk"; mount -t tmpfs -o mode=755 disk "$disk"; mkdir -m 700 "$disk/lost+found"
+/opt/txraft/bin/raftctl init --data-dir "$disk" 127.0.0.1
+touch "$disk/other"
+PATH=/usr/local/bin:/usr/bin:/bin sh 127.0.0.1/install.sh
+stat -c "owner %U" "$disk"
+rm "$disk/other"
+sh 127.0.0.1/install.sh
+stat -c "owner %U" "$disk" "$disk/lost+found"
+cat /etc/systemd/system/txraft.service.d/data.conf
+"""
+
+
+def install(tmp_path, script):
     """The host's /etc and users are hidden, this environment is /opt/txraft, and systemctl only prints."""
     if os.geteuid() or why_not_possible() or not os.path.exists("/etc/debian_version"):
         pytest.skip("it needs root and namespaces, on Debian")
     (tmp_path / "txraft").symlink_to(ROOT)
-    done = run(["unshare", "--mount", "--net", "sh", "-ec", INSTALLING, "sh", sys.prefix], tmp_path)
+    done = run(["unshare", "--mount", "--net", "sh", "-ec", SCRATCH_HOST + script, "sh", sys.prefix], tmp_path)
     if done.returncode == 77:
         pytest.skip("other users can't run this environment")
     assert done.returncode == 0, done.stdout + done.stderr
+    return done
+
+
+@pytest.mark.long
+def test_the_install_script_gives_the_server_an_empty_disk_after_a_plain_su(tmp_path):
+    done = install(tmp_path, INSTALLING_ON_A_DISK)
+    assert re.findall(r"owner (\w+)", done.stdout) == ["root", "txraft", "root"]
+    assert done.stderr.count("can't write to /var/100% disk") == 1
+    assert done.stdout.endswith('RequiresMountsFor="/var/100%% disk"\n[Service]\nReadWritePaths="-/var/100%% disk"\n')
+
+
+@pytest.mark.long
+def test_the_install_script_replaces_nothing(tmp_path):
+    done = install(tmp_path, INSTALLING)
     assert done.stdout.count("enable --now txraft txraft-backup.timer") == 2
     assert done.stdout.endswith("refused\n") and "stays unchanged" in done.stderr
 
@@ -522,6 +558,14 @@ def test_the_units_start_reload_back_up_and_stop_a_server(tmp_path, shell, stack
         assert terminate(process) == -signal.SIGTERM, "which systemd takes for a success"
         assert systemd.recv(100) == b"STOPPING=1"
     assert "plugin cache" not in (tmp_path / "output").read_text()
+
+
+@pytest.mark.parametrize("unit", ["txraft.service", "txraft-backup.service"])
+def test_systemd_rates_the_units_as_ok(unit, tmp_path):
+    if not shutil.which("systemd-analyze") or "--offline" not in run(["systemd-analyze", "--help"], tmp_path).stdout:
+        pytest.skip("it needs systemd 250 or newer")
+    done = run(["systemd-analyze", "security", "--offline=true", "--threshold=30", str(DEPLOY / unit)], tmp_path)
+    assert (done.returncode, "ignoring" in done.stderr.lower()) == (0, False), done.stdout + done.stderr
 
 
 def test_the_unit_goes_on_if_the_kernel_kills_a_child():

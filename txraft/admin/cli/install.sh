@@ -3,6 +3,8 @@
 # Run it as root, with a checkout of txraft beside this directory, or name the checkout: sh install.sh /src/txraft
 set -eu
 umask 022
+# A plain `su` keeps the user's PATH.
+export PATH="$PATH:/usr/sbin:/sbin"
 fail() { echo "install.sh: $*" >&2; exit 1; }
 checkout=$(realpath -m "${1:-$(dirname "$0")/../txraft}")
 cd "$(dirname "$0")"
@@ -34,8 +36,21 @@ fi
 cd /etc/txraft
 data_dir=$(runuser -u txraft -- /opt/txraft/bin/python -c 'from txraft.config.reading import load_config
 print(load_config("raft.conf", machine_name=lambda name: None).data_dir)')
-[ -e "$data_dir" ] || install -d -o txraft -g txraft -m 700 "$data_dir"
+can_write() { runuser -u txraft -- test -w "$data_dir"; }
+# Take over an empty directory of root, such as a new disk. One with files may be shared, like /srv.
+if [ ! -e "$data_dir" ] || { ! can_write && [ "$(stat -c %u "$data_dir")" = 0 ] && ! ls -A "$data_dir" | grep -qvx lost+found; }; then
+    install -d -o txraft -g txraft -m 700 "$data_dir"
+fi
+# systemd itself gives /var/lib/txraft to the server.
+can_write || [ "$data_dir" = /var/lib/txraft ] || echo "install.sh: the user txraft can't write to $data_dir. If it holds" \
+    "only this server's data, run chown -R txraft: on it. Otherwise, change data_dir in /etc/txraft/raft.conf" >&2
 
+if [ ! -e /etc/systemd/system/txraft.service ]; then
+    mkdir -p /etc/systemd/system/txraft.service.d
+    path=$(printf %s "$data_dir" | sed 's/%/%%/g; s/["\\]/\\&/g')
+    drop_in=/etc/systemd/system/txraft.service.d/data.conf
+    [ -e $drop_in ] || printf '[Unit]\nRequiresMountsFor="%s"\n[Service]\nReadWritePaths="-%s"\n' "$path" "$path" > $drop_in
+fi
 for unit in txraft.service txraft-backup.service txraft-backup.timer; do
     [ -e "/etc/systemd/system/$unit" ] || cp "$checkout/examples/deploy/$unit" /etc/systemd/system/
 done
