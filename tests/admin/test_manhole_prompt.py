@@ -82,6 +82,11 @@ class TestLogin:
         telnet.type(IAC + DONT + ECHO + IAC + DONT + SGA)
         assert telnet.log_in().endswith("txraft> ")
 
+    def test_backspace_erases_a_whole_character_of_a_name_or_password(self, telnet):
+        telnet.type(IAC + DO + ECHO)
+        assert telnet.type("alicé\x7fe\r\n".encode()) == "alicé\b \be\npassword: "
+        assert telnet.type(PASSWORD + "€\x7f\r\n".encode()).endswith("txraft> ")
+
     def test_a_command_typed_ahead_runs_after_the_login(self, telnet):
         shown = telnet.type(b"alice\r\n" + PASSWORD + b"\r\nwhy\r\n")
         assert shown.endswith("txraft> why\nHealthy: nothing is pending.\ntxraft> ")
@@ -335,6 +340,62 @@ class TestLog:
                 prompt.ask(line)
         said = "\n".join(text for text in texts if "help('hunter2')" not in text)
         assert "alice" in said and "hunter2" not in said
+
+
+LEFT, RIGHT, UP, DELETE = "\x1b[D", "\x1b[C", "\x1b[A", "\x1b[3~"
+
+
+class TestTyping:
+    @pytest.fixture
+    def python(self, tmp_path, cluster):
+        return Telnet(tmp_path, cluster, mode=PythonTerminal)
+
+    @pytest.mark.parametrize(
+        ("keys", "text"),
+        [
+            ("José", "José"),
+            ("日本\u3000😀\xa0e\u0301", "日本\u3000😀\xa0e\u0301"),
+            ("aé\x7f日\x7fe\u0301\x7fb", "ab"),
+            (f"é日本{LEFT}{LEFT}a{RIGHT}b{RIGHT}", "éa日b本"),
+            (f"é日本{LEFT}{LEFT}{DELETE}{RIGHT}", "é本"),
+            ("a\x9bb", "ab"),
+        ],
+    )
+    def test_utf_8_arrives_as_typed_even_byte_by_byte(self, python, keys, text):
+        python.log_in()
+        for byte in f"ascii('{keys}')".encode():
+            python.console.dataReceived(bytes([byte]))
+        result = f"\n{ascii(text)!r}\n>>> "
+        assert python.type(b"\r\n") == result
+        assert python.type(f"{UP}\r\n".encode()) == f"ascii('{text}'){result}"
+
+    def test_the_cursor_moves_by_columns(self, python):
+        python.log_in()
+        python.type("é日e\u0301".encode())
+        python.type(b"\x01")
+        assert python.transport.value() == b"\x1b[4D"
+
+    def test_bytes_of_another_encoding_are_shown_as_wrong(self, prompt):
+        assert prompt.type(b"Jos\xe9 Jos\xe9\r\n").startswith("Jos\ufffd Jos\ufffd\n")
+        assert prompt.ask("why") == "Healthy: nothing is pending.\n"
+
+    def test_a_command_gets_its_argument_as_typed(self, prompt):
+        assert "José" in prompt.ask("transfer('José')")
+
+    def test_a_late_result_keeps_the_line_that_is_being_typed(self, python):
+        python.log_in()
+        python.type("from twisted.internet.defer import Deferred; d = Deferred()\r\nd\r\n'José".encode())
+        python.console._screen.terminalProtocol.namespace["d"].callback(7)
+        assert python.transport.value().endswith("Deferred #0 called back: 7\r\n\r\x1b[K>>> 'José".encode())
+        assert python.type(b"'\r\n") == "'\n'José'\n>>> "
+
+    @pytest.mark.parametrize("before", [b"", IAC + DO + ECHO], ids=["from the start", "mode line"])
+    def test_a_client_that_echoes_by_itself_gets_only_the_output(self, python, before):
+        python.type(before + IAC + DONT + ECHO)
+        python.log_in()
+        assert python.type("'é日'\r\n".encode()) == "'é日'\n>>> "
+        assert python.type(b"x = 1\r\n") == ">>> "
+        assert python.type(IAC + DO + ECHO + b"x\r\n") == "x\n1\n>>> "
 
 
 class TestPythonMode:

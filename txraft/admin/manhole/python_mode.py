@@ -98,6 +98,13 @@ class PythonTerminal(BoundedTerminal, Manhole):
         super().connectionMade()
         self.interpreter = Interpreter(self, self.namespace)
 
+    def addOutput(self, data: str, isAsync: bool | None = None) -> None:
+        # conch's own way to keep the line that is being typed raises an exception.
+        if isAsync:
+            self.say(data)
+        else:
+            super().addOutput(data)
+
     def lineReceived(self, line: bytes) -> None:
         if line.decode().strip() in QUIT and not self.interpreter.buffer:
             self.quit()

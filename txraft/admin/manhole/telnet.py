@@ -35,6 +35,7 @@ MAX_AHEAD_BYTES = 4096
 
 _LEAVE_KEYS = (b"\x03", b"\x04")
 _ERASE_KEYS = (b"\x08", b"\x7f")
+_UTF8_CONTINUATIONS = bytes(range(0x80, 0xC0))
 
 
 class TelnetConsole(Telnet):
@@ -56,8 +57,8 @@ class TelnetConsole(Telnet):
         self._make_terminal = make_terminal
         self._clock = clock
         self._screen: Screen | None = None
-        # Whether the client wants us to echo what is typed.
-        self._echoes = False
+        # Whether the client wants us to echo what is typed. None: it hasn't said, like a script on a plain socket.
+        self._echoes: bool | None = None
         self._name: bytes | None = None
         self._line = b""
         self._typed_ahead = b""
@@ -81,7 +82,7 @@ class TelnetConsole(Telnet):
     def connectionMade(self) -> None:
         # With these two options, the client sends each key as it is typed, and doesn't show a password.
         for option in (ECHO, SGA):
-            self.will(option).addErrback(lambda failure: None)
+            self.will(option).addErrback(lambda failure, option=option: self.disableLocal(option))
         self.do(NAWS).addErrback(lambda failure: None)
         self._time_limit = self._clock.callLater(LOGIN_S, self._too_slow)
         self.write(b"user: ")
@@ -99,6 +100,7 @@ class TelnetConsole(Telnet):
             if self._screen is None:
                 self._receive_login(data)
             else:
+                self._screen.echoes = self._echoes is not False
                 self._screen.dataReceived(data)
         except Exception:
             self._logger.failure("manhole: internal error")
@@ -111,14 +113,14 @@ class TelnetConsole(Telnet):
             self._screen.connectionLost(reason)
 
     def enableLocal(self, option: bytes) -> bool:
-        self._echoes = self._echoes or option == ECHO
+        self._echoes = option == ECHO or self._echoes
         return option in (ECHO, SGA)
 
     def enableRemote(self, option: bytes) -> bool:
         return option in (NAWS, SGA)
 
     def disableLocal(self, option: bytes) -> None:
-        self._echoes = self._echoes and option != ECHO
+        self._echoes = option != ECHO and self._echoes
 
     def disableRemote(self, option: bytes) -> None:
         """Telnet requires this method; there is nothing to undo."""
@@ -160,12 +162,12 @@ class TelnetConsole(Telnet):
         elif key in _ERASE_KEYS:
             if self._line and is_shown:
                 self.write(b"\b \b")
-            self._line = self._line[:-1]
+            self._line = self._line.rstrip(_UTF8_CONTINUATIONS)[:-1]
         elif len(self._line) >= MAX_PASSWORD_BYTES:
             self.loseConnection()
         else:
             self._line += key
-            if is_shown and b" " < key <= b"~":
+            if is_shown and key > b" ":
                 self.write(key)
 
     def _enter(self, line: bytes) -> None:
@@ -186,7 +188,7 @@ class TelnetConsole(Telnet):
         self._screen = Screen(self._make_terminal, User(user, "telnet", self._peer))
         self._screen.makeConnection(self)
         if typed_ahead:
-            self._screen.dataReceived(typed_ahead)
+            self.applicationDataReceived(typed_ahead)
 
     def _refused(self, failure: Failure) -> None:
         failure.trap(LoginRefused)

@@ -6,6 +6,8 @@ The lengths of a line, of the history and of control sequences are limited.
 
 from __future__ import annotations
 
+import codecs
+import unicodedata
 from collections.abc import Callable
 from typing import Any
 
@@ -18,6 +20,7 @@ from txraft.admin.manhole.commands import MAX_LINE_CHARACTERS, CommandRunner, Co
 
 MAX_HISTORY_LINES = 100
 MAX_CONTROL_SEQUENCE_BYTES = 32
+MAX_COLUMN_BYTES = 32
 
 QUIT = ("quit", "exit", "quit()", "exit()")
 
@@ -29,6 +32,17 @@ class Screen(insults.ServerProtocol):
 
     transport: Any
     terminalProtocol: Any
+    echoes = True
+    """False if the client itself shows what is typed."""
+    is_echo_next = False
+    """Set this before a write that only repeats what was typed."""
+
+    def write(self, data: bytes) -> None:
+        is_shown, self.is_echo_next = self.echoes or not self.is_echo_next, False
+        if is_shown:
+            super().write(data)
+        else:
+            self.lastWrite = data
 
     def dataReceived(self, data: bytes) -> None:
         super().dataReceived(data)
@@ -43,7 +57,12 @@ class Screen(insults.ServerProtocol):
 
 
 class BoundedTerminal(HistoricRecvLine):
-    """The part of the prompt that both modes share."""
+    """
+    The part of the prompt that both modes share.
+
+    conch moves the cursor by the items of `lineBuffer`. So each item is the UTF-8 of one column: a character with its
+    accents, or nothing for the right half of a wide character.
+    """
 
     max_line_characters = MAX_LINE_CHARACTERS
 
@@ -51,6 +70,7 @@ class BoundedTerminal(HistoricRecvLine):
         super().__init__()
         self.runner = CommandRunner(user, commands, clock, self.say)
         self.is_lost = False
+        self._decoder = codecs.getincrementaldecoder("utf-8")("replace")
 
     def connectionMade(self) -> None:
         super().connectionMade()
@@ -80,12 +100,40 @@ class BoundedTerminal(HistoricRecvLine):
             # The rest of what was typed or pasted after `quit`.
             return
         if handler is not None:
-            handler()
-        elif len(keyID) == 1 and b" " <= keyID <= b"~":
-            if len(self.lineBuffer) < self.max_line_characters:
-                self.characterReceived(keyID, False)
+            self._insert(self._decoder.decode(b"", final=True))
+            for _ in range(self._columns_for(keyID)):
+                handler()
+        elif len(keyID) == 1:
+            self.characterReceived(keyID, False)
+
+    def characterReceived(self, ch: bytes, moreCharactersComing: bool) -> None:
+        """Take one byte, from the keyboard or the history."""
+        self._insert(self._decoder.decode(ch))
+
+    def _insert(self, text: str) -> None:
+        for character in text:
+            data, category, at = character.encode(), unicodedata.category(character), self.lineBufferIndex
+            if category == "Cc":
+                continue
+            if at and category in ("Mn", "Me", "Cf"):
+                at -= self._columns_for(self.terminal.LEFT_ARROW)
+                if len(self.lineBuffer[at]) < MAX_COLUMN_BYTES:
+                    self.lineBuffer[at] += data
+                    self.terminal.is_echo_next = True
+                    self.terminal.write(data)
+            elif len(self.lineBuffer) < self.max_line_characters:
+                for column in [data, b""] if unicodedata.east_asian_width(character) in "WF" else [data]:
+                    self.terminal.is_echo_next = True
+                    super().characterReceived(column, False)
             else:
                 self.terminal.write(b"\a")
+
+    def _columns_for(self, key: bytes) -> int:
+        """Return 2 if the key moves over a wide character or erases it, else 1."""
+        screen = self.terminal
+        step = {screen.LEFT_ARROW: -1, screen.BACKSPACE: -1, b"\x08": -1, screen.RIGHT_ARROW: 1, screen.DELETE: 1}
+        at = self.lineBufferIndex + step.get(key, 0)
+        return 2 if key in step and at > 0 and self.lineBuffer[at : at + 1] == [b""] else 1
 
     def handle_TAB(self) -> None:
         """Ignore the key: there is no completion."""
@@ -99,6 +147,7 @@ class BoundedTerminal(HistoricRecvLine):
             self.quit()
 
     def handle_RETURN(self) -> None:
+        self.terminal.is_echo_next = True
         super().handle_RETURN()
         del self.historyLines[:-MAX_HISTORY_LINES]
         self.historyPosition = len(self.historyLines)
@@ -152,7 +201,7 @@ class AdminTerminal(BoundedTerminal):
         self.terminal.write(self.ps[0])
 
     def lineReceived(self, line: bytes) -> None:
-        text = line.decode("ascii")
+        text = line.decode()
         if text.strip() in QUIT:
             self.quit()
             return
