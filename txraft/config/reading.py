@@ -235,6 +235,17 @@ def load_config(
     return parse_config(text, path, overrides, machine_name, environ, machine_keys)
 
 
+def find_state_file(path: str | None, overrides: Iterable[str]) -> str | None:
+    """Return the real path of `core_map_file` for these arguments of `load_config`, even if other keys are wrong."""
+    reading = _Reading(path or "")
+    with suppress(OSError):
+        reading.add(from_file(decode(_read(path), "replace"), path, []) if path else [])
+    reading.add(from_environment(os.environ))
+    reading.add(from_overrides(overrides, []))
+    found: str | None = reading.values()["core_map_file"]
+    return found and os.path.realpath(found)
+
+
 def _read(path: str) -> bytes:
     with open(path, "rb") as file:
         return file.read(MAX_FILE_BYTES + 1)

@@ -29,9 +29,9 @@ from txraft.config import embedded, report
 from txraft.config.disk import require_own_data
 from txraft.config.keys import Config
 from txraft.config.plugins import find_state_machine, installed_state_machines
-from txraft.config.reading import load_config
+from txraft.config.reading import find_state_file, load_config
 from txraft.config.reference import render_reference
-from txraft.config.sources import default_file
+from txraft.config.sources import DEFAULT_FILE, default_file
 from txraft.errors import CannotStart, ConfigError
 from txraft.net.open_files import raise_open_files_limit
 from txraft.server import late_addresses
@@ -92,7 +92,7 @@ class Options(usage.Options):
 
     def postOptions(self) -> None:
         """Read the configuration. For options that only print something, print it and exit."""
-        self["config"] = self["config"] or default_file()
+        self["config"] = self._find_file()
         if self["list-state-machines"]:
             for plugin in installed_state_machines(self._code_directories()):
                 print(f"{plugin.name:16} {plugin.description}")
@@ -124,9 +124,25 @@ class Options(usage.Options):
         make = functools.partial(make_plan, self["config"], self.overrides, directories=self._code_directories())
         return make() if self["check-config"] or self["list-keys"] else self.waiting.until(make)
 
+    def _rundir(self) -> str | None:
+        """Return the directory to which `twistd` changes after it has read these options, unless it is in a chroot."""
+        return self.parent.get("rundir", ".") if self.parent is not None and not self.parent.get("chroot") else None
+
+    def _find_file(self) -> str | None:
+        """Return the file to read. One in `--rundir` comes last, and never makes a server leave its data behind."""
+        named: str | None = self["config"] or default_file()
+        other = os.path.abspath(os.path.join(self._rundir() or ".", named or DEFAULT_FILE))
+        if (named and os.path.lexists(named)) or not os.path.lexists(other):
+            return named
+        state = None if named else find_state_file(None, self.overrides)
+        if state and os.path.exists(state) and state != find_state_file(other, self.overrides):
+            _tell(f"{other} is ignored, because there is data in {os.path.dirname(state)}. To read it, add --config")
+            return None
+        return other
+
     def _code_directories(self) -> list[str]:
         """Return where else the state machine may lie: in `twistd --rundir`, or beside the configuration file."""
-        found = [self.parent.get("rundir", ".")] if self.parent is not None and not self.parent.get("chroot") else []
+        found = [] if (rundir := self._rundir()) is None else [rundir]
         # Root may check the file in a data directory, into which the server's user can write.
         if self["config"] and os.path.basename(self["config"]) != embedded.FILE:
             found.append(os.path.dirname(self["config"]))

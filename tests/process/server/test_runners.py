@@ -1,6 +1,7 @@
 """What `twist` and `twistd` add to a server: their logs, and the directories in which they find its code."""
 
 import json
+import re
 import signal
 import socket
 import sys
@@ -98,7 +99,49 @@ def test_each_line_in_syslog_has_its_severity(tmp_path):
     prefix, *lines = done.stdout.splitlines()
     assert prefix == "p"
     assert [(line[1], line[-1]) for line in lines if " level " in line] == [(each, each) for each in "76432"]
-    assert "<4>[-] \tand \\x00" in lines
+    assert "<4>[shop] \tand \\x00" in lines
+    assert any(line.startswith("<6>[txraft.") for line in lines)
+
+
+# -- which file is read
+
+WITH_DATA = {"raft-data/raft.state": ""}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("files", "words", "name"),
+    [
+        ({}, "--rundir run raftcore", "run"),
+        ({}, "-d run raftcore", "run"),
+        ({}, "--rund=run raftcore --set data_dir=data", "run"),
+        ({"raft-data/lock": ""}, "-d run raftcore", "run"),
+        ({"raft.conf": "cluster_name=shell"}, "-d run raftcore", "shell"),
+        (WITH_DATA, "-d run raftcore", None),
+        ({"data/raft.state": ""}, "-d run raftcore --set data_dir=data", None),
+        (WITH_DATA | {"run/raft.conf": "cluster_name=same\ndata_dir=../raft-data"}, "-d run raftcore", "same"),
+        (WITH_DATA, "-d run raftcore -c raft.conf", "run"),
+        ({"my.conf": "cluster_name=shell", "run/my.conf": "cluster_name=run"}, "-d run raftcore -c my.conf", "shell"),
+        ({}, "-d elsewhere raftcore", None),
+        ({}, "--chroot jail -d run raftcore", None),
+    ],
+)
+def test_the_file_in_the_rundir_is_read_unless_the_shell_has_a_file_or_data(tmp_path, files, words, name):
+    for path, text in ({"run/raft.conf": "cluster_name=run"} | files).items():
+        write(tmp_path / path, text)
+    done = run([*TWISTD, *words.split(), "--check-config"], tmp_path)
+    assert done.returncode == 0, done.stderr
+    assert re.findall(r"cluster_name=(\w+)", done.stdout) == ([name] if name else [])
+    assert ("raft.conf is ignored" in done.stderr) == bool(files and not name)
+
+
+def test_a_server_keeps_its_data_in_the_rundir_and_reloads_the_file_there(tmp_path):
+    port = configure(tmp_path / "run")
+    with started([*TWISTD, "-n", "-d", "run", "raftcore"], tmp_path) as process:
+        wait_until(lambda: ask(port, "get nothing") == "OK null", "a leader")
+        process.send_signal(signal.SIGHUP)
+        wait_until(lambda: f"reloaded from {tmp_path}/run/raft.conf" in (tmp_path / "output").read_text(), "the signal")
+    assert [*tmp_path.glob("**/raft.state")] == [tmp_path / "run/raft-data/raft.state"]
 
 
 # -- where the code lies

@@ -66,9 +66,9 @@ def syslog_observer(prefix: str) -> ILogObserver:
     def emit(event: LogEvent) -> None:
         if not _is_noise(event):
             priority = _PRIORITIES[event.get("log_level", LogLevel.info).name]
-            outlet.call(
-                partial(syslog.emit, {"syslogPriority": priority, **event, "message": [_escaped(_text(event))]})
-            )
+            name = _escaped(str(event.get("log_system") or event.get("log_namespace") or "-"))
+            line = {"syslogPriority": priority, **event, "system": name, "message": [_escaped(_text(event))]}
+            outlet.call(partial(syslog.emit, line))
 
     return LegacyLogObserverWrapper(emit)  # type: ignore[arg-type]
 
