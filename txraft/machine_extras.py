@@ -56,6 +56,15 @@ class MachineExtras:
         """Whether the machine issues tokens or ids, which a restore must not repeat. See `floor_entry`."""
         return False
 
+    @property
+    def is_unobserved(self) -> bool:
+        """Whether it is known that no client of this server waits for the machine to report changes."""
+        return False
+
+    def are_quick(self, commands: Sequence[bytes]) -> bool:
+        """Return whether applying these commands soon is sure to take only a few ms. Cost: constant."""
+        return False
+
     def answer_for(self, is_awaited: Callable[[int], bool]) -> None:
         """Learn how to ask whether a client of this server waits for the entry at an index. It is only for logging."""
 

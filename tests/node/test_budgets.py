@@ -191,8 +191,8 @@ def assert_within(found: list[float], budgets: list[int]) -> None:
     [
         ("propose", 0, [150, 102, 102]),
         ("propose", 1, [165, 154, 102]),
-        ("read", 0, [73, 0, 30]),
-        ("read", 1, [58, 61, 30]),
+        ("read", 0, [68, 0, 30]),
+        ("read", 1, [58, 57, 30]),
     ],
 )
 def test_a_lone_request_stays_within_its_calls(method, asked, budgets):

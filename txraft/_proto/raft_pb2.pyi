@@ -252,7 +252,7 @@ class AppendEntries(_message.Message):
     def __init__(self, term: _Optional[int] = ..., prev_log_index: _Optional[int] = ..., prev_log_term: _Optional[int] = ..., leader_commit: _Optional[int] = ..., round: _Optional[int] = ..., runs: _Optional[_Iterable[bytes]] = ..., silent_voters: _Optional[_Iterable[str]] = ..., elapsed_ms: _Optional[int] = ..., checksum: _Optional[int] = ..., term_checksum: _Optional[int] = ..., unapplied: _Optional[int] = ...) -> None: ...
 
 class AppendEntriesResponse(_message.Message):
-    __slots__ = ("term", "round", "match_index", "refused", "prev_log_index", "hint_index", "hint_term", "lacks_room", "apply_ns", "readiness", "priority", "shared_index", "unapplied", "is_receiving")
+    __slots__ = ("term", "round", "match_index", "refused", "prev_log_index", "hint_index", "hint_term", "lacks_room", "apply_ns", "readiness", "priority", "shared_index", "unapplied", "is_receiving", "is_patient")
     TERM_FIELD_NUMBER: _ClassVar[int]
     ROUND_FIELD_NUMBER: _ClassVar[int]
     MATCH_INDEX_FIELD_NUMBER: _ClassVar[int]
@@ -267,6 +267,7 @@ class AppendEntriesResponse(_message.Message):
     SHARED_INDEX_FIELD_NUMBER: _ClassVar[int]
     UNAPPLIED_FIELD_NUMBER: _ClassVar[int]
     IS_RECEIVING_FIELD_NUMBER: _ClassVar[int]
+    IS_PATIENT_FIELD_NUMBER: _ClassVar[int]
     term: int
     round: int
     match_index: int
@@ -281,7 +282,8 @@ class AppendEntriesResponse(_message.Message):
     shared_index: int
     unapplied: int
     is_receiving: bool
-    def __init__(self, term: _Optional[int] = ..., round: _Optional[int] = ..., match_index: _Optional[int] = ..., refused: bool = ..., prev_log_index: _Optional[int] = ..., hint_index: _Optional[int] = ..., hint_term: _Optional[int] = ..., lacks_room: bool = ..., apply_ns: _Optional[int] = ..., readiness: _Optional[int] = ..., priority: _Optional[int] = ..., shared_index: _Optional[int] = ..., unapplied: _Optional[int] = ..., is_receiving: bool = ...) -> None: ...
+    is_patient: bool
+    def __init__(self, term: _Optional[int] = ..., round: _Optional[int] = ..., match_index: _Optional[int] = ..., refused: bool = ..., prev_log_index: _Optional[int] = ..., hint_index: _Optional[int] = ..., hint_term: _Optional[int] = ..., lacks_room: bool = ..., apply_ns: _Optional[int] = ..., readiness: _Optional[int] = ..., priority: _Optional[int] = ..., shared_index: _Optional[int] = ..., unapplied: _Optional[int] = ..., is_receiving: bool = ..., is_patient: bool = ...) -> None: ...
 
 class TimeoutNow(_message.Message):
     __slots__ = ("term", "is_ordered")

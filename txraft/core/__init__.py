@@ -94,8 +94,9 @@ isn't enough: a server without it may have a later last term, win an election, a
 entries are committed with the first one of the new term. So each leader begins by appending a no-op.
 
 Only the leader commits. It tells its followers of each commit before it applies the entries, so all servers apply them
-at the same time. A follower that has just answered needn't answer that notice. The commit index needn't be stored:
-after a restart, the leader tells it again.
+at the same time. A follower that has just answered needn't answer that notice. If the entries are sure to be quick, and
+nobody at a follower waits for them, the notice goes with the next message. The commit index needn't be stored: after a
+restart, the leader tells it again.
 
 Reads
 =====

@@ -260,6 +260,7 @@ class Follower(Role):
             shared_index=raft.shared_index,
             unapplied=max(0, match_index - raft.applied_index),
             is_receiving=is_receiving,
+            is_patient=raft.is_patient,
         )
         raft.send(leader_id, answer)
 

@@ -73,6 +73,13 @@ class Leader(Role):
         self._is_quorum_far = False
         self._round_began_ms = 0
         """When the last round of reads began. Overlapping rounds are at least a millisecond apart."""
+        self._has_committed = False
+        """
+        Whether an entry of this term is committed. Until then, an earlier leader may have committed more than this one
+        knows, and answered clients. So reads wait (thesis §6.4).
+        """
+        self._urgent_index = 0
+        """The commit of later entries needs no message of its own to a patient peer. See `propose`."""
         self._quick: Sequence[str] = ()
         """The peers that confirmed the last round first, if that was since the last tick. See `_begin_round`."""
         self._prepared: dict[tuple[int, int], AppendEntries] = {}
@@ -110,7 +117,7 @@ class Leader(Role):
     def append_unreserved(self, kind: EntryKind, data: bytes) -> None:
         """Append an entry for which `reserve` was not called. It counts as uncommitted like any other."""
         self.uncommitted_bytes += ENTRY_OVERHEAD_BYTES + len(data)
-        self.raft.append(kind, [data])
+        self.propose([data], kind)
 
     def membership_changed(self) -> None:
         """Adapt to a new active membership."""
@@ -154,6 +161,7 @@ class Leader(Role):
                 progress.tick(settings.append_retry_ticks, self.raft.log.last_index)
         self.reconfiguration.tick(self.progress)
         self.snapshots.tick()
+        self._urgent_index = max(self._urgent_index, self.raft.commit_index)
         self._heartbeat_due |= bool(self._quick and self.reads.under_way)
         self._quick = ()
         self.ticks_to_heartbeat -= 1
@@ -173,6 +181,11 @@ class Leader(Role):
     def send_heartbeat(self) -> None:
         """Let the next `Ready` have a heartbeat for each peer."""
         self._heartbeat_due = self.raft.has_news = True
+
+    def tell_commit(self) -> None:
+        """Let the next `Ready` tell each peer the commit index, if that was put off."""
+        if self._urgent_index < self.raft.commit_index:
+            self._urgent_index, self.raft.has_news = self.raft.commit_index, True
 
     def was_busy(self, ticks: int) -> None:
         for progress in self.progress.values():
@@ -219,9 +232,17 @@ class Leader(Role):
             raise UncommittedFull
         self.uncommitted_bytes = uncommitted_bytes
 
-    def propose(self, commands: Sequence[bytes], kind: EntryKind = EntryKind.COMMAND) -> int:
-        """Append commands for which `reserve` has made room. Return the index of the first one."""
-        return self.raft.append(kind, commands)
+    def propose(self, commands: Sequence[bytes], kind: EntryKind = EntryKind.COMMAND, is_quick: bool = False) -> int:
+        """
+        Append commands for which `reserve` has made room. Return the index of the first one.
+
+        :param is_quick: applying them can't take long, and no follower has proposed them. A patient follower then
+            learns of their commit with the next message or tick, so that a single write wakes it only once.
+        """
+        raft = self.raft
+        if not is_quick:
+            self._urgent_index = raft.log.last_index + len(commands)
+        return raft.append(kind, commands)
 
     def on_pre_vote(self, sender: str, message: PreVote) -> None:
         """Answer, and replicate to a server that has missed its removal, so that it learns of it."""
@@ -253,7 +274,7 @@ class Leader(Role):
             progress.silence.end(message.match_index - message.unapplied)
         progress.heard(message.round)
         progress.lacks_room, progress.apply_ns = message.lacks_room, message.apply_ns
-        progress.readiness = message.readiness
+        progress.readiness, progress.is_patient = message.readiness, message.is_patient
         progress.priority = message.priority if message.readiness else DEFAULT_PRIORITY
         if message.refused:
             agree_index, _ = self.raft.log.conflict_hint(message.hint_index, message.hint_term)
@@ -288,6 +309,7 @@ class Leader(Role):
         if index > raft.commit_index and raft.log.term(index) == raft.term and not self.lease.holds_commits:
             self.uncommitted_bytes -= raft.log.bytes_between(raft.commit_index + 1, index + 1)
             raft.commit_to(index)
+            self._has_committed = True
 
     # -- output
 
@@ -307,7 +329,7 @@ class Leader(Role):
             self._read_by_lease()
         asked: Sequence[str] = ()
         may_begin = not reads.under_way or (self._is_quorum_far and raft.monotonic_ms > self._round_began_ms)
-        if reads.waiting and may_begin and self._may_read():
+        if reads.waiting and may_begin and self._has_committed and not raft.holds_reads:
             asked = self._begin_round()
         if (self._heartbeat_due or asked) and raft.memberships.current.read_lease_ms:
             lease.begin_round(reads.skip_round())
@@ -327,12 +349,6 @@ class Leader(Role):
         silent = [*filter(self.is_silent, self.progress)]
         return tuple(sorted(filter(self.raft.membership.is_voter, silent))) if silent else ()
 
-    def _may_read(self) -> bool:
-        # Until an entry of this term is committed, an earlier leader may have committed more than this one knows, and
-        # answered clients (thesis §6.4).
-        raft = self.raft
-        return not raft.holds_reads and raft.log.term(raft.commit_index) == raft.term
-
     def _read_by_lease(self) -> None:
         """Confirm the new reads at the commit index if the lease is valid. Otherwise they wait for a round."""
         raft, lease = self.raft, self.lease
@@ -340,7 +356,7 @@ class Leader(Role):
         if lease.rounds:
             lease.confirm(self._confirmed_round())
         is_valid, is_half_used = lease.check()
-        if not (is_valid and self._may_read() and self.reads.min_index <= raft.commit_index):
+        if not (is_valid and self._has_committed) or raft.holds_reads or self.reads.min_index > raft.commit_index:
             self.reads.waiting += read_ids
             return
         for read_id in read_ids:
@@ -404,6 +420,8 @@ class Leader(Role):
 
         All servers then apply a command at the same time. If it is slow, the followers know why their leader is silent.
         """
+        if progress.is_patient and progress.told_commit >= self._urgent_index:
+            return False
         return progress.state is REPLICATE and progress.told_commit < min(
             self.raft.commit_index, progress.next_index - 1
         )

@@ -147,7 +147,7 @@ class AppendEntriesResponse:
     differ after `hint_index`, where the follower's entry has the term `hint_term`. Paper §5.3, last part.
 
     `lacks_room`: the follower would refuse commands if it led. So a leader without room doesn't hand over to it.
-    `apply_ns`, `readiness`, `priority` and `shared_index` are those of the follower's `Raft`.
+    `apply_ns`, `readiness`, `priority`, `shared_index` and `is_patient` are those of the follower's `Raft`.
     `unapplied` is how many entries up to `match_index` the follower has yet to apply. `is_receiving`: this answers no
     message, but the bytes of an unfinished one. See `txraft.core.liveness` for both.
     """
@@ -166,6 +166,7 @@ class AppendEntriesResponse:
     shared_index: int = 0
     unapplied: int = 0
     is_receiving: bool = False
+    is_patient: bool = False
 
 
 @dataclass(slots=True)

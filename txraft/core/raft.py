@@ -158,6 +158,8 @@ class Raft:
     """See `set_readiness`."""
     priority = 0
     """Set by the owner: this server's claim to lead. The leader is told. Elections don't look at it."""
+    is_patient = False
+    """Set by the owner: nobody here waits to see other clients' commands. The leader is told; see `Leader.propose`."""
     shared_index = 0
     """The highest index that this server may have shared in this term, before an upgrade. See `ReadQueue.min_index`."""
     ordered_term = 0
@@ -520,10 +522,8 @@ class Raft:
         :param needs_round: ask a quorum even if this leader has a lease, so that the answer depends on no clock.
         :raises NotLeading: this server is not the leader.
         """
-        if self.memberships.current.read_lease_ms and not needs_round:
-            self.leader().lease.reads.append(read_id)
-        else:
-            self.leader().reads.request(read_id)
+        leader, may_use_lease = self.leader(), self.memberships.current.read_lease_ms and not needs_round
+        (leader.lease.reads if may_use_lease else leader.reads.waiting).append(read_id)
         self.has_news = True
 
     def persisted(self) -> None:

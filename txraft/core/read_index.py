@@ -45,10 +45,6 @@ class ReadQueue:
         self.under_way: list[_Round] = []
         """The rounds in progress, the oldest first."""
 
-    def request(self, read_id: int) -> None:
-        """Let a read wait for the next round."""
-        self.waiting.append(read_id)
-
     def begin_round(self, commit_index: int) -> None:
         """Begin a round for all waiting reads. There must be some."""
         assert self.waiting

@@ -66,7 +66,7 @@ class LocalServer:
         self.settings, self.transport, self.clock = settings, transport, clock
         self._flush, self.fail_with, self.wake = flush, fail_with, wake
         self.identity = Identity("", settings.server_id, 0)
-        self.extension = Extension()
+        self.extension, self._tick_s = Extension(), settings.tick_s
         self.diversion: Diversion | None = None
         self.addresses = Addresses()
         self.raft: Raft | None = None
@@ -106,7 +106,7 @@ class LocalServer:
 
     def after_commands(self, raft: Raft, began: float) -> None:
         """Tell the core how long this server was busy applying entries since `began`. See `txraft.core.liveness`."""
-        now, tick_s = self.clock.seconds(), self.settings.tick_s
+        now, tick_s = self.clock.seconds(), self._tick_s
         ticks = int((now - began) / tick_s)
         if ticks >= TICKS_PER_HEARTBEAT // 2:
             raft.was_busy(ticks)
@@ -135,7 +135,7 @@ class LocalServer:
         A reactor turn has at most one tick. With a query of 40 ms in each turn, the ticks alone would send a heartbeat
         only every 320 ms.
         """
-        if self.clock.seconds() - began > self.settings.tick_s / 2:
+        if self.clock.seconds() - began > self._tick_s / 2:
             raft = self.live
             if raft is not None and isinstance(raft.role, Leader):
                 raft.role.send_heartbeat()

@@ -175,7 +175,7 @@ class Node(Service):
         self._make_readers(forker)
         self._intake = Intake(
             server, self._proposals, self._reads, self._forwarder, self._disk_room, self.snapshots, self.upgrades,
-            self.succession,
+            self.succession, state.extras,
         )  # fmt: skip
         self.read_each = self._intake.read_each
         self._joining = self.inspector.joining = Joining(server, log_store, wall_ms, self.change_membership)
@@ -765,6 +765,7 @@ class Node(Service):
 
     def _tick_components(self, raft: Raft) -> None:
         self._has_chores = True
+        raft.is_patient = self._state.extras.is_unobserved and not self.watches.waiting
         self._extension.tick(raft)
         self.keyed.tick()
         self.succession.tick(raft)
@@ -927,8 +928,9 @@ class Node(Service):
             self.applier.apply_until(raft, self._apply_index, deadline, self._server.diversion)
             if self.applier.is_paused:
                 self._server.after_commands(raft, began)
+            if reads.confirmed:
+                began = seconds()
         if reads.confirmed:
-            began = seconds()
             reads.answer(raft.applied_index, self.query, lambda: seconds() >= deadline)
             self._server.after_queries(began)
         if raft.applied_index < self._apply_index or (reads.confirmed and reads.can_answer(raft.applied_index)):

@@ -161,6 +161,10 @@ def _keys_in(query: bytes) -> Iterable[bytes | None]:
 _SCRIPTS = frozenset(name.encode() for name in scripts.NAMES)
 _SETS = frozenset((Op.SET, Op.SET_WITH, Op.SET_NEW, Op.SET_EXPIRING))
 
+_QUICK = _SETS | {Op.DELETE, Op.INCREMENT}
+_QUICK_COMMANDS, _QUICK_STATE_BYTES = 16, 32 << 20
+"""A larger batch hides the cost of the notice of its commit. A state of this size has at most 220,000 keys."""
+
 _FEW_KEYS, _LARGE_BYTES, _STEP_BYTES = 20_000, 16 << 10, 1 << 20
 """A snapshot needs no fork with at most so many strings, of at least this size on average, and of at most this size."""
 
@@ -243,6 +247,16 @@ class KeyValueMachine(Keyspace, MachineExtras):
             return CORRUPT
         self.max_steps = steps
         return True
+
+    @property
+    def is_unobserved(self) -> bool:
+        return self.notify is None
+
+    def are_quick(self, commands: Sequence[bytes]) -> bool:
+        """See `MachineExtras`. A subclass may do anything, and a large dict pauses the server when it doubles."""
+        if len(commands) > _QUICK_COMMANDS or self.used_bytes > _QUICK_STATE_BYTES or type(self) is not KeyValueMachine:
+            return False
+        return all(0 < len(command) <= _SHORT_BYTES and command[0] in _QUICK for command in commands)
 
     def metrics(self) -> dict[str, float]:
         """Return figures for monitoring."""

@@ -533,3 +533,5 @@ class Forwarder:
         # asks again.
         if not (self._server.may_owe_floor and self._server.refuses_clients):
             self._send(sender, ReadIndexResponse(question.term, question.stream, question.id, index))
+            if (raft := self._server.live) is not None and isinstance(raft.role, Leader):
+                raft.role.tell_commit()

@@ -21,6 +21,7 @@ from txraft.core.leader import Leader
 from txraft.core.log import ENTRY_OVERHEAD_BYTES, EntryKind
 from txraft.core.raft import Raft
 from txraft.errors import DiskFull, Overloaded, Refusal
+from txraft.machine_extras import MachineExtras
 from txraft.node.diagnosis.disk_space import DiskRoom
 from txraft.node.leadership import Succession
 from txraft.node.local_server import LocalServer
@@ -31,7 +32,7 @@ from txraft.node.snapshots.keeper import SnapshotKeeper
 from txraft.node.upgrades import Upgrades
 from txraft.util.presence import Presence
 
-_CHECK = EntryKind.CHECK
+_CHECK, _COMMAND = EntryKind.CHECK, EntryKind.COMMAND
 
 
 @attrs.define(eq=False)
@@ -46,6 +47,7 @@ class Intake:
     _snapshots: SnapshotKeeper
     _upgrades: Upgrades
     _succession: Succession
+    _machine: MachineExtras
     _reserved_by: Leader | None = None
     """The leadership of this server that has counted the gathered proposals towards its limit."""
     _reads_requested_of: Leader | None = None
@@ -178,7 +180,8 @@ class Intake:
         if self._proposals.is_due(is_writing):
             first_index = raft.log.last_index + 1
             for kind, commands in self._proposals.take_gathered():
-                role.propose(commands, kind)
+                is_own = kind is _COMMAND and not self._forwarder.accepted
+                role.propose(commands, kind, is_own and self._machine.are_quick(commands))
             self._proposals.appended(first_index, raft.term)
             if self._forwarder.accepted:
                 self._forwarder.appended(first_index)
@@ -246,9 +249,9 @@ class Intake:
         reads, role = self._reads, raft.role
         if not isinstance(role, Leader):
             reads.refuse_new(partial(self._server.not_leader, raft))
-        is_new = reads.take_new(self._server.forward_deadline()) is not None
+        is_new = reads.take_new(self._server.settings.forward_timeout / 1000) is not None
         if not isinstance(role, Leader):
             self._forwarder.request_reads(raft, is_new)
-        elif reads.are_asked and (is_new or role is not self._reads_requested_of):
+        elif is_new or (role is not self._reads_requested_of and reads.are_asked):
             self._reads_requested_of = role
             raft.request_read(reads.last_id, reads.round_id > 0)

@@ -508,12 +508,12 @@ class Reads:
         """Let no lease confirm the new reads. Nor may it confirm later ones meanwhile, as that would confirm these."""
         self.round_id = self.last_id + 1
 
-    def take_new(self, deadline: float = inf) -> int | None:
+    def take_new(self, timeout_s: float = inf) -> int | None:
         """Return the read id under which to ask for all new reads, or None if there are none."""
         if not self.new:
             return None
-        self.last_id += 1
-        self._asked[self.last_id], self.new = _ReadBatch(deque(self.new), deadline, self._meters.seconds()), []
+        self.last_id, now = self.last_id + 1, self._meters.seconds()
+        self._asked[self.last_id], self.new = _ReadBatch(deque(self.new), now + timeout_s, now), []
         return self.last_id
 
     @property
@@ -602,7 +602,7 @@ class Reads:
     def answer(self, applied_index: int, query: Callable[[bytes], object], is_over: Callable[[], bool]) -> None:
         """Answer the reads whose index is applied. Stop once `is_over` returns true, after at least one query."""
         is_late = False
-        while not is_late and self.can_answer(applied_index):
+        while not is_late and self.confirmed and self.confirmed[0][0] <= applied_index:
             batch = self.confirmed[0][1]
             reads, answered = batch.reads, 0
             while reads and not is_late:
@@ -624,7 +624,7 @@ class Reads:
                     else:
                         waiter = read.waiter
                         tell(waiter.errback if isinstance(answers[0], Exception) else waiter.callback, answers[0])
-                is_late = is_over()
+                is_late = self.count > 0 and is_over()
             self._meters.reads.add(self._meters.seconds() - batch.began, answered)
             if self.confirmed and not self.confirmed[0][1].reads:
                 self.confirmed.popleft()
