@@ -13,6 +13,8 @@ from __future__ import annotations
 
 from typing import Any
 
+REMOVED = "this server was removed from the cluster"
+
 
 def reduce_error(error: BaseException) -> tuple[Any, ...]:
     """Tell `pickle` how to copy an exception without its `__init__`, which may take other arguments than `args`."""
@@ -67,6 +69,7 @@ class NotLeader(Refusal):
     :ivar client_address: where the leader serves clients, as host:port; empty if unknown.
     :ivar admin_address: the leader's admin port, as host:port; empty if unknown.
     :param why: why no leader is known.
+    :param is_removed: the message says that this server was removed from its cluster.
     """
 
     def __init__(
@@ -75,9 +78,10 @@ class NotLeader(Refusal):
         client_address: str = "",
         admin_address: str = "",
         why: str = "no leader is known",
+        is_removed: bool = False,
     ) -> None:
         leader = f"the leader is {leader_id}" if leader_id else why
-        super().__init__(f"not the leader; {leader}")
+        super().__init__(f"not the leader{f', because {REMOVED}' if is_removed else ''}; {leader}")
         self.leader_id = leader_id
         self.client_address = client_address
         self.admin_address = admin_address

@@ -187,6 +187,13 @@ def test_a_leader_of_0_6_is_named_with_the_reason(servers):
     assert status == 1 and "s1, which runs a release before 0.7, and must be asked directly" in output
 
 
+def test_a_removed_server_that_cannot_pass_a_request_on_says_that_it_was_removed(servers):
+    servers.raftctl("remove s2")
+    servers.report_down("s2", "s1")
+    status, output = servers.raftctl("add s4")
+    assert status == 1 and "this server was removed from the cluster; the leader is s1, which" in output
+
+
 def test_cancel_explains_a_server_of_0_6():
     old = StubServers()
     old.handlers["a:1"] = lambda path, body: refusal(NotFound(f"unknown path {path!r}"))

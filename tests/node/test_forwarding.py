@@ -121,6 +121,23 @@ def test_a_removed_server_refuses_requests_at_once():
         cluster.run(0.02)
     fired = [outcome(follower.propose(b"x")), outcome(follower.read(b""))]
     assert [error.leader_id for [error] in fired] == [leader.settings.server_id] * 2
+    assert all(f"was removed from the cluster; the leader is {error.leader_id}" in str(error) for [error] in fired)
+
+
+def test_a_removed_server_that_knows_no_leader_says_that_it_was_removed():
+    cluster, leader, follower = led()
+    removed = follower.settings.server_id
+    outcome(leader.change_membership(Change(removed=(removed,))))
+    cluster.run(1)
+    for server_id in cluster.ids:
+        cluster.crash(server_id)
+    cluster.start(removed)
+    for _ in range(2):
+        fired = [outcome(cluster.node(removed).propose(b"x")), outcome(cluster.node(removed).read(b""))]
+        cluster.run(6)
+        for [error] in fired:
+            assert (type(error), error.leader_id) == (NotLeader, None)
+            assert str(error) == "not the leader, because this server was removed from the cluster; ask a member"
 
 
 def test_a_leader_of_an_earlier_version_is_not_asked():

@@ -149,12 +149,13 @@ def test_an_empty_server_never_answers_from_the_initial_state():
     cluster = Cluster(0, machine=lambda: TypedStateMachine(Bank), passive=1)
     cluster.start()
     assert [read(cluster, each) for each in cluster.founders] == ["this server has yet to catch up with a leader"] * 3
+    assert read(cluster, "s4") == "this server is not a member of a cluster"
     deposit(cluster, 20)
     cluster.elect().change_membership(Change(learners=("s4",)))
     assert [each for each in answers_of(cluster, "s4", 2) if isinstance(each, int)] == [20]
     done(cluster, cluster.elect().change_membership(Change(removed=("s4",))))
     cluster.run(3)
-    assert read(cluster, "s4") == "this server is not a member of a cluster"
+    assert read(cluster, "s4") == "this server was removed from the cluster"
 
 
 def test_a_quarantined_server_refuses(monkeypatch):

@@ -150,7 +150,7 @@ class Api:
         logins = self._host.logins
         if not logins.is_ready:
             if logins.problem is not None:
-                raise Problem(Kind.NOT_DONE, f"this server is starting: {logins.problem}")
+                raise Problem(Kind.NOT_DONE, f"this server can't serve: {logins.problem}")
             exchange.on_users = partial(self._identify, exchange)
             return
         exchange.on_users = None

@@ -84,6 +84,17 @@ class LocalServer:
         """Whether this server's state is fit to answer clients. If not, it can't be a successor or stay the leader."""
         return not (self.is_replaying or self.is_quarantined or self.must_not_lead)
 
+    @property
+    def is_removed(self) -> bool:
+        """Whether this server's log says that it is no longer a member."""
+        raft = self.raft
+        if raft is None or not raft.membership.members or raft.server_id in raft.membership.members:
+            return False
+        # A new server first gets the memberships from before it was added.
+        is_behind = isinstance(raft.role, Follower) and raft.log.last_index < raft.role.leader_commit
+        was_member = raft.server_id in raft.memberships.at(raft.memberships.current_index - 1).members
+        return was_member or not is_behind or raft.is_outside
+
     def is_down(self, leader: Leader, server_id: str) -> bool:
         """Return whether a peer of this leader is silent or has no link. A closed link is known sooner."""
         return leader.is_silent(server_id) or self.transport.link_status(server_id) != "connected"
@@ -179,10 +190,12 @@ class LocalServer:
         leader_id = raft.leader_id
         if self.is_waiting(raft) and not raft.is_outside:
             return NotLeader(None, why="no leader is known yet: not all of `servers` have answered; see `raftctl why`")
+        if leader_id is None and self.is_removed:
+            return NotLeader(None, why="ask a member", is_removed=True)
         if leader_id is None:
             return NotLeader(None, why=_NOT_A_MEMBER) if raft.is_outside else NotLeader(None)
         addresses = self.transport.addresses(leader_id)
-        return NotLeader(leader_id, addresses.client, addresses.admin)
+        return NotLeader(leader_id, addresses.client, addresses.admin, is_removed=self.is_removed)
 
     def stopped(self) -> Stopped:
         """The refusal of a server that isn't running."""

@@ -93,7 +93,8 @@ class Relay:
 
     def refusal(self, leader_id: str, why: str = "doesn't answer this server") -> NotLeader:
         """Return the error for a request that has had no effect at the leader."""
-        error = NotLeader(leader_id, admin_address=self.server.transport.addresses(leader_id).admin)
+        address = self.server.transport.addresses(leader_id).admin
+        error = NotLeader(leader_id, admin_address=address, is_removed=self.server.is_removed)
         error.args = (f"{error}, which {why}",)
         return error
 

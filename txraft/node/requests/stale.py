@@ -23,7 +23,7 @@ from txraft.core.follower import Follower
 from txraft.core.leader import Leader
 from txraft.core.quorum import committed_index
 from txraft.core.raft import Raft
-from txraft.errors import Overloaded, Refusal, Stopped
+from txraft.errors import REMOVED, Overloaded, Refusal, Stopped
 from txraft.machine_extras import Unfinished
 from txraft.node.local_server import LocalServer
 from txraft.node.requests.pending import Waiter, answer_of
@@ -122,7 +122,7 @@ class StaleReads:
         try:
             self._require_fit(self._server.running_raft(len(request)), max_age_ms)
         except Refusal as refusal:
-            return refusal
+            return Stopped(REMOVED) if isinstance(refusal, Stopped) and self._server.is_removed else refusal
         return answer_of(self._query, request)
 
     def _require_fit(self, raft: Raft, max_age_ms: int) -> None:
