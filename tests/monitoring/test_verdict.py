@@ -9,6 +9,7 @@ from tests.support.watched import Watched, verdicts_in
 from txraft.core.change import Change
 from txraft.core.errors import TwoHistories
 from txraft.monitoring import reports
+from txraft.monitoring.monitor import LOOK_S
 from txraft.monitoring.reports import ServerReport
 from txraft.monitoring.verdict import rough
 from txraft.node.diagnosis.status import Inspector
@@ -113,6 +114,48 @@ def test_a_leader_that_was_slow_is_named():
     cluster.run(1)
     problems = cluster.verdict(cluster.followers[0]).problems
     assert ("slow_leader", (cluster.leader_id,)) in [(each.code, each.server_ids) for each in problems]
+
+
+def hang_disk(cluster, server_id):
+    cluster.servers[server_id].disk_seconds = lambda: 1e9
+    cluster.node(cluster.leader_id).propose(b"x").addErrback(lambda failure: None)
+
+
+@pytest.mark.parametrize("who", ["leader", "follower", "follower in an election", "both followers"])
+def test_a_disk_that_hangs_is_named_first_and_no_restart_is_advised(logged, who):
+    cluster = Watched(size=5 if who == "follower in an election" else 3)
+    hanging = {"leader": [cluster.leader_id], "both followers": cluster.followers}.get(who, cluster.followers[:1])
+    del logged[:]
+    for server_id in hanging:
+        hang_disk(cluster, server_id)
+    if who == "follower in an election":
+        cluster.node(cluster.leader_id).transfer_leadership(cluster.followers[1])
+    cluster.run(4)
+    for server_id in cluster.ids:
+        first, *others = cluster.verdict(server_id).problems
+        assert "disk" in first.sentence and "disk" in first.advice and first.server_ids[0] in hanging
+        assert not any("network" in each.advice for each in (first, *others))
+    assert not any("no answer to the leader" in text for _, text in verdicts_in(logged))
+    assert all(cluster.why_not_ready(server_id) for server_id in hanging)
+
+
+def test_a_disk_is_blamed_as_soon_as_the_leader_misses_its_server():
+    cluster = Watched(size=5)
+    hanging, heir, *_ = cluster.followers
+    hang_disk(cluster, hanging)
+    cluster.node(cluster.leader_id).transfer_leadership(heir)
+    assert cluster.run_until(lambda: codes(cluster.verdict(heir)) == ["voters_down"])
+    cluster.run(2 * LOOK_S)
+    assert f"({hanging}, its disk hangs" in cluster.verdict(heir).summary
+
+
+def test_a_server_that_dies_of_its_disk_must_be_started_again():
+    cluster = Watched()
+    hang_disk(cluster, cluster.leader_id)
+    cluster.run(4)
+    cluster.crash(cluster.leader_id)
+    cluster.run(4)
+    assert cluster.agreed().problems[0].advice.startswith("Start it again")
 
 
 def test_a_duration_has_one_unit():

@@ -42,7 +42,8 @@ class Absence:
     """
     Why a voter counts as down, such as "connection refused", and for how long the reporting server has known it.
 
-    :ivar detail: the error, if the voter has stopped by itself or is refused. Then a restart is no remedy.
+    :ivar detail: the cause, if the voter has stopped by itself, is refused, or has a disk that hangs. Then a restart
+        is no remedy.
     :ivar private: `detail`, if that may contain users' data; else empty.
     """
 

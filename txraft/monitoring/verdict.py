@@ -21,6 +21,7 @@ from txraft.reason_codes import meaning_of
 HEALTHY, DEGRADED, UNAVAILABLE = STATES = ("healthy", "degraded", "unavailable")
 
 _NO_SPARE = "The cluster survives no failure; that takes three voters."
+_CHECK_DISK = "It runs, but waits for a write. Check its disk."
 
 
 @attrs.frozen
@@ -75,12 +76,21 @@ def voters_down(own_id: str, reports: Mapping[str, ServerReport]) -> dict[str, A
     witnesses = [reports[server_id] for server_id in (leader_id or own_id, own_id, *reports) if server_id in reports]
     witness = next(report for report in witnesses if report.leader_id == leader_id)
     # The witness may have restarted since.
-    return {
+    down = {
         server_id: attrs.evolve(
             absence, for_s=max(each.down.get(server_id, absence).for_s for each in reports.values())
         )
         for server_id, absence in sorted(witness.down.items())
     }
+    # A server answers the leader only after its write, but its reports need no disk.
+    for server_id in down.keys() & reports.keys():
+        if any(map(_is_hanging_disk, reports[server_id].findings)):
+            down[server_id] = Absence("its disk hangs", down[server_id].for_s, _CHECK_DISK)
+    return down
+
+
+def _is_hanging_disk(finding: Reason | Problem) -> bool:
+    return finding.code == reason_codes.SLOW_DISK and finding.is_out
 
 
 def judge(
@@ -113,6 +123,8 @@ def judge(
     # The cause of an outage comes first, and then a difference between replicas, because it can't heal by itself.
     cause = leader_id or own_id
     problems.sort(key=lambda each: (not (each.is_out and cause in each.server_ids), each.code != reason_codes.DIVERGED))
+    if leader_id is None:
+        problems.sort(key=lambda each: not _is_hanging_disk(each))
     is_held = any(meaning_of(each.code).holds_commands and leader_id in each.server_ids for each in problems)
     if leader_id is None or leader_id in out or spare < 0 or is_held:
         return _verdict(UNAVAILABLE, tuple(problems), "", spare)

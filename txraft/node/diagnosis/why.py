@@ -12,7 +12,6 @@ from collections.abc import Iterable, Iterator
 
 from txraft import reason_codes
 from txraft.core.candidate import Candidate, PreCandidate, pre_vote_receivers, reported_leaders
-from txraft.core.change import newcomers
 from txraft.core.follower import Follower
 from txraft.core.leader import Leader
 from txraft.core.levels import Level
@@ -39,7 +38,8 @@ def storage_problems(raft: Raft, storage: StorageStatus, snapshots: SnapshotsSta
     """Yield what is wrong with this server's disk, log and snapshots."""
     if storage.write_seconds is not None and storage.write_seconds >= NOTABLE_S:
         sentence = f"A disk write is taking long: {storage.write_seconds:.2f} s so far."
-        is_stalled = storage.write_seconds >= STALLED_S
+        # The leader may miss this server's answers sooner, and that must not look like a fault of the network.
+        is_stalled = storage.write_seconds >= STALLED_S or raft.server_id in silent_voters(raft)
         yield Reason(reason_codes.SLOW_DISK, sentence, is_out=is_stalled, grace_s=0 if is_stalled else USUAL_WAIT_S)
     if storage.full:
         sentence = f"The disk takes no more data, so this server refuses commands: {storage.full}."
@@ -51,7 +51,7 @@ def cluster_problems(server: LocalServer, raft: Raft, old_machines: list[str]) -
     """Yield what is wrong with this server's place in its cluster. For `old_machines` see `Upgrades.missing`."""
     transport = server.transport
     if raft.server_id not in raft.membership.members:
-        yield Reason(reason_codes.NOT_A_MEMBER, _not_a_member(raft, transport), is_out=True)
+        yield Reason(reason_codes.NOT_A_MEMBER, _not_a_member(server, raft, transport), is_out=True)
     elif raft.membership.incarnation(raft.server_id) not in (0, raft.incarnation):
         sentence = (
             f"Entry {raft.memberships.current_index} names another data directory for {raft.server_id}. This server "
@@ -164,16 +164,12 @@ def _full_log(snapshots: SnapshotsStatus, does: str, allowed: str) -> str:
     )
 
 
-def _not_a_member(raft: Raft, transport: ITransport) -> str:
-    is_added = not raft.membership.members or raft.server_id in newcomers(raft.membership)
-    if isinstance(raft.role, Follower) and raft.log.last_index < raft.role.leader_commit:
-        # A new server first gets the memberships from before it was added.
-        is_added |= raft.server_id not in raft.memberships.at(raft.memberships.current_index - 1).members
-    if is_added and raft.leader_id is not None and not raft.is_outside:
-        return f"This server is new. It becomes a member when it has caught up with {raft.leader_id}."
-    if raft.membership.members:
+def _not_a_member(server: LocalServer, raft: Raft, transport: ITransport) -> str:
+    if server.is_removed:
         index = raft.memberships.current_index
         return f"Entry {index} has removed this server from the cluster. Stop it, or add it again."
+    if raft.leader_id is not None and not raft.is_outside:
+        return f"This server is new. It becomes a member when it has caught up with {raft.leader_id}."
     if raft.may_have_lost_log:
         return "This server belongs to a cluster, but its log is empty. It has no vote until a leader has reached it."
     refused = f" It was refused: {transport.refusal}." if transport.refusal else ""
