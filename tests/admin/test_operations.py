@@ -65,6 +65,42 @@ def test_servers_are_added_and_removed():
     assert {member["server_id"]: member["role"] for member in answer["members"]}["s2"] == "learner"
 
 
+@pytest.mark.parametrize("auto_join", [True, False])
+@pytest.mark.parametrize("change", [{"remove": ["s3"]}, {"replace": {"s3": "s4"}}])
+def test_a_removal_says_how_to_keep_auto_join_from_undoing_it(auto_join, change):
+    cluster = Cluster(seed=1, passive=1, auto_join=auto_join)
+    cluster.start()
+    outcome(cluster, cluster.elect().transfer_leadership("s1").addCallback(str))
+    leader = operations(cluster, cluster.node("s1"), reachable=tuple(cluster.ids))
+    answers = [outcome(cluster, leader.change(**change, dry_run=dry_run)) for dry_run in (True, False)]
+    answers.append(outcome(cluster, Deferred.fromCoroutine(leader.confirm(remove=["s3"]))))
+    assert ["list s3 in refused.txt" in " ".join(answer["notes"]) for answer in answers] == [auto_join] * 3
+    assert "auto_join" not in str(outcome(cluster, leader.change(add=["s4"]))["notes"])
+
+
+@pytest.mark.parametrize(
+    ("listed", "added", "is_noted"),
+    [
+        (("s1",), [], False),
+        (("s1",), ["s2", "s3"], True),
+        (("s1", "s8", "s9"), ["s2", "s3"], True),
+        (("s1", "s2"), ["s2", "s3"], False),
+        ((), ["s2", "s3"], False),
+    ],
+)
+def test_a_bootstrap_list_without_another_member_gets_a_note_and_stays_healthy(listed, added, is_noted):
+    cluster, leader = started(size=1, passive=2)
+    if added:
+        outcome(cluster, leader.change(add=added))
+    cluster.crash("s1")
+    cluster.servers["s1"].listed = listed
+    cluster.start("s1")
+    cluster.run(3)
+    asked = operations(cluster, cluster.node("s1"))
+    assert ["Set servers=s1,s2,s3 " in note for note in asked.notes()] == [True] * is_noted
+    assert (asked.why(), asked.health.look().verdict.state, asked.health.ready()) == ([], "healthy", "")
+
+
 def test_the_parts_of_a_change_that_change_nothing_are_named():
     cluster, leader = started(size=3, passive=1)
     outcome(cluster, leader.change(learners=["s4"]))

@@ -62,6 +62,12 @@ class EndTests(OperatingTestCase):
         said = "c is not a member of this cluster.\nThese are the members now:\n"
         self.assertTrue(self.out.getvalue().startswith(said), self.out.getvalue())
 
+    def test_a_change_with_a_warning_is_called_done(self) -> None:
+        answer = {"leader_id": "a", "members": [], "notes": ["Warning: it may return."]}
+        self.servers.handlers = {A: lambda path, body: (200, answer)}
+        self.assertEqual(self.end(lambda client, screen: membership.change(client, screen, client.remove(["c"]))), 0)
+        self.assertTrue(self.out.getvalue().startswith("Warning: it may return.\nDone."), self.out.getvalue())
+
     def test_the_advice_for_the_first_user_fits_the_user_default(self) -> None:
         for name, command in (("alice", "add default --no-password"), ("default", "change default --no-password")):
             users = [{"name": name, "may_write": True, "prefix": "", "has_password": True}]

@@ -81,6 +81,7 @@ class History(TypedDict):
 class Why(TypedDict):
     server_id: str
     waiting_for: list[str]
+    notes: Annotated[list[str], about("advice that says nothing about this server's health")]
 
 
 class Entry(TypedDict):

@@ -248,11 +248,10 @@ def _part(transfer: Answer) -> str:
     return f"{size(transfer['bytes'])} of {size(transfer['size'])} ({percent} %)"
 
 
-def why(sentences: Sequence[str]) -> list[str]:
-    """Return what blocks a server, or that it is healthy."""
-    if not sentences:
-        return ["Healthy: nothing is pending."]
-    return [printable(sentence) for sentence in sentences]
+def why(sentences: Sequence[str], notes: Sequence[str] = ()) -> list[str]:
+    """Return what blocks a server, or that it is healthy. The notes follow."""
+    lines = [*(sentences or ["Healthy: nothing is pending."]), *(f"Note: {note}" for note in notes)]
+    return [printable(line) for line in lines]
 
 
 def snapshot(taken: Answer) -> list[str]:

@@ -148,7 +148,7 @@ def make_server(plan: Plan, reactor: Any, max_wait_s: float = 0.0, machine: ISta
         (http, "http_server_port"),
         *((manhole, key) for _, manhole, key in manholes),
         (greeting, "data_dir"),
-        (Greeting(report.ports(config, listens_on), lambda: [*lack_of_files(config)]), "data_dir"),
+        (Greeting(report.ports(config, listens_on), lambda: [*lack_of_files(config), *operations.notes()]), "data_dir"),
     )
     node.checks.append(FullPorts(services).reasons)
     parts = _parts(config, services, front_end, front_end_maker(config, node, reactor, tls, plain))

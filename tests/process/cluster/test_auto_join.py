@@ -85,3 +85,32 @@ def test_a_server_joins_beside_release_0_6_once_this_release_leads(servers, tmp_
     servers.wipe(2)
     servers.join(2, "Degraded: .* has lost its data directory")
     servers.logs(1, "was replaced in the last ten minutes")
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("has_tls", [True, False])
+def test_the_advice_of_remove_keeps_a_wiped_server_out(servers, has_tls):
+    if has_tls:
+        run([*RAFTCTL, "certs", *servers.ids], servers.path).check_returncode()
+    for number in range(3):
+        servers.start(number, "auto_join=yes")
+    servers.logs(0, "all 3 voters are up")
+    removed = servers.ids[2]
+    assert f"list {removed} in refused.txt" in servers.raftctl(0, "remove", removed)
+    servers.wipe(2)
+    servers.join(2, "all 3 voters are up")
+
+    servers.raftctl(0, "remove", removed)
+    servers.wipe(2)
+    for number in 0, 1:
+        if has_tls:
+            [tls_dir] = servers.path.glob(f"certs/*{servers.ids[number].partition(':')[2]}")
+            (tls_dir / "refused.txt").write_text(removed)
+            servers.logs(number, f"refused.txt locks out {removed}")
+        else:
+            servers.processes[number].kill()
+            servers.processes[number].wait()
+            servers.start(number, "auto_join=no")
+    servers.join(2, "Unavailable: .*" + ("refuses our certificate" if has_tls else "the leader has auto_join=no"))
+    members = servers.raftctl(0, "members")
+    assert servers.ids[0] in members and removed not in members

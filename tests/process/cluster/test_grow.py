@@ -119,3 +119,25 @@ def test_an_interrupted_change_may_still_happen(cluster: Cluster, tmp_path: path
     assert output.read_text().splitlines()[1:] == [
         "Interrupted. If you asked for a change, it may still happen: see `raftctl members`."
     ]
+
+
+@pytest.mark.soak
+def test_the_first_server_of_a_grown_cluster_says_which_list_to_write(cluster: Cluster) -> None:
+    first, second = cluster.start(is_first=True), cluster.start()
+    wait_until(lambda: first.is_leader, "the first server leads")
+    assert "servers=" not in succeeded(cluster.raftctl("why", at=first))
+    succeeded(cluster.raftctl("add", "--learner", server_id(second), at=first))
+    line = f"servers={','.join(ids(first, second))}"
+    healthy, note = succeeded(cluster.raftctl("why", at=first)).splitlines()
+    assert healthy.startswith("Healthy") and f"Set {line} " in note
+    assert "servers=" not in succeeded(cluster.raftctl("why", at=second))
+
+    first.kill()
+    first.start(cluster.stack)
+    wait_until(lambda: f"Set {line} " in (first.directory / "output").read_text(), "a warning at the start")
+    first.kill()
+    config = first.directory / "raft.conf"
+    config.write_text(re.sub("servers=.*", line, config.read_text()))
+    first.start(cluster.stack)
+    wait_until(lambda: first.is_leader, "the first server leads")
+    assert "servers=" not in succeeded(cluster.raftctl("why", at=first))

@@ -106,9 +106,11 @@ def members(options: argparse.Namespace) -> int:
 
 
 def why(options: argparse.Namespace) -> int:
-    return connection.run(
-        options, lambda client, screen: _show(screen, client.why(), lambda answer: tables.why(answer["waiting_for"]))
-    )
+    def lines(answer: Answer) -> list[str]:
+        # Servers before release 0.8 send no notes.
+        return tables.why(answer["waiting_for"], answer.get("notes", ()))
+
+    return connection.run(options, lambda client, screen: _show(screen, client.why(), lines))
 
 
 async def _show(screen: Screen, pending: Deferred[Answer], lines: Callable[[Answer], Sequence[str]]) -> int:

@@ -85,7 +85,8 @@ def _members(operations: Operations, _: dict[str, Any]) -> object:
 
 
 def _why(operations: Operations, _: dict[str, Any]) -> object:
-    return answers.Why(server_id=operations.node.settings.server_id, waiting_for=operations.why())
+    server_id = operations.node.settings.server_id
+    return answers.Why(server_id=server_id, waiting_for=operations.why(), notes=operations.notes())
 
 
 def _add(operations: Operations, body: dict[str, Any]) -> object:

@@ -241,7 +241,7 @@ class Commands:
 
     @_command("why()", "list what this server is waiting for")
     def _why(self) -> Lines:
-        return tables.why(self.operations.why())
+        return tables.why(self.operations.why(), self.operations.notes())
 
     @_command(
         "log(first, count)",

@@ -45,6 +45,7 @@ from txraft.node import MemberStatus, NodeStatus, RaftNode
 from txraft.node.diagnosis.machine_status import ComparisonStatus
 from txraft.node.diagnosis.status import LINKED
 from txraft.node.forking import IForker
+from txraft.node.members.cluster_identity import outdated_list
 from txraft.node.members.dry_run import ChangePlan, Constitution, already_so
 from txraft.node.snapshots.keeper import HeldSnapshot
 from txraft.seams import REFUSED, LinkState, Snapshot
@@ -243,6 +244,10 @@ class Operations:
         """Return a sentence for everything that blocks this server, or soon will. Empty if it is healthy."""
         return [*self._status().waiting_for, *self._warnings()]
 
+    def notes(self) -> list[str]:
+        """Return advice about this server's settings. It isn't in `why`, which programs take for a health check."""
+        return [*outdated_list(self.node.raft, self.node.settings.bootstrap)]
+
     def progress(self) -> Answer:
         """Return `answers.Progress` for a pending change. Only the leader has any."""
         status = self.node.status()
@@ -305,7 +310,7 @@ class Operations:
     ) -> Deferred[Answer]:
         """
         Change the members. Fires with `answers.Changed` once the change is committed. Its notes are sentences
-        about parts of the change that were already so.
+        about parts of the change that were already so, and warnings.
 
         Servers are `host:port`; a host alone gets the port of this server. Fails like `RaftNode.change_membership`, or
         with `BadRequest`.
@@ -329,7 +334,7 @@ class Operations:
         asked = [*change.voters, *change.learners, *change.removed, *change.addresses]
         if committed.is_changing or len(already_so(committed, change)) < len(asked):
             raise ChangeRefused("the change is not complete")
-        return self._changed([])
+        return self._changed(self._may_return(change))
 
     def cancel(self) -> Deferred[Answer]:
         """Give up the change whose new servers are still catching up. Fires and fails like `change`."""
@@ -519,6 +524,7 @@ class Operations:
         absent = await self._absent_among_added(change, plan.before)
         refusal = next((why for server_id, why in absent.items() if self._is_refused(server_id)), "")
         notes = [*plan.already_so, *(f"{why}." for why in absent.values() if why != refusal)]
+        notes += self._may_return(change)
         if dry_run:
             return await self._probe_new_servers(attrs.evolve(plan, refusal=plan.refusal or refusal, already_so=notes))
         if refusal:
@@ -530,6 +536,16 @@ class Operations:
                 raise ChangeRefused(f"{server_id} can't be added: {found}")
         await self.node.change_membership(change)
         return self._changed(notes)
+
+    def _may_return(self, change: Change) -> list[str]:
+        """Return a warning if `auto_join` can undo the removals of a change."""
+        if not (change.removed and self.node.settings.auto_join):
+            return []
+        return [
+            "Warning: with auto_join=yes, a removed server that is wiped and started becomes a voter and an operator "
+            f"again. To prevent that, list {' and '.join(change.removed)} in refused.txt, in the tls_dir of each "
+            "member. If the servers share a certificate, or have none, restart them with auto_join=no instead."
+        ]
 
     async def _absent_among_added(self, change: Change, now: Constitution) -> dict[str, str]:
         """Return a sentence for each server that has its wanted role already, but no link. Adding repairs nothing."""

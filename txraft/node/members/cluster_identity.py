@@ -20,7 +20,7 @@ Two parts of the rule are elsewhere: `Raft.may_vote` decides on votes, and `txra
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from enum import Enum
 
 import attrs
@@ -108,6 +108,18 @@ def restored_alone(us: Identity, raft: Raft | None, listed: Iterable[str], resto
             "they are separate clusters that take writes."
         )
         yield Reason(reason_codes.RESTORED_ALONE, sentence)
+
+
+def outdated_list(raft: Raft | None, listed: Collection[str]) -> Iterator[str]:
+    """Yield a warning if the bootstrap list names no member but this one, so that none would stop a new bootstrap."""
+    if raft is None or raft.membership.is_changing:
+        return
+    members = raft.membership.members
+    if len(members) > 1 and {*members} & {*listed} == {raft.server_id}:
+        yield (
+            "`servers` names no other member. If this server loses its disk, it may bootstrap a second, empty cluster. "
+            f"Set servers={','.join(members)} in its configuration, which it reads at its next start."
+        )
 
 
 class _Answer(Enum):
