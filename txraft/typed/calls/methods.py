@@ -26,7 +26,7 @@ import sys
 import traceback
 import typing
 import zlib
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from types import MethodType
 from typing import Any
 
@@ -38,7 +38,7 @@ from txraft.typed.calls.round_trip import ResultCodec, may_change, require_equal
 from txraft.typed.values.encoding import LONG, MAX_DEPTH, Codec, encode_plain, is_deep
 from txraft.typed.values.stand_ins import Source
 from txraft.typed.values.types import Description, describe
-from txraft.util.decorators import functions_of, title_of
+from txraft.util.decorators import functions_of, title_of, undecorated
 from txraft.util.signals import raise_if_from_handler
 
 Method = Callable[..., Any]
@@ -53,6 +53,9 @@ STOPPING = (MemoryError, RecursionError, SystemExit, KeyboardInterrupt, Database
 """
 The exceptions that stop the server if a machine raises them. They depend on the server, so they can't be an outcome.
 """
+
+INHERITED_IN: dict[object, dict[str, dict[str, Any]]] = {}
+"""For the function of a command or query: the globals of the classes of all machines that have it, by module."""
 
 MAX_RESULT_DEPTH = 400
 """How deep a result may be nested. Python could do a little more, but how much depends on the server."""
@@ -368,12 +371,21 @@ def _find(method: Method, path: list[str]) -> object:
     functions = functions_of(getattr(method, "txraft_original", method))
     spaces = [*(each.__globals__ for each in reversed(functions)), *getattr(method, "txraft_spaces", [])]
     defining = [each for each in spaces if ".".join(path).startswith(f"{each.get('__name__')}.")]
-    for space in (*defining, *spaces):
+    # The function may be inherited by machines other than the caller's, so a similar name isn't enough in theirs.
+    for kind in _found_in([*defining, *spaces, *INHERITED_IN.get(undecorated(method), {}).values()], path):
+        module = path[0] if (own := kind.__module__) == "__main__" or path[0] == "__main__" else own
+        if ".".join(path).startswith(f"{module}.") and ".".join(path).endswith(f".{kind.__qualname__}"):
+            return kind
+    return next(_found_in([*defining, *spaces], path), None)
+
+
+def _found_in(spaces: list[dict[str, Any]], path: list[str]) -> Iterator[type]:
+    for space in spaces:
         # The first names don't matter: a module that runs as a script is called `__main__`.
         for start, name in enumerate(path):
             with contextlib.suppress(KeyError, AttributeError):
-                return functools.reduce(getattr, path[start + 1 :], space[name])
-    return None
+                if isinstance(kind := functools.reduce(getattr, path[start + 1 :], space[name]), type):
+                    yield kind
 
 
 def _with_text(error: Exception) -> Exception:

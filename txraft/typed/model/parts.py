@@ -10,15 +10,17 @@ from __future__ import annotations
 
 import functools
 import inspect
+import sys
 import typing
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
 import attrs
 
+from txraft.typed.calls.methods import INHERITED_IN
 from txraft.typed.model.machine import Machine, attributes_of, is_txrafts, part_types, type_arguments
 from txraft.typed.values.generics import class_of, substitute
-from txraft.util.decorators import functions_of
+from txraft.util.decorators import functions_of, undecorated
 
 Method = Callable[..., Any]
 
@@ -109,6 +111,11 @@ def _layout_of(machine: Any) -> Layout:
         for name, method in part.methods.items()
         if not name.startswith(LEADER)
     }
+    # A command of a base class may raise the exceptions of a subclass, through a method that it calls.
+    names = [base.__module__ for kind in kinds.values() for base in class_of(kind).__mro__]
+    modules = {name: vars(sys.modules[name]) for name in names if name in sys.modules}
+    for method in methods.values():
+        INHERITED_IN.setdefault(undecorated(original(method)), {}).update(modules)
     return Layout(parts, methods, is_new)
 
 
