@@ -9,6 +9,7 @@ import signal
 from datetime import timedelta
 from types import SimpleNamespace
 
+import attrs
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
@@ -60,6 +61,36 @@ def test_raftctl_jobs_shows_queues_locks_and_slots_and_keeps_text_as_text(monkey
     assert [row for row in rows if row.startswith("schedule nightly every 1 d") and "00:00:00" in row]
     assert site.raftctl(monkeypatch, "failed")[1].count(r"\x1b[2J<b>\n") == 3
     assert json.loads(site.raftctl(monkeypatch, "failed", "--json")[1])["jobs"][0]["payload"] == ESCAPES
+
+
+class Tenants(Machine):
+    jobs: Jobs[int]
+
+    @command
+    def fill(self, idle: int, failing: int) -> None:
+        for number in range(idle + failing):
+            self.jobs.put(number, queue=(queue := f"{number:0256}"), attempts=1)
+            if number >= idle and (job := self.jobs.claim("ann", queue=queue)):
+                self.jobs.fail(job.id, job.token, "no")
+
+
+def test_failed_jobs_are_found_behind_a_thousand_other_queues(monkeypatch):
+    site = Site(Tenants)
+    site.call(Tenants.fill, 1000, 3)
+    assert [job["id"] for job in json.loads(site.raftctl(monkeypatch, "failed", "--json")[1])["jobs"]] == [
+        1001,
+        1002,
+        1003,
+    ]
+    assert site.raftctl(monkeypatch, "drop", "1001") == (0, "Dropped: 1 failed job.\n")
+    assert site.raftctl(monkeypatch, "retry", "--all") == (0, "Queued again: 2 failed jobs.\n")
+
+
+def test_all_means_more_queues_than_a_follower_can_pass_on_in_one_message(monkeypatch):
+    site = Site(Tenants)
+    site.node.settings = site.node._server.settings = attrs.evolve(site.node.settings, max_append_bytes=300_000)
+    site.call(Tenants.fill, 0, 1100)
+    assert site.raftctl(monkeypatch, "drop", "--all") == (0, "Dropped: 1,100 failed jobs.\n")
 
 
 def test_failed_jobs_are_retried_and_dropped(monkeypatch):

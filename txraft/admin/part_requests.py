@@ -34,6 +34,9 @@ Answer = dict[str, Any]
 _METHODS = {"Locks": ("acquire", "renew", "release", "once", "token"), "Jobs": ("put", "claim", "finish_and_claim")}
 """A client doesn't know the classes of the parts, so it recognizes them by their methods."""
 
+_CALLS_TOGETHER = 1000
+"""A follower passes on calls that are sent together in one message, whose size has a limit."""
+
 
 class Transport(Protocol):
     """A way to the machine. Its coroutines raise a `Refusal` if there is no outcome."""
@@ -158,7 +161,10 @@ class PartRequests:
         """Return the results of a command that is called with each of these paths and arguments."""
         methods = [self._method(path, name) for path, _ in calls]
         encoded = [_encode(method, args, {}) for method, (_, args) in zip(methods, calls, strict=True)]
-        return [*map(_result, methods, await self._transport.send(True, encoded))]
+        outcomes: list[bytes] = []
+        for start in range(0, len(encoded), _CALLS_TOGETHER):
+            outcomes += await self._transport.send(True, encoded[start : start + _CALLS_TOGETHER])
+        return [*map(_result, methods, outcomes)]
 
 
 def _too_old(path: str) -> BadRequest:

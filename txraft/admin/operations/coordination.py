@@ -208,10 +208,7 @@ class Coordination:
     async def _failing(self, part: str | None, queue: str | None) -> list[tuple[str, str, Any]]:
         """Return path, name and part of the chosen queues that have failed jobs. None chooses all."""
         parts = await self._jobs_now(part)
-        if queue is not None:
-            return [(path, queue, jobs) for path, jobs in parts.items() if _own(jobs, "listing")(queue, "failed", 1)]
-        queues = ((path, each, jobs) for path, jobs in parts.items() for each in jobs.overview(MAX_ROWS))
-        return [(path, each.name, jobs) for path, each, jobs in queues if each.failed]
+        return [(path, name, jobs) for path, jobs in parts.items() for name in jobs._txraft_failing(queue)]
 
     async def _jobs_now(self, part: str | None) -> dict[str, Any]:
         """Return the chosen `Jobs` by path, when they have every write that was acknowledged before."""

@@ -744,6 +744,10 @@ class Jobs(Machine, Generic[T]):
                 places += 2 * place + 1, 2 * place + 2
         return count
 
+    def _txraft_failing(self, only: str | None) -> list[str]:
+        """Return the names of all queues that have failed jobs, the oldest first. `only` chooses one queue."""
+        return [name for name in (self._queues if only is None else [only]) if self._failures(name)]
+
     def _txraft_ids(self, name: str | None, state: State | None) -> Iterable[int]:
         """Return the ids of the jobs with this queue and state, and those of some cancelled jobs. None: any."""
         queues = [*self._queues.values()] if name is None else [self._queues[name]] if name in self._queues else []
