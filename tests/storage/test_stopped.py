@@ -237,8 +237,9 @@ def session(server, *lines):
     return status, said
 
 
-def test_a_log_is_shown(server):
+def test_a_log_is_shown(server, capsys):
     status, said = session(server, "show")
+    assert "can't be hidden" in capsys.readouterr().err
     assert status == 0
     assert said[0] == "snapshot: has everything up to entry 9 of term 1"
     assert said[1] == f"4 term 1 command '{'E' * 100}'"
@@ -368,6 +369,13 @@ def test_log_shows_a_part_of_it_as_json(data_dir, capsys):
     ten, eleven = map(json.loads, capsys.readouterr().out.splitlines())
     assert ten == {"index": 10, "term": 1, "kind": "command", "time_ms": 1000, "data": ten["data"]}
     assert base64.b64decode(eleven["data"]) == b"L" * 100
+
+
+@pytest.mark.parametrize("form", [[], ["--json"]])
+def test_log_warns_that_it_hides_no_secrets(data_dir, capsys, form):
+    assert main(["log", str(data_dir), *WHERE, *form]) == 0
+    out, err = capsys.readouterr()
+    assert ("passwords" in out, "passwords and other secrets in commands can't be hidden" in err) == (False, True)
 
 
 def test_log_says_which_entries_it_has_if_none_match(data_dir, capsys):

@@ -21,7 +21,7 @@ from collections.abc import Callable, Sequence
 
 import attrs
 
-from txraft.admin.cli.offline import lines, paths, preface, with_data
+from txraft.admin.cli.offline import NOT_HIDDEN, lines, paths, preface, with_data
 from txraft.admin.cli.output import run_script
 from txraft.admin.cli.owners import files_of_server
 from txraft.config.plugins import command_from_text, find_state_machine
@@ -74,6 +74,7 @@ class Reader:
 
     def _show(self) -> None:
         found = self._server.log()
+        print(NOT_HIDDEN, file=sys.stderr)
         for line in preface(found):
             self._say(line)
         for run in found.log.runs:

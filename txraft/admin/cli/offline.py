@@ -30,6 +30,8 @@ from txraft.util.system import IS_WINDOWS, needs_wsl
 _KEYS = {"log_file": "the log", "core_map_file": "the state file", "snapshot_dir": "the snapshots"}
 _SHOWN_BYTES = 100
 
+NOT_HIDDEN = "Warning: without a running server, passwords and other secrets in commands can't be hidden."
+
 
 # -- the data directory
 
@@ -122,15 +124,18 @@ def log(options: argparse.Namespace) -> int:
 
 def _print_log(options: argparse.Namespace, server: StoppedServer) -> int:
     found = server.log()
+    runs = found.log.runs
+    last = found.last_index if options.last is None else options.last
+    has_entries = bool(runs) and max(options.first, runs[0].first_index) <= min(last, found.last_index)
+    if has_entries:
+        print(NOT_HIDDEN, file=sys.stderr)
     if not options.json:
         for line in preface(found):
             print(line)
-    runs = found.log.runs
-    last = found.last_index if options.last is None else options.last
     for run in runs:
         for line in lines(run, options.first, last, options.json):
             print(line)
-    if not runs or max(options.first, runs[0].first_index) <= min(last, found.last_index):
+    if has_entries or not runs:
         return 0
     print(
         f"no entries from {options.first} to {last}; the log has {runs[0].first_index} to {found.last_index}",
