@@ -328,3 +328,23 @@ class ReferenceTests(SynchronousTestCase):
 
 def attributes(config: Config) -> dict[str, object]:
     return {name: getattr(config, name) for name in KEYS}
+
+
+@pytest.mark.parametrize(
+    ("text", "length_ms"),
+    [
+        ("100ms", 100),
+        ("100", 100),
+        ("0.5 s", 500),
+        ('"20 MS"', 20),
+        *((off, None) for off in ("Off", "no", "0", "0ms")),
+    ],
+)
+def test_read_lease_is_a_time_or_off(text, length_ms):
+    assert (parse("").read_lease, parse(f"read_lease={text}").read_lease) == (None, length_ms)
+
+
+@pytest.mark.parametrize("text", ["yes", "19ms", "1s", "100s", "-100"])
+def test_a_wrong_read_lease_is_refused_with_the_range(text):
+    (problem,) = problems_of(f"read_lease={text}")
+    assert f"read_lease={text} " in problem and "20ms to 500ms" in problem and "or off" in problem

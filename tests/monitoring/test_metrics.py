@@ -6,6 +6,7 @@ import pathlib
 import re
 import shutil
 import subprocess
+from functools import partial
 from types import SimpleNamespace
 
 import pytest
@@ -50,6 +51,17 @@ def all_metrics():
     metrics.registry.register(Coordination(SimpleNamespace(), TypedStateMachine(Coordinator)))
     metrics.registry.register(MethodCounts(TypedStateMachine(Coordinator)))
     return metrics.render().decode()
+
+
+def test_the_leader_counts_how_it_has_confirmed_reads():
+    cluster = Watched(read_lease=100)
+    cluster.run(1)
+    leader, before = cluster.node(cluster.leader_id), scrape(cluster, cluster.leader_id)
+    for read in (partial(leader.read, b""), partial(cluster.node(cluster.followers[0]).read, b""), leader.catch_up):
+        read()
+        cluster.run(0.1)
+    found, names = scrape(cluster, cluster.leader_id), ("lease", "majority")
+    assert [found[key] - before[key] for key in (f"txraft_read_confirmations_total{{{by}}}" for by in names)] == [2, 1]
 
 
 def test_each_request_is_counted_once_by_its_outcome():

@@ -194,6 +194,33 @@ def test_no_write_is_lost_and_snapshots_pass_between_the_releases(tmp_path, stac
     assert_all_is_there(servers.all, writer.stop())
 
 
+@pytest.mark.parametrize("release", ["0.7"], indirect=True)
+def test_a_read_lease_begins_with_the_last_upgrade_and_keeps_the_old_release_out(tmp_path, stack, release):
+    servers = Servers(tmp_path, stack, release)
+    *new, old = servers.all
+    for server in new:
+        with open(server.directory / "raft.conf", "a") as file:
+            file.write("read_lease=100ms\n")
+        servers.start_new(server)
+    servers.start_old(old)
+    servers.let_lead(new[0])
+    writer = Writer(servers.all)
+    stack.callback(writer.stop)
+    writer.has_gone_on()
+    status = servers.status(new[0])
+    assert status["read_lease_ms"] == 0 and "read_lease stays off" in " ".join(status["waiting_for"])
+    terminate(old.process)
+    before = shutil.copytree(old.directory / "raft-data", tmp_path / "before")
+    servers.start_new(old)
+    wait_until(lambda: all(servers.status(each).get("read_lease_ms") == 100 for each in servers.all), "the lease is on")
+    assert_all_is_there(servers.all, writer.stop())
+    terminate(old.process)
+    shutil.rmtree(old.directory / "raft-data")
+    before.rename(old.directory / "raft-data")
+    servers.start_old(old)
+    wait_until(lambda: "install txraft 0.8 or later" in json.dumps(servers.status(new[0])), "0.7 is refused")
+
+
 class Caller:
     """Like `Writer`, for a typed machine. It calls a function again and again, and keeps the results."""
 

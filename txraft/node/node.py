@@ -157,7 +157,6 @@ class Node(Service):
         self._store = log_store = with_defaults(log_store, LogStoreDefaults())
         self._transport = transport = with_defaults(transport, TransportDefaults())
         self._clock, self._rng, self._wall_ms = clock, rng, wall_ms
-        self._lease_clock = unstoppable_clock(clock)
         self._server = server = LocalServer(settings, transport, clock, self._flush, self.fail_with, self._wake)
         self._ticker = Ticker(clock, settings.tick_s, self._tick, self._make_up_tick)
         self.on_report: Callable[[str, bytes], None] = lambda sender, payload: None
@@ -549,7 +548,7 @@ class Node(Service):
         """
         recovered = self._store.open()
         self._restore_clock = use_monotonic_clock(self._clock)
-        self.meters.seconds = self._clock.seconds
+        self.meters.seconds, self._lease_clock = self._clock.seconds, unstoppable_clock(self._clock)
         try:
             recovered = without_stored_wish(recovered)
             raft = raft_from_disk(self.settings, self._core_settings, self._rng, recovered)

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import contextlib
+import re
+import signal
 import time
 
 import pytest
@@ -101,3 +103,32 @@ def test_the_highest_priority_takes_over_after_its_restart_but_not_from_an_opera
             assert ask(low.client_port, "set key value").startswith("OK")
             assert leads(low.client_port)
         assert_all_is_there(servers, writer.stop())
+
+
+def test_a_frozen_leader_with_a_lease_gives_no_old_value_when_it_goes_on(tmp_path):
+    # The old leader goes on for long, and its successor is elected well within its lease.
+    servers = servers_with_priorities(tmp_path, 1, 1, 1)
+    old, *others = servers
+    for server in servers:
+        timeouts = (1000, 5000) if server is old else (150, 300)
+        path = server.directory / "raft.conf"
+        text = path.read_text().replace("=1000\n", f"={timeouts[0]}\n").replace("=2000\n", f"={timeouts[1]}\n")
+        path.write_text(text + "read_lease=500ms\n")
+    with contextlib.ExitStack() as stack:
+        start_all(servers, stack)
+        assert raftctl(old, "transfer", f"127.0.0.1:{old.rpc_port}").returncode == 0
+        wait_until(lambda: re.search(r"read lease +500 ms", raftctl(old, "status").stdout), "the lease is on")
+        connection = stack.enter_context(connected(old.client_port))
+        file = stack.enter_context(connection.makefile("rb"))
+        connection.sendall(b"set key old\r\nget key\r\n")
+        assert b"old" in file.readline() + file.readline()
+        frozen_at = time.monotonic()
+        old.process.send_signal(signal.SIGSTOP)
+        stack.callback(old.process.send_signal, signal.SIGCONT)
+        # This read arrives first when the process goes on, before the messages of the new leader.
+        connection.sendall(b"get key\r\n")
+        wait_until(lambda: any(leads(each.client_port) for each in others), "another server leads")
+        wait_until(lambda: ask(others[0].client_port, "set key new").startswith("OK"), "the write succeeds")
+        assert time.monotonic() - frozen_at > 0.55
+        old.process.send_signal(signal.SIGCONT)
+        assert b"new" in file.readline()
