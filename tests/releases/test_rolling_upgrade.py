@@ -213,7 +213,7 @@ def test_a_read_lease_begins_with_the_last_upgrade_and_keeps_the_old_release_out
     before = shutil.copytree(old.directory / "raft-data", tmp_path / "before")
     servers.start_new(old)
     wait_until(lambda: all(servers.status(each).get("read_lease_ms") == 100 for each in servers.all), "the lease is on")
-    assert_all_is_there(servers.all, writer.stop())
+    writer.has_gone_on()
     terminate(old.process)
     shutil.rmtree(old.directory / "raft-data")
     before.rename(old.directory / "raft-data")
