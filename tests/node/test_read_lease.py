@@ -58,6 +58,78 @@ def test_an_idle_leader_answers_each_read_at_once_but_in_a_later_turn():
     assert (leader.raft.lease_reads, leader.raft.log.last_index) == (40, last_index)
 
 
+class Port:
+    """The waiter of a connection that is the only one with a request."""
+
+    txraft_is_alone = True
+
+    def __init__(self):
+        self.answers = []
+        self.callback = self.errback = self.answers.append
+
+
+def is_answered_at_once(node, waiter=None):
+    node.submit_read(b"q", waiter := waiter or Port())
+    return bool(waiter.answers)
+
+
+def just_renewed():
+    """Return a cluster and its leader, which is awake and has just renewed its lease."""
+    cluster, leader = leasing()
+    caught_up = Outcome(leader.catch_up())
+    assert cluster.run_until(lambda: caught_up.fired)
+    cluster.run(0.002)
+    return cluster, leader
+
+
+class TestASingleQueryOfAPort:
+    def test_it_is_answered_as_it_arrives_and_counted(self):
+        _, leader = just_renewed()
+        before = leader.meters.reads.count
+        assert is_answered_at_once(leader)
+        assert (leader.raft.lease_reads, leader.meters.reads.count) == (1, before + 1)
+
+    def test_a_stream_of_them_keeps_the_lease_and_ends_with_it(self):
+        cluster, leader = just_renewed()
+        for _ in range(500):
+            leader.submit_read(b"q", Port())
+            cluster.run(0.001)
+        assert leader.raft.lease_reads == 500
+        cut_off(cluster, leader)
+        cluster.run(0.1)
+        assert not is_answered_at_once(leader)
+
+    def test_it_waits_for_the_flush_beside_other_connections(self):
+        crowded = Port()
+        crowded.txraft_is_alone = False
+        assert not is_answered_at_once(just_renewed()[1], crowded)
+
+    def test_it_waits_for_an_entry_that_is_committed_but_not_applied(self):
+        cluster, leader = just_renewed()
+        cluster.servers[leader.settings.server_id].disk_seconds = lambda: 0.02
+        leader.propose(b"w")
+        assert cluster.run_until(lambda: leader.raft.commit_index > leader.raft.applied_index)
+        cluster.run(0.001)
+        assert not is_answered_at_once(leader)
+
+    def test_slow_ones_do_not_keep_the_server_from_its_heartbeat(self):
+        cluster, leader = just_renewed()
+        assert is_answered_at_once(leader)
+        cluster.servers[leader.settings.server_id].be_busy(0.025)
+        assert not is_answered_at_once(leader)
+
+
+@pytest.mark.parametrize("is_alone", [False, True])
+def test_a_ports_query_looks_at_the_clock_that_counts_a_suspend(is_alone):
+    cluster, leader = just_renewed()
+    cut_off(cluster, leader)
+    waiter, clock = Port(), leader._server.lease_clock
+    waiter.txraft_is_alone, leader._server.lease_clock = is_alone, lambda: clock() + 3600
+    leader.submit_read(b"q", waiter)
+    cluster.run(0.05)
+    assert waiter.answers == []
+
+
 def test_idle_servers_wake_no_more_often_than_without_the_key():
     def timers(cluster):
         cluster.run(5)

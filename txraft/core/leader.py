@@ -349,20 +349,36 @@ class Leader(Role):
         silent = [*filter(self.is_silent, self.progress)]
         return tuple(sorted(filter(self.raft.membership.is_voter, silent))) if silent else ()
 
-    def _read_by_lease(self) -> None:
-        """Confirm the new reads at the commit index if the lease is valid. Otherwise they wait for a round."""
+    def _check_lease(self) -> tuple[bool, bool]:
+        """Return whether reads may be answered at the commit index now, and whether the lease needs a new round."""
         raft, lease = self.raft, self.lease
-        read_ids, lease.reads = lease.reads, []
+        if not self._has_committed or raft.holds_reads or self.reads.min_index > raft.commit_index:
+            return False, False
         if lease.rounds:
             lease.confirm(self._confirmed_round())
-        is_valid, is_half_used = lease.check()
-        if not (is_valid and self._has_committed) or raft.holds_reads or self.reads.min_index > raft.commit_index:
+        return lease.check()
+
+    def _read_by_lease(self) -> None:
+        """Confirm the new reads if the lease is valid. Otherwise they wait for a round."""
+        raft, read_ids, self.lease.reads = self.raft, self.lease.reads, []
+        is_valid, is_half_used = self._check_lease()
+        if not is_valid:
             self.reads.waiting += read_ids
             return
         for read_id in read_ids:
             raft.confirmed_reads.append((read_id, raft.commit_index))
             raft.lease_reads += 1
         self._heartbeat_due |= is_half_used
+
+    def confirm_read_now(self) -> bool:
+        """
+        Return whether the lease confirms a read at the commit index, and there is nothing to send for it.
+
+        Set `Raft.lease_clock_ms` first. After False, use `Raft.request_read`.
+        """
+        is_valid, is_half_used = self._check_lease()
+        self.raft.lease_reads += (is_confirmed := is_valid and not is_half_used)
+        return is_confirmed
 
     def _begin_round(self) -> Sequence[str]:
         """

@@ -188,7 +188,7 @@ class Raft:
     not even while the host is suspended.
     """
     lease_reads = 0
-    """How many calls of `request_read` a lease has confirmed."""
+    """How many times a lease has confirmed reads."""
     may_have_lost_log = False
     """This server has started with a cluster id and an empty log. It can't tell whether it ever had entries."""
     expects_cluster = False

@@ -7,7 +7,7 @@ the server's memory. TCP then slows that client down.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sized
 from typing import TYPE_CHECKING, Any
 
 import attrs
@@ -19,7 +19,7 @@ from twisted.protocols.policies import TimeoutMixin
 from twisted.python.failure import Failure
 from zope.interface import implementer
 
-from txraft.net.tcp import describe_address, has_vanished, tune, write_now
+from txraft.net.tcp import describe_address, has_vanished, others_ready, tune, without_log_prefix, write_now
 from txraft.sessions.users import ANYBODY, User
 from txraft.util.refusals import Refusals
 from txraft.util.slices import in_slices
@@ -87,6 +87,7 @@ class Connection(Protocol, TimeoutMixin):
     transport: Any
     factory: ConnectionFactory
     _log = Logger()
+    _has_log_prefix = True
 
     def __init__(self, factory: ConnectionFactory, address: str) -> None:
         self.factory = factory
@@ -104,6 +105,7 @@ class Connection(Protocol, TimeoutMixin):
         self.is_reading = True
         # The client has left `unread_bytes` of replies unread. It must read some before it sends more.
         self._is_full = False
+        self.txraft_others_ready: Sized = ()
         self._login: Deferred[User | None] | None = None
         self._lost: Deferred[None] = Deferred()
 
@@ -114,6 +116,9 @@ class Connection(Protocol, TimeoutMixin):
         factory = self.factory
         self.is_connected = True
         tune(self.transport, VANISHED_S, self.may_pause)
+        self.txraft_others_ready = others_ready(self.transport)
+        if not self._has_log_prefix:
+            without_log_prefix(self.transport)
         self.setTimeout(self._idle_s or None)
         self.transport.registerProducer(self, True)
         factory.connections[self] = None

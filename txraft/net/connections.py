@@ -18,7 +18,15 @@ from txraft.formats.codec import Hello, decode_hello
 from txraft.formats.framing import FrameTooLong, FramingError, Splitter
 from txraft.net.handshake import MAX_HELLO_BYTES, quoted
 from txraft.net.lookups import NameServerSilent
-from txraft.net.tcp import TLS_HANDSHAKE, allow_long_reads, certificate_of, tune, why_lost, why_not_connected
+from txraft.net.tcp import (
+    TLS_HANDSHAKE,
+    allow_long_reads,
+    certificate_of,
+    tune,
+    why_lost,
+    why_not_connected,
+    without_log_prefix,
+)
 from txraft.seams import LinkState
 
 CONNECT_S = 5.0
@@ -119,6 +127,7 @@ class Link(Protocol):
         self._cancel_timeout()
         self._splitter.max_frame_bytes = max_frame_bytes
         allow_long_reads(self.transport)
+        without_log_prefix(self.transport)
         self._up_since = self.reactor.seconds()
         self.hello, self.is_up = hello, not self._reason
 

@@ -54,6 +54,7 @@ def limit_turns(port: Any) -> None:
         "stopReading": lambda transport: readers.remove(transport),
         "startWriting": lambda transport: writers.add(transport),
         "stopWriting": lambda transport: writers.remove(transport),
+        "txraft_ready": readers.ready,
     }
     vars(port).update(doRead=accept_some, transport=type(port.transport.__name__, (port.transport,), methods))
 

@@ -9,7 +9,7 @@ import os
 import socket
 import struct
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Sized
 from functools import partial
 from typing import Any
 
@@ -139,6 +139,18 @@ def allow_long_reads(transport: Any, is_cheap: Callable[[bytes], bool] | None = 
     # An aborted connection has a `doRead` of its own already.
     if isinstance(connection, Connection) and _tcp_socket(connection) is not None:
         vars(connection).setdefault("doRead", read)
+
+
+def without_log_prefix(transport: Any) -> None:
+    """Say that a connection's protocol never uses Twisted's old log. See `txraft.server.process.log_context`."""
+    if isinstance(connection := _below_tls(transport), Connection):
+        vars(connection)["txraft_has_no_log_prefix"] = True
+
+
+def others_ready(transport: Any) -> Sized:
+    """Return the live queue of the port's other connections that have data in this turn. See `txraft.net.crowds`."""
+    ready: Sized = getattr(_below_tls(transport), "txraft_ready", ())
+    return ready
 
 
 def _tcp_socket(transport: Any) -> socket.socket | None:

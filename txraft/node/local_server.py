@@ -17,6 +17,7 @@ from txraft.errors import CommandTooLarge, FatalError, NotLeader, Stopped
 from txraft.node.extension import Diversion, Extension
 from txraft.node.settings import TICKS_PER_HEARTBEAT, NodeSettings
 from txraft.seams import Addresses, Identity, ITransport
+from txraft.util.clock import unstoppable_clock
 
 _NOT_A_MEMBER = "this server is not a member of a cluster; run `raftctl add` on a member to make it one"
 
@@ -50,6 +51,7 @@ class LocalServer:
     :ivar may_owe_floor: whether it must first raise the counters of a restored state. See `txraft.node.token_floor`.
     :ivar found_level: the state shows that the cluster uses this level. See `txraft.node.upgrades`.
     :ivar wake: brings the core's timers and clocks up to date, if this server sleeps. See `txraft.node.ticker`.
+    :ivar lease_clock: returns seconds for `Raft.lease_clock_ms`.
     :ivar was_busy_at: when the last slow command has ended here.
     :ivar patient_until: until then, other servers may be busy with a command that was slow here.
     """
@@ -65,6 +67,7 @@ class LocalServer:
     ) -> None:
         self.settings, self.transport, self.clock = settings, transport, clock
         self._flush, self.fail_with, self.wake = flush, fail_with, wake
+        self.lease_clock = unstoppable_clock(clock)
         self.identity = Identity("", settings.server_id, 0)
         self.extension, self._tick_s = Extension(), settings.tick_s
         self.diversion: Diversion | None = None

@@ -71,6 +71,7 @@ from txraft.node.requests.forwarding import Forwarder
 from txraft.node.requests.intake import Intake
 from txraft.node.requests.isolation import Isolation
 from txraft.node.requests.keyed_commands import KeyedCommands
+from txraft.node.requests.lone_reads import LoneReads
 from txraft.node.requests.pending import Proposals, Reads, Waiter
 from txraft.node.requests.session import Repeating, Session
 from txraft.node.requests.slow_queries import SlowQueries
@@ -86,7 +87,7 @@ from txraft.node.ticker import REST_MS, Ticker
 from txraft.node.upgrades import Upgrades
 from txraft.seams import Addresses, Identity, ILogStore, ITransport, Snapshot
 from txraft.sessions.table import Opening, SessionCommand, SessionTable
-from txraft.util.clock import unstoppable_clock, use_monotonic_clock
+from txraft.util.clock import use_monotonic_clock
 from txraft.util.patches import nothing_to_undo
 
 LONE_ENTRIES = 4
@@ -174,7 +175,7 @@ class Node(Service):
         self._make_readers(forker)
         self._intake = Intake(
             server, self._proposals, self._reads, self._forwarder, self._disk_room, self.snapshots, self.upgrades,
-            self.succession, state.extras,
+            self.succession, state.extras, self._lone_reads,
         )  # fmt: skip
         self.read_each = self._intake.read_each
         self._joining = self.inspector.joining = Joining(server, log_store, wall_ms, self.change_membership)
@@ -184,11 +185,12 @@ class Node(Service):
         self._failed: Deferred[FatalError] = Deferred()
 
     def _make_readers(self, forker: IForker | None) -> None:
-        """Create the components for slow queries, watches and stale reads."""
+        """Create the components for slow queries, watches, stale reads and single reads by a lease."""
         server = self._server
         self.slow_queries = slow = SlowQueries(server, forker, self._state.run, self.why_not_serving)
         self.watches = Watches(server, self.query, partial(self.read_many, ()), slow, self._state.extras.place_of)
         self.isolation = Isolation()
+        self._lone_reads = LoneReads(server, self._reads, self.meters, self.snapshots.taker, self.query)
         self.stale_reads = StaleReads(
             server, self.query, self.submit_read, self.snapshots.receiver, self.why_not_serving, slow
         )
@@ -548,7 +550,7 @@ class Node(Service):
         """
         recovered = self._store.open()
         self._restore_clock = use_monotonic_clock(self._clock)
-        self.meters.seconds, self._lease_clock = self._clock.seconds, unstoppable_clock(self._clock)
+        self.meters.seconds = self._clock.seconds
         try:
             recovered = without_stored_wish(recovered)
             raft = raft_from_disk(self.settings, self._core_settings, self._rng, recovered)
@@ -859,7 +861,7 @@ class Node(Service):
         if reads.new or (self._has_chores and reads):
             self._intake.request_reads(raft)
         if raft.memberships.current.read_lease_ms:
-            raft.lease_clock_ms = 1000 * self._lease_clock()
+            raft.lease_clock_ms = 1000 * self._server.lease_clock()
         ready = raft.ready()
         for receiver, message in ready.messages:
             self._transport.send(receiver, message)

@@ -31,6 +31,7 @@ from txraft.node.diagnosis.replay_watch import SKIP_ADVICE, ReplayWatch
 from txraft.node.machine.state import RESTORE_FAILED
 from txraft.server.process.debugger import Breakpoints
 from txraft.server.process.hangs import HangWatch
+from txraft.server.process.log_context import skip_log_context
 from txraft.server.process.signals import StopSignals
 from txraft.server.process.supervision import notify
 from txraft.server.process.user_logging import mark_replays
@@ -138,6 +139,7 @@ class ServerProcess(ServerService):
         self._reactor = reactor
         self._join_process = join_process
         self._is_bound = False
+        self._restore_log_context = nothing_to_undo
         self.handles_breakpoints = False
 
     def setServiceParent(self, parent: Any) -> None:
@@ -160,11 +162,13 @@ class ServerProcess(ServerService):
         if self.handles_breakpoints:
             Breakpoints(self._node, self._hangs).install()
         self._try(super().startService)
+        self._restore_log_context = skip_log_context(self._reactor)
         accepting = [part.accepting for part in self if isinstance(part, FrontEnd)]
         gatherResults(accepting).addCallback(lambda _: self._reactor.callWhenRunning(notify, "READY=1"))
 
     def stopService(self) -> Deferred[Any]:
         notify("STOPPING=1")
+        self._restore_log_context()
         return super().stopService()
 
     def _try(self, start: Callable[[], None]) -> None:

@@ -127,6 +127,7 @@ class ClientConnection(Connection):
     may_pause = False
     delays_stop = False
     _limits_watches = True
+    _has_log_prefix = False
 
     def __init__(self, factory: ConnectionFactory, address: str, machine: object, relay: Relay | None = None) -> None:
         super().__init__(factory, address)
@@ -566,6 +567,10 @@ class _Lone(msgspec.Struct):
 
     errback = callback
     txraft_only_replies = True
+
+    @property
+    def txraft_is_alone(self) -> bool:
+        return not self.connection.txraft_others_ready
 
     def txraft_presence(self) -> Presence:
         return self.connection.presence(self.request_id)

@@ -179,6 +179,11 @@ class Pipeline:
 
     # -- the lone request
 
+    @property
+    def txraft_is_alone(self) -> bool:
+        """See `txraft.node.requests.lone_reads`."""
+        return not self._connection.txraft_others_ready
+
     def callback(self, result: object) -> None:
         """Take the node's answer to the lone request."""
         connection = self._connection

@@ -47,6 +47,8 @@ def _has_few_lines(data: bytes) -> bool:
 class KeyValueProtocol(Connection):
     """The connection of one client. Beyond `kv_max_connections`, a client gets an error and is disconnected."""
 
+    _has_log_prefix = False
+
     def __init__(self, factory: ConnectionFactory, address: str, context: Context) -> None:
         super().__init__(factory, address)
         context.connections += 1

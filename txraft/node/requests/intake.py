@@ -26,6 +26,7 @@ from txraft.node.diagnosis.disk_space import DiskRoom
 from txraft.node.leadership import Succession
 from txraft.node.local_server import LocalServer
 from txraft.node.requests.forwarding import Forwarder
+from txraft.node.requests.lone_reads import LoneReads
 from txraft.node.requests.pending import Many, OnlyHere, Proposals, Reads, Separate, Waiter
 from txraft.node.requests.session import repeat_if_unknown
 from txraft.node.snapshots.keeper import SnapshotKeeper
@@ -48,6 +49,7 @@ class Intake:
     _upgrades: Upgrades
     _succession: Succession
     _machine: MachineExtras
+    _lone_reads: LoneReads
     _reserved_by: Leader | None = None
     """The leadership of this server that has counted the gathered proposals towards its limit."""
     _reads_requested_of: Leader | None = None
@@ -220,6 +222,8 @@ class Intake:
         """
         Add queries to the next round of reads. Every read of this server comes through here.
 
+        A waiter with `txraft_is_alone` may get its answer during this call. See `LoneReads`.
+
         :param is_many: whether `waiter` gets a list of answers, or the answer to the one request.
         :raises Refusal: nothing was done, and `waiter` isn't called.
         """
@@ -238,6 +242,9 @@ class Intake:
         except Refusal:
             self._proposals.meters.reads_refused += len(requests)
             raise
+        may_answer = raft.memberships.current.read_lease_ms and getattr(waiter, "txraft_is_alone", False)
+        if may_answer and self._lone_reads.answer(raft, requests[0], waiter):
+            return
         self._server.arm_flush()
         self._reads.add(requests, is_many, waiter)
         if not needs_state:

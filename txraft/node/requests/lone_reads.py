@@ -1,0 +1,55 @@
+"""
+With `read_lease`, a port's single query is answered as it arrives, since a flush would cost more than the query.
+
+This is only for a waiter whose `txraft_is_alone` is true. Its next request comes from the network, so it can't loop.
+And no other connection has a request in this turn, for many queries are quicker together. Any other read waits for the
+flush, and so does each read that finds anything else to do first.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+import attrs
+
+from txraft.core.leader import Leader
+from txraft.core.raft import Raft
+from txraft.machine_extras import Unfinished
+from txraft.node.local_server import LocalServer
+from txraft.node.meters import Meters
+from txraft.node.requests.pending import Reads, Waiter, answer_of, tell
+from txraft.node.snapshots.taking import SnapshotTaker
+
+
+@attrs.define(eq=False)
+class LoneReads:
+    """Answers single queries by the leader's lease."""
+
+    _server: LocalServer
+    _reads: Reads
+    _meters: Meters
+    _taker: SnapshotTaker
+    _query: Callable[[bytes], object]
+
+    def answer(self, raft: Raft, request: bytes, waiter: Waiter) -> bool:
+        """Answer a read that `Intake` has accepted. Return False if it must wait for the flush."""
+        server, leader, meters = self._server, raft.role, self._meters
+        if not isinstance(leader, Leader) or server.is_flush_armed or raft.applied_index < raft.commit_index:
+            return False
+        if not raft.is_restored or self._taker.holds_state or server.extension.holds_state():
+            return False
+        began = meters.seconds()
+        # Many connections may each have a query. Once the core has had no input for so long, a heartbeat may be due.
+        if 1000 * began - raft.monotonic_ms > raft.settings.tick_ms + server.settings.apply_slice_ms:
+            return False
+        raft.lease_clock_ms = 1000 * server.lease_clock()
+        if not leader.confirm_read_now():
+            return False
+        answer = answer_of(self._query, request)
+        if type(answer) is Unfinished:
+            self._reads.finish(answer, (request,), False, waiter)
+        else:
+            tell(waiter.errback if isinstance(answer, Exception) else waiter.callback, answer)
+        meters.reads_confirmed += 1
+        meters.reads.add(meters.seconds() - began)
+        return True
