@@ -40,11 +40,11 @@ def has_applied_soon(cluster, leader, follower, command=SET):
     return follower.raft.applied_index == leader.raft.applied_index
 
 
-def test_a_single_write_wakes_each_follower_once_and_is_applied_there_within_a_tick():
+def test_a_single_write_wakes_each_follower_once_and_is_applied_there_within_two_ticks():
     cluster, leader, follower = after_a_heartbeat()
     assert not has_applied_soon(cluster, leader, follower)
     assert sum(count for (*_, name), count in cluster.network.frames.items() if name == "AppendEntries") == 2
-    cluster.run(SOON_S)
+    cluster.run(2 * leader.settings.tick_s)
     assert follower.raft.applied_index == leader.raft.applied_index
 
 

@@ -78,6 +78,8 @@ class Leader(Role):
         Whether an entry of this term is committed. Until then, an earlier leader may have committed more than this one
         knows, and answered clients. So reads wait (thesis §6.4).
         """
+        self._ticked_index = 0
+        """The commit index at the last tick."""
         self._urgent_index = 0
         """The commit of later entries needs no message of its own to a patient peer. See `propose`."""
         self._quick: Sequence[str] = ()
@@ -161,7 +163,8 @@ class Leader(Role):
                 progress.tick(settings.append_retry_ticks, self.raft.log.last_index)
         self.reconfiguration.tick(self.progress)
         self.snapshots.tick()
-        self._urgent_index = max(self._urgent_index, self.raft.commit_index)
+        # A commit waits for a whole tick, since under load the next entries tell it sooner.
+        self._urgent_index, self._ticked_index = max(self._urgent_index, self._ticked_index), self.raft.commit_index
         self._heartbeat_due |= bool(self._quick and self.reads.under_way)
         self._quick = ()
         self.ticks_to_heartbeat -= 1
@@ -237,7 +240,7 @@ class Leader(Role):
         Append commands for which `reserve` has made room. Return the index of the first one.
 
         :param is_quick: applying them can't take long, and no follower has proposed them. A patient follower then
-            learns of their commit with the next message or tick, so that a single write wakes it only once.
+            learns of their commit with the next message, or within two ticks. So a single write wakes it only once.
         """
         raft = self.raft
         if not is_quick:
