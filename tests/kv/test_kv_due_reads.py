@@ -10,13 +10,13 @@ from txraft.kv.server.connection import Context
 from txraft.kv.server.pipeline import EXPIRY_WAIT_S
 from txraft.kv.server.service import listen
 from txraft.kv.store.commands import Limits
-from txraft.kv.store.entries import Op
+from txraft.kv.store.entries import Op, Query, pack_fields
 from txraft.kv.store.machine import KeyValueMachine
 from txraft.node import RaftNode
 from txraft.testing.world.cluster import Cluster
 
 NULL, ONE, ONLY_B = b"$-1\r\n", b"$1\r\n1\r\n", b"*1\r\n$1\r\nb\r\n"
-SCRIPT = "return redis.call('get', KEYS[1])"
+SCRIPT = "return redis.call('get', KEYS[1] or 'a')"
 
 
 class Store:
@@ -72,6 +72,7 @@ def test_a_key_that_a_client_has_seen_expire_stays_gone_after_a_crash(monkeypatc
         (resp("SCAN", 0), b"*2\r\n$1\r\n0\r\n" + ONLY_B),
         (resp("RANDOMKEY"), b"$1\r\nb\r\n"),
         (resp("EVAL_RO", SCRIPT, 1, "a"), NULL),
+        (resp("EVAL_RO", SCRIPT, 0), NULL),
         (resp("MULTI") + resp("GET", "a") + resp("EXEC"), b"+OK\r\n+QUEUED\r\n*1\r\n" + NULL),
         (resp("GET", "b") + resp("GET", "a") * 50 + resp("DBSIZE") * 50, ONE + NULL * 50 + b":1\r\n" * 50),
     ],
@@ -95,8 +96,8 @@ def test_reads_of_other_keys_wait_for_no_entry(monkeypatch) -> None:
     store = Store(monkeypatch)
     index = store.leader.status().applied_index
     assert store.ask(resp("GET", "b")) == ONE
-    others = resp("MGET", "b") + resp("TTL", "b") + resp("EVAL_RO", SCRIPT, 1, "b")
-    assert store.ask(others) == b"*1\r\n" + ONE + b":-1\r\n" + ONE
+    others = resp("MGET", "b") + resp("TTL", "b")
+    assert store.ask(others) == b"*1\r\n" + ONE + b":-1\r\n"
     assert store.ask(resp("MULTI") + resp("GET", "b") + resp("EXEC")).endswith(ONE)
     assert store.leader.status().applied_index == index
 
@@ -109,7 +110,7 @@ def test_a_later_read_does_not_overtake_one_that_waits(monkeypatch) -> None:
 
 
 @pytest.mark.parametrize("trouble", ["refused", "never committed"])
-def test_without_the_entry_only_the_reads_that_name_the_key_fail(monkeypatch, trouble: str) -> None:
+def test_without_the_entry_reads_go_by_the_servers_clock_and_wait_only_once(monkeypatch, trouble: str) -> None:
     store = Store(monkeypatch)
     if trouble == "refused":
         monkeypatch.setattr(store.leader._disk_room, "update", lambda raft: None)
@@ -117,5 +118,17 @@ def test_without_the_entry_only_the_reads_that_name_the_key_fail(monkeypatch, tr
     else:
         store.leader._server.holds_commands = True
     requests = resp("GET", "b") + resp("GET", "a") + resp("DBSIZE") + resp("TTL", "b")
-    replies = store.ask(requests, 2 * EXPIRY_WAIT_S + 0.1).split(b"\r\n")
-    assert [reply[:9] for reply in replies] == [b"$1", b"1", b"-TRYAGAIN", b":2", b":-1", b""]
+    assert store.ask(requests, EXPIRY_WAIT_S + 0.1) == ONE + NULL + b":1\r\n:-1\r\n"
+    assert store.ask(resp("KEYS", "*"), 0.05) == ONLY_B
+
+
+@pytest.mark.parametrize("tells_time", [False, True])
+def test_a_command_after_such_a_read_sees_the_time_of_the_log(monkeypatch, tells_time: bool) -> None:
+    store = Store(monkeypatch)
+    machine, raft = store.cluster.servers[store.leader.settings.server_id].machine, store.leader.raft
+    machine.lacks_entry = True
+    assert machine.query(bytes([Query.GET]) + b"a") is None
+    if tells_time:
+        machine.advance(raft.applied_index + 1, raft.log.last_time_ms, raft.log.last_elapsed_ms)
+    assert machine.apply(raft.applied_index + 1, [pack_fields(Op.DELETE, [b"a"])], raft.log.last_time_ms) == [1]
+    assert not machine.lacks_entry

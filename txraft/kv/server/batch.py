@@ -26,7 +26,6 @@ class Batch:
 
     `received_bytes` is about the size of the requests on the wire. For local commands, `requests` has their results.
     `unread_bytes` is about the size of the results, if the client was behind when they came.
-    `lacks_entry` says that the reads have met a key that is due, and have waited in vain for the entry that expires it.
     """
 
     __slots__ = (
@@ -36,7 +35,6 @@ class Batch:
         "is_answered",
         "is_done",
         "kind",
-        "lacks_entry",
         "max_requests",
         "received_bytes",
         "requests",
@@ -53,7 +51,7 @@ class Batch:
         self.received_bytes = 0
         self.unread_bytes = 0
         self.is_answered = False
-        self.is_done = self.lacks_entry = False
+        self.is_done = False
         # How many results to format at a time, for about `_PART_BYTES`. The last ones show how large they are.
         self._step = 2
 
@@ -77,7 +75,6 @@ class Batch:
     def split_off(self, count: int) -> Batch:
         """Return a new batch that takes over the first requests."""
         first = Batch(self.kind, self.formats)
-        first.lacks_entry = self.lacks_entry
         first.requests, self.requests = self.requests[:count], self.requests[count:]
         return first
 

@@ -9,7 +9,8 @@ Most clients wait for each reply. Such a lone request goes to the node and back 
 As soon as anything else happens on its connection, it gets a batch after all.
 
 A key expires only at an entry. So a read that meets a key that is due first proposes an entry, which has the present
-time. Reads of other keys don't wait, and no read waits twice.
+time. Reads of other keys don't wait, and no read waits twice. If the entry can't be written, as on a full disk, reads
+go by this server's clock until the next entry.
 
 No request may keep the reactor from sending heartbeats. So long replies are formatted in parts, as fast as the client
 reads them, and reads of collections stop while the client leaves too much unread. Searches such as KEYS run in
@@ -51,7 +52,6 @@ EXPIRY_WAIT_S = 1.0
 """How long a read waits for the entry that expires a key."""
 
 _NOTHING = bytes([Op.DELETE])
-_NOT_EXPIRED = Refused(b"TRYAGAIN a key is due to expire, but the cluster can't write that to its log; see raftctl why")
 
 # An attribute of an Enum costs each request as much as a call.
 _WRITE, _READ, _FIRST_COSTLY = Kind.WRITE, Kind.READ, int(Query.CALL)
@@ -263,7 +263,8 @@ class Pipeline:
         self._is_submitting = False
 
     def _start_after_entry(self, outcome: object, batch: Batch) -> None:
-        batch.lacks_entry = isinstance(outcome, Failure)
+        if isinstance(outcome, Failure):
+            self._machine.lacks_entry = True
         self._start(batch)
 
     def _start(self, batch: Batch) -> None:
@@ -377,14 +378,6 @@ class Pipeline:
 
     def _settle(self, batch: Batch, results: Sequence[object], is_counted: bool = False) -> None:
         """The replies of `batch` can be sent now. They count as unread if `is_counted`, or if the client is behind."""
-        if batch.lacks_entry:
-            # The key's value is too old, and its absence might not last. A listing is still of use.
-            results = [
-                result
-                if isinstance(result, Exception) or not self._machine.meets_due_key([query], or_lists=False)
-                else _NOT_EXPIRED
-                for query, result in zip(batch.queries, results, strict=True)
-            ]
         self._connection.pending -= len(batch.requests)
         self._context.requests += len(batch.requests)
         self._connection.pending_bytes -= batch.received_bytes

@@ -150,8 +150,6 @@ def _keys_in(query: bytes) -> Iterable[bytes | None]:
             return [query[1:]]
         case Query.GET_MANY | Query.EXISTS | Query.CALL if _name_of(query) != b"randomkey":
             return unpack_fields(query)
-        case Query.SCRIPT:
-            return unpack_fields(query[1:])
         case Query.TRANSACTION:
             watched, requests = unpack_transaction(query)
             return chain(dict(watched), *(_keys_in(request) for _, request in requests))
@@ -175,6 +173,7 @@ class KeyValueMachine(Keyspace, MachineExtras):
     All keys and values, and the commands and queries on them.
 
     :ivar applied_index: the index of the last entry with a command, or at which a key has ended; 0 before the first.
+    :ivar lacks_entry: set this if no entry can be written. Until the next one, queries go by this server's clock.
     :ivar on_restored: called when a snapshot has replaced the state. `notify` isn't told of the changes in it.
     """
 
@@ -194,6 +193,7 @@ class KeyValueMachine(Keyspace, MachineExtras):
         # The first index of the present batch, and its results up to now. They tell the index of the present command.
         self._batch: tuple[int, list[object]] = (0, [])
         self._order = ScanOrder()
+        self.lacks_entry = False
         self.on_restored: Callable[[], None] = lambda: None
 
     def __len__(self) -> int:
@@ -298,26 +298,26 @@ class KeyValueMachine(Keyspace, MachineExtras):
             self.applied_index = index
         self._see_time()
 
-    def _see_time(self) -> None:
-        self.now_ms = self._clock.now_ms
+    def _see_time(self, by_own_clock: bool = False) -> None:
+        """Set `now_ms`. A command must see the time of the log, which is the same on every server."""
+        self.lacks_entry = by_own_clock
+        self.now_ms = self.present_ms() if by_own_clock else self._clock.now_ms
         self._has_ended = bool(self.deadlines) and self.deadlines.has_ended(self.now_ms)
 
-    def meets_due_key(self, queries: Iterable[bytes], or_lists: bool = True) -> bool:
+    def meets_due_key(self, queries: Iterable[bytes]) -> bool:
         """
-        Return whether one of the queries names a key that is due by this server's clock, but not yet by the log.
+        Return whether one of the queries may see a key that is due by this server's clock, but not yet by the log.
 
-        Such a query would still see the key. Its caller should have an entry applied first.
-
-        :param or_lists: count queries such as KEYS and DBSIZE as naming every key.
+        Its caller should have an entry applied first. A script, and a query such as KEYS, may see any key.
         """
         present_ms, deadlines = self.present_ms(), self.deadlines
-        if not deadlines.has_ended(present_ms):
+        if self.lacks_entry or not deadlines.has_ended(present_ms):
             return False
         for key in chain.from_iterable(map(_keys_in, queries)):
             if key is not None:
                 if self.now_ms < deadlines.get(key, 0) <= present_ms:
                     return True
-            elif or_lists and deadlines.count_ended(self.now_ms) < deadlines.count_ended(present_ms):
+            elif deadlines.count_ended(self.now_ms) < deadlines.count_ended(present_ms):
                 return True
         return False
 
@@ -329,6 +329,8 @@ class KeyValueMachine(Keyspace, MachineExtras):
         self, first_index: int, commands: Sequence[bytes], time_ms: int, is_late: Callable[[], bool]
     ) -> list[object]:
         """See `ISlicedMachine`."""
+        if self.lacks_entry:
+            self._see_time()
         if not self._clock.began_elapsed_ms:
             self._clock.began_time_ms = time_ms
         results: list[object] = []
@@ -401,6 +403,8 @@ class KeyValueMachine(Keyspace, MachineExtras):
     def query(self, request: bytes) -> object:
         """See `IStateMachine`. Bytes that aren't a query give `CORRUPT`."""
         self._is_in_entry = False
+        if self.lacks_entry:
+            self._see_time(by_own_clock=True)
         try:
             return self._QUERIES[request[0]](self, request)
         except WrongType:

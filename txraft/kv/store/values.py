@@ -170,7 +170,7 @@ class Keyspace:
     :ivar is_full: whether the present entry may add no more data.
     :ivar budget: that of the transaction or script query that is running. None at other times, and in version 2.
     :ivar scripts: the Lua scripts that clients have sent, by SHA. The last one was used last.
-    :ivar now_ms: the time of the last entry, see `Clock`.
+    :ivar now_ms: the time of the last entry, see `Clock`. While no entry can be written, a query may see a later one.
     :ivar read_elapsed_ms: returns the cluster's elapsed time now, as far as this server knows it. A restart or a new
         leader may set that time back, so no key expires by it.
     :ivar notify: called with the event and the key of each change. None if nobody wants to know.
