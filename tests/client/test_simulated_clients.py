@@ -177,3 +177,18 @@ def test_a_watch_that_is_given_up_ends_at_the_server() -> None:
     watcher.client.give_up(watcher.call_id)
     assert cluster.run_until(lambda: not len(cluster.node(follower_id).watches), 0.1)
     assert [wire for wire in network.wires if wire.server_id == follower_id]
+
+
+def test_with_a_lease_queries_see_each_command_and_most_are_answered_as_they_arrive() -> None:
+    cluster = Cluster(machine=lambda: TypedStateMachine(Bank), read_lease=100)
+    network = Network(cluster, 0)
+    cluster.start()
+    leader = cluster.elect()
+    cluster.run(1)
+    client, outcomes = network.client(), []
+    for amount in range(1, 51):
+        for method, arguments in ((Bank.deposit, ("ann", 1)), (Bank.balance, ("ann",))):
+            client.call(method, arguments, {}, outcomes.append)
+            assert cluster.run_until(lambda: outcomes)
+            assert result_of(method, outcomes.pop()) == amount
+    assert leader.raft.lease_reads >= 50 and leader._reads.last_id < 25

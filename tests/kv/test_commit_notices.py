@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from types import SimpleNamespace
+
 import pytest
 
 from tests.support.nodes import Outcome
@@ -18,13 +20,15 @@ class Subclass(KeyValueMachine):
     pass
 
 
-def after_a_heartbeat(machine=KeyValueMachine, prepare=lambda follower: None, **settings):
+def after_a_heartbeat(machine=KeyValueMachine, prepare=lambda follower: None, is_wrapped=False, **settings):
     """Return a cluster, its leader and a follower, at a moment when the leader's next tick is 10 ms away."""
     cluster = Cluster(seed=1, machine=machine, **settings)
     cluster.start()
     leader = cluster.elect()
     follower = next(node for node in cluster.running() if node is not leader)
     prepare(cluster.servers[follower.settings.server_id].machine)
+    if is_wrapped:
+        follower.machine = SimpleNamespace(txraft_extras=follower.machine)
     cluster.run(1)
     cluster.run_until(lambda: leader.raft.role.ticks_to_heartbeat == 8)
     leader.read(bytes([Query.GET]))
@@ -55,6 +59,10 @@ def test_the_commit_of_a_command_that_may_be_slow_is_told_at_once(command):
 
 def test_so_is_that_of_any_command_of_a_subclass():
     assert has_applied_soon(*after_a_heartbeat(Subclass))
+
+
+def test_so_is_that_of_any_command_of_a_wrapper():
+    assert has_applied_soon(*after_a_heartbeat(is_wrapped=True))
 
 
 def test_no_command_of_a_large_store_is_quick():

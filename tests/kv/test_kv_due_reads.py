@@ -22,9 +22,9 @@ SCRIPT = "return redis.call('get', KEYS[1] or 'a')"
 class Store:
     """A cluster with the key `b`, and with `a`, which has just become due. The leader's own timer never fires."""
 
-    def __init__(self, monkeypatch: pytest.MonkeyPatch, on_leader: bool = True) -> None:
+    def __init__(self, monkeypatch: pytest.MonkeyPatch, on_leader: bool = True, **settings) -> None:
         monkeypatch.setattr("txraft.node.node.check_timer", lambda raft, state: None)
-        self.cluster = cluster = Cluster(machine=KeyValueMachine)
+        self.cluster = cluster = Cluster(machine=KeyValueMachine, **settings)
         cluster.start()
         self.leader = cluster.elect()
         cluster.run(2)
@@ -100,6 +100,15 @@ def test_reads_of_other_keys_wait_for_no_entry(monkeypatch) -> None:
     assert store.ask(others) == b"*1\r\n" + ONE + b":-1\r\n"
     assert store.ask(resp("MULTI") + resp("GET", "b") + resp("EXEC")).endswith(ONE)
     assert store.leader.status().applied_index == index
+
+
+def test_with_a_lease_a_single_read_is_answered_as_it_arrives_unless_its_key_is_due(monkeypatch) -> None:
+    store = Store(monkeypatch, read_lease=100)
+    store.leader.catch_up()
+    store.cluster.run(0.01)
+    assert [store.client.send(resp("GET", key)) for key in "bcb"] == [ONE, NULL, ONE]
+    assert store.client.send(resp("GET", "a")) == b""
+    assert store.ask(resp("GET", "b")) == NULL + ONE
 
 
 def test_a_later_read_does_not_overtake_one_that_waits(monkeypatch) -> None:

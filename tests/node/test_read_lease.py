@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import time
+from functools import partial
 
 import pytest
+from twisted.internet.defer import Deferred
 from twisted.internet.selectreactor import SelectReactor
 
 from tests.support.nodes import Outcome, started
@@ -112,6 +114,15 @@ class TestASingleQueryOfAPort:
         cluster.run(0.001)
         assert not is_answered_at_once(leader)
 
+    @pytest.mark.parametrize("holder", ["snapshot", "comparison"])
+    def test_it_waits_while_the_state_is_held(self, holder):
+        _, leader = just_renewed()
+        if holder == "snapshot":
+            leader.snapshots.taker.holds_state = True
+        else:
+            leader._extension.holds_state = lambda: True
+        assert not is_answered_at_once(leader)
+
     def test_slow_ones_do_not_keep_the_server_from_its_heartbeat(self):
         cluster, leader = just_renewed()
         assert is_answered_at_once(leader)
@@ -208,6 +219,41 @@ def test_a_fail_over_takes_at_most_120_ms_longer():
     assert 0.110 <= cluster.clock.now - elected_at <= 0.1201
 
 
+def test_a_new_leader_that_is_stopped_during_its_wait_answers_its_writes():
+    cluster, leader = leasing(500)
+    new = others(cluster, leader)[0]
+    leader.transfer_leadership(new.settings.server_id)
+    assert cluster.run_until(lambda: new.raft.role.name == "leader")
+    assert "the last leader's read_lease" in " ".join(new.status().waiting_for)
+    written = Outcome(new.propose(b"w"))
+    cluster.run(0.01)
+    left = Outcome(new.leave())
+    assert cluster.run_until(lambda: left.fired and written.fired)
+    assert not isinstance(written.value, Exception) and new.raft.role.name == "follower"
+
+
+@pytest.mark.parametrize("is_alone", [False, True])
+def test_a_load_of_slow_queries_is_not_taken_for_distance(is_alone):
+    cluster, leader = leasing()
+    cluster.run(3)
+    server = cluster.servers[leader.settings.server_id]
+    query = server.machine.query
+    server.machine.query = lambda request: (server.be_busy(0.03), query(request))[1]
+
+    def ask(_=None):
+        waiter = Port()
+        waiter.txraft_is_alone, waiter.callback = is_alone, lambda _: cluster.clock.callLater(0.0001, when_awake)
+        leader.submit_read(b"q", waiter)
+
+    when_awake = partial(server.clock.when_awake, ask)
+    for _ in range(3):
+        when_awake()
+    for _ in range(8):
+        cluster.run(1)
+        assert all(node.raft.liveness.to_all(cluster.ids) < 5000 for node in cluster.running())
+    assert leader.meters.reads.count > 150
+
+
 def test_the_leaders_value_counts_and_a_server_with_another_says_so():
     cluster, leader = leasing()
     assert not any(map(remarks, cluster.running()))
@@ -224,6 +270,7 @@ def test_the_leaders_value_counts_and_a_server_with_another_says_so():
 def test_a_lease_that_ends_between_two_heartbeats_is_reported():
     _, leader = leasing(80)
     assert "read_lease=80ms ends between two heartbeats" in remarks(leader)[0]
+    assert remarks(started(1, read_lease=80)[1]) == []
 
 
 def test_it_stays_off_beside_an_earlier_release_and_then_keeps_that_out():
@@ -259,6 +306,8 @@ def test_a_real_server_has_a_clock_that_counts_a_suspend(monkeypatch):
     assert unstoppable_clock(SelectReactor.__new__(SelectReactor))() == 3600
 
 
-@pytest.mark.parametrize("seed", seeds(1, 40))
-def test_reads_are_linearizable_under_faults(seed):
+@pytest.mark.parametrize("seed", seeds(2, 40))
+def test_reads_are_linearizable_under_faults(seed, monkeypatch):
+    """With odd seeds, the reads are like those of a port that has a single client."""
+    monkeypatch.setattr(Deferred, "txraft_is_alone", seed % 2, raising=False)
     assert not run_options(Options.expand(seed, "read-leases")).is_undecided

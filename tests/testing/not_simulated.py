@@ -30,8 +30,8 @@ OUTSIDE = {
     "few seeds reach this case, see tests/node/test_removals.py",
     "M24": "servers are recovered and restored while they are stopped; see tests/parts/test_floor.py",
     "S16": "simulated operators don't purge; see tests/storage/test_purge.py and tests/admin/test_purge_command.py",
-    "C05": "only with `read_lease`: tests/core/test_lease.py and tests/node/test_read_lease.py",
-    "C06": "only with `read_lease`: tests/core/test_lease.py and tests/node/test_read_lease.py",
+    "C05": "the gate's seeds have no situation for this; tests/node/test_read_lease.py runs the profile read-leases",
+    "C06": "the gate's seeds have no situation for this; tests/node/test_read_lease.py runs the profile read-leases",
     "C11": "a forwarded request makes one hop, so no loop can be reached; tests/node/test_forwarding.py tests "
     "late and repeated replies",
     "C13": "simulated clients don't watch; tests/node/test_watches.py and tests/client test watches",

@@ -52,7 +52,7 @@ class LocalServer:
     :ivar found_level: the state shows that the cluster uses this level. See `txraft.node.upgrades`.
     :ivar wake: brings the core's timers and clocks up to date, if this server sleeps. See `txraft.node.ticker`.
     :ivar lease_clock: returns seconds for `Raft.lease_clock_ms`.
-    :ivar was_busy_at: when the last slow command has ended here.
+    :ivar was_busy_at: when the last slow command has ended here, or with a lease the last slow query.
     :ivar patient_until: until then, other servers may be busy with a command that was slow here.
     """
 
@@ -149,8 +149,11 @@ class LocalServer:
         A reactor turn has at most one tick. With a query of 40 ms in each turn, the ticks alone would send a heartbeat
         only every 320 ms.
         """
-        if self.clock.seconds() - began > self._tick_s / 2:
+        if (now := self.clock.seconds()) - began > self._tick_s / 2:
             raft = self.live
+            if raft is not None and raft.membership.read_lease_ms:
+                # No round shows this load, so a ping that has waited for it would pass for distance.
+                self.was_busy_at = now
             if raft is not None and isinstance(raft.role, Leader):
                 raft.role.send_heartbeat()
                 self.arm_flush()

@@ -410,7 +410,7 @@ class Node(Service):
         return self._intake.read((), True, True, needs_state=False)
 
     def submit_read(self, request: bytes, waiter: Waiter) -> None:
-        """Do what `read` does, without a Deferred. See `submit`."""
+        """Do what `read` does, without a Deferred. See `submit`, and `LoneReads` for txraft's own ports."""
         self._intake.submit_read((request,), len(request), False, waiter)
 
     def end_reads(self, refusal: Refusal) -> None:
@@ -486,6 +486,7 @@ class Node(Service):
         except Refusal as refusal:
             return fail(refusal)
         deadline = self._clock.seconds() + 4 * leader.raft.liveness.longest_timeout_s()
+        deadline += 2 * leader.raft.membership.read_lease_ms / 1000
         self._begin_change(leader.raft)
         return self._changes.transfer(leader, server_id, lambda: self._clock.seconds() >= deadline, is_ordered)
 
@@ -766,7 +767,9 @@ class Node(Service):
 
     def _tick_components(self, raft: Raft) -> None:
         self._has_chores = True
-        raft.is_patient = self._state.extras.is_unobserved and not self.watches.waiting
+        # A user's wrapper has the extras of the machine inside, but may be slow itself.
+        extras = self._state.extras
+        raft.is_patient = extras is self.machine and extras.is_unobserved and not self.watches.waiting
         self._extension.tick(raft)
         self.keyed.tick()
         self.succession.tick(raft)

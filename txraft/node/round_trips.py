@@ -138,12 +138,16 @@ def _is_much_longer(one_s: float, other_s: float) -> bool:
 
 
 def _work(raft: Raft) -> object:
-    """Return a value that changes with each write and read; None while a member has entries to apply."""
+    """
+    Return a value that changes with each write and read; None while a member has entries to apply.
+
+    A follower can't see the reads that its leader answers by a lease.
+    """
     role, last_index = raft.role, raft.log.last_index
     if isinstance(role, Leader):
         up = [each for server_id, each in role.progress.items() if not role.is_silent(server_id)]
         is_idle = raft.applied_index == last_index and all(each.silence.applied_index == last_index for each in up)
-        return (last_index, raft.read_round) if is_idle else None
+        return (last_index, raft.read_round, raft.lease_reads) if is_idle else None
     if isinstance(role, Follower) and role.leader_id is not None:
         return (last_index, raft.read_round) if raft.applied_index == role.silence.applied_index == last_index else None
     return raft.applied_index

@@ -103,7 +103,7 @@ class Ticker:
 
 
 def _activity(raft: Raft) -> object:
-    """Return a value that changes with each election, write and read."""
+    """Return a value that changes with each election and write, and with each read that needs a round."""
     return raft.role, raft.log.last_index, raft.applied_index, raft.read_round
 
 

@@ -57,4 +57,6 @@ def sentence(membership: Membership) -> str:
         parts.append(f"learners {', '.join(membership.learners)}")
     if membership.next_voters:
         parts.append(f"to become voters {', '.join(membership.next_voters)}")
+    if membership.read_lease_ms:
+        parts.append(f"read lease {membership.read_lease_ms} ms")
     return "; ".join(parts)

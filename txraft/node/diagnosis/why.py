@@ -82,19 +82,27 @@ def read_lease(server: LocalServer, raft: Raft, upgrades: Upgrades) -> Iterator[
     needed_ms = server.settings.heartbeat_rate + math.ceil(raft.liveness.to_quorum(raft.membership) / 1000)
     if own_ms and upgrades.active_level < Level.V0_8 and (behind := upgrades.behind(Level.V0_8)):
         sentence = f"read_lease stays off until all members are up and run txraft 0.8 or later: {', '.join(behind)}."
-    elif own_ms != active_ms and isinstance(raft.role, Follower) and raft.leader_id and not server.is_replaying:
+    elif own_ms != active_ms and _is_current_follower(raft):
         own, active = (f"{ms}ms" if ms else "off" for ms in (own_ms, active_ms))
         sentence = (
             f"This server has read_lease={own}, but the cluster uses {active}, since the leader's value counts. "
             "Write the same value into raft.conf on all servers, and restart those that you change."
         )
-    elif 0 < own_ms <= needed_ms:
+    elif 0 < own_ms <= needed_ms and len(raft.membership.voters) > 1:
         sentence = (
             f"read_lease={own_ms}ms ends between two heartbeats, so a query after a pause still asks a majority. It "
             f"must be above {needed_ms} ms: heartbeat_rate plus a round trip. Raise it, or lower heartbeat_rate."
         )
     if sentence:
         yield Reason(reason_codes.READ_LEASE, sentence, grace_s=math.inf)
+
+
+def _is_current_follower(raft: Raft) -> bool:
+    """Return whether this server is a follower and has what its leader had committed, with an entry of that leader."""
+    role = raft.role
+    return (
+        isinstance(role, Follower) and 0 < role.leader_commit <= raft.commit_index and raft.log.last_term == raft.term
+    )
 
 
 def late_heartbeats(raft: Raft, server: LocalServer) -> dict[str, str]:
@@ -302,7 +310,7 @@ def _leading(server: LocalServer, raft: Raft, leader: Leader, old_machines: list
         sentence = (
             "This leader has committed nothing in its term yet. Until it has, it answers no reads and begins no "
             "membership change."
-        )
+        ) + " It waits for the end of the last leader's read_lease." * leader.lease.holds_commits
         yield Reason(reason_codes.NOTHING_COMMITTED, sentence, is_out=True, grace_s=STALLED_S)
     if raft.commit_index < raft.log.last_index:
         yield from _uncommitted(server, raft, leader, transport)

@@ -2,8 +2,8 @@
 With `read_lease`, a port's single query is answered as it arrives, since a flush would cost more than the query.
 
 This is only for a waiter whose `txraft_is_alone` is true. Its next request comes from the network, so it can't loop.
-And no other connection has a request in this turn, for many queries are quicker together. Any other read waits for the
-flush, and so does each read that finds anything else to do first.
+And no crowd of connections has requests in this turn, since many queries are quicker together. Any other read waits
+for the flush, and so does each read that finds anything else to do first.
 """
 
 from __future__ import annotations
@@ -52,4 +52,5 @@ class LoneReads:
             tell(waiter.errback if isinstance(answer, Exception) else waiter.callback, answer)
         meters.reads_confirmed += 1
         meters.reads.add(meters.seconds() - began)
+        server.after_queries(began)
         return True

@@ -2,7 +2,8 @@
 Spares txraft's busiest connections the context of Twisted's old log.
 
 For each event of a socket, a reactor sets the prefix that `twisted.python.log.msg` would show. That takes about a tenth
-of a server's CPU time for a single request, and txraft's own connections never use that prefix.
+of a server's CPU time for a single request, and txraft's own connections never use that prefix. A state machine that
+calls `log.msg` has the prefix `-`, as it has in each timer.
 """
 
 from __future__ import annotations
