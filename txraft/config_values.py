@@ -100,7 +100,7 @@ class Key:
             return f"{name}={value} {warning}"
         if self.kind.plausible_ms is None or not (number := expand(unwrap(text, self.kind))).isdigit():
             return ""
-        default_ms = self.kind.parse(self.default) if self.default else 0
+        default_ms = (self.default and self.kind.parse(self.default)) or 0
         if not 0 < int(number) < max(self.kind.plausible_ms, default_ms // 20):
             return ""
         return f"{name}={text} means {number} milliseconds; write {number}s for seconds, or {number}ms if it is right"
@@ -215,11 +215,12 @@ def whole(minimum: int, maximum: int) -> Kind:
 def milliseconds(maximum: int = 3_600_000, minimum: int = 1, plausible_ms: int = 0) -> Kind:
     """Return the kind of times from `minimum` to `maximum` ms. A number without a unit is ms. See `Kind`."""
     allowed = f"{show_time(minimum)} to {show_time(maximum)}"
+    examples = "150ms, 1.5s or 2min" if maximum >= 120_000 else "100ms"
 
     def parse(text: str) -> int:
         value = _amount(text, UNITS_MS)
         if value is None or value != int(value):
-            raise ValueError(f"is not a time in whole milliseconds; use {allowed}, such as 150ms, 1.5s or 2min")
+            raise ValueError(f"is not a time in whole milliseconds; use {allowed}, such as {examples}")
         return _in_range(int(value), minimum, maximum, allowed)
 
     return Kind(f"A time from {allowed}", parse, plausible_ms)

@@ -10,6 +10,7 @@ import pytest
 from twisted.trial.unittest import SynchronousTestCase
 
 from tests.support.config import parse, problems_of
+from txraft.config import report
 from txraft.config.keys import KEYS, Config, cluster_id_of
 from txraft.config.reading import load_config, parse_config
 from txraft.config.reference import render_reference
@@ -347,4 +348,12 @@ def test_read_lease_is_a_time_or_off(text, length_ms):
 @pytest.mark.parametrize("text", ["yes", "19ms", "1s", "100s", "-100"])
 def test_a_wrong_read_lease_is_refused_with_the_range(text):
     (problem,) = problems_of(f"read_lease={text}")
-    assert f"read_lease={text} " in problem and "20ms to 500ms" in problem and "or off" in problem
+    assert (
+        f"read_lease={text} " in problem and "20ms to 500ms" in problem and "or off" in problem and "min" not in problem
+    )
+
+
+@pytest.mark.parametrize(("text", "shown"), [("100", "100ms"), ("0.1s", "100ms"), ("off", "off"), ("0", "off")])
+def test_the_report_shows_read_lease_as_it_was_understood(text, shown):
+    config = parse(f"read_lease={text}")
+    assert (report.origins(config)[0].split()[0], report.warnings(config)) == (f"read_lease={shown}", [])

@@ -55,7 +55,7 @@ def _understood(config: Config, name: str) -> str:
     if key is None:
         return text
     value = getattr(config, name) if name in KEYS else key.parse(name, text)
-    if key.kind.plausible_ms is not None:
+    if key.kind.plausible_ms is not None and value is not None:
         return f"{value}ms"
     return "off" if value is None else show_value(value)
 
