@@ -46,12 +46,15 @@ spec:
           minDomains: 100
           labelSelector:
             matchLabels: {app: txraft}
-        # Within that limit, prefer the node with the fewest pods.
-        - topologyKey: kubernetes.io/hostname
-          whenUnsatisfiable: ScheduleAnyway
-          maxSkew: 1
-          labelSelector:
-            matchLabels: {app: txraft}
+      # Within that limit, prefer a node without such a pod.
+      affinity:
+        podAntiAffinity:
+          preferredDuringSchedulingIgnoredDuringExecution:
+            - weight: 100
+              podAffinityTerm:
+                topologyKey: kubernetes.io/hostname
+                labelSelector:
+                  matchLabels: {app: txraft}
       containers:
         - name: txraft
           image: txraft

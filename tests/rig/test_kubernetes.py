@@ -161,6 +161,7 @@ def newcomer(prefix, tmp_path):
     operator.delete_all()
     operator.do("kubectl uncordon node-1 node-2 node-3")
     operator.attempt("kubectl taint nodes --all broken-")
+    operator.do("kubectl delete node node-4 node-5 --ignore-not-found")
 
 
 @pytest.fixture
@@ -218,6 +219,17 @@ def test_five_pods_on_three_nodes_keep_their_majority_while_a_node_is_tainted(ne
         newcomer.do(f"kubectl delete pod {placed[healthy][0]}")
         wait_for(lambda: len(newcomer.pods_by_node().get(healthy, ())) == 2, "the healthy node has two pods again")
         wait_for(lambda: newcomer.conditions("Ready").count("True") == 4, "four pods are ready")
+
+
+def test_five_pods_spread_over_five_nodes(newcomer):
+    status = json.loads(newcomer.do("kubectl get node node-1 -o json"))["status"]
+    for name in ("node-4", "node-5"):
+        metadata = {"name": name, "labels": {"kubernetes.io/hostname": name}}
+        node = {"apiVersion": "v1", "kind": "Node", "metadata": metadata, "status": status}
+        newcomer.do("kubectl create -f -", json.dumps(node))
+    newcomer.resize(5)
+    newcomer.do("kubectl apply -f kubernetes.yaml")
+    assert newcomer.pods_by_node().keys() == {f"node-{number}" for number in range(1, 6)}
 
 
 def test_a_pod_that_has_lost_its_volume_joins_again(operator):

@@ -82,6 +82,12 @@ def test_the_limit_of_pods_on_a_node_is_a_minority_however_many_nodes_are_usable
     assert limit["minDomains"] >= len(OBJECTS["Certificate", "txraft-tls"]["uris"]), "also after scaling"
 
 
+def test_no_two_spread_constraints_have_the_same_topology_key():
+    """`kubectl apply` merges this list by that key, and would silently drop constraints."""
+    keys = [each["topologyKey"] for each in STATEFUL_SET["template"]["spec"]["topologySpreadConstraints"]]
+    assert len(keys) == len({*keys})
+
+
 def test_a_rollout_waits_until_each_server_is_ready():
     assert STATEFUL_SET["updateStrategy"] == {"type": "OnDelete"}, "only rollout.py deletes pods"
     assert POD["readinessProbe"]["httpGet"]["path"] == "/readyz"
