@@ -6,7 +6,7 @@ import random
 import re
 
 import pytest
-from twisted.conch.telnet import DO, DONT, ECHO, IAC, NAWS, SB, SE, SGA, WILL
+from twisted.conch.telnet import DO, DONT, ECHO, IAC, NAWS, SB, SE, SGA, WILL, WONT
 from twisted.internet.defer import Deferred
 
 from tests.support.manhole import PASSWORD, USER, Telnet, leading, log_texts, password_file, seen
@@ -389,9 +389,14 @@ class TestTyping:
         assert python.transport.value().endswith("Deferred #0 called back: 7\r\n\r\x1b[K>>> 'José".encode())
         assert python.type(b"'\r\n") == "'\n'José'\n>>> "
 
-    @pytest.mark.parametrize("before", [b"", IAC + DO + ECHO], ids=["from the start", "mode line"])
-    def test_a_client_that_echoes_by_itself_gets_only_the_output(self, python, before):
-        python.type(before + IAC + DONT + ECHO)
+    def test_a_script_that_refuses_every_option_gets_its_input_echoed(self, python):
+        """As `telnetlib` does."""
+        python.type(IAC + DONT + ECHO + IAC + DONT + SGA + IAC + WONT + NAWS)
+        python.log_in()
+        assert python.type(b"1 + 1\r\n") == "1 + 1\n2\n>>> "
+
+    def test_a_client_that_switches_to_line_mode_gets_only_the_output(self, python):
+        python.type(IAC + DO + ECHO + IAC + DONT + ECHO)
         python.log_in()
         assert python.type("'é日'\r\n".encode()) == "'é日'\n>>> "
         assert python.type(b"x = 1\r\n") == ">>> "

@@ -57,7 +57,8 @@ class TelnetConsole(Telnet):
         self._make_terminal = make_terminal
         self._clock = clock
         self._screen: Screen | None = None
-        # Whether the client wants us to echo what is typed. None: it hasn't said, like a script on a plain socket.
+        # Whether the client wants us to echo what is typed. None: it has never agreed. Scripts don't, and still
+        # expect the echo at the prompt.
         self._echoes: bool | None = None
         self._name: bytes | None = None
         self._line = b""
@@ -82,7 +83,7 @@ class TelnetConsole(Telnet):
     def connectionMade(self) -> None:
         # With these two options, the client sends each key as it is typed, and doesn't show a password.
         for option in (ECHO, SGA):
-            self.will(option).addErrback(lambda failure, option=option: self.disableLocal(option))
+            self.will(option).addErrback(lambda failure: None)
         self.do(NAWS).addErrback(lambda failure: None)
         self._time_limit = self._clock.callLater(LOGIN_S, self._too_slow)
         self.write(b"user: ")
