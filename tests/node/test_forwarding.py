@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any, get_args
 
+import pytest
 from twisted.internet.defer import Deferred
 
 from txraft.core.change import Change
@@ -138,6 +139,35 @@ def test_a_removed_server_that_knows_no_leader_says_that_it_was_removed():
         for [error] in fired:
             assert (type(error), error.leader_id) == (NotLeader, None)
             assert str(error) == "not the leader, because this server was removed from the cluster; ask a member"
+
+
+@pytest.mark.parametrize("is_wiped", [False, True], ids=["never a member", "a member with its last disk"])
+def test_a_new_server_that_loses_its_leader_while_it_catches_up_does_not_say_that_it_was_removed(is_wiped):
+    cluster = Cluster(seed=1, passive=1)
+    cluster.start()
+    leader = cluster.elect()
+    if is_wiped:
+        for change in (Change(learners=("s4",)), Change(removed=("s4",))):
+            outcome(leader.change_membership(change))
+            cluster.run(3)
+        cluster.crash("s4")
+        cluster.wipe("s4")
+        cluster.start("s4")
+    last_change = leader.raft.memberships.current_index
+    for _ in range(60):
+        leader.propose(b"x" * 100_000)
+        cluster.run(0.02)
+    outcome(leader.change_membership(Change(learners=("s4",))))
+    new = cluster.node("s4")
+    assert cluster.run_until(lambda: new.raft.log.last_index >= max(last_change, 1))
+    for server_id in cluster.founders:
+        cluster.crash(server_id)
+    cluster.run(3)
+    assert "s4" not in new.raft.membership.members
+    fired = outcome(new.read(b""))
+    assert cluster.run_until(lambda: bool(fired))
+    assert type(fired[0]) is NotLeader and "removed" not in str(fired[0])
+    assert "unless this server is new" in " ".join(new.status().waiting_for)
 
 
 def test_a_leader_of_an_earlier_version_is_not_asked():

@@ -89,14 +89,13 @@ class LocalServer:
 
     @property
     def is_removed(self) -> bool:
-        """Whether this server's log says that it is no longer a member."""
+        """Whether the log shows that this server was a member, and no longer is. A snapshot can drop that evidence."""
         raft = self.raft
-        if raft is None or not raft.membership.members or raft.server_id in raft.membership.members:
+        if raft is None or raft.server_id in raft.membership.members:
             return False
-        # A new server first gets the memberships from before it was added.
-        is_behind = isinstance(raft.role, Follower) and raft.log.last_index < raft.role.leader_commit
-        was_member = raft.server_id in raft.memberships.at(raft.memberships.current_index - 1).members
-        return was_member or not is_behind or raft.is_outside
+        # A new server first gets the memberships from before it was added. They may name it with an earlier disk.
+        named = [each for each in raft.memberships.since(0) if raft.server_id in each.members]
+        return bool(named) and named[-1].incarnation(raft.server_id) in (0, raft.incarnation)
 
     def is_down(self, leader: Leader, server_id: str) -> bool:
         """Return whether a peer of this leader is silent or has no link. A closed link is known sooner."""

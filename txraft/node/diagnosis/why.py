@@ -173,11 +173,11 @@ def _full_log(snapshots: SnapshotsStatus, does: str, allowed: str) -> str:
 
 
 def _not_a_member(server: LocalServer, raft: Raft, transport: ITransport) -> str:
-    if server.is_removed:
-        index = raft.memberships.current_index
-        return f"Entry {index} has removed this server from the cluster. Stop it, or add it again."
-    if raft.leader_id is not None and not raft.is_outside:
+    if raft.leader_id is not None and not (raft.is_outside or server.is_removed):
         return f"This server is new. It becomes a member when it has caught up with {raft.leader_id}."
+    if raft.membership.members:
+        index, unless = raft.memberships.current_index, "" if server.is_removed else ", unless this server is new"
+        return f"Entry {index} has removed this server from the cluster{unless}. Stop it, or add it again."
     if raft.may_have_lost_log:
         return "This server belongs to a cluster, but its log is empty. It has no vote until a leader has reached it."
     refused = f" It was refused: {transport.refusal}." if transport.refusal else ""
