@@ -37,7 +37,7 @@ cd /etc/txraft
 data_dir=$(runuser -u txraft -- /opt/txraft/bin/python -c 'from txraft.config.reading import load_config
 print(load_config("raft.conf", machine_name=lambda name: None).data_dir)')
 can_write() { runuser -u txraft -- test -w "$data_dir"; }
-# Take over an empty directory of root, such as a new disk. One with files may be shared, like /srv.
+# Take over an empty directory of root, such as a new disk. Leave one with files alone: others may use it.
 if [ ! -e "$data_dir" ] || { ! can_write && [ "$(stat -c %u "$data_dir")" = 0 ] && ! ls -A "$data_dir" | grep -qvx lost+found; }; then
     install -d -o txraft -g txraft -m 700 "$data_dir"
 fi
