@@ -74,8 +74,21 @@ def test_a_removal_says_how_to_keep_auto_join_from_undoing_it(auto_join, change)
     leader = operations(cluster, cluster.node("s1"), reachable=tuple(cluster.ids))
     answers = [outcome(cluster, leader.change(**change, dry_run=dry_run)) for dry_run in (True, False)]
     answers.append(outcome(cluster, Deferred.fromCoroutine(leader.confirm(remove=["s3"]))))
-    assert ["list s3 in refused.txt" in " ".join(answer["notes"]) for answer in answers] == [auto_join] * 3
-    assert "auto_join" not in str(outcome(cluster, leader.change(add=["s4"]))["notes"])
+    assert ["list s3 in refused.txt" in " ".join(answer["warnings"]) for answer in answers] == [auto_join] * 3
+    assert not any("auto_join" in note for answer in answers for note in answer["notes"])
+    assert outcome(cluster, leader.change(add=["s4"]))["warnings"] == []
+
+
+def test_the_warning_about_auto_join_names_only_servers_that_were_members():
+    cluster = Cluster(seed=1, auto_join=True)
+    cluster.start()
+    outcome(cluster, cluster.elect().transfer_leadership("s1").addCallback(str))
+    leader = operations(cluster, cluster.node("s1"))
+    for dry_run in (True, False):
+        assert outcome(cluster, leader.change(remove=["s9"], dry_run=dry_run))["warnings"] == []
+    assert outcome(cluster, Deferred.fromCoroutine(leader.confirm(remove=["s9"])))["warnings"] == []
+    [warning] = outcome(cluster, leader.change(remove=["s3", "s9"]))["warnings"]
+    assert "list s3 in refused.txt" in warning
 
 
 @pytest.mark.parametrize(

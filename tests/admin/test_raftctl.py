@@ -63,7 +63,7 @@ class EndTests(OperatingTestCase):
         self.assertTrue(self.out.getvalue().startswith(said), self.out.getvalue())
 
     def test_a_change_with_a_warning_is_called_done(self) -> None:
-        answer = {"leader_id": "a", "members": [], "notes": ["Warning: it may return."]}
+        answer = {"leader_id": "a", "members": [], "notes": [], "warnings": ["it may return."]}
         self.servers.handlers = {A: lambda path, body: (200, answer)}
         self.assertEqual(self.end(lambda client, screen: membership.change(client, screen, client.remove(["c"]))), 0)
         self.assertTrue(self.out.getvalue().startswith("Warning: it may return.\nDone."), self.out.getvalue())

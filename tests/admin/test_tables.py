@@ -103,6 +103,11 @@ class AnswerTests(SynchronousTestCase):
         self.assertIn("survives  0 failures  0 failures", text)
         self.assertIn("s2: NOT REACHABLE: ", text)
 
+    def test_a_dry_run_shows_its_warnings(self) -> None:
+        _, found = operations(size=1)
+        answer = self.successResultOf(found.change(remove=["s9"], dry_run=True))
+        self.assertIn("Warning: it may return.", tables.plan(answer | {"warnings": ["it may return."]}))
+
     def test_a_dry_run_shows_a_refusal(self) -> None:
         _, found = operations(size=1)
         text = "\n".join(tables.plan(self.successResultOf(found.change(remove=["s1"], dry_run=True))))

@@ -70,6 +70,7 @@ class Changed(TypedDict):
     leader_id: str | None
     members: list[Member]
     notes: list[str]
+    warnings: NotRequired[Annotated[list[str], about("risks of the change; missing if the leader runs 0.7")]]
 
 
 class History(TypedDict):
@@ -146,6 +147,7 @@ class Plan(TypedDict):
     refusal: str | None  # Why the change would be refused now.
     is_quorum_left: bool  # Enough voters would answer after the change.
     notes: list[str]
+    warnings: NotRequired[Annotated[list[str], about("risks of the change; missing if the leader runs 0.7")]]
 
 
 class Snapshot(TypedDict):

@@ -260,6 +260,11 @@ def snapshot(taken: Answer) -> list[str]:
     return [f"The snapshot has everything up to entry {taken['last_index']:,}: {size(taken['bytes'])}, {how}."]
 
 
+def remarks(found: Answer) -> list[str]:
+    """Return the notes and warnings of a change or its dry run. Servers of earlier releases may send neither."""
+    return [*map(printable, [*found.get("notes", ()), *(f"Warning: {each}" for each in found.get("warnings", ()))])]
+
+
 def plan(found: Answer) -> list[str]:
     """Return the result of a dry run."""
     before, after = found["before"], found["after"]
@@ -277,7 +282,7 @@ def plan(found: Answer) -> list[str]:
             else f"NOT REACHABLE: {server['detail'].rstrip('.')}"
         )
         lines.append(f"{printable(server['server_id'])}: {printable(detail)}.")
-    lines += map(printable, found["notes"])
+    lines += remarks(found)
     if before == after and not found["servers"] and not found["refusal"]:
         lines.append("The cluster is already like this: nothing would change.")
     if found["refusal"]:

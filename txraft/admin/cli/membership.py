@@ -172,11 +172,8 @@ async def change(client: AdminClient, screen: Screen, pending: Deferred[Answer])
         # so ask the new leader.
         with contextlib.suppress(TxraftError):
             members = (await client.members())["members"]
-    # Servers of earlier versions send no notes.
-    notes = [tables.printable(note) for note in answer.get("notes", ())]
-    is_plain = all(note.startswith("Warning:") for note in notes)
-    done = "Done. These are the members now:" if is_plain else "These are the members now:"
-    screen.answer(answer, [*notes, done, "", *tables.members(members)])
+    done = "These are the members now:" if answer.get("notes") else "Done. These are the members now:"
+    screen.answer(answer, [*tables.remarks(answer), done, "", *tables.members(members)])
     return 0
 
 

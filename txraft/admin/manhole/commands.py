@@ -313,7 +313,7 @@ class Commands:
 
 
 def _show_members(answer: Answer) -> Lines:
-    return [*answer["notes"], *tables.members(answer["members"])]
+    return [*tables.remarks(answer), *tables.members(answer["members"])]
 
 
 # -- running them

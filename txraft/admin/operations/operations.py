@@ -10,7 +10,7 @@ from __future__ import annotations
 import copy
 import functools
 import time
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, NoReturn, Protocol
 
 import attrs
@@ -310,7 +310,7 @@ class Operations:
     ) -> Deferred[Answer]:
         """
         Change the members. Fires with `answers.Changed` once the change is committed. Its notes are sentences
-        about parts of the change that were already so, and warnings.
+        about parts of the change that were already so. Its warnings name risks.
 
         Servers are `host:port`; a host alone gets the port of this server. Fails like `RaftNode.change_membership`, or
         with `BadRequest`.
@@ -334,7 +334,8 @@ class Operations:
         asked = [*change.voters, *change.learners, *change.removed, *change.addresses]
         if committed.is_changing or len(already_so(committed, change)) < len(asked):
             raise ChangeRefused("the change is not complete")
-        return self._changed(self._may_return(change))
+        members = {server_id for each in raft.memberships.since(0) for server_id in each.members}
+        return self._changed([], self._may_return(change, members))
 
     def cancel(self) -> Deferred[Answer]:
         """Give up the change whose new servers are still catching up. Fires and fails like `change`."""
@@ -524,9 +525,10 @@ class Operations:
         absent = await self._absent_among_added(change, plan.before)
         refusal = next((why for server_id, why in absent.items() if self._is_refused(server_id)), "")
         notes = [*plan.already_so, *(f"{why}." for why in absent.values() if why != refusal)]
-        notes += self._may_return(change)
+        warnings = self._may_return(change, self._raft().membership.members)
         if dry_run:
-            return await self._probe_new_servers(attrs.evolve(plan, refusal=plan.refusal or refusal, already_so=notes))
+            plan = attrs.evolve(plan, refusal=plan.refusal or refusal, already_so=notes)
+            return await self._probe_new_servers(plan, warnings)
         if refusal:
             raise ChangeRefused(refusal)
         # Ask the new servers first. One that refuses this server could never catch up, and its reason helps.
@@ -535,15 +537,16 @@ class Operations:
             if found.startswith(REFUSED):
                 raise ChangeRefused(f"{server_id} can't be added: {found}")
         await self.node.change_membership(change)
-        return self._changed(notes)
+        return self._changed(notes, warnings)
 
-    def _may_return(self, change: Change) -> list[str]:
-        """Return a warning if `auto_join` can undo the removals of a change."""
-        if not (change.removed and self.node.settings.auto_join):
+    def _may_return(self, change: Change, members: Container[str]) -> list[str]:
+        """Return a warning if `auto_join` can undo the removals of a change. `members` are those before the change."""
+        removed = [server_id for server_id in change.removed if server_id in members]
+        if not (removed and self.node.settings.auto_join):
             return []
         return [
-            "Warning: with auto_join=yes, a removed server that is wiped and started becomes a voter and an operator "
-            f"again. To prevent that, list {' and '.join(change.removed)} in refused.txt, in the tls_dir of each "
+            "with auto_join=yes, a removed server that is wiped and started becomes a voter and an operator "
+            f"again. To prevent that, list {' and '.join(removed)} in refused.txt, in the tls_dir of each "
             "member. If the servers share a certificate, or have none, restart them with auto_join=no instead."
         ]
 
@@ -573,11 +576,13 @@ class Operations:
         notes += self.node.succession.notes_on_transfer(server_id)
         return self.node.transfer_leadership(server_id).addCallback(lambda _: self._changed(notes))
 
-    def _changed(self, notes: list[str]) -> Answer:
+    def _changed(self, notes: list[str], warnings: Iterable[str] = ()) -> Answer:
         status = self.node.status()
-        return as_answer(answers.Changed(leader_id=status.leader_id, members=self.members_in(status), notes=notes))
+        members = self.members_in(status)
+        changed = answers.Changed(leader_id=status.leader_id, members=members, notes=notes, warnings=[*warnings])
+        return as_answer(changed)
 
-    def _probe_new_servers(self, plan: ChangePlan) -> Deferred[Answer]:
+    def _probe_new_servers(self, plan: ChangePlan, warnings: list[str]) -> Deferred[Answer]:
         def answer(found: list[str]) -> Answer:
             # For a member that moves, the new address counts, not the connection to the old one.
             details = {
@@ -597,6 +602,7 @@ class Operations:
                 refusal=plan.refusal or None,
                 is_quorum_left=len(plan.after.voters) - len(missing) >= plan.after.quorum,
                 notes=_notes(plan, missing),
+                warnings=warnings,
             )
             return as_answer(planned)
 

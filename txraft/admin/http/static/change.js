@@ -105,7 +105,9 @@ async function dryRun() {
   if (isPossible) cancel.focus();
 }
 
-function describePlan({ before, after, servers, notes, refusal, is_quorum_left }) {
+const warning = (text) => `Warning: ${text}`;
+
+function describePlan({ before, after, servers, notes, warnings = [], refusal, is_quorum_left }) {
   const facts = {
     Voters: (half) => half.voters.join("\n"),
     ...(before.learners.length + after.learners.length && { Learners: (half) => half.learners.join("\n") || "none" }),
@@ -116,7 +118,7 @@ function describePlan({ before, after, servers, notes, refusal, is_quorum_left }
   const content = [
     ...comparison(Object.entries(facts).map(([name, of]) => [name, of(before), of(after)])),
     ...unreachable.map((server) => notice(`${server.server_id}: ${sentence(server.detail)}`, "down")),
-    ...notes.map((note) => notice(note, "warning")),
+    ...[...notes, ...warnings.map(warning)].map((note) => notice(note, "warning")),
     ...(refusal ? [notice(sentence(refusal), "down")] : []),
   ];
   return [content, !refusal && is_quorum_left && !unreachable.length];
@@ -146,8 +148,8 @@ async function carryOut() {
   cancel.focus();
   let content;
   try {
-    const { notes } = await ask(...mine.change.request(mine.agreed));
-    content = ["Done.", ...notes].map((text) => element("p", text));
+    const { notes, warnings = [] } = await ask(...mine.change.request(mine.agreed));
+    content = ["Done.", ...notes, ...warnings.map(warning)].map((text) => element("p", text));
   } catch (error) {
     const unknown = "This server doesn't answer. The change may still happen: look at the servers first.";
     content = [notice(error.problem ? error.message : unknown, "down")];
