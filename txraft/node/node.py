@@ -177,7 +177,7 @@ class Node(Service):
             server, self._proposals, self._reads, self._forwarder, self._disk_room, self.snapshots, self.upgrades,
             self.succession, state.extras, self._lone_reads,
         )  # fmt: skip
-        self.read_each = self._intake.read_each
+        self.read_each: Callable[..., None] = self._intake.read_each
         self._joining = self.inspector.joining = Joining(server, log_store, wall_ms, self.change_membership)
         self._wire()
         self._drained: Deferred[None] = Deferred()
@@ -768,7 +768,7 @@ class Node(Service):
     def _tick_components(self, raft: Raft) -> None:
         self._has_chores = True
         # A user's wrapper has the extras of the machine inside, but may be slow itself.
-        extras = self._state.extras
+        extras: Any = self._state.extras
         raft.is_patient = extras is self.machine and extras.is_unobserved and not self.watches.waiting
         self._extension.tick(raft)
         self.keyed.tick()

@@ -36,5 +36,5 @@ def skip_log_context(reactor: Any) -> Iterator[None]:
         waker.txraft_has_no_log_prefix = True
     vars(log)["callWithLogger"] = call_with_logger
     yield
-    if log.callWithLogger is call_with_logger:
+    if vars(log)["callWithLogger"] is call_with_logger:
         vars(log)["callWithLogger"] = original
