@@ -769,7 +769,7 @@ class Node(Service):
         self._has_chores = True
         # A user's wrapper has the extras of the machine inside, but may be slow itself.
         extras: Any = self._state.extras
-        raft.is_patient = extras is self.machine and extras.is_unobserved and not self.watches.waiting
+        raft.is_patient = extras.is_unobserved and extras is self.machine and not self.watches.waiting
         self._extension.tick(raft)
         self.keyed.tick()
         self.succession.tick(raft)
