@@ -304,6 +304,8 @@ def _forget_time(raft: Raft) -> None:
         _set_elapsed(raft, SETTINGS.min_election_ticks if is_silent else 0)
         return
     role._check_elapsed_ticks, role.ticks_to_heartbeat = 0, SETTINGS.heartbeat_ticks
+    # These only matter for patient followers, and the search has none.
+    role._urgent_index = role._ticked_index = 0
     for progress in role.progress.values():
         progress.silent_ticks = progress.stalled_ticks = 0
         progress.silence = Silence()

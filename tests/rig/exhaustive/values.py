@@ -36,7 +36,7 @@ class Root:
     """Stands for a reference to the whole frozen object."""
 
 
-_ATOMS = frozenset((NoneType, bool, int, str, bytes, type, Membership, RaftSettings, LongestTimeouts))
+_ATOMS = frozenset((NoneType, bool, int, float, str, bytes, type, Membership, RaftSettings, LongestTimeouts))
 _SEQUENCES = frozenset((tuple, list, deque))
 
 
