@@ -218,7 +218,8 @@ def test_a_read_lease_begins_with_the_last_upgrade_and_keeps_the_old_release_out
     shutil.rmtree(old.directory / "raft-data")
     before.rename(old.directory / "raft-data")
     servers.start_old(old)
-    wait_until(lambda: "install txraft 0.8 or later" in json.dumps(servers.status(new[0])), "0.7 is refused")
+    assert old.process.wait(DEADLINE_S) == 1
+    assert "install txraft 0.8 or later" in (old.directory / "output").read_text()
 
 
 class Caller:

@@ -9,6 +9,7 @@ import pytest
 
 from tests.support.processes import ask, free_ports, run, started, terminate, wait_until
 from tests.support.systems import needs_linux
+from txraft.admin.cli.offline import NOT_HIDDEN
 from txraft.config.reading import load_config
 
 pytestmark = [pytest.mark.process, pytest.mark.cold]
@@ -49,8 +50,9 @@ def test_the_server_and_each_script_work_as_with_dev_null(tmp_path, shell, port)
 def test_a_stdout_that_fails_ends_a_script_with_a_sentence(tmp_path, shell, port):
     def ending(line, unbuffered=""):
         done = run(shell(f"env PYTHONUNBUFFERED={unbuffered} {line} >/dev/full"), tmp_path)
-        assert done.stderr.startswith(f"{line.split()[0]}: can't write the output: No space left on device.")
-        assert done.stderr.count("\n") == 1
+        error = done.stderr.removeprefix(f"{NOT_HIDDEN}\n" if line == "raftctl log" else "")
+        assert error.startswith(f"{line.split()[0]}: can't write the output: No space left on device.")
+        assert error.count("\n") == 1
         return done.returncode
 
     with started(shell("twistd -n --pidfile= raftcore"), tmp_path) as server:

@@ -152,7 +152,8 @@ def test_a_reader_that_returns_during_the_stop_gets_the_last_lines(tmp_path, sta
 
 def test_raftctl_dev_serves_on_and_stops(tmp_path, stack):
     server = Talking("dev", tmp_path, stack)
-    assert server.talk("print", TOO_MANY) == TOO_MANY
+    # More than the backlogs of both processes hold. Otherwise the call could end before raftctl has dropped a line.
+    assert server.talk("print", 2 * TOO_MANY) == 2 * TOO_MANY
     server.read_until(b"raftctl: " + DROPPED)
     server.talk("print", 5000)
     assert terminate(server.process) == 0
