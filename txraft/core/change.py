@@ -537,24 +537,20 @@ class Reconfiguration:
             raft.ordered_term = raft.term
 
     def _tick_transfer(self) -> None:
-        if self.transfer_to is not None and not self._raft.leader().lease.holds_commits:
+        if self.transfer_to is not None:
             self._transfer_ticks += self._counts_for(self.transfer_to)
             if self._transfer_ticks >= self._raft.settings.max_election_ticks:
                 self.transfer_to = None
                 self._raft.has_news = True
 
     def advance_transfer(self, progress: dict[str, Progress]) -> None:
-        """
-        Let the chosen server campaign, once it has the whole log.
-
-        A new leader first ends its wait for a lease, or the outcome of its clients' commands would be unknown.
-        """
+        """Let the chosen server campaign, once it has the whole log."""
         raft, server_id = self._raft, self.transfer_to
         if server_id is None or self._is_timeout_now_sent:
             return
         if server_id not in progress or not raft.membership.is_voter(server_id):
             self.transfer_to = None
-        elif progress[server_id].match_index == raft.log.last_index and not raft.leader().lease.holds_commits:
+        elif progress[server_id].match_index == raft.log.last_index:
             self._is_timeout_now_sent = True
             raft.send(server_id, TimeoutNow(raft.term, self._is_ordered))
 

@@ -23,6 +23,7 @@ from contextlib import suppress
 
 import attrs
 from twisted.internet.defer import Deferred, succeed
+from twisted.internet.task import deferLater
 from twisted.logger import Logger, LogLevel
 
 from txraft import errors, reason_codes
@@ -155,7 +156,7 @@ class Succession:
         self.speed.tick(raft, is_current=not (self._server.is_replaying or self._backlog.is_behind))
         self.update(raft)
         self._tell(raft, now)
-        if self._leader is not None and now >= self._look_at:
+        if self._leader is not None and now >= self._look_at and not self._leader.lease.holds_commits:
             self._look_at = now + LOOK_S
             self._look(self._leader, now)
 
@@ -184,6 +185,10 @@ class Succession:
         self._tell(raft, self._clock.seconds())
         if not isinstance(leader := raft.role, Leader) or not leader.progress:
             return succeed(None)
+        if leader.lease.holds_commits:
+            # The wait of a new leader ends soon. Before that, its clients' commands would get no result.
+            waited: Deferred[None] = deferLater(self._clock, self._server.settings.tick_s)
+            return waited.addCallback(lambda _: self.leave())
         successor = leader.reconfiguration.transfer_to or next(iter(self._best(self._ready(leader))), None)
         if successor is None:
             # This is normal when all servers stop, so it is no warning. If some go on, their health reports the

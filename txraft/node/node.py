@@ -486,7 +486,6 @@ class Node(Service):
         except Refusal as refusal:
             return fail(refusal)
         deadline = self._clock.seconds() + 4 * leader.raft.liveness.longest_timeout_s()
-        deadline += 2 * leader.raft.membership.read_lease_ms / 1000
         self._begin_change(leader.raft)
         return self._changes.transfer(leader, server_id, lambda: self._clock.seconds() >= deadline, is_ordered)
 
