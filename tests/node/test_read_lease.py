@@ -114,11 +114,13 @@ class TestASingleQueryOfAPort:
         cluster.run(0.001)
         assert not is_answered_at_once(leader)
 
-    @pytest.mark.parametrize("holder", ["snapshot", "comparison"])
+    @pytest.mark.parametrize("holder", ["snapshot", "restore", "comparison"])
     def test_it_waits_while_the_state_is_held(self, holder):
         _, leader = just_renewed()
         if holder == "snapshot":
             leader.snapshots.taker.holds_state = True
+        elif holder == "restore":
+            leader.raft.is_restored = False
         else:
             leader._extension.holds_state = lambda: True
         assert not is_answered_at_once(leader)
