@@ -16,9 +16,9 @@ RELEASED_PAGES = """
 admin.md api.rst backup.md clients.md configure.md coordinator.md embed.md encrypt.md formats.md identity.md jobs.md
 locks.md lost-servers.md manhole.md monitoring.md operate.md pitfalls.md promises.md raftcore.md redis.md replicas.md
 sessions.md simulation.md snapshots.md speed.md start.md state-machine.md troubleshoot.md typed-machine.md users.md
-database.md deploy.md erase.md http.md import.md json.md migrations.md
+database.md deploy.md erase.md http.md import.md json.md migrations.md containers.md debugging.md tutorial.md
 """
-"""The pages of txraft 0.3, and each page that a message or a docstring of 0.1 to 0.5 names."""
+"""The pages of txraft 0.3, and each page that a message or a docstring of a release names."""
 
 RELEASED_ANCHORS = [
     "typed-machine.md#change-the-class",
@@ -28,6 +28,18 @@ RELEASED_ANCHORS = [
     "deploy.md#migrations",
     "deploy.md#roll-back",
     "migrations.md#remove-the-old-file",
+    "containers.md#run-your-own-class",
+    "database.md#change-the-schema",
+    "debugging.md#get-dropped-data-back",
+    "deploy.md#add-something",
+    "deploy.md#plugins",
+    "import.md#warnings",
+    "migrations.md#if-it-fails",
+    "migrations.md#the-copy",
+    "migrations.md#without-a-data-directory",
+    "migrations.md#write-a-migration",
+    "replicas.md#a-machine-of-bytes",
+    "typed-machine.md#decorators",
 ]
 """The sections that messages of these releases send their readers to."""
 
@@ -46,7 +58,9 @@ def exists(address: str) -> bool:
     if not path.is_file():
         return False
     prose = re.sub(r"(?ms)^```.*?^```$", "", path.read_text())
-    return not wanted or wanted in map(anchor, re.findall(r"(?m)^#{1,3} (.*)$", prose))
+    # A section that was renamed keeps its old address as an HTML anchor.
+    former = re.findall(r'<a id="([\w-]+)"></a>', prose)
+    return not wanted or wanted in [*map(anchor, re.findall(r"(?m)^#{1,3} (.*)$", prose)), *former]
 
 
 def addresses_in_the_source() -> dict[str, str]:
