@@ -128,7 +128,7 @@ def test_a_copy_in_a_data_directory_is_never_imported(tmp_path, monkeypatch, cap
     kept = Project(tmp_path, monkeypatch, "kept-source")
     kept.write({"bank.py": "raise SystemExit"})
     assert main(["copy-code", "bank:Bank"]) == 2
-    assert "only a server runs the copies" in capsys.readouterr().err
+    assert "only a server may run its source archives" in capsys.readouterr().err
 
 
 def test_a_copy_with_another_fingerprint_is_deleted(project, capsys):

@@ -187,7 +187,7 @@ class ScreenTests(OperatingTestCase):
         screen = Screen(self.out, self.err)
         screen.progress.show({"catching_up": [], "snapshots": [], "hand_over_to": "b"})
         screen.answer({}, ["Done."])
-        self.assertEqual(self.out.getvalue(), "\rhanding over to b\nDone.\n")
+        self.assertEqual(self.out.getvalue(), "\rtransferring the leadership to b\nDone.\n")
 
 
 class ProgressTests(SynchronousTestCase):

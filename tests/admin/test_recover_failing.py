@@ -372,4 +372,4 @@ def test_the_command_refuses_what_is_no_entry(config, capsys, text):
 def test_the_command_changes_nothing_if_no_entry_fails(config, capsys):
     write_log(config, ["1", "2"])
     assert main(["recover", "--config", str(config), "--skip-failing"]) == 1
-    assert "the state machine carries out every entry on this disk; nothing was changed" in capsys.readouterr().err
+    assert "the state machine can apply every entry on this disk; nothing was changed" in capsys.readouterr().err

@@ -189,7 +189,7 @@ class LeaderTests(SynchronousTestCase):
         self.assertEqual(len(said), 2, said)
         self.assertIn("snapshot_log_limit allows 3000: ", said[0])
         self.assertIn("this server refuses commands when it leads", said[0])
-        self.assertIn("there is room in the log again, and it takes commands", said[1])
+        self.assertIn("the log has space again, and it takes commands", said[1])
 
 
 class FollowerTests(SynchronousTestCase):

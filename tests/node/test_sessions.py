@@ -322,7 +322,7 @@ def test_entries_survive_encoding():
 def test_an_unknown_entry_stops_the_server_and_is_named():
     replica = Replica()
     replica.open()
-    with pytest.raises(FatalError, match=r"entry 2 cannot be carried out: .* entries of type b'z' with 2 bytes"):
+    with pytest.raises(FatalError, match=r"entry 2 can't be applied: .* entries of type b'z' with 2 bytes"):
         replica.state.apply(EntryRun(2, 1, EntryKind.SESSION, 0, [b"z??"]))
 
 

@@ -254,7 +254,7 @@ def test_a_hand_over_names_the_next_leader():
     cluster.crash(others[0])
     ignore(leader.transfer_leadership(others[0]))
     cluster.run(0.05)
-    assert f"The leadership is being handed over to {others[0]}, which lacks" in why(leader)
+    assert f"The leadership is being transferred to {others[0]}, which lacks" in why(leader)
 
 
 def test_a_new_leader_says_that_it_has_committed_nothing_yet():

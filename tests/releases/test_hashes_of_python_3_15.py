@@ -1,6 +1,7 @@
 """On Python 3.15, txraft 0.7 has hashed a new field of each import. Its logs, archives and copies still match."""
 
 import ast
+import re
 import shutil
 import sys
 
@@ -168,4 +169,4 @@ def test_a_copy_of_the_active_code_migrates_without_a_deployment_of_its_own(old_
     cluster.crash(new)
     cluster._wait(lambda: "version 2 of Shop is active" in host.output, "the migration")
     assert (cluster.outcome(), cluster.order()) == (KEPT, {"5"})
-    assert "archived code" not in host.output
+    assert not re.search("archived code|with the source archive|archive computes|can't replay the log", host.output)

@@ -28,7 +28,7 @@ async def test_lazy_settings_must_be_unchanged_or_be_judged_by_a_digest(project)
         request, runs = order_for(node, code_of(machine).fingerprint)
         chunks = [*node.machine.snapshot()]
         digest = msgspec.structs.replace(report_on(node._state, lambda: None), index=request.meta.last_index)
-        with pytest.raises(ChildFailed, match="site_settings, which the copy lacks, and which may have changed"):
+        with pytest.raises(ChildFailed, match="site_settings, which isn't in the archive and may have changed"):
             await replayed(node, request, runs)
         assert await replayed(node, attrs.evolve(request, expected=digest), runs) == chunks
 

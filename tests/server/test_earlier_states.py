@@ -253,7 +253,7 @@ def test_the_running_code_replays_if_the_old_code_cannot_and_digests_judge_it():
     with pytest.raises(Refused, match="no digest confirms"):
         backup(world, name, index, replicas=only(capped))
     world.run(5)
-    with pytest.raises(Refused, match=r"old code can't run \(it has no copy.*the replay differs"):
+    with pytest.raises(Refused, match=r"old code can't run \(it has no source archive.*the replay differs"):
         backup(world, name, index, replicas=only(capped))
     values, problem = backup(world, name, index, replicas=only(first))
     assert (values["total"], problem) == (5000, "")
@@ -263,7 +263,7 @@ def test_without_a_copy_there_are_only_the_snapshots():
     world, _ = sold(1)
     world.node("s1").take_snapshot()
     world.sell(2), world.run(5)
-    with pytest.raises(Refused, match="no copy") as refused:
+    with pytest.raises(Refused, match="no source archive") as refused:
         backup(world, "s1", world.node("s1").raft.applied_index, replicas=lambda *_: [])
     assert backup(world, "s1", refused.value.nearest.index, replicas=lambda *_: [])[0]["total"] == 1
 

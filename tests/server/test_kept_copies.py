@@ -145,7 +145,7 @@ async def test_a_full_disk_is_a_warning_and_the_copy_is_stored_later(project, mo
         async with project.serving(machine) as server:
             kept = server.node.kept_code
             assert await server.call(machine.add, 1) == 1
-            assert "the copy of this code can't be stored: no space" in " ".join(map(formatEvent, events))
+            assert "the source archive of this code can't be stored: no space" in " ".join(map(formatEvent, events))
             assert not kept.has(entry_of(code_of(machine).fingerprint)) and project.kept() == []
             full.undo()
             kept._check()
@@ -214,5 +214,5 @@ def test_a_child_takes_libraries_from_today_and_records_the_users_modules_that_i
     assert shadow.find_spec("attrs", None).origin == attrs.__file__
     origin = shadow.find_spec("rules", None).origin
     assert shadow.borrowed == {"rules": origin}
-    with pytest.raises(SystemExit, match="it imports gone, which the copy lacks"):
+    with pytest.raises(SystemExit, match="it imports gone, which isn't in the archive"):
         exec("import gone", {"__name__": "bank"})

@@ -169,8 +169,10 @@ def soak(*values):
 @pytest.mark.parametrize(
     ("body", "sentence"),
     [
-        pytest.param("importlib.import_module('RULES'.lower())", "it imports rules, which the copy lacks", id="module"),
-        soak("importlib.import_module('GONE'.lower())", "it imports gone, which the copy lacks"),
+        pytest.param(
+            "importlib.import_module('RULES'.lower())", "it imports rules, which isn't in the archive", id="module"
+        ),
+        soak("importlib.import_module('GONE'.lower())", "it imports gone, which isn't in the archive"),
         pytest.param(
             "open(os.path.dirname(__file__) + '/rates.csv').close()", "opens the data file rates.csv", id="data_file"
         ),

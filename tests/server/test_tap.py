@@ -48,7 +48,7 @@ class OptionsTests(SynchronousTestCase):
         self.assertEqual(code, 0)
         self.assertEqual(
             printed,
-            f"ok: {self.config}: server 127.0.0.1:29922, first members 127.0.0.1:29922, state machine kv, "
+            f"ok: {self.config}: server 127.0.0.1:29922, initial members 127.0.0.1:29922, state machine kv, "
             f"data in {self.directory}/raft-data\nservers=127.0.0.1:29922  # {self.config}:1\n",
         )
 
@@ -191,7 +191,7 @@ class OptionsTests(SynchronousTestCase):
             self.assertIn("ok: raft.conf: ", self.ended("--check-config")[1])
             self.config.unlink()
             _, printed = self.ended("--check-config")
-        self.assertIn("no configuration file: server 127.0.0.1:29922, first members 127.0.0.1:29922,", printed)
+        self.assertIn("no configuration file: server 127.0.0.1:29922, initial members 127.0.0.1:29922,", printed)
 
     def test_making_the_service_has_no_side_effects(self) -> None:
         """`twistd` may fork afterwards. Threads would be lost, and open files shared."""

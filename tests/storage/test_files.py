@@ -114,7 +114,9 @@ def test_the_error_of_a_full_disk_says_what_to_do(tmp_path, monkeypatch):
 
     handle = FILES.create(str(tmp_path / "file"))
     monkeypatch.setattr(os, "pwrite", full)
-    with pytest.raises(StorageError, match=r"file: pwrite failed: No space left on device\. Make room on this disk$"):
+    with pytest.raises(
+        StorageError, match=r"file: pwrite failed: No space left on device\. Free some space on this disk$"
+    ):
         FILES.pwrite(handle, 0, b"data")
     FILES.close(handle)
 

@@ -390,7 +390,9 @@ class Cluster:
 
     def logs(self):
         """Return the servers' logs without links and elections."""
-        noise = re.compile(r"txraft\.net\.|in term \d+, leader|asked for|listening on|: voters |first members")
+        noise = re.compile(
+            r"txraft\.net\.|in term \d+, leader|asked for|listening on|: voters |(first|initial) members"
+        )
         lines = (f"{host.directory.name} {line}" for host in self.hosts for line in host.output.splitlines())
         return "\n".join(itertools.filterfalse(noise.search, lines))
 

@@ -299,7 +299,7 @@ def progress(found: Answer) -> str:
     if unlinked:
         parts += [*(printable(f"{server_id}: {why}") for server_id, why in unlinked.items()), "`cancel` gives up"]
     if found["hand_over_to"]:
-        parts.append(f"handing over to {printable(found['hand_over_to'])}")
+        parts.append(f"transferring the leadership to {printable(found['hand_over_to'])}")
     return "; ".join(parts)
 
 

@@ -15,7 +15,7 @@ def summary(config: Config, machine: str) -> str:
     if os.path.exists(config.core_map_file):
         members = "members as in its data"
     elif config.founders:
-        members = f"first members {', '.join(config.founders)}"
+        members = f"initial members {', '.join(config.founders)}"
     else:
         members = "waits until a cluster adds it"
     safety = "" if config.fsync else "; UNSAFE: fsync=no"

@@ -79,7 +79,7 @@ class OtherResults(WrongVersion):
 
 
 class FailedAtEntry(ChildFailed):
-    """The archived code has crashed, hung or raised a fatal exception while it applied the entry at `index`."""
+    """The source archive's code has crashed, hung or raised a fatal exception at the entry `index`."""
 
     def __init__(self, why: str, raised: str, index: int) -> None:
         super().__init__(why, raised)
@@ -101,14 +101,14 @@ class ISourceArchive(Interface):
         """Return whether an archive has this code. It is called in each tick, so it must not touch the disk."""
 
     def keep_only(codes: Collection[Activate]) -> None:
-        """Delete, in the background, all archived source except the versions in `codes` and the running version."""
+        """Delete, in the background, all source archives except those of `codes` and of the running code."""
 
     def probe(code: Activate) -> Deferred[None]:
-        """Test that archived code can run. Fires when a child process has imported it, and has made a machine."""
+        """Test that a source archive can run. Fires when a child process has imported it, and has made a machine."""
 
     def replay(request: ReplayRequest, runs: Sequence[EntryRun], store: ISnapshotStore) -> Deferred[Any]:
         """
-        Apply `runs` with archived code in a child process. Fires with a new snapshot in `store`, or a `ControlResult`.
+        Apply `runs` with a source archive, in a child. Fires with a new snapshot in `store`, or a `ControlResult`.
         """
 
 
@@ -139,7 +139,7 @@ def replay(
         if state.checksums.stops[:1] == [run.last_index]:
             _require_checksums(state, request)
     if state.unconfirmed_index:
-        raise WrongVersion(f"the copy isn't the code that was active at entry {state.unconfirmed_index}")
+        raise WrongVersion(f"it doesn't hold the code that was active at entry {state.unconfirmed_index}")
     return state
 
 

@@ -1,11 +1,11 @@
 """
-Repairs an unconfirmed state by replaying the log with the archived old code. `replay_job` has what the child does.
+Repairs an unconfirmed state by replaying the log with the source archive. `replay_job` has what the child does.
 
 A child process begins at the newest snapshot, and applies the entries for which one code was active. It writes a
 snapshot, which counts as confirmed, and the server restores that. If the log has entries of several codes, one child
 runs after the other.
 
-The archived code may crash or hang at an entry, such as the one that has stopped all servers. The next child then ends
+The old code may crash or hang at an entry, such as the one that has stopped all servers. The next child then ends
 before that entry, so all earlier results are confirmed. The rest needs an `OverrideReason`, because a child's timeout
 or lack of memory doesn't prove that no server has applied the entry.
 
@@ -60,7 +60,7 @@ class Tolerance(Enum):
 
 class Replays:
     """
-    Repairs this server's state after a code change, by replaying the log with the archived old code in child processes.
+    Repairs this server's state after a code change, by replaying the log with the source archive in child processes.
     Also deletes the archives that are no longer needed.
 
     :ivar archive: the source archives; None if this server has none.
@@ -102,7 +102,7 @@ class Replays:
     @property
     def progress(self) -> Replay:
         """
-        Whether a replay of the log with the archived old code is possible, impossible, or running. It counts as running
+        Whether a replay of the log with the source archive is possible, impossible, or running. It counts as running
         until the server has restored the resulting snapshot.
         """
         state = self._state
@@ -129,7 +129,7 @@ class Replays:
 
     @property
     def why_no_copy(self) -> str | None:
-        """The error from test-importing the archived copy of the cluster's code; "" if it works, None if untested."""
+        """The error from test-importing the source archive of the active code; "" if it works, None if untested."""
         active = self._state.sessions.comparisons.code
         return self._probed[1] if active is not None and active == self._probed[0] else None
 
@@ -141,7 +141,7 @@ class Replays:
 
     def tick(self, raft: Raft, is_current: bool) -> None:
         """
-        Test that the archived copy of the cluster's code can be imported, and delete unneeded archives, on each tick.
+        Test that the source archive of the active code can be imported, and delete unneeded archives, on each tick.
 
         :param is_current: whether this server has caught up. If not, do nothing: the cluster may have newer code.
         """
@@ -181,7 +181,7 @@ class Replays:
 
     def _prune(self, raft: Raft, archive: ISourceArchive, active: Activate) -> None:
         """
-        Delete archived source that isn't needed to replay the log from either of the two newest snapshots. The older
+        Delete source archives that aren't needed to replay the log from either of the two newest snapshots. The older
         snapshot counts because the newest may turn out to be damaged.
         """
         first_index = min((each.meta.last_index for each in self._store.kept()[:2]), default=0) + 1
@@ -198,7 +198,7 @@ class Replays:
 
     def begin(self, raft: Raft) -> None:
         """
-        Start a child process that replays the log from the newest snapshot with the archived old code. Do nothing while
+        Start a child process that replays the log from the newest snapshot with the source archive. Do nothing while
         a snapshot is being taken.
         """
         if self._snapshots.taker.status().way:
@@ -241,8 +241,8 @@ class Replays:
     def _begin_replay(self, raft: Raft, archive: ISourceArchive, request: ReplayRequest, tolerance: Tolerance) -> None:
         first_index, last_index = self._snapshots.newest_index + 1, request.meta.last_index
         _log.info(
-            "no running server has a confirmed state, so the archived code {code} replays the "
-            "entries {first} to {last}",
+            "no running server has a confirmed state, so this server replays the entries {first} to {last} with the "
+            "source archive of code {code}",
             code=request.code.fingerprint,
             first=first_index,
             last=last_index,
@@ -264,7 +264,7 @@ class Replays:
             self._child = None
             if outcome is None:
                 self.problem = texts.CHILD_DIFFERS
-                _log.warn("the archived code can't replay the log: {why}", why=self.problem)
+                _log.warn("the old code can't replay the log: {why}", why=self.problem)
             elif isinstance(outcome, ControlResult):
                 self._controlled = outcome
 
@@ -301,7 +301,9 @@ class Replays:
     def _ended(self, outcome: object, request: ReplayRequest, tolerance: Tolerance) -> None:
         self._child, self.problem = None, ""
         if isinstance(outcome, ControlResult) and self._controlled_at == self._position:
-            _log.info("the archived code computes the same state as the installed code, so this server keeps its own")
+            _log.info(
+                "the source archive computes the same state as the installed code, so this server keeps its state"
+            )
             self._state.confirm(request.meta.last_index)
         if not isinstance(outcome, Failure):
             self._verifier.record_verified(min(request.proven_index, request.meta.last_index))
@@ -311,7 +313,7 @@ class Replays:
                 self.on_tolerated(texts.OTHER_FILES)
         elif not outcome.check(CancelledError):
             why, raised = outcome.getErrorMessage(), getattr(outcome.value, "raised", "")
-            _log.warn("the archived code {code} can't replay the log: {why}", code=request.code.fingerprint, why=why)
+            _log.warn("the old code {code} can't replay the log: {why}", code=request.code.fingerprint, why=why)
             self.problem, self._tolerance = why, self._next_tolerance(request, raised)
             if raised in (OtherExceptions.__name__, OtherResults.__name__):
                 entries = self._snapshots.newest_index + 1, request.proven_index
@@ -342,7 +344,7 @@ def _first_source(codes: list[Activate]) -> tuple[Activate, list[int]]:
     Return the first code version in `codes`, for the next replay, and the last log index before each later version.
 
     Consecutive entries count as one version if they name the same source, and one merely lists more dependencies. The
-    entry with the longer list is returned, since it identifies the archived source more exactly.
+    entry with the longer list is returned, since it identifies the source archive more exactly.
     """
     code, *later = codes
     while later:
@@ -360,4 +362,4 @@ def _lacks_old_content(code: Activate) -> bool:
 
 
 def _no_copy(fingerprint: str) -> str:
-    return f"this server has no copy of the code {fingerprint}"
+    return f"this server has no source archive of code {fingerprint}"

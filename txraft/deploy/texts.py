@@ -71,7 +71,7 @@ class Found(NamedTuple):
     :ivar parts: the parts of the state that differed when the replicas were last compared.
     :ivar differs: whether the new code has computed a different state than the old code.
     :ivar is_proven: whether this server could take over, so that the operator may deploy to the next server.
-    :ivar why_no_copy: why the archived old code can't be imported; empty if it can, None if untested.
+    :ivar why_no_copy: why the source archive of the old code can't be imported; empty if it can, None if untested.
     :ivar why_no_replay: why replaying the log with the old code has failed; else empty.
     :ivar difference: how this server's own replay differs from the evidence, or None.
     :ivar fatal_index: the entry at which that replay crashed or hung; else 0.
@@ -215,14 +215,14 @@ def _confirming(facts: Facts, found: Found) -> str:
         )
     if facts.replay is Replay.OTHER_RESULTS and _down(facts) and not peer_codes.is_served(facts):
         return (
-            f"The code has changed{found.changes}, and the copy of the old code gives other results than the first "
-            f"time. To keep them, start {', '.join(_down(facts))} as it was, with the old code and environment. After "
-            f"{recovery.RESULTS_WAIT_S:g} s, the cluster goes on with a warning."
+            f"The code has changed{found.changes}, and a replay with the source archive gives other results than "
+            f"the first time. To keep the original results, start {', '.join(_down(facts))} with the old code and "
+            f"environment. After {recovery.RESULTS_WAIT_S:g} s, the cluster goes on with a warning."
         )
     if facts.replay is Replay.RUNNING and not peer_codes.is_served(facts):
         return (
             f"The code has changed{found.changes}, and no running server has a confirmed state. So this server replays "
-            "its log with its copy of the old code. Commands wait until then."
+            "its log with the source archive of the old code. Commands wait until then."
         )
     if recovery.after_replay(facts) and found.why_no_replay and _down(facts) and not peer_codes.is_served(facts):
         return (
@@ -238,9 +238,9 @@ def _difference(found: Found) -> str:
     return (
         f"This server's changed code{found.changes} gives another state than the active code, in "
         f"{', '.join(found.parts)}. No client has seen that state. But this server couldn't take over after a crash, "
-        f"because {found.why_no_copy}. If the copy is missing, start the old code here once. Otherwise, deploy the "
-        "other servers although this one isn't ready, and stop the last old one with SIGTERM, so that it passes its "
-        f"state on. {_PAGE}"
+        f"because {found.why_no_copy}. If the source archive is missing, start the old code here once. Otherwise, "
+        "deploy to the other servers although this one isn't ready, and stop the last old server with SIGTERM, so that "
+        f"it passes its state on. {_PAGE}"
     )
 
 

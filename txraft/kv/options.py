@@ -154,7 +154,7 @@ def parse_options(options: Mapping[str, str]) -> KeyValueOptions:
     parsed = KeyValueOptions(*parse_keys(OPTIONS, options).values())
     if is_wildcard(parsed.interface) and not parsed.address:
         raise ConfigError(
-            f"kv_interface={parsed.interface} stands for all addresses of this host; set kv_address to the one that "
+            f"kv_interface={parsed.interface} means all addresses of this host; set kv_address to the one that "
             "clients should use"
         )
     return parsed

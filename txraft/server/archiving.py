@@ -44,8 +44,8 @@ def around_node(
     warnings = [Reason(reason_codes.COPY_INCOMPLETE, f"{each}.", grace_s=math.inf) for each in source.warnings]
     if source.failure:
         sentence = (
-            f"The copy of this code can't run: {source.failure}. Until a fresh Python can import the state machine, a "
-            "crash followed by a change of the code may need the old files; see docs/deploy.md."
+            f"The source archive of this code can't run: {source.failure}. Make the state machine importable in a new "
+            "Python process. Until then, keep the old files when you deploy, in case of a crash; see docs/deploy.md."
         )
         private = source.failure if manifest.machine else ""
         warnings.append(Reason(reason_codes.COPY_CANNOT_RUN, sentence, grace_s=math.inf, private=private))

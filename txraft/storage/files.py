@@ -112,7 +112,7 @@ class OpenFile:
 
 
 _HINTS = {
-    errno.ENOSPC: ". Make room on this disk",
+    errno.ENOSPC: ". Free some space on this disk",
     errno.EDQUOT: ". Delete files of this user, or raise its disk quota",
     errno.EFBIG: ". Raise this process's limit of file sizes (`ulimit -f`)",
     errno.EROFS: ". This file system is read-only; if it wasn't mounted so, look for disk errors in the kernel's log",

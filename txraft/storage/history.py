@@ -196,7 +196,7 @@ class History:
 
     def clear(self, syncs: Syncs) -> None:
         """
-        Delete all archived log segments, snapshots and copies of old code, and sync their directories.
+        Delete all archived log segments, snapshots and source archives, and sync their directories.
 
         :raises StorageError: a deletion or a sync has failed, so some files may remain.
         """

@@ -178,7 +178,7 @@ class LogArchive:
 
     def look(self) -> Inventory:
         """
-        List the log segments, snapshots and archived code that a replay can use, including Raft's current files.
+        List the log segments, snapshots and source archives that a replay can use, including Raft's current files.
 
         Cost: lists the directories, and reads the header of each file that is new since the last call.
         """

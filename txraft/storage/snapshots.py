@@ -200,7 +200,7 @@ class SnapshotDirectory:
         if free < written // 4:
             raise StorageError(
                 f"{self.path}: this snapshot has {written} bytes so far, and the log needs the {free} bytes that are "
-                f"still free. Make room on this disk"
+                f"still free. Free some space on this disk"
             )
 
     def _need_room(self, what: str, size: int) -> None:
@@ -208,7 +208,7 @@ class SnapshotDirectory:
         free = self._free_bytes(size)
         if free < size:
             raise StorageError(
-                f"{self.path}: {what} needs about {size} bytes, but only {free} are free. Make room on this disk"
+                f"{self.path}: {what} needs about {size} bytes, but only {free} are free. Free some space on this disk"
             )
 
     def commit(self, meta: SnapshotMeta) -> Snapshot:

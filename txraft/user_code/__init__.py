@@ -7,5 +7,5 @@ Finds out what the user's code consists of, so that a server notices when that c
 - `layout` and `ownership` say which files are the user's.
 - `launching` and `references` let a child process import the state machine.
 - `loaded` and `staleness` notice files that have changed since their import.
-- `originals` gives a vendored version, the old class of a migration, the data files that it had.
+- `originals` gives the copy of an old class, from which a migration reads, the data files that it had.
 """

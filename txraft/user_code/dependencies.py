@@ -63,7 +63,7 @@ _IMPURE = re.compile(rb"(?<!def )(?<![.\w])(open|exec|eval|input|__import__)\s*[
 @attrs.frozen
 class Dependencies:
     """
-    The modules and data files that a state machine class needs, but that its source hash (fingerprint) doesn't cover.
+    The modules and data files that a state machine class needs, but that its fingerprint doesn't cover.
     `hashes` has a hash of each by file name, without a salt. `hashes_of_0_6` are those that txraft 0.6 finds.
     """
 

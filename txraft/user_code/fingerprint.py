@@ -39,14 +39,14 @@ from txraft.util.patches import without_warnings
 
 SUBMODULE = "_txraft_submodule"
 """
-Lets a vendored version in the package v1 say what `import a.b` has said: `import v1.a.b as _txraft_submodule, v1.a as
-a`.
+Lets the copy of an old class in the package v1 say what `import a.b` has said:
+`import v1.a.b as _txraft_submodule, v1.a as a`.
 
 No plain statement does that. Both have the same fingerprint.
 """
 OPTIONAL = "_txraft_optional_migrations"
 """
-Marks the block in which a vendored version imports what only its migrations need. The fingerprint ignores that block.
+Marks the block in which a copied class imports what only its migrations need. The fingerprint ignores that block.
 
 It begins with `if _txraft_optional_migrations := {"Bank.from_version_1": 1}:`. The numbers are the versions that the
 methods read, so that such data can be refused after the old class has been deleted.
@@ -112,7 +112,7 @@ class Module:
 @attrs.frozen
 class Recipe:
     """
-    What is needed, besides the source, to recompute a class's fingerprint (source hash) and so verify archived code.
+    What is needed, besides the source, to recompute a class's fingerprint and so verify a source archive.
 
     :ivar title: the name of the class.
     :ivar roots: the modules of the class, of its base classes and of its type arguments.
@@ -220,7 +220,7 @@ def code_of(machine: Any) -> Code | None:
 
 
 def with_libraries(code: Code, libraries: Iterable[tuple[str, str]]) -> Code:
-    """Return a copy of `code` whose source hash also covers these (name, version) pairs, such as SQLite's version."""
+    """Return a copy of `code` whose fingerprint also covers these (name, version) pairs, such as SQLite's version."""
     recipe = attrs.evolve(code.recipe, engines=tuple(libraries))
     hashes = {name: _hash(version) for name, version in recipe.engines}
     fingerprint = _hash(f"{code.fingerprint} {sorted(hashes.items())}")
@@ -238,7 +238,7 @@ def archived_code(recipe: Recipe, modules: Iterable[Module]) -> Code:
 
 def use_archive(recipes: Iterable[Recipe], modules: Iterable[Module]) -> None:
     """
-    Make this process compute source hashes (`code_of`) from these archived modules, and not from the installed files. A
+    Make this process compute fingerprints (`code_of`) from these archived modules, and not from the installed files. A
     child process calls this before it replays the log with old code.
     """
     by_name = {each.name: each for each in modules}
@@ -286,7 +286,7 @@ def is_users(spec: ModuleSpec, root: ModuleSpec) -> bool:
     """
     Return whether a module is the user's code, and not a part of Python or a library.
 
-    This decides which modules the state machine's source hash covers. `root` is the module that defines the machine.
+    This decides which modules the state machine's fingerprint covers. `root` is the module that defines the machine.
     """
     top, own = spec.name.partition(".")[0], root.name.partition(".")[0]
     if not spec.has_location or _is_platform(spec):
@@ -305,7 +305,7 @@ def is_own(spec: ModuleSpec, root: ModuleSpec) -> bool:
     """
     Return whether a module is the user's code, and so may be archived with the state machine defined in `root`.
 
-    This is more lenient than `is_users`, which selects the modules for the source hash: a module in `site-packages`
+    This is more lenient than `is_users`, which selects the modules for the fingerprint: a module in `site-packages`
     also counts if no installed distribution lists it.
     """
     if not spec.has_location or _is_platform(spec):
@@ -367,7 +367,7 @@ def _is_platform(spec: ModuleSpec) -> bool:
 
 class _Description(typing.NamedTuple):
     """
-    What one module contributes to a source hash.
+    What one module contributes to a fingerprint.
 
     :ivar texts: its syntax tree, for the code and for its alias.
     :ivar imports: the positions in `_Project.found` of the user's modules that it imports.
@@ -417,7 +417,7 @@ class _Project:
 
     def find(self, name: str) -> ModuleSpec | None:
         """
-        Return a module's spec, or None. Record that the module exists, so that the source hash can later be recomputed
+        Return a module's spec, or None. Record that the module exists, so that the fingerprint can later be recomputed
         from archived files with the same result.
         """
         if (spec := _find(name)) is not None:
@@ -432,7 +432,7 @@ class _Project:
         """
         Add a module to the list of modules to hash, unless it is there already. Return its position in that list.
 
-        The source hash uses this position instead of the module's name, so that renaming a module keeps the hash.
+        The fingerprint uses this position instead of the module's name, so that renaming a module keeps the hash.
         """
         if spec.origin not in self._numbers:
             self._numbers[spec.origin] = len(self.found)
@@ -444,7 +444,7 @@ class _Project:
         return is_users(spec, self._root)
 
     def describe(self, spec: ModuleSpec) -> _Description:
-        """Read a module, add those that it imports, and return what it contributes to the source hash."""
+        """Read a module, add those that it imports, and return what it contributes to the fingerprint."""
         source = self.read(spec)
         tree = _tree_of(source)
         self._files.append(_module(spec, source, tree))
@@ -457,7 +457,7 @@ class _Project:
 
     def _rename(self, node: ast.Import | ast.ImportFrom, importer: ModuleSpec) -> list[int]:
         """
-        Erase the names of the user's modules from an import node, so that renaming a module keeps the source hash.
+        Erase the names of the user's modules from an import node, so that renaming a module keeps the fingerprint.
 
         Return the positions of those modules in `self.found`, which the caller hashes instead of the names.
         """
@@ -490,7 +490,7 @@ class _Project:
 
 
 class _ArchivedProject(_Project):
-    """Recomputes the source hash of archived modules. It resolves imports as they were when the archive was made."""
+    """Recomputes the fingerprint of archived modules. It resolves imports as they were when the archive was made."""
 
     def __init__(self, root: ModuleSpec, recipe: Recipe, modules: dict[str, Module]) -> None:
         super().__init__(root)
@@ -542,7 +542,7 @@ def _imports_in(tree: ast.Module, importer: ModuleSpec, for_checkers: bool) -> I
 
 
 def _named_imports(tree: ast.Module, importer: ModuleSpec, source: bytes) -> Iterator[str]:
-    """Yield the module names in calls such as `import_module("shop.rules")`. The source hash doesn't follow these."""
+    """Yield the module names in calls such as `import_module("shop.rules")`. The fingerprint doesn't follow these."""
     functions = [each for each in ("import_module", "__import__", "find_spec") if each.encode() in source]
     for node in (node for top in tree.body if functions and not _is_main(top) for node in ast.walk(top)):
         if isinstance(node, ast.Call) and getattr(node.func, "id", getattr(node.func, "attr", "")) in functions:
@@ -608,7 +608,7 @@ def _distributions() -> typing.Mapping[str, list[str]]:
 
 def prune(tree: ast.Module) -> list[ast.stmt]:
     """
-    Strip a syntax tree of the parts that must not affect the source hash, such as docstrings and `@migration` methods.
+    Strip a syntax tree of the parts that must not affect the fingerprint, such as docstrings and `@migration` methods.
     Return the removed `@migration` methods.
     """
     tree.body = [node for node in tree.body if not (_is_main(node) or is_optional_block(node))]
@@ -647,7 +647,7 @@ def _is_main(node: ast.stmt) -> bool:
 
 def is_optional_block(node: ast.stmt) -> bool:
     """
-    Return whether a statement is the `if _txraft_optional_migrations := ...` block, which source hashes ignore.
+    Return whether a statement is the `if _txraft_optional_migrations := ...` block, which fingerprints ignore.
 
     When `raftctl copy-code` copies old code, it puts the imports that only migrations need into that block.
     """

@@ -41,7 +41,7 @@ class TraceRequest(Struct, frozen=True):
     Tells a child process which state machines to import and build, to find out which modules and files they use.
 
     :ivar modules: the user's modules that are known so far. The first defines the state machine.
-    :ivar machines: how to import each class or plugin to build, keyed by its source hash.
+    :ivar machines: how to import each class or plugin to build, keyed by its fingerprint.
     :ivar options: the configuration options for building a plugin; None if `machines` has classes.
     :ivar compared: the modules whose constants and functions the child must hash, so that the parent can detect
         changes.
@@ -59,7 +59,7 @@ class DataFile(Struct, frozen=True):
     A file that the user's code reads while it is imported, such as an SQL schema, with its content.
 
     :ivar name: the file's path within the project, such as "shop/schema.sql", which is the same on each host.
-    :ivar readers: the names of the modules that read the file at their import, and the source hashes of the state
+    :ivar readers: the names of the modules that read the file at their import, and the fingerprints of the state
         machines that read it while they are constructed.
     """
 
@@ -90,7 +90,7 @@ class ImportTrace(Struct):
     """
     The modules and files that a trial import of a state machine has used, up to its end or its failure.
 
-    :ivar loads: the imported module names, by importer: a module's name, or the source hash of a machine being built.
+    :ivar loads: the imported module names, by importer: a module's name, or the fingerprint of a machine being built.
     :ivar modules: the user's modules that were loaded, plus all other modules of the same packages.
     :ivar failure: why the import has failed; empty if it hasn't.
     :ivar early: the trace up to the first refused side effect, and without databases; None if that is all of it. It is

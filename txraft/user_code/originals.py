@@ -1,11 +1,11 @@
 """
-Lets a vendored version (old code, copied by `raftctl copy-code`) read its old data files, such as `schema.sql`.
+Lets the copy of an old class, which `raftctl copy-code` makes, read its old data files, such as `schema.sql`.
 
-The vendored version's source can't name other paths, since its fingerprint must stay the same. So the functions that
-read files are redirected while the vendored version is imported, and only for the vendored version. The bytes are in
-the vendored version's `__init__.py`, because a wheel has only those data files that its project lists.
+The copy's source can't name other paths, since its fingerprint must stay the same. So the functions that read files are
+redirected while the copy is imported, and only for the copy. The bytes are in the copy's `__init__.py`, because a wheel
+has only those data files that its project lists.
 
-Users' repositories have such vendored versions. So `Original` and `File` keep their import path and their arguments.
+Users' repositories have such copies. So `Original` and `File` keep their import path and their arguments.
 """
 
 from __future__ import annotations
@@ -31,9 +31,9 @@ from txraft.user_code.overlay import split_database
 from txraft.util.system import IS_WINDOWS
 
 ATTRIBUTE = "_txraft_original"
-"""The name of the `Original` in a vendored version's package."""
+"""The name of the `Original` in a copy's package."""
 HEAD = '"""A copy by `raftctl copy-code`. Never edit it."""\n'
-"""How a vendored version's `__init__.py` begins."""
+"""How a copy's `__init__.py` begins."""
 
 Content = bytes | list[str] | None
 """A file's bytes, or the names in a directory. None: the path didn't exist."""
@@ -59,7 +59,7 @@ class File:
 @attrs.frozen
 class Original:
     """
-    Describes a *vendored version*: the copy of the user's old code that `raftctl copy-code` makes for a migration.
+    Describes the *copy* of the user's old code that `raftctl copy-code` makes for a migration.
 
     The copy's `__init__.py` creates this object, with the data files and hashes that the old code had.
 

@@ -190,7 +190,9 @@ def test_a_full_disk(browser, tmp_path, stack):
         return "disk_full" in get(full.metrics_port, "/metrics")[1]
 
     wait_until(is_full, "a full disk")
-    assert_told(browser, asked, "Degraded", f"On {full.id}: The disk takes no more data", "Make room", marked=[full])
+    assert_told(
+        browser, asked, "Degraded", f"On {full.id}: The disk takes no more data", "Free some space", marked=[full]
+    )
     assert get(full.metrics_port, "/readyz")[0] == 503
 
 

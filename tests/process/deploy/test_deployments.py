@@ -80,7 +80,11 @@ def test_without_a_copy_a_single_server_refuses_and_the_override_accepts_one_cod
     server.start(LIMITED)
     override = server.wait_for(ADVICE)
     assert server.process.wait(DEADLINE_S) == 1
-    assert "(in bank)" in server.output and "has no copy" in server.output and "--skip-failing" not in server.output
+    assert (
+        "(in bank)" in server.output
+        and "has no source archive" in server.output
+        and "--skip-failing" not in server.output
+    )
     server.start(VERSION_2, "--set", override)
     assert server.process.wait(DEADLINE_S) == 1
     server.start(LIMITED, "--set", override)

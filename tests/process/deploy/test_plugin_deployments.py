@@ -144,7 +144,7 @@ def test_a_crash_and_a_rewording_keep_a_price_whose_digits_a_child_has_in_anothe
     cluster = start(first)
     assert cluster.order() == {"21"}
     cluster.crash(first.edited())
-    assert (cluster.outcome(), "so this server keeps its own" in cluster.logs()) == (KEPT, True)
+    assert (cluster.outcome(), "so this server keeps its state" in cluster.logs()) == (KEPT, True)
 
 
 def test_a_crash_and_a_release_whose_service_sets_such_a_price_keep_the_old_one(start):

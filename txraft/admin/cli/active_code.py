@@ -125,7 +125,7 @@ def _read(config: Config, reference: str) -> ActiveCode | None:
     for each in readable:
         if each.has(entry) and os.path.realpath(each.path) == each.path:
             manifest, contents = archives.read(each.path)
-            # An archive's later codes are vendored versions already.
+            # An archive's later codes are copies by `copy-code` already.
             if [*manifest.codes][:1] != [key := manifest.key_of(entry.fingerprint)]:
                 continue
             if reference not in (config.state_machine, f"{manifest.home[0]}:{manifest.codes[key].title}"):

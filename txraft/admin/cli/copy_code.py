@@ -1,4 +1,4 @@
-"""`raftctl copy-code`: make a vendored version, a renamed copy of a machine's code that a migration reads from."""
+"""`raftctl copy-code`: make a renamed copy of a typed class and its modules, from which a migration reads."""
 
 from __future__ import annotations
 
@@ -70,7 +70,7 @@ for _name in [*sys.modules]:
 _OTHER_FINGERPRINT = "it would have another fingerprint"
 _PROJECT_FILES = ("pyproject.toml", "setup.py", "setup.cfg")
 
-_Plan = tuple["_VendoredVersion", dict[str, Module], Module]
+_Plan = tuple["_Copy", dict[str, Module], Module]
 """A copy to make, the modules that it needs, and the project's module that gets the migration."""
 
 
@@ -101,17 +101,17 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     )
 
 
-def _say_copied(vendored: _VendoredVersion, modules: list[str]) -> None:
-    code = vendored.code
-    files = sorted({each.name for each in vendored.dependencies.files} - vendored.secrets)
+def _say_copied(copy: _Copy, modules: list[str]) -> None:
+    code = copy.code
+    files = sorted({each.name for each in copy.dependencies.files} - copy.secrets)
     names = [*modules, *files]
-    print(f"Copied {', '.join(names)} to {_shown(vendored.path)}. It has the same fingerprint, {code.fingerprint}.")
-    if secrets := ", ".join(sorted(vendored.secrets - vendored.without_mode)):
+    print(f"Copied {', '.join(names)} to {_shown(copy.path)}. It has the same fingerprint, {code.fingerprint}.")
+    if secrets := ", ".join(sorted(copy.secrets - copy.without_mode)):
         print(
             f"note: the copy lacks {secrets}, which fewer users may read than the source. It reads the new release's, "
             "so change no such file until after the switch. To copy one that is no secret, give it the source's mode."
         )
-    if unknown := ", ".join(sorted(vendored.without_mode)):
+    if unknown := ", ".join(sorted(copy.without_mode)):
         print(
             f"warning: the copy lacks {unknown}. Without the original files, no mode says what is a secret. It "
             f"reads the new release's. If they differ or are missing, delete the copy, {BY_GIT}"
@@ -169,31 +169,31 @@ def run(options: argparse.Namespace) -> int:
     """
     with checking_usage():
         active = find_active_code(options.machine, options.config) if options.config else None
-        vendored, modules, home = _from_files(options, active) or _from_archive(options, active)
-        modules, obstacle = vendored.make(modules)
-    name, attribute = vendored.name, vendored.attribute
-    _say_copied(vendored, sorted(modules))
+        copy, modules, home = _from_files(options, active) or _from_archive(options, active)
+        modules, obstacle = copy.make(modules)
+    name, attribute = copy.name, copy.attribute
+    _say_copied(copy, sorted(modules))
     if active:
         _say_origin(active)
     else:
-        _compare_with_nearby(options, vendored.code)
-    if active and vendored.is_archived:
+        _compare_with_nearby(options, copy.code)
+    if active and copy.is_archived:
         _say_archived(active, modules)
     if obstacle:
-        lacking = ", ".join(sorted(vendored.dependencies.modules.keys() - modules.keys()))
+        lacking = ", ".join(sorted(copy.dependencies.modules.keys() - modules.keys()))
         print(
             f"note: the copy lacks {lacking}, because with "
             f"them {obstacle}. It uses the new release's modules instead, so leave them unchanged until after the "
             "switch. The copy may count as changed code; it then becomes active before the migration."
         )
-    if earlier := vendored.optional_migrations:
+    if earlier := copy.optional_migrations:
         print(
             f"note: the copy runs {earlier[0].name} as long as {title_of(earlier[0].old)} exists. Without that class, "
             f"it refuses data of version {version_of(earlier[0].old)}, such as an old backup."
         )
     if not options.name and "." in name:
-        print(_write_alias(f"{home.name.partition('.')[0]}_v{vendored.version}", name, attribute, home))
-    print(*_hints(modules), *_hints_on_wheel(name, vendored.directory), *_next_steps(vendored, home), sep="\n")
+        print(_write_alias(f"{home.name.partition('.')[0]}_v{copy.version}", name, attribute, home))
+    print(*_hints(modules), *_hints_on_wheel(name, copy.directory), *_next_steps(copy, home), sep="\n")
     return 0
 
 
@@ -222,7 +222,7 @@ def _from_files(options: argparse.Namespace, active: ActiveCode | None) -> _Plan
         modules[home] = read_module(sys.modules[home].__spec__)  # type: ignore[arg-type]
     place = _place(options.name, modules[home], version_of(machine))
     found = source.dependencies[code.fingerprint], source.file_manifest, source.modules.values()
-    return _VendoredVersion(*place, home, attribute, code, *found, migrations), modules, modules[home]
+    return _Copy(*place, home, attribute, code, *found, migrations), modules, modules[home]
 
 
 def _from_archive(options: argparse.Namespace, active: ActiveCode | None) -> _Plan:
@@ -235,8 +235,8 @@ def _from_archive(options: argparse.Namespace, active: ActiveCode | None) -> _Pl
         raise ValueError(f"the module of {options.machine} isn't here; run this in your project's directory")
     place = _place(options.name, home := read_module(spec), active.version)
     found = dependencies, manifest.surroundings, manifest.modules(active.contents)
-    vendored = _VendoredVersion(*place, manifest.machine.module, manifest.machine.attribute, code, *found, None, True)
-    return vendored, {each.name: each for each in code.files}, home
+    copy = _Copy(*place, manifest.machine.module, manifest.machine.attribute, code, *found, None, True)
+    return copy, {each.name: each for each in code.files}, home
 
 
 def _place(name: str | None, home: Module, version: int) -> tuple[str, pathlib.Path, int]:
@@ -255,7 +255,7 @@ def _load(reference: str) -> tuple[Any, Code]:
         raise ValueError(f"{reference} is not MODULE:CLASS; write it as in state_machine, such as bank:Bank")
     found = locate(module)
     if "kept-source" in pathlib.Path(getattr(found, "origin", None) or pathlib.Path.cwd()).parts:
-        raise ValueError("only a server runs the copies in its data directory; run this in your project's directory")
+        raise ValueError("only a server may run its source archives; run this in your project's directory")
     plugin = find_state_machine(reference)
     machine: Any = plugin.machine if isinstance(plugin, TypedPlugin) else None
     if machine is None or (code := fingerprinted(machine)) is None:
@@ -265,7 +265,7 @@ def _load(reference: str) -> tuple[Any, Code]:
 
 def _stem_for(home: Module) -> str:
     """
-    Return the default name of a vendored version, without its suffix such as `_v1`.
+    Return the default name of a copy, without its suffix such as `_v1`.
 
     For the module `shop.bank`, that is "shop". If the project may build a wheel, it is "shop.bank", so that the copy
     lies inside of the package, and gets into the wheel.
@@ -332,7 +332,7 @@ def _directory_for(name: str, home: Module) -> pathlib.Path:
 
 
 @attrs.frozen
-class _VendoredVersion:
+class _Copy:
     """
     Writes a copy of a state machine's code into `directory`, under the module name `name`, and verifies it.
 
@@ -374,7 +374,7 @@ class _VendoredVersion:
 
     def make(self, needed: dict[str, Module]) -> tuple[dict[str, Module], str]:
         """
-        Write and verify the vendored version. Return the copied modules, and why some were left out, if any were.
+        Write and verify the copy. Return the copied modules, and why some were left out, if any were.
 
         The first attempt includes all dependencies. If that fails, only the `needed` modules are copied: a package's
         `__init__.py` may import a whole program, which can't always be loaded twice.
@@ -420,7 +420,7 @@ class _VendoredVersion:
 
     def _fault(self, *others: str) -> str:
         """
-        Test the vendored version in a new process. Return an error message, or an empty text if it works.
+        Test the copy in a new process. Return an error message, or an empty text if it works.
 
         It must have the original's fingerprint, and the modules in `others` must still import after it.
         """
@@ -481,7 +481,7 @@ class _VendoredVersion:
 
     def _head(self, modules: Collection[str], texts: dict[str, bytes], read: list[File]) -> Iterator[str]:
         """
-        Yield the lines of the vendored version's `__init__.py`, which exports the class and embeds its data files.
+        Yield the lines of the copy's `__init__.py`, which exports the class and embeds its data files.
         """
         attribute = self.attribute.partition(".")[0]
         statement = f"from .{self.home} import {attribute} as {attribute}\n"
@@ -542,8 +542,8 @@ def _hints_on_wheel(name: str, directory: pathlib.Path) -> Iterator[str]:
             yield f"note: if you build a wheel, add {name} to it in {_shown(path)}."
 
 
-def _next_steps(vendored: _VendoredVersion, home: Module) -> list[str]:
-    name, attribute, version = vendored.name, vendored.attribute, vendored.version
+def _next_steps(copy: _Copy, home: Module) -> list[str]:
+    name, attribute, version = copy.name, copy.attribute, copy.version
     package, _, last = name.rpartition(".")
     path = pathlib.Path(home.path)
     if home.spec.parent:

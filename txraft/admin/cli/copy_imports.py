@@ -36,12 +36,12 @@ _Edit = Callable[[Any, str], str]
 
 
 class ImportRewriter:
-    """Rewrites a module's import statements to use the vendored modules, without changing its fingerprint."""
+    """Rewrites a module's import statements to use the copied modules, without changing its fingerprint."""
 
     def __init__(self, module: Module, shown_path: pathlib.Path, prefix: str, copied: Collection[str]) -> None:
         """
         :param shown_path: how an error names the module's file.
-        :param prefix: the name of the vendored version, such as `bank_v1`.
+        :param prefix: the name of the copy, such as `bank_v1`.
         :param copied: the original names of its modules.
         """
         self._module, self._shown_path, self._prefix, self._copied = module, shown_path, prefix, copied
@@ -101,7 +101,7 @@ class ImportRewriter:
 
     def _require_apart(self, node: ast.stmt, bound: str) -> None:
         """
-        Raise `ValueError` if this unchanged import would give vendored code the current package instead of the old one.
+        Raise `ValueError` if this unchanged import would give the copy the current package instead of the old one.
         """
         if bound in self._packages and node not in self._optional:
             raise ValueError(

@@ -126,7 +126,7 @@ def _recover(config: Config, members: list[str], plugin: IStateMachinePlugin, na
             records = [checksums.decode(ChecksumFile(config.data_dir).read(slot)) for slot in (0, 1)]
             failures = failing_entries(recovered, store.snapshots, build, named, tell, [*filter(None, records)])
             if not failures:
-                raise CannotRecover("the state machine carries out every entry on this disk; nothing was changed")
+                raise CannotRecover("the state machine can apply every entry on this disk; nothing was changed")
             plan = attrs.evolve(plan, failures=failures, replaced=without(recovered.runs, failures))
         # A server that has bootstrapped a second cluster is alone already, but needs a new id to start again.
         elif plan.is_done and not os.path.exists(os.path.join(config.data_dir, bar.NAME)):

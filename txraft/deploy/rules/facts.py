@@ -30,16 +30,16 @@ class Unconfirmed(IntEnum):
 
 
 class Replay(Enum):
-    """Whether this server can recompute its state with the archived old code, after new code has replayed the log."""
+    """Whether this server can recompute its state with the source archive, after new code has replayed the log."""
 
     NO = auto()
-    """There is no need, no copy, or the child has failed."""
+    """There is no need, no source archive, or the child has failed."""
     POSSIBLE = auto()
     RUNNING = auto()
     LACKS_LIBRARIES = auto()
-    """The archived code could confirm it, but the installed libraries differ from those of the active code."""
+    """The source archive could confirm it, but the installed libraries differ from those of the active code."""
     OTHER_RESULTS = auto()
-    """The archived code could confirm it, but gives other results than the first time."""
+    """The source archive could confirm it, but gives other results than the first time."""
 
 
 class Verdict(Enum):

@@ -1,10 +1,10 @@
 """
 How an unconfirmed state is repaired if no verified replica can give the right one, as after a crash.
 
-A child replays the log with the archived code if it can. If no state can be confirmed, the table `AFTER_REPLAY` decides
-whether the cluster goes on with a warning, or waits for an operator. It also waits while no code has a majority. A
-server that knows its replay to be wrong takes a peer's state only if that peer has evidence for the same entries, see
-`is_disputed`.
+A child replays the log with the source archive if it can. If no state can be confirmed, the table `AFTER_REPLAY`
+decides whether the cluster goes on with a warning, or waits for an operator. It also waits while no code has a
+majority. A server that knows its replay to be wrong takes a peer's state only if that peer has evidence for the same
+entries, see `is_disputed`.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from txraft.sessions.active_code import Activate
 
 
 def may_replay(facts: Facts) -> bool:
-    """Return whether this server may still get the right state, by replaying its log with the archived old code."""
+    """Return whether this server may still get the right state, by replaying its log with the source archive."""
     if facts.replay in (Replay.LACKS_LIBRARIES, Replay.OTHER_RESULTS):
         has_better = any(each.may_replay or each.is_confirmed for each in facts.voters.values())
         return facts.awaits_no_voter and not has_better
@@ -29,7 +29,7 @@ def may_replay(facts: Facts) -> bool:
 
 def is_replay_expected(facts: Facts) -> bool:
     """
-    Return whether any voter may still recompute the right state with the archived old code. The cluster then waits.
+    Return whether any voter may still recompute the right state with the source archive. The cluster then waits.
     """
     is_possible = may_replay(facts) or facts.replay is Replay.OTHER_RESULTS
     return is_possible or any(each.may_replay for each in facts.voters.values())
@@ -37,7 +37,7 @@ def is_replay_expected(facts: Facts) -> bool:
 
 def is_replay_due(facts: Facts) -> bool:
     """
-    Return whether to replay the log with the archived old code now, because no running voter has the right state.
+    Return whether to replay the log with the source archive now, because no running voter has the right state.
 
     Each voter runs its own replay, so that none waits for the transfer of a snapshot.
     """

@@ -52,7 +52,7 @@ class Manifest(msgspec.Struct, frozen=True):
     """
     The index of a source archive (a zip file of the user's code): its files, and how to build the state machine.
 
-    :ivar codes: how to recompute each fingerprint (source hash): for the class, and each old class that it migrates
+    :ivar codes: how to recompute each fingerprint: for the class, and each old class that it migrates
         from.
     :ivar machine: how to import the state machine. If a child process can't load it, this is None, `obstacle` says why,
         and the archive has no modules.
@@ -104,7 +104,7 @@ class Manifest(msgspec.Struct, frozen=True):
 
     @property
     def sources(self) -> Sources:
-        """The code versions in this archive. Maps each version's source hash to the hashes of its dependencies."""
+        """The code versions in this archive. Maps each version's fingerprint to the hashes of its dependencies."""
         return {fingerprint: {} for fingerprint in self.codes} | self.dependencies
 
 

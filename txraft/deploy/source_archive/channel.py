@@ -61,10 +61,10 @@ class Kind(enum.IntEnum):
 
 class Job(msgspec.Struct):
     """
-    The server's first message to a child process: which archived code to load, and what to replay with it.
+    The server's first message to a child process: which source archive to load, and what to replay with it.
 
-    :ivar request: what to replay. With None, the child only builds the state machine, to test the archived code.
-    :ivar installed: how to import a built-in state machine, which then runs instead of archived code; otherwise None.
+    :ivar request: what to replay. With None, the child only builds the state machine, to test the archive.
+    :ivar installed: how to import a built-in state machine, which then runs instead of an archive; otherwise None.
     """
 
     code: Activate

@@ -1,4 +1,4 @@
-"""The child process that replays a log with archived code. `process` starts it, and `channel` has the protocol."""
+"""The child process that replays a log with a source archive. `process` starts it, and `channel` has the protocol."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ _MAX_REASON_CHARACTERS = 1000
 
 
 def main() -> NoReturn:
-    """Run the child process: load the archived code, replay the entries that the server sends, and exit."""
+    """Run the child process: load the source archive, replay the entries that the server sends, and exit."""
     child = _Child(*join_parent())
     # Discard stderr like stdout. The server doesn't read that pipe meanwhile, so the user's code could fill it.
     os.dup2(sys.stdout.fileno(), sys.stderr.fileno())
@@ -123,7 +123,7 @@ class _Child:
 
     def _unpack(self, fingerprint: str) -> tuple[Manifest, OldFiles, Shadow]:
         """
-        Verify the archived source against the hash `fingerprint`, and unpack it without running any of its code.
+        Verify the source archive against the hash `fingerprint`, and unpack it without running any of its code.
 
         Return the archive's index, and the file overlay and import hook that make this process use the unpacked files.
         """
@@ -136,7 +136,7 @@ class _Child:
                 raise ChildFailed(f"its files have been changed: their fingerprint is {found}, and not {expected}")
             self._alive()
         if manifest.key_of(fingerprint) not in manifest.codes:
-            raise ChildFailed("it has been replaced by a copy of other code")
+            raise ChildFailed("it has been replaced by an archive of other code")
         layout = ProjectLayout(modules, os.getcwd(), self._data_dir)
         self._roots = layout.roots
         files = OldFiles(self._scratch, layout, manifest.surroundings, self.give_up)
@@ -187,8 +187,8 @@ class _Child:
             is_in_place = is_below(os.path.realpath(path), self._roots) and mode_of(path)
             if not is_in_place or posix.stat(path).st_ctime >= posix.stat(self._archive).st_mtime:
                 raise ChildFailed(
-                    f"it imports {name}, which the copy lacks, and which may have changed. A copy has your packages "
-                    "and the modules that the class imports"
+                    f"it imports {name}, which isn't in the archive and may have changed. An archive holds only your "
+                    "packages and the modules that the class imports"
                 )
 
     def _follow(self, machine: Any, request: ReplayRequest) -> None:
@@ -246,7 +246,7 @@ class _Child:
             channel.send(self._connection, kind, data)
 
     def explain(self, error: BaseException) -> str:
-        """Turn an exception of the archived code into an error message for the operator."""
+        """Turn an exception of the archive's code into an error message for the operator."""
         if raised := redacted(error):
             return f"it raised {raised} while {self._doing}"
         if not isinstance(error, TxraftError):

@@ -23,7 +23,7 @@ _sources: dict[object, Source] = {}
 
 def codes_of(plugin: object, machine: IStateMachine) -> list[Code]:
     """
-    Return the source and source hash of a state machine's class, and of each old class that it migrates from.
+    Return the source and fingerprint of a state machine's class, and of each old class that it migrates from.
 
     The list is empty if the machine has no source file, or wants no protection.
     """
@@ -78,7 +78,7 @@ def _source_of(
 
 
 def collect(plugin: Any, codes: list[Code], options: dict[str, str]) -> tuple[Manifest, Source]:
-    """Return the index and the files for a source archive: the copy of the running code that later replays use."""
+    """Return the index and the files for a source archive of the running code, which later replays use."""
     wanted = plugin.machine if isinstance(plugin, ClassPlugin) else plugin
     source = _source_of(plugin, codes, options)
     reference = reference_to(wanted)

@@ -1,4 +1,4 @@
-"""Lets archived code read its data files as they were when the archive was made, at their original paths."""
+"""Lets a source archive's code read its data files as they were when it was made, at their original paths."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from txraft.user_code.overlay import Overlay, is_below, mode_of
 
 class OldFiles(Overlay):
     """
-    A file system overlay for a log replay with archived code. The code sees its files as they were when archived.
+    A file system overlay for a replay with a source archive. The code sees its files as they were when archived.
 
     A file that isn't in the archive is read from the disk, unless `file_manifest` shows that the file has changed.
 
@@ -61,7 +61,7 @@ class OldFiles(Overlay):
 
     def find(self, path: str, given: str, is_read: bool) -> str:
         """
-        Return the path to open instead of `path`, so that archived code sees the file as it was when archived.
+        Return the path to open instead of `path`, so that the old code sees the file as it was when archived.
 
         Exit the process if the code reads a file whose old content is lost.
         """
@@ -79,7 +79,7 @@ class OldFiles(Overlay):
             # No archive has a file such as `.env`. If its release was deleted, read that of the present release.
             return next(self.places_of(path), found)
         if is_read and not self._is_known and self._layout.is_derived(given) and (name := self._name_of(path)):
-            self._give_up(f"it opens the data file {name} beside its modules, but this copy has only modules")
+            self._give_up(f"it opens the data file {name} beside its modules, but this archive has only modules")
         return found
 
     def was_there(self, path: str, given: str) -> bool | None:
@@ -98,7 +98,7 @@ class OldFiles(Overlay):
 
     def _old_file(self, path: str, mark: str, is_read: bool) -> str:
         """
-        Return the path of an unchanged copy of a data file that archived code needs, but that wasn't archived itself.
+        Return the path of an unchanged copy of a data file that the old code needs, but that isn't in the archive.
 
         `mark` is the file's old hash, or `PRESENT` to accept any content. If there is no such copy and `is_read` is
         set, the process exits.
@@ -108,8 +108,8 @@ class OldFiles(Overlay):
             self._checked[path] = next(same, "")
         if is_read and not self._checked[path]:
             self._give_up(
-                f"it opens the data file {self._name_of(path) or path}, which has changed. A copy has only the files "
-                "that the import reads; put the old file back"
+                f"it opens the data file {self._name_of(path) or path}, which has changed. An archive holds only "
+                "the files that are read at import time; put the old file back"
             )
         # For `exists()`, any file will do.
         return self._checked[path] or __file__

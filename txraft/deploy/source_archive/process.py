@@ -1,5 +1,5 @@
 """
-Starts, talks to and stops the child process that replays a log with archived code.
+Starts, talks to and stops the child process that replays a log with a source archive.
 
 Each child has a thread, which starts it and does all the waiting. So this module needs no handler of SIGCHLD, which the
 reactor of an embedded server lacks.
@@ -79,9 +79,9 @@ class Process:
 
 class Child:
     """
-    A handle of one child process that runs archived code. Its methods block, so the reactor uses `Process` instead.
+    A handle of one child process that runs a source archive. Its methods block, so the reactor uses `Process` instead.
 
-    :param archive: the path of the zip file with the user's code; empty if the child needs no archived code.
+    :param archive: the path of the zip file with the user's code; empty if the child needs no source archive.
     :param scratch: a directory that the child creates, and that `close` deletes.
     :param search_path: the child's `sys.path`.
     :param silence_s: the child counts as failed after this many seconds without a message. None: no timeout.

@@ -93,14 +93,14 @@ class SourceArchive(MultiService):
                 self._stored(self._folder.store(self._data, self._sources, known))
             except StorageError as error:
                 _log.warn(
-                    "the copy of this code can't be stored: {error}. Until it can, a crash followed by a change of "
-                    "the code may need the old files",
+                    "the source archive of this code can't be stored: {error}. Until it is stored, keep this code's "
+                    "files when you deploy: after a crash, the server may need them to replay its log",
                     error=str(error),
                 )
         super().startService()
 
     def stopService(self) -> Deferred[Any]:
-        """Kill the child processes that run archived code. The Deferred fires when all have exited."""
+        """Kill the child processes that run source archives. The Deferred fires when all have exited."""
         super().stopService()
         for job in [*self._jobs]:
             job.cancel()
@@ -111,7 +111,7 @@ class SourceArchive(MultiService):
         if self._archives is None:
             self._archives, problems = self._folder.load()
             for problem in problems:
-                _log.warn("a copy of earlier code is ignored: {problem}. You can delete it", problem=problem)
+                _log.warn("a source archive of earlier code is ignored: {problem}. You can delete it", problem=problem)
         return self._archives
 
     def _stored(self, found: list[Archive]) -> None:
@@ -139,7 +139,7 @@ class SourceArchive(MultiService):
 
     def _checked(self, found: tuple[list[Archive], Archive | None]) -> None:
         if found[1] is not None and found[1] is not self._own:
-            _log.info("the copy of this code was missing, and is now in {path}", path=self._folder.path)
+            _log.info("the source archive of this code was missing, and is now in {path}", path=self._folder.path)
         self._is_busy, (self._archives, self._own) = False, found
 
     def has(self, code: Activate) -> bool:
@@ -165,7 +165,7 @@ class SourceArchive(MultiService):
 
     def probe(self, code: Activate) -> Deferred[None]:
         """
-        Test in a child process that this archived code can be imported. If not, the Deferred fails with `ChildFailed`.
+        Test in a child process that this source archive can be imported. If not, the Deferred fails with `ChildFailed`.
         """
 
         async def wait(process: Process) -> None:
@@ -197,7 +197,7 @@ class SourceArchive(MultiService):
         :raises ChildFailed: no archive has worked. The exception has the error of the newest archive.
         """
         failures: list[ChildFailed] = []
-        fingerprint = job.code.fingerprint
+        title = f"source archive of code {job.code.fingerprint}"
         for archive in [archive for archive in self._known() if archive.has(job.code)]:
             scratch = os.path.join(self._folder.path, f"{archives.SCRATCH}{secrets.token_hex(8)}")
             child = Child(archive.path, scratch, self._search_path, self._silence_s)
@@ -207,14 +207,14 @@ class SourceArchive(MultiService):
                 await process.start(job)
                 return await talk(process)
             except FailedAtEntry as error:
-                why = f"the copy of code {fingerprint} fails at {self._entry_in(runs, error.index)}: {error}"
+                why = f"the {title} fails at {self._entry_in(runs, error.index)}: {error}"
                 failures.append(FailedAtEntry(why, error.raised, error.index))
             except ChildFailed as error:
                 verb = "differs" if error.raised in (OtherExceptions.__name__, OtherResults.__name__) else "can't run"
-                failures.append(ChildFailed(f"the copy of code {fingerprint} {verb}: {error}", error.raised))
+                failures.append(ChildFailed(f"the {title} {verb}: {error}", error.raised))
             finally:
                 self._close(process)
-        raise failures[0] if failures else ChildFailed(f"{self._folder.path} has no copy of code {fingerprint}")
+        raise (failures[0] if failures else ChildFailed(f"{self._folder.path} has no {title}"))
 
     def _entry_in(self, runs: Sequence[EntryRun], index: int) -> str:
         """Describe a log entry for an error message, such as `entry 17, deposit("ann", 20)`."""

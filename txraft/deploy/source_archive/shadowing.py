@@ -136,8 +136,8 @@ class Shadow:
 
     def _lacks(self, name: str, raised: str = "") -> NoReturn:
         self._give_up(
-            f"it imports {name}, which the copy lacks. A copy has your packages and the modules that the class "
-            "imports, and libraries must still be installed",
+            f"it imports {name}, which isn't in the archive. An archive holds only your packages and the modules that "
+            "the class imports, so libraries must still be installed",
             raised,
         )
 

@@ -111,7 +111,7 @@ class CarryOver:
         return _End(server.paths, dataclasses.replace(meta, chain=b"", level=CURRENT), path)
 
     def _replay(self, end: _End, stack: ExitStack) -> str:
-        """Let the archived old code apply the log, as for `raftctl backup --before`. Return the path of the result."""
+        """Let the source archive apply the log, as for `raftctl backup --before`. Return the path of the result."""
         scratch = os.path.join(stack.enter_context(tempfile.TemporaryDirectory("", ".", self._directory)), "replay")
         last = end.meta.last_index, end.meta.last_term
         request = RestoreRequest(last[0] + 1, None, False, "", last, end.meta, None)

@@ -62,7 +62,7 @@ def _words(op: Op, command: bytes) -> tuple[str, Sequence[bytes | int]]:
             name, *arguments = entries.unpack_fields(command)
             is_given = name in CALLS and CALLS[name].given is not Given.NOTHING
             return name.decode().partition(" ")[0].upper(), arguments[is_given:]
-    raise ValueError(f"{op.name} can't stand here")
+    raise ValueError(f"{op.name} isn't allowed here")
 
 
 def _quoted(word: bytes | int) -> str:

@@ -334,7 +334,7 @@ def _leading(server: LocalServer, raft: Raft, leader: Leader, old_machines: list
         lack = raft.log.last_index - leader.progress[heir].match_index if heir in leader.progress else 0
         yield _waits(
             reason_codes.LEADERSHIP_TRANSFER,
-            f"The leadership is being handed over to {heir}{_link(transport, heir)}, which lacks {lack} entries. "
+            f"The leadership is being transferred to {heir}{_link(transport, heir)}, which lacks {lack} entries. "
             "Proposals wait until then.",
         )
 

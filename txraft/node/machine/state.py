@@ -199,7 +199,7 @@ class State:
             try:
                 entry = decode_entry(data)
             except ValueError as error:
-                raise FatalError(f"entry {index} cannot be carried out: {error}") from None
+                raise FatalError(f"entry {index} can't be applied: {error}") from None
             outcome = PENDING
             if has_room and type(entry) is SessionCommand:
                 outcome = table.admit(entry)

@@ -535,7 +535,7 @@ class LogLimit:
             )
         else:
             self._log.info(
-                "there is room in the log again, and {does}: {bytes} bytes of log are not in a snapshot yet",
+                "the log has space again, and {does}: {bytes} bytes of log are not in a snapshot yet",
                 bytes=self.bytes,
                 does=does_again,
             )

@@ -165,7 +165,7 @@ class Replayer:
         """
         Load the snapshot at `paths`, and replay `log_range` on top of it, up to `last_index`.
 
-        `replicas` are local child processes, each with its own copy of the code. They are tried until one succeeds.
+        `replicas` are local child processes, each with its own source archive. They are tried until one succeeds.
         """
         failures = []
         for replica in replicas:
@@ -180,8 +180,8 @@ class Replayer:
                     return self._advance(replica, log_range.first_index, last_index)
             except ChildFailed as error:
                 failures.append(error)
-        name = log_range.code.fingerprint if log_range.code else "of this machine"
-        raise failures[0] if failures else ChildFailed(f"it has no copy of the code {name}")
+        name = f"code {log_range.code.fingerprint}" if log_range.code else "this state machine"
+        raise failures[0] if failures else ChildFailed(f"it has no source archive of {name}")
 
     def _advance(self, replica: Replica, first_index: int, last_index: int) -> None:
         checkpoints, meta = {each.at.index: each for each in self.plan.checkpoints}, self.plan.meta

@@ -69,7 +69,7 @@ class Task(msgspec.Struct):
     """
     Tells a worker process which earlier state to back up, where the server's files are, and which limits apply.
 
-    :ivar installed: how to import a built-in state machine. None for a user's machine, which runs from archived code.
+    :ivar installed: how to import a built-in state machine. None for a user's machine, which runs from an archive.
     :ivar needed_bytes: the space to leave free, by directory.
     :ivar silence_s: a child process that replays entries counts as failed after this many seconds without a message.
     """

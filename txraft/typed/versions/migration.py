@@ -278,7 +278,7 @@ def skipped_migrations(machine: Any, version: int) -> Iterator[str]:
 
 def require_no_stripped_migration(machine: Any, version: int) -> None:
     """
-    Refuse older data for a vendored version of release 0.6, if `raftctl copy-code` has left out its migration.
+    Refuse older data for a copy made by release 0.6, if `raftctl copy-code` has left out its migration.
 
     Such a class doesn't say which version the migration read. So check only the data at the end of a log or in a
     backup: a replay must still pass through the versions that the cluster has left without a migration.
@@ -324,7 +324,7 @@ def _migrations_in(machine: Any) -> list[Migration]:
 
 
 def _orphans_in(machine: Any) -> dict[Any, int]:
-    """Return the migrations of a vendored version whose old class has been deleted, each with that class's version."""
+    """Return the migrations of a copy whose old class has been deleted, each with that class's version."""
     found = {}
     for method in _marked(class_of(machine)):
         if version := inspect.unwrap(method).__globals__.get(OPTIONAL, {}).get(method.__qualname__):
