@@ -41,7 +41,7 @@ from txraft.node.diagnosis.reason import Reason
 from txraft.node.members import join_rules
 from txraft.node.requests import tunnels
 from txraft.sessions import comparisons as c
-from txraft.sessions.active_code import Activate, CodeId
+from txraft.sessions.active_code import UNCOUNTED, Activate, CodeId
 from txraft.typed.relay import Relayed
 from txraft.user_code.fingerprint import OVERWRITTEN
 
@@ -308,3 +308,35 @@ RESULTS = {
     "errors": [Failure(KeyError("ann")), Overloaded("max_pending_reads", 109), OutcomeUnknown(110, "why")],
 }
 """What a leader sends to a standby as a plugin's results."""
+
+# -- new in release 0.8
+
+MESSAGES_0_8 = {
+    "AppendEntriesResponse 0.8": m.AppendEntriesResponse(5, 9, 4, is_patient=True),
+    "ReadIndex 0.8": m.ReadIndex(5, 21, 22, needs_round=True),
+}
+MEMBERSHIP_0_8 = dataclasses.replace(Membership.decode(_MEMBERS), read_lease_ms=111)
+REPLIES_0_8 = {"Welcome 0.8": wire.Welcome(1, ("a:1",), "", 4096, True, term=112, address="a:1", was_busy=True)}
+_KEYS = {"till_limit": "3d4e5f6a7b8c", "till_label": UNCOUNTED}
+STANDING_0_8 = msgspec.structs.replace(
+    STANDING_0_7, code=msgspec.structs.replace(STANDING_0_7.code, keys=_KEYS), has_failed=True
+)
+DEPLOYMENT_0_8 = DEPLOYMENT_0_7 | {
+    "Activate 0.8": msgspec.structs.replace(
+        DEPLOYMENT_0_7["Activate 0.7"], first_index=12, stated_level=8, keys=_KEYS, has_keys_of_one_host=True
+    ),
+}
+
+
+def _timed_check(attempt):
+    index = 4 * attempt - 3
+    yield f"timed Check {attempt}", msgspec.structs.replace(_CHECK, attempt=attempt)
+    for server_id, value in {"s1": b"same", "s2": b"same", "s3": b"other"}.items():
+        found = {"method": "unordered", "digests": {"snapshot": value}, "problem": NO_DIGEST}
+        yield f"timed Report {attempt} of {server_id}", c.Report(index, server_id, _CHECK.members[server_id], **found)
+
+
+TIMED_CHECKS = dict(entry for attempt in (1, 2, 3) for entry in _timed_check(attempt))
+"""The entries 1 to 12 of a log. The frame "timed checks" is the table after them."""
+HASHED_CHUNKS = [bytes(range(256)) * 300, b"", b'{"total": 113}']
+"""The frame "snapshot hash" is what a child reports for a snapshot with these chunks."""

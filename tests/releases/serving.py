@@ -20,10 +20,10 @@ class Kiosk(txraft.Machine):
     def contents(self) -> list[int]: ...
 
 
-def serve(directory, stack, server_id, machine, port_key="client_port", paths=()):
+def serve(directory, stack, server_id, machine, port_key="client_port", paths=(), **keys):
     """Start a server for which the frozen history isn't too old. Return the port for clients."""
     ports = dict(zip(["rpc_port", "http_server_port", port_key], free_ports(3), strict=True))
-    settings = {"server_id": server_id, "data_dir": "data", "state_machine": machine, **ports}
+    settings = {"server_id": server_id, "data_dir": "data", "state_machine": machine, **ports, **keys}
     twistd = [*TWISTD[:-1], f"{NO_AGEING}; {TWISTD[-1]}"]
     (directory / "raft.conf").write_text("".join(f"{key}={value}\n" for key, value in settings.items()))
     stack.enter_context(started([*twistd, "-n", "--pidfile=", "raftcore", "-c", "raft.conf"], directory, *paths))

@@ -15,7 +15,9 @@ from txraft._proto import raft_pb2
 from txraft.admin.operations import relay
 from txraft.api import passing
 from txraft.core.log import LogSlice
+from txraft.core.membership import Membership
 from txraft.deploy import checksums, verifier
+from txraft.deploy.replicas.snapshot_hash import SnapshotHasher
 from txraft.deploy.result_codec import decode_result
 from txraft.deploy.rules import peer_status
 from txraft.formats import codec
@@ -44,6 +46,7 @@ BETWEEN_SERVERS = [
         ("0.6", MESSAGES, HELLOS, SNAPSHOT_FRAMES),
         ("0.6", frames.MESSAGES_0_6, frames.HELLOS_0_6, frames.SNAPSHOT_FRAMES_0_3),
         ("0.7", MESSAGES | frames.MESSAGES_0_6, HELLOS | frames.HELLOS_0_7, frames.SNAPSHOT_FRAMES_0_3),
+        ("0.8", MESSAGES | frames.MESSAGES_0_8, HELLOS, {}),
     ]
     for values, decode, encode in [
         (messages, codec.decode_message, codec.encode_message),
@@ -99,8 +102,9 @@ def test_joined_requests_and_replies_are_read(release):
         ("0.5", wire.Request, frames.REQUESTS_0_4),
         ("0.7", wire.Reply, frames.REPLIES_0_7),
         ("0.7", wire.Request, frames.REQUESTS_0_7),
+        ("0.8", wire.Reply, frames.REPLIES_0_8),
     ],
-    ids=["0.3-from", "0.4-from", "0.4-to", "0.5-from", "0.5-to", "0.7-from", "0.7-to"],
+    ids=["0.3-from", "0.4-from", "0.4-to", "0.5-from", "0.5-to", "0.7-from", "0.7-to", "0.8-from"],
 )
 def test_the_frames_that_later_releases_have_added_to_that_port_are_read(release, kind, values):
     stream = b"".join(FRAMES[release][name] for name in values)
@@ -127,6 +131,7 @@ def test_the_report_of_a_server_is_read(release, report):
         ("0.5", frames.STANDING_0_5),
         ("0.6", frames.STANDING_0_6),
         ("0.7", frames.STANDING_0_7),
+        ("0.8", frames.STANDING_0_8),
     ],
 )
 def test_what_a_server_says_about_its_code_is_read(release, standing):
@@ -203,6 +208,7 @@ def assert_begins_alike(frozen, today):
         ("0.5", frames.DEPLOYMENT_0_5),
         ("0.6", frames.DEPLOYMENT_0_6),
         ("0.7", frames.DEPLOYMENT_0_7),
+        ("0.8", frames.DEPLOYMENT_0_8),
     ],
 )
 def test_the_entries_of_a_deployment_and_their_table_give_the_same_active_code(release, entries):
@@ -237,3 +243,25 @@ def test_the_entries_of_comparisons_and_their_table_give_the_same_alarm():
     assert findings.alarms == {"s3": comparisons.Alarm(3, ("keys",), is_quarantined=True, rebuild_index=5)}
     assert (replayed.of("name.0.0a1b2c3d"), replayed.is_stale) == (findings, restored.is_stale)
     assert replayed.records() == [record], "servers of 0.3 get this in snapshots"
+
+
+def test_a_membership_with_a_lease_is_read_and_written_as_before():
+    frozen = FRAMES["0.8"]["membership"]
+    assert (Membership.decode(frozen), frames.MEMBERSHIP_0_8.encode()) == (frames.MEMBERSHIP_0_8, frozen)
+
+
+def test_the_entries_of_timed_checks_and_their_table_give_the_same_suspicion():
+    replayed, restored = comparisons.ComparisonTable(), comparisons.ComparisonTable()
+    for index, (name, entry) in enumerate(frames.TIMED_CHECKS.items(), 1):
+        assert comparisons.decode(FRAMES["0.8"][name]) == entry
+        replayed.apply(comparisons.Point(index, 1000 + index), FRAMES["0.8"][name])
+    record = FRAMES["0.8"]["timed checks"]
+    assert restored.read(record, 0) == len(record)
+    assert restored.of("name.0.0a1b2c3d").outliers({"s1": 1, "s2": 2, "s3": 3}) == ["s3"]
+    assert replayed.records() == [record], "servers of 0.8 get this in snapshots"
+
+
+def test_a_snapshot_has_the_hash_that_it_had():
+    hasher = SnapshotHasher(0, None, lambda: 0.0)
+    assert [*hasher.read(lambda: frames.HASHED_CHUNKS, lambda: None)] == frames.HASHED_CHUNKS
+    assert hasher.summary() == FRAMES["0.8"]["snapshot hash"], "servers of 0.8 compare their hashes with ours"
