@@ -340,6 +340,17 @@ def test_a_port_that_a_plugin_opens_for_other_machines_needs_encryption(server: 
         wait_until(lambda: is_open(port), "the port is open")
 
 
+@pytest.mark.process
+def test_a_value_that_a_plugin_cannot_parse_is_reported_with_the_line_of_the_plugin(tmp_path: pathlib.Path) -> None:
+    source = "from txraft.frontend import Plugin\nclass Till(Plugin):\n    name, description = 'till', 'Sells.'\n"
+    source += "    def build(self, options):\n        int(options['till_limit'])\nplugin = Till()\n"
+    (tmp_path / "till.py").write_text(source)
+    (tmp_path / "raft.conf").write_text("state_machine=till:plugin\ntill_limit=5k\n")
+    refused = run([*TWISTD, "raftcore", "--config", "raft.conf", "--check-config"], tmp_path)
+    assert refused.returncode == 1
+    assert refused.stderr.endswith(f"'5k' (ValueError at {tmp_path / 'till.py'}:5)\n")
+
+
 def is_open(port: int) -> bool:
     try:
         socket.create_connection(("127.0.0.1", port), timeout=10).close()

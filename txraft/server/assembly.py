@@ -186,8 +186,11 @@ def _located_errors(config: Config) -> Iterator[None]:
     except ConfigError as error:
         raise CannotStart(str(config.located(error))) from None
     except ValueError as error:
-        # Such as a path with a null character.
-        raise CannotStart(f"{config.file}: {error}") from None
+        # Such as a path with a null character, or `int(options["limit"])` in a plugin's `build`.
+        from txraft.user_code.redaction import redacted
+
+        place = redacted(error)
+        raise CannotStart(f"{config.file}: {error}" + (place and f" ({place})")) from None
 
 
 def build_machine(plan: Plan) -> IStateMachine:
