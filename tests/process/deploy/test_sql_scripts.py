@@ -34,7 +34,7 @@ class Bank(Machine):
 '''
 NEW = OLD.replace(
     "TEXT, amount INTEGER);",
-    "TEXT NOT NULL, amount INTEGER CHECK (amount > 9), receipt TEXT);" + RECEIPTS.splitlines()[1],
+    "TEXT, amount INTEGER DEFAULT 10 CHECK (amount > 0), receipt TEXT);" + RECEIPTS.splitlines()[1],
 ).replace("(customer, amount) VALUES (?, 100 * ?)", "VALUES (NULL, ?, 100 * ?, hex(randomblob(16)))")
 SLOW = """
     WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 60000)
