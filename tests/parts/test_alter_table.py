@@ -55,8 +55,10 @@ def test_alter_table_makes_a_change_in_place(change):
         "ADD CONSTRAINT new FOREIGN KEY (note) REFERENCES people",
         "ADD CONSTRAINT new UNIQUE (note)",
         "DROP CONSTRAINT once",
+        "ADD COLUMN twice AS (2 * amount) STORED",
+        "ADD COLUMN at DEFAULT CURRENT_TIMESTAMP",
     ],
 )
 def test_other_changes_need_a_new_table(change):
-    with pytest.raises(DatabaseError, match=r"syntax error|may not be dropped"):
+    with pytest.raises(DatabaseError, match=r"syntax error|may not be dropped|[Cc]annot add"):
         run(filled(), f"ALTER TABLE orders {change}")
