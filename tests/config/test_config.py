@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import pathlib
+import re
 import tempfile
 
 import pytest
@@ -308,15 +309,24 @@ class MachineOptionTests(SynchronousTestCase):
 
 
 class ReferenceTests(SynchronousTestCase):
-    def test_the_shipped_file_is_up_to_date(self) -> None:
-        self.assertEqual((ROOT / "raft.conf").read_text(), render_reference())
+    def test_the_shipped_file_configures_a_server_as_the_reference_does(self) -> None:
+        self.assertEqual(attributes(parse((ROOT / "raft.conf").read_text())), attributes(parse(render_reference())))
+
+    def test_the_shipped_file_shows_real_keys_with_their_defaults(self) -> None:
+        text = (ROOT / "raft.conf").read_text()
+        shown = dict(re.findall(r"(?m)^#(\S+)=(.*)$", text))
+        self.assertIn("data_dir", shown)
+        self.assertEqual(shown, {name: (KEYS | OPTIONS)[name].default or "" for name in shown})
+        uncommented = parse(re.sub(r"(?m)^#(?=\S+=)", "", text))
+        self.assertEqual(attributes(uncommented), attributes(parse(text)))
+        self.assertEqual(uncommented.machine_options, {name: shown[name] for name in shown if name in OPTIONS})
 
     def test_the_shipped_file_makes_a_cluster_of_one_server(self) -> None:
         shipped = load_config(os.fspath(ROOT / "raft.conf"))
         self.assertEqual(shipped.servers, (shipped.server_id,))
         self.assertEqual(set(shipped.places), {"servers"})
 
-    def test_the_file_has_every_key_with_its_default_and_a_comment(self) -> None:
+    def test_the_reference_has_every_key_with_its_default_and_a_comment(self) -> None:
         lines = render_reference({}).splitlines()
         for name, key in (KEYS | OPTIONS).items():
             at = lines.index(f"#{name}={key.default or ''}")

@@ -76,6 +76,15 @@ class PlanTests(SynchronousTestCase):
         write_configurations(self.directory, [server], "kv", KV)
         self.assertEqual((path.read_text(), os.listdir(self.directory)), (text, ["n1"]))
 
+    def test_a_cluster_with_the_comment_of_an_earlier_release_is_reused(self) -> None:
+        [server] = plan_servers(self.directory, 1, 8877)
+        write_configurations(self.directory, [server], "kv", KV)
+        path = pathlib.Path(server.config_path)
+        comment = "# Written by raftctl dev. Every key is explained in the raft.conf that comes with txraft.\n"
+        path.write_text(text := comment + path.read_text().partition("\n")[2])
+        write_configurations(self.directory, [server], "kv", KV)
+        self.assertEqual(path.read_text(), text)
+
     def test_the_directory_of_another_cluster_is_not_changed(self) -> None:
         write_configurations(self.directory, plan_servers(self.directory, 3, 8877), "kv", KV)
         for count, base_port, tls in ((2, 8877, False), (5, 8877, False), (3, 9000, False), (3, 8877, True)):

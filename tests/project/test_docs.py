@@ -11,6 +11,7 @@ import pytest
 from tests.support.processes import ROOT
 from tests.support.readme import PAGES
 from txraft.admin.cli.raftctl import COMMANDS
+from txraft.config.reference import render_reference
 
 RELEASED_PAGES = """
 admin.md api.rst backup.md clients.md configure.md coordinator.md embed.md encrypt.md formats.md identity.md jobs.md
@@ -103,7 +104,7 @@ def test_the_generated_pages_are_current(generated):
 def test_the_reference_has_each_command_and_each_key(generated):
     assert re.findall(r"(?m)^## raftctl (.*)$", generated["raftctl.md"]) == list(COMMANDS)
     assert "| `--read-only` |" in generated["raftctl.md"].partition("### raftctl user add\n")[2]
-    keys = re.findall(r"(?m)^#?(\w+)=", (ROOT / "raft.conf").read_text())
+    keys = re.findall(r"(?m)^#?(\w+)=", render_reference())
     assert re.findall(r"(?m)^### `(.*)`$", generated["keys.md"]) == keys
 
 

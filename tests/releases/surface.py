@@ -22,6 +22,7 @@ from unittest import mock
 from zope.interface.interface import InterfaceClass, Method
 
 import txraft
+from txraft.reference import render_reference
 
 ROOT = pathlib.Path(txraft.__file__).parents[1]
 BESIDE_THE_REFERENCE = {
@@ -163,8 +164,8 @@ def _of_parser(command: str, parser: argparse.ArgumentParser) -> Iterator[str]:
 
 
 def _keys() -> Iterator[str]:
-    """The shipped raft.conf has every key. Another test sees to that."""
-    return (f"key {key}" for key in re.findall(r"^#?(\w+)=", (ROOT / "raft.conf").read_text(), re.MULTILINE))
+    """The reference has every key. Another test sees to that."""
+    return (f"key {key}" for key in re.findall(r"^#?(\w+)=", render_reference(), re.MULTILINE))
 
 
 # -- HTTP

@@ -10,9 +10,10 @@ import sys
 import pytest
 
 from tests.releases.surface import surface
-from tests.support.processes import ROOT, run
+from tests.support.processes import run
 from txraft.admin.cli.raftctl import parse
 from txraft.compat.abbreviations import spelled_out
+from txraft.config.reference import render_reference
 from txraft.server.tap import Options
 
 LISTS = sorted((pathlib.Path(__file__).parent / "surface").glob("*.txt"))
@@ -114,4 +115,4 @@ def test_a_changed_signature_is_judged_by_the_calls_that_it_takes(old, new, is_k
 
 
 def test_the_old_module_prints_the_reference(tmp_path):
-    assert run([sys.executable, "-m", "txraft.reference"], tmp_path).stdout == (ROOT / "raft.conf").read_text()
+    assert run([sys.executable, "-m", "txraft.reference"], tmp_path).stdout == render_reference()

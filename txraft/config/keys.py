@@ -1,7 +1,7 @@
 """
 The keys of raft.conf. The attributes of `Config` are the one table of them, with kinds, defaults and explanations.
 
-`txraft.config.reading` parses a file by this table, and `txraft.config.reference` writes the raft.conf that ships.
+`txraft.config.reading` parses a file by this table, and `txraft.config.reference` explains it for `--list-keys`.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Writes a raft.conf that explains every key. `python -m txraft.config.reference` prints the one that ships."""
+"""Writes a raft.conf that explains every key, which `twistd raftcore --list-keys` and this module print."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from txraft.config.plugins import declared_keys, find_state_machine
 from txraft.config_values import Key
 
 SHIPPED = {"servers": "127.0.0.1"}
-"""The keys that are set in the shipped file. They make a cluster of one server."""
+"""The keys that are set by default, as in the short raft.conf that ships. They make a cluster of one server."""
 _PREAMBLE = """\
 # Configuration of a txraft server. Start it with: twistd -n raftcore --config raft.conf
 #

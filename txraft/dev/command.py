@@ -326,7 +326,7 @@ def config_text(
     port_key = "client_port" if isinstance(plugin, TypedPlugin) else f"{plugin.name}_port"
     members = ",".join(f"127.0.0.1:{member.rpc_port}" for member in servers)
     return (
-        f"# Written by raftctl dev. Every key is explained in the raft.conf that comes with txraft.\n"
+        "# Written by raftctl dev. `twistd raftcore --list-keys` explains every key.\n"
         f"servers={members}\n"
         f"rpc_port={server.rpc_port}\n"
         f"http_server_port={server.http_port}\n"
@@ -354,7 +354,9 @@ def write_configurations(
     texts = {
         server.config_path: config_text(server, servers, machine, plugin, encrypts, clients_too) for server in servers
     }
-    if any(path not in texts or pathlib.Path(path).read_text("utf-8") != texts[path] for path in found):
+    # The first line is a comment, which differs between releases.
+    settings = {path: text.partition("\n")[2] for path, text in texts.items()}
+    if any(pathlib.Path(path).read_text("utf-8").partition("\n")[2] != settings.get(path) for path in found):
         raise ValueError(
             f"{directory} holds a cluster with other --machine, --nodes, --base-port or --tls; use the same "
             "options as before, remove the directory, or choose another --dir"

@@ -142,7 +142,7 @@ class KeyValueOptions:
 
 
 OPTIONS: dict[str, Key] = keys_of(KeyValueOptions, "kv_")
-"""All keys by name, in the order of raft.conf."""
+"""All keys by name, in the order of `--list-keys`."""
 
 
 def parse_options(options: Mapping[str, str]) -> KeyValueOptions:

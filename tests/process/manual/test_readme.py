@@ -38,6 +38,7 @@ from tests.support.processes import (
 from tests.support.readme import PAGES, Shell, blocks, command, transcript
 from tests.support.telnet import TelnetClient
 from tests.support.walkthrough import Reader
+from txraft.config.reference import render_reference
 
 LEFTOVERS = shutil.ignore_patterns("raft-*", "*.pid", "*.log", "passwords", "dropin.cache", "__pycache__")
 """What somebody who has followed the README leaves in the examples."""
@@ -69,7 +70,7 @@ class ReadmeTests(SynchronousTestCase):
                 self.assertTrue(pkgutil.resolve_name(name), f"{page}: {name}")
 
     def test_the_keys_in_the_pages_exist(self) -> None:
-        keys = (ROOT / "raft.conf").read_text()
+        keys = render_reference()
         for page in PAGES:
             for line in "".join(blocks("ini", page)).splitlines():
                 self.assertRegex(keys, rf"(?m)^#?{line.partition('=')[0]}=")

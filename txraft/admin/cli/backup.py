@@ -56,7 +56,7 @@ from txraft.util.system import IS_WINDOWS
 def add_snapshot_arguments(parser: argparse.ArgumentParser) -> None:
     parser.description = (
         "Take a snapshot on one server now, and wait until it is on that server's disk. Servers also take snapshots by "
-        "themselves; see snapshot_log_bytes in raft.conf."
+        "themselves; see the key snapshot_log_bytes."
     )
     _add_member(parser)
     parser.add_argument(

@@ -22,6 +22,7 @@ from txraft.util.text import decode
 Address = tuple[str, int]
 
 _HEADER = "# Written by raftctl init. `python -m txraft.config.reference` explains every key.\n"
+"""Marks the files of this command, including those of earlier releases. Don't change it."""
 _COMMON_KEYS = ("state_machine", "data_dir", "cluster_name")
 _INSTALLER = pathlib.Path(__file__).with_name("install.sh")
 

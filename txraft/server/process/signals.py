@@ -141,7 +141,7 @@ class Reload:
 
 
 def changed_keys(old: Config, new: Config) -> list[str]:
-    """Return the keys with different values, in the order of raft.conf. Those of the state machine come last."""
+    """Return the keys with different values, in the order of `KEYS`. Those of the state machine come last."""
     shared = [key for key in KEYS if getattr(old, key) != getattr(new, key)]
     own = old.machine_options.items() ^ new.machine_options.items()
     return [*shared, *sorted({key for key, _ in own})]
