@@ -392,7 +392,9 @@ db.close()
         db.executescript("UPDATE t SET a = 20")
     copy = project.load("shop_v1:Bank")
     assert (copy().add(0), whole_code(copy).dependencies) == (17, before.dependencies)
-    assert ("no mode marks a secret" if is_all_private else "the copy lacks shop/key") in capsys.readouterr().out
+    assert (
+        "permissions can't mark a secret" if is_all_private else "the copy lacks shop/key"
+    ) in capsys.readouterr().out
     written = repr([path.read_bytes() for path in project.directory.glob("shop_v1/**/*") if path.is_file()])
     secrets = "hunter2", before.dependencies["shop/key"], before.dependencies_of_0_6["shop/key"]
     assert is_all_private or not any(each in written for each in secrets)

@@ -361,7 +361,7 @@ class MethodCount(TypedDict):
 
 
 class Counts(TypedDict):
-    methods: Annotated[list[MethodCount], about("those of the active version; empty without a typed machine")]
+    methods: Annotated[list[MethodCount], about("those of the active version; empty without a typed class")]
 
 
 class Parameter(TypedDict):
@@ -477,7 +477,7 @@ class Failure(TypedDict):
     advice: Annotated[str, about("what to do next")]
     leader_id: Annotated[str | None, about("not_leader: the id of the leader, or null if this server knows none")]
     leader_admin_address: Annotated[
-        str | None, about("not_leader: host:port of the leader's admin HTTP; send the request there")
+        str | None, about("not_leader: host:port of the leader's admin port; send the request there")
     ]
     index: NotRequired[Annotated[Index, about("outcome_unknown: the entry that may or may not be committed")]]
     bound: NotRequired[Annotated[str, about("overloaded, command_too_large: the limit's key in raft.conf")]]

@@ -1,4 +1,4 @@
-"""Connections to a port of the admin HTTP or the manhole: the port's service, and a limit on their number."""
+"""Connections to the admin port or a port of the manhole: the port's service, and a limit on their number."""
 
 from __future__ import annotations
 

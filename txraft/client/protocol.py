@@ -519,7 +519,7 @@ class ClientProtocol:
                 why = self._take(connection, reply, now)
                 reason = reason or why
         except ProtocolError as error:
-            self._lose(f"this isn't txraft's port for typed machines: {error}", now)
+            self._lose(f"this isn't txraft's port for typed classes: {error}", now)
             return
         if reason:
             self._leave(reason, now)

@@ -88,16 +88,16 @@ class Config:
     servers: tuple[str, ...] = key(
         ADDRESS_LIST,
         None,
-        "All members of the cluster. Write the same list on each of them, and update it when they change. They "
-        "bootstrap a new cluster when all of them have answered, are empty, and have the same list. Any other empty "
-        "server waits until it is added. A server with data ignores this key. An address without a "
-        "port has this server's rpc_port.",
+        "All members of the cluster. Write the same list on every server, and update it when the members change. A new "
+        "cluster begins when all listed servers have answered, are empty, and have the same list. Any other empty "
+        "server waits until it is added. A server with data ignores this key. An address without a port has this "
+        "server's rpc_port.",
     )
     cluster_name: str = key(
         NAME,
         "txraft",
-        "Name of a new cluster. Servers bootstrap a cluster together only if they have the same one. With auto_join, a "
-        "new server needs the leader's. `raftctl recover` asks you to type this name.",
+        "Name of a new cluster. Servers bootstrap a cluster together, or join it by auto_join, only if they have the "
+        "same name. `raftctl recover` asks you to type this name.",
     )
     auto_join: bool = key(
         YES_NO,
@@ -115,16 +115,16 @@ class Config:
     leader_priority: int = key(
         whole(0, 1000),
         "1",
-        "Which server should lead. A voter with a higher number than the leader's takes over when it has been ready "
-        "for 10 s. Any voter may still win an election, also with 0.",
+        "Which server should lead. A voter with a higher priority than the leader takes over once it has been ready "
+        "for 10 s. Even a voter with priority 0 can win an election.",
     )
     tls_dir: str | None = key(
         PATH,
         None,
         "Directory with this server's certificate, its key and the cluster's CA: server.pem, server.key and ca.pem. "
-        "`raftctl certs` makes it. tls.crt, tls.key and ca.crt work, too. "
-        "If you set it, all ports except metrics_port and the manhole's are encrypted, and need a certificate "
-        "of this CA. A plugin can exempt its own. A relative path starts at the directory of this file.",
+        "`raftctl certs` makes it. tls.crt, tls.key and ca.crt work, too. All ports except metrics_port and the "
+        "manhole's are then encrypted, and need a certificate of this CA. A plugin can exempt its own ports. A "
+        "relative path starts at the directory of this file.",
         section="Encryption",
     )
     accept_no_tls: bool = key(
@@ -138,8 +138,8 @@ class Config:
         YES_NO,
         "no",
         "yes: with tls_dir, a client needs no certificate if it logs in with a user and a password, as in "
-        "rediss://user:password@host. While clients need no password, they need a certificate. Servers and operators "
-        "still need their certificates.",
+        "rediss://user:password@host. This applies only once all clients need a password. Servers and operators still "
+        "need certificates.",
     )
     data_dir: str = key(
         PATH,
@@ -151,8 +151,8 @@ class Config:
     log_file: str = key(
         PATH,
         "raft.log",
-        "Path of the Raft log, relative to data_dir. It consists of several files, which have this name and a number. "
-        "They hold the data; for the server's messages, use `twistd --logfile`.",
+        "Path of the Raft log, relative to data_dir. The log's files have this name and a number, and hold your data; "
+        "for the server's messages, use `twistd --logfile`.",
     )
     core_map_file: str = key(
         PATH, "raft.state", "File for this server's term, vote and identity. A relative path starts at data_dir."
@@ -167,8 +167,8 @@ class Config:
         whole(0, 1_000_000_000),
         "10000",
         "How many entries to keep in the log after a snapshot covers them. A server that is slightly behind then needs "
-        "no snapshot. They stay in memory, so they are limited to a quarter of snapshot_log_bytes, or 1 MiB if that "
-        "is more.",
+        "no snapshot. These entries stay in memory, so they are limited to a quarter of snapshot_log_bytes, or 1 MiB "
+        "if that is more.",
     )
     fsync: bool = key(
         YES_NO,
@@ -204,7 +204,7 @@ class Config:
     snapshot_log_limit: int = key(
         whole(2, 1000),
         "4",
-        "The log since the last snapshot may grow to this many times the size at which a snapshot is due. At this "
+        "Limits the log while a snapshot is overdue, as a multiple of the size at which a snapshot is due. At this "
         "limit, a leader refuses commands until the next snapshot succeeds. At twice the limit, a follower stops "
         "writing entries. Raise it if snapshots take so long that commands are refused.",
     )
@@ -235,28 +235,28 @@ class Config:
     history_age: int = key(
         milliseconds(3650 * 86_400_000, minimum=0),
         "3d",
-        "How far back `raftctl backup --before` and `raftctl log` should reach. The server keeps old files of the log "
-        "and old snapshots for that, so deleted data stays on its disk for at least as long. 0 keeps none.",
+        "How far back `raftctl backup --before` and `raftctl log` should reach. The server keeps old log files and "
+        "snapshots for this purpose, so deleted data stays on its disk at least as long. 0 keeps no history.",
     )
     history_bytes: int | None = key(
         size(0, 1 << 50),
         None,
-        "The limit for those old files. The default is the larger of 1 GiB and four snapshots, but at most a tenth of "
-        "the disk. The server also deletes them before the disk gets full.",
+        "How much disk space the history may take (see history_age). The default is the larger of 1 GiB and four "
+        "snapshots, but at most a tenth of the disk. The server also deletes old history before the disk gets full.",
     )
     gc_freeze: bool | None = key(
         YES_NO,
         None,
         "yes: keep Python's garbage collector away from old objects, so that it doesn't pause a server with a large "
-        "state. This applies to the whole process. So the default is yes for a server in a process of its own, and no "
-        "for one that is embedded in your program.",
+        "state. Because this affects the whole process, the default is yes for a standalone server, and no for a "
+        "server that is embedded in your program.",
     )
     min_election_timeout: int = key(
         MILLISECONDS,
         "150",
         "A server that hears nothing from a leader for this long campaigns to become leader. The actual timeout is "
-        "random, between min_election_timeout and max_election_timeout. Both grow by themselves for a distant "
-        "peer. Raise them if the leader changes although no server has failed.",
+        "random, between min_election_timeout and max_election_timeout. Both timeouts grow automatically on a slow "
+        "network. Raise them if the leader changes although no server has failed.",
         section="Elections and heartbeats",
     )
     max_election_timeout: int = key(
@@ -265,7 +265,7 @@ class Config:
     election_rpc_timeout: int = key(
         MILLISECONDS,
         "70",
-        "A candidate repeats a request for a vote after this long without an answer. It grows for a distant peer.",
+        "A candidate repeats a request for a vote after this long without an answer. The time grows on a slow network.",
     )
     heartbeat_rate: int = key(
         MILLISECONDS,
@@ -276,33 +276,33 @@ class Config:
     heartbeat_rpc_timeout: int = key(
         MILLISECONDS,
         "70",
-        "A leader sends entries again after this long without an answer. It grows for a distant peer.",
+        "A leader sends entries again after this long without an answer. The time grows on a slow network.",
     )
     http_server_port: int | None = key(
         PORT_OR_OFF,
         "29998",
-        "Port of the admin HTTP, which has the dashboard, and the API that `raftctl` uses.",
-        section="Admin HTTP",
+        "The admin port, which serves the dashboard and the API that `raftctl` uses.",
+        section="Admin port",
     )
     http_bind_ip: str = key(
         IP_ADDRESS,
         "127.0.0.1",
-        "IP address on which http_server_port listens. Change it to manage this server from other hosts. They "
-        "then need an operator's certificate, or with accept_no_tls=yes, the secret in admin_token_file.",
+        "IP address on which http_server_port listens. Change it to manage this server from other hosts. Operators "
+        "then need their certificate, or with accept_no_tls=yes, the secret in admin_token_file.",
     )
     http_host_names: tuple[str, ...] | None = key(
         HOST_LIST,
         None,
-        "More host names under which the admin port and api_port are reached, such as that of a load balancer. They "
-        "always answer to IP addresses, localhost and this server's own names. They refuse all others, so that a web "
-        "page can't reach them through your browser.",
+        "More host names under which the admin port and api_port are reached, such as that of a load balancer. These "
+        "ports always accept IP addresses, localhost and this server's own names. They refuse other names, so that a "
+        "web page can't reach them through your browser.",
     )
     admin_token_file: str | None = key(
         PATH,
         None,
-        "File with a secret of at least 16 characters. If you set it, every request to the admin port but the probes "
-        "needs the secret, or an operator's certificate. Use the same one on all servers. Only the file's owner and "
-        "group may have access to it. A relative path starts at the directory of this file.",
+        "File with a secret of at least 16 characters. If you set it, the admin port requires this secret or an "
+        "operator's certificate, except for health probes. Use the same secret on all servers. Only the file's owner "
+        "and group may have access. A relative path starts at the directory of this file.",
     )
     monitor_token_file: str | None = key(
         PATH,
@@ -313,8 +313,8 @@ class Config:
     metrics_port: int | None = key(
         PORT_OR_OFF,
         "off",
-        "Port that serves only /livez, /readyz and /metrics, over plain HTTP and without a token. The admin HTTP has "
-        "them, too. Set it for probes that can't show a certificate, such as those of Kubernetes.",
+        "Port that serves only /livez, /readyz and /metrics, over plain HTTP and without a token. The admin port "
+        "serves them, too. Set it for probes that have no certificate, such as those of Kubernetes.",
         section="Monitoring",
     )
     metrics_bind_ip: str | None = key(
@@ -378,23 +378,23 @@ class Config:
         TEXT,
         "kv",
         "What the cluster replicates: a name that `twistd raftcore --list-state-machines` shows, or "
-        "package.module:attribute, also for a module in the current directory or beside raft.conf. It must be the "
-        "same on all servers, and a data directory can't be used with another one. Keys that start with its name and _ "
-        "are its own.",
+        "package.module:attribute, also for a module in the current directory or beside raft.conf. It must be the same "
+        "on all servers, and can't change once there is data. Keys that start with its name, such as kv_port, belong "
+        "to it.",
         section="State machine",
     )
     client_port: int = key(
         PORT,
         "29921",
-        "Port for the clients of a typed state machine, such as bank:Bank. Anybody who can connect can "
-        "change the data, unless you add users with `raftctl user`. Machines with a port of their own, such as kv, "
-        "don't open it.",
+        "Port for the clients of a typed class, such as bank:Bank. Anybody who can connect can change the data, unless "
+        "you add users with `raftctl user`. A plugin with its own port, such as kv, doesn't use it.",
     )
     max_clients: int = key(
         whole(1, 10**6),
         "2000",
-        "How many clients may be connected to client_port at the same time, and how many to api_port. Each needs an "
-        "open file. It also holds for a plugin's port, unless that sets `connections`. kv has kv_max_connections.",
+        "How many clients may be connected to client_port at the same time, and how many to api_port. The limit also "
+        "applies to a plugin's port, unless the plugin sets `connections`; kv uses kv_max_connections. Each client "
+        "needs an open file.",
     )
     apply_slice_ms: int = key(
         milliseconds(1000),
@@ -406,22 +406,22 @@ class Config:
         whole(0, 50),
         "2",
         "How much of a server's time the comparison of replicas may take, in percent. Raise it to compare a large "
-        "state more often. It also limits the timed snapshots of a plugin without digests, which write up to 50 kB a "
-        "second for each percent. With 0, there are none, and only `raftctl check` and deployments compare. The "
-        "leader's value counts.",
+        "state more often. For a plugin without digests, each percent allows 50 kB a second of timed snapshots. 0 "
+        "turns these off, and replicas are then compared only by `raftctl check` and in deployments. The leader's "
+        "value counts.",
     )
     accept_changed_code: str | None = key(
         FINGERPRINT,
         None,
-        "Overrides the refusal of a replay, after a change of the code or its environment. The refusal shows the "
-        "value: a fingerprint, perhaps with @ and an entry. If nothing can confirm the commands that are in the log at "
-        "this start, this server's state is kept, and acknowledged results can change.",
+        "Makes a server accept a replay that nothing can confirm, after its code or environment has changed. "
+        "Acknowledged results can change. Copy the value from the server's refusal: a fingerprint, perhaps with @ and "
+        "an entry. It covers only the commands that are in the log at this start.",
     )
     api_port: int | None = key(
         PORT_OR_OFF,
         "off",
-        "Port on which a typed state machine can be called over HTTP, with JSON. It has the same address, TLS and "
-        "users as client_port.",
+        "Port on which a typed class can be called over HTTP, with JSON. It has the same address, TLS and users as "
+        "client_port.",
         section="HTTP API",
     )
     api_parts: tuple[str, ...] | None = key(
@@ -433,8 +433,8 @@ class Config:
     idempotency_age: int = key(
         milliseconds(365 * 86_400_000, 1000),
         "24h",
-        "For how long a call with the same Idempotency-Key gets the first answer, at least. After that, it may run "
-        "again. The value of the server that takes the first call counts.",
+        "How long the answer to a call with an Idempotency-Key is kept, at least. After that, a repeated call may run "
+        "again. If the servers set this key differently, the server that receives the first call decides.",
     )
     max_idempotency_keys: int = key(
         whole(1, 10**8),
@@ -445,8 +445,8 @@ class Config:
     max_idempotency_bytes: int = key(
         size(1024),
         "256 MiB",
-        "How much memory the idempotency keys of each user may take on every server: 200 bytes for each, and its "
-        "answer. At this limit, a call with a new key is refused, too.",
+        "How much memory the idempotency keys of each user may take on every server: 200 bytes per key, plus its "
+        "answer. At this limit, a call with a new key is refused.",
     )
     max_command_bytes: int = key(
         size(1),
@@ -472,13 +472,14 @@ class Config:
     max_peer_queue_bytes: int = key(
         size(8192),
         "16 MiB",
-        "How much may wait for a slow connection to another server. Messages beyond this are dropped, and Raft sends "
-        "their content again later.",
+        "How much data may wait for a slow link to another server. Further messages are dropped, and Raft sends their "
+        "content again later.",
     )
     max_uncommitted_bytes: int = key(
         size(1024),
         "64 MiB",
-        "How much may be proposed but not committed yet. At this limit, the leader refuses commands as overloaded.",
+        "How many bytes of commands may wait to be committed. At this limit, the leader refuses commands as "
+        "overloaded.",
     )
     max_pending_reads: int = key(
         whole(1, 10**7),
@@ -496,8 +497,8 @@ class Config:
     query_timeout: int = key(
         MILLISECONDS,
         "25000",
-        "How long a slow query of a machine with a Database may take in its child process, with the wait for one. A "
-        "client gives up after 30 s by default, so raise its timeout with this key.",
+        "How long a slow query of a machine with a Database may take, including the wait for a child process. If you "
+        "raise it, also raise the clients' timeout, which is 30 s by default.",
     )
     max_sessions: int = key(
         whole(1, 10**7),
@@ -509,14 +510,14 @@ class Config:
         whole(1, 10**6),
         "1000",
         "How many answers a session may keep. A client may number its commands at most this far ahead of the first one "
-        "without an answer. Every server keeps the answers in memory and in its snapshots. Together they "
-        "take at most 1 GiB.",
+        "without an answer. Every server keeps the answers in memory and in its snapshots. All answers together take "
+        "at most 1 GiB.",
     )
     forward_timeout: int = key(
         MILLISECONDS,
         "5000",
-        "How long a server that isn't the leader tries to answer a request with the leader's help. This includes the "
-        "time until there is a leader. Then the request fails, unless it waits for a slow command.",
+        "How long a follower waits for a request that it forwards to the leader, including the time to elect a leader. "
+        "After that, the request fails, unless it waits for a slow command.",
     )
     stop_timeout: int = key(
         MILLISECONDS,
@@ -527,7 +528,7 @@ class Config:
 
     @property
     def admin_address(self) -> str:
-        """The admin HTTP's host:port for operators on other hosts, or empty if they can't reach it."""
+        """The admin port as host:port for operators on other hosts, or empty if they can't reach it."""
         if self.http_server_port is None or (is_loopback(self.http_bind_ip) and not is_loopback(self.interface)):
             return ""
         host = self.interface if is_wildcard(self.http_bind_ip) else self.http_bind_ip

@@ -95,7 +95,7 @@ def check_client_port(config: Config, key: str, host: str, port: int) -> None:
 
 
 def _knows_operators(config: Config) -> bool:
-    """Return True if clients of the admin HTTP need a token or a certificate."""
+    """Return True if clients of the admin port need a token or a certificate."""
     return config.admin_token_file is not None or (config.tls_dir is not None and not config.accept_no_tls)
 
 

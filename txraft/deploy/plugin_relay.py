@@ -390,7 +390,7 @@ class PluginRelay:
             self._warned.add(why)
             _log.warn(
                 "this standby gives a client its own result, which the active code may contradict, since the leader's "
-                "{why}; see docs/deploy.md#plugins",
+                "{why}; see docs/deploy-reference.md#calls-on-a-standby",
                 why=why,
             )
 

@@ -19,7 +19,8 @@ USUAL_ROLLOUT_S = 600.0
 """A cluster that runs different code for longer than this isn't "Healthy"."""
 
 _MAX_NAMES = 5
-_PAGE = "See docs/deploy.md."
+_PAGE = "See docs/deploy-reference.md."
+_REFUSAL_PAGE = "See docs/deploy-reference.md#if-the-cluster-refuses-to-serve."
 
 FOR_CLIENTS = {
     reason_codes.PAST_UNCONFIRMED: "the code has changed or a replay differs, and no server has a confirmed state",
@@ -240,7 +241,7 @@ def _difference(found: Found) -> str:
         f"{', '.join(found.parts)}. No client has seen that state. But this server couldn't take over after a crash, "
         f"because {found.why_no_copy}. If the source archive is missing, start the old code here once. Otherwise, "
         "deploy to the other servers although this one isn't ready, and stop the last old server with SIGTERM, so that "
-        f"it passes its state on. {_PAGE}"
+        "it passes its state on. See docs/deploy-reference.md#if-the-source-archive-cant-run."
     )
 
 
@@ -292,7 +293,7 @@ def _left_behind(dispute: Mismatch, flag: str) -> str:
         f"In a replay of the log, {dispute}. The other servers have gone on without verifying these entries, so check "
         "their data. If it is wrong, end all servers with `kill -9`, since a clean stop would save that state. Then "
         "start them with the environment and the files from before the crash, and accept that replay as they say. If "
-        f"their data is right, restart this server with {flag}. {_PAGE}"
+        f"their data is right, restart this server with {flag}. See docs/deploy-reference.md#what-a-replay-can-hide."
     )
 
 
@@ -303,7 +304,7 @@ def _wrong_replay(facts: Facts, found: Found, others: str, flag: str) -> str:
         f"state, so this one serves nothing. No data is lost. {others}{cause}Start each server as before the crash: "
         "with the same environment variables, working directory, files and libraries. To change those, stop it with "
         "Ctrl-C or SIGTERM first. If you can't restore them, a command reads the date, or the previous start was the "
-        f"wrong one, restart with {flag}. That can change acknowledged results. {_PAGE}"
+        f"wrong one, restart with {flag}. That can change acknowledged results. {_REFUSAL_PAGE}"
     )
 
 
@@ -325,7 +326,7 @@ def _other_code(facts: Facts, found: Found, others: str, flag: str) -> str:
         f"{result}, so this server serves nothing. No data is lost. {replay}{others}Start the old code once, with its "
         f"old {old} and environment, and stop it with Ctrl-C or SIGTERM when it serves. Then start the new code. "
         "To keep what the new code computes, "
-        f"although that can change acknowledged results, restart with {flag}. {_PAGE}"
+        f"although that can change acknowledged results, restart with {flag}. {_REFUSAL_PAGE}"
     )
 
 
@@ -334,7 +335,7 @@ def changed_past(cause: str, changes: str, mismatch: Mismatch | None) -> str:
     found += f"In a replay of the log, {mismatch}. " if mismatch else ""
     return (
         f"The past may have changed: acknowledged results may be different now. {found}{cause} Check the data. This "
-        f"warning ends when you restart this server. {_PAGE}"
+        "warning ends when you restart this server. See docs/deploy-reference.md#the-past-may-have-changed."
     )
 
 
@@ -365,7 +366,7 @@ def uncounted(active: Activate | None) -> str:
         return ""
     return (
         f"The servers differ in {_some(names)}, so a change there doesn't count as a deployment. If commands depend on "
-        f"that, give all servers the same, and restart them. {_PAGE}"
+        f"these files or keys, make them equal on all servers, and restart the servers. {_PAGE}"
     )
 
 

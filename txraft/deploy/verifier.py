@@ -177,7 +177,7 @@ class ReplayVerifier:
         """Log and remember that this server's replay differs from what it computed before its restart."""
         _log.warn(
             "in the replay of the log, {found}. A command may read the environment, a file or a clock; see "
-            "docs/deploy.md",
+            "docs/deploy-reference.md#after-a-crash",
             found=str(found),
         )
         self.mismatch, self._wrong_origin = found, self._state.origin

@@ -56,7 +56,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     )
     parser.add_argument("--nodes", type=int, default=3, metavar="N", help="number of servers, 1 to 99 (default: 3)")
     parser.add_argument(
-        "--reload", action="store_true", help="follow each edit of the code, and ask before any data is dropped"
+        "--reload", action="store_true", help="reload the code after each edit, and ask before any data is dropped"
     )
     parser.add_argument(
         "--dir",
@@ -70,8 +70,8 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         default=BASE_PORT,
         metavar="PORT",
         help="port for clients of the first server; the next servers use the next ports. Ports between servers are 100 "
-        "higher, admin ports 200 higher (default: 8877). For calls over HTTP, a typed machine gets the first free "
-        "ports from 8080 on, or with this option, from 300 higher; --set api_port= names another first one, or off",
+        "higher, admin ports 200 higher (default: 8877). For calls over HTTP, a typed class gets the first free ports "
+        "from 8080 on, or with this option, from PORT + 300 on; --set api_port= sets another first port, or off",
     )
     parser.add_argument(
         "--tls",

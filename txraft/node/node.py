@@ -520,7 +520,7 @@ class Node(Service):
 
     def advertise(self, client_address: str = "", admin_address: str = "") -> None:
         """
-        Tell the other servers where this one serves clients and its admin HTTP.
+        Tell the other servers where this one serves clients and operators.
 
         :param client_address: host:port; empty: unchanged. The same holds for `admin_address`.
         """

@@ -45,7 +45,8 @@ def around_node(
     if source.failure:
         sentence = (
             f"The source archive of this code can't run: {source.failure}. Make the state machine importable in a new "
-            "Python process. Until then, keep the old files when you deploy, in case of a crash; see docs/deploy.md."
+            "Python process. Until then, keep the old files when you deploy, in case of a crash; see "
+            "docs/deploy-reference.md#if-the-source-archive-cant-run."
         )
         private = source.failure if manifest.machine else ""
         warnings.append(Reason(reason_codes.COPY_CANNOT_RUN, sentence, grace_s=math.inf, private=private))

@@ -85,7 +85,7 @@ class Server:
     """
     A server that isn't started yet.
 
-    :ivar http: None if the admin HTTP is off.
+    :ivar http: None if the admin port is off.
     :ivar tls: None if connections aren't encrypted.
     :ivar parts: everything that has to be started, in this order.
     :ivar warnings: returns sentences about its encryption, for `why`.
@@ -283,7 +283,7 @@ def make_operations(
     warnings: Callable[[], Sequence[str]],
     reactor: Any,
 ) -> Operations:
-    """Return what the admin HTTP and the manhole offer."""
+    """Return what the admin port and the manhole offer."""
     return Operations(
         node,
         transport.probe,
@@ -387,7 +387,7 @@ def add_api_port(host: Host, machine: IStateMachine, config: Config, name: str) 
         host.ports[-1].key = "api_port"
     elif name != "api":
         # A plugin of that name has its own key api_port.
-        raise ConfigError("api_port needs a typed state machine, such as state_machine=bank:Bank; set it to off")
+        raise ConfigError("api_port needs a typed class, such as state_machine=bank:Bank; set it to off")
 
 
 def reload_effects(
@@ -430,7 +430,7 @@ def make_http(
     plain: PlainPorts | None = None,
 ) -> tuple[ReservedPort, AdminService] | tuple[None, None]:
     """
-    Return the port and the service of the admin HTTP, or None for both if it is off.
+    Return the admin port and its service, or None for both if it is off.
 
     :raises ConfigError: the file with the token can't be used.
     """
@@ -448,7 +448,7 @@ def make_http(
 
 
 def serve_relay(config: Config, operations: Operations, http: AdminService | None) -> None:
-    """Let this server run the operators' requests that other members pass on, also if its admin HTTP is off."""
+    """Let this server run the operators' requests that other members pass on, also if its admin port is off."""
 
     def execute(request: RelayedRequest) -> Deferred[Any]:
         from txraft.admin.http.api import run_relayed
@@ -458,7 +458,7 @@ def serve_relay(config: Config, operations: Operations, http: AdminService | Non
     if http is not None:
         operations.relay.token = lambda: http.resource.gate.token
     elif config.admin_token_file is not None:
-        # Read on demand: without the admin HTTP, a server starts even if this file is missing.
+        # Read on demand: without the admin port, a server starts even if this file is missing.
         operations.relay.token = functools.partial(read_token, config.admin_token_file)
     operations.relay.serve(execute, has_certificates=config.tls_dir is not None and not config.accept_no_tls)
 

@@ -181,7 +181,7 @@ def test_a_restored_backup_has_the_keys(tmp_path):
 @pytest.mark.parametrize(
     ("settings", "words"),
     [
-        (["api_port=8080"], "api_port needs a typed state machine"),
+        (["api_port=8080"], "api_port needs a typed class"),
         (["state_machine=shop:Shop", "api_port=8080", "api_parts=charge"], "did you mean charges"),
         (["state_machine=shop:Shop", "api_port=29921"], "are the same port"),
         (["state_machine=shop:Shop", "api_port=29922"], "are the same port"),

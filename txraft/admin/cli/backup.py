@@ -86,13 +86,13 @@ def add_backup_arguments(parser: argparse.ArgumentParser) -> None:
         "--before",
         type=target_argument,
         metavar="INDEX|TIME",
-        help="save an earlier state: that before this entry of `raftctl log`, or before a time such as 10min, 14:30 or "
+        help="save the state as it was before this entry of `raftctl log`, or before a time such as 10min, 14:30 or "
         "2030-01-01T12:00:00Z. Without SERVER, each member is asked in turn",
     )
     parser.add_argument(
         "--unverified",
         action="store_true",
-        help="with --before: keep the backup even if the replay doesn't repeat the cluster's digests",
+        help="with --before: keep the backup even if the replay's digests differ from the cluster's",
     )
     connection.add_arguments(parser)
 
@@ -110,8 +110,8 @@ def _add_member(parser: argparse.ArgumentParser) -> None:
 def add_restore_arguments(parser: argparse.ArgumentParser) -> None:
     parser.description = (
         "Create the data directory of a new cluster from a backup. Works without a running server. Start the server "
-        "afterwards: it is a cluster of one. Then add others with `raftctl add`. Existing data is never changed. "
-        "Run as root, it writes as the owner of the directory, or of its parent if the directory is new."
+        "afterwards: it is a cluster of one. Then add others with `raftctl add`. Existing data is never changed. If "
+        "root runs the command, it writes as the owner of the directory, or of its parent if the directory is new."
     )
     parser.epilog = "Example: raftctl restore monday.backup --config raft.conf"
     parser.add_argument("file", metavar="FILE", help="a file that `raftctl backup` has saved; it stays unchanged")
@@ -127,7 +127,7 @@ def add_restore_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--server-id",
         metavar="SERVER",
-        help="the new server's address for other servers, host[:rpc_port], which is also its name (default: the one in "
+        help="the new server's address for other servers, host[:rpc_port], which is also its id (default: the one in "
         "--config, else 127.0.0.1:29922)",
     )
     parser.add_argument(

@@ -33,13 +33,13 @@ _MASK = "\0"
 def add_call_arguments(parser: argparse.ArgumentParser) -> None:
     parser.usage = "%(prog)s [options] [METHOD [VALUE ...] [NAME=VALUE ...]]"
     parser.description = (
-        "Run a command or a query of the cluster's typed machine, and print the result as JSON. A command runs at most "
+        "Run a command or a query of the cluster's typed class, and print the result as JSON. A command runs at most "
         "once. Without METHOD, list the methods. The parameter's type decides what a VALUE means; write lists, dicts "
         "and records as JSON. NAME:=JSON is always JSON. After `--`, each word is a VALUE."
     )
     parser.epilog = "Examples: raftctl call deposit ann 20; raftctl call mails.put hello delay=5m"
     parser.add_argument(
-        "words", nargs="*", metavar="METHOD", help="a method and its arguments; with --help, its whole docstring"
+        "words", nargs="*", metavar="METHOD", help="a method and its arguments; add --help to read its docstring"
     )
     parser.add_argument("--watch", action="store_true", help="print a query's result again whenever it changes")
     connection.add_arguments(parser)
@@ -47,7 +47,7 @@ def add_call_arguments(parser: argparse.ArgumentParser) -> None:
 
 def add_show_arguments(parser: argparse.ArgumentParser) -> None:
     parser.description = (
-        "Print the state of the cluster's typed machine as JSON. It is the state after one entry of the log, and has "
+        "Print the state of the cluster's typed class as JSON. It is the state after one entry of the log, and has "
         "every write that was acknowledged before."
     )
     parser.epilog = "Example: raftctl show guests 2 name"

@@ -61,7 +61,7 @@ def add_arguments(parser: argparse.ArgumentParser, purpose: str = "") -> None:
         "Name several servers with commas. --tls-dir then needs only a client's certificate",
     )
     parser.add_argument("--user", help="with --connect: log in as this user")
-    parser.add_argument("--password-file", metavar="FILE", help="with --user: its first line is the password")
+    parser.add_argument("--password-file", metavar="FILE", help="with --user: file whose first line is the password")
 
 
 @checking_argument()

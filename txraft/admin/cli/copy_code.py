@@ -77,8 +77,8 @@ _Plan = tuple["_Copy", dict[str, Module], Module]
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     """Add the arguments and the help of `raftctl copy-code` to its parser."""
     parser.description = (
-        "Copy a machine's module, with your modules and files that it loads, as the old class of a migration. The copy "
-        "has the same fingerprint. Run this in your project's directory. If you have edited the files, add --config."
+        "Copy your old class for a migration, with the modules and files that it loads from your project. The copy has "
+        "the same fingerprint. Run this in your project's directory. If you have edited the files, add --config."
     )
     parser.epilog = "Example: raftctl copy-code bank:Bank"
     parser.add_argument("machine", metavar="MODULE:CLASS", help="as in state_machine")
@@ -86,18 +86,18 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         "name",
         nargs="?",
         metavar="NAME",
-        help="of the copy (default: bank_v1 for version 1 of bank, and shop.bank_v1 for shop.bank in a project that "
-        "builds a wheel)",
+        help="name of the copy (default: bank_v1 for version 1 of bank, and shop.bank_v1 for shop.bank in a project "
+        "that builds a wheel)",
     )
     parser.add_argument(
         "--keep-migrations",
         action="store_true",
-        help="let the copy's import fail if an earlier copy is missing. By default, it then only refuses that old data",
+        help="make the copy require the earlier copies. By default, it works without them, but refuses their old data",
     )
     parser.add_argument(
         "--config",
         metavar="FILE",
-        help="copy the active code of the server on this host that has this raft.conf (default: copy your files)",
+        help="raft.conf of a server on this host, whose active code is copied (default: copy your files)",
     )
 
 
@@ -108,16 +108,21 @@ def _say_copied(copy: _Copy, modules: list[str]) -> None:
     print(f"Copied {', '.join(names)} to {_shown(copy.path)}. It has the same fingerprint, {code.fingerprint}.")
     if secrets := ", ".join(sorted(copy.secrets - copy.without_mode)):
         print(
-            f"note: the copy lacks {secrets}, which fewer users may read than the source. It reads the new release's, "
-            "so change no such file until after the switch. To copy one that is no secret, give it the source's mode."
+            f"note: the copy lacks {secrets}, which fewer users may read than the source. The copy reads the new "
+            "release's files instead, so leave them unchanged until after the switch. If a file is no secret, give it "
+            "the permissions of your source, so that it gets copied."
         )
     if unknown := ", ".join(sorted(copy.without_mode)):
         print(
-            f"warning: the copy lacks {unknown}. Without the original files, no mode says what is a secret. It "
-            f"reads the new release's. If they differ or are missing, delete the copy, {BY_GIT}"
+            f"warning: the copy lacks {unknown}. Without the original files, their permissions can't show which are "
+            "secrets. The copy reads the new release's files instead. If those differ or are missing, delete the copy, "
+            f"{BY_GIT}"
         )
     if files and not mode_of(code.files[0].path) & 0o044:
-        print("note: your source is private, too, so no mode marks a secret. Check the copied files before you commit.")
+        print(
+            "note: your source is private, too, so permissions can't mark a secret. Check the copied files before you "
+            "commit."
+        )
 
 
 def _say_origin(active: ActiveCode) -> None:
@@ -230,7 +235,9 @@ def _from_archive(options: argparse.Namespace, active: ActiveCode | None) -> _Pl
     assert active is not None
     (code, dependencies), manifest = active.unpack(), active.manifest
     if manifest.machine is None or manifest.machine.arguments:
-        raise ValueError(f"{options.machine} has changed, and no archive has the name of a generic class; {BY_GIT}")
+        raise ValueError(
+            f"{options.machine} has changed, and a source archive doesn't record the name of a generic class; {BY_GIT}"
+        )
     if (spec := locate(options.machine.partition(":")[0])) is None or not spec.has_location:
         raise ValueError(f"the module of {options.machine} isn't here; run this in your project's directory")
     place = _place(options.name, home := read_module(spec), active.version)

@@ -44,7 +44,8 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--base",
         metavar="OLD_BACKUP",
-        help="keep all of this backup but its rows: attributes, jobs, locks, users, sessions and idempotency keys",
+        help="take everything except the rows from this backup: attributes, jobs, locks, users, sessions and "
+        "idempotency keys",
     )
 
 

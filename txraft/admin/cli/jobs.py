@@ -54,13 +54,15 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     add("--all", action="store_true", help="for retry and drop: all failed jobs")
     add("--force", action="store_true", help="for drop: also jobs that wait or run")
     add("--part", help="the machine's attribute with the jobs, such as schedule.jobs")
-    add("--queue", help="the name of the queue; '' is the one without a name")
+    add("--queue", help="the name of the queue; '' is the unnamed queue")
     add("--key", help="for put: add nothing if a job with this key waits or runs. For cancel: instead of an id")
-    add("--delay", type=duration(0), metavar="TIME", help="for put: the job waits at least so long, such as 90s or 1h")
-    add("--attempts", type=int, metavar="N", help="for put: the job has failed after so many attempts (default: 10)")
+    add(
+        "--delay", type=duration(0), metavar="TIME", help="for put: the job waits at least this long, such as 90s or 1h"
+    )
+    add("--attempts", type=int, metavar="N", help="for put: give up after this many attempts (default: 10)")
     add("--backoff", type=duration(0), metavar="TIME", help="for put: the first pause between attempts (default: 1s)")
     add("--after", type=int, metavar="ID", help="list only jobs with a higher id")
-    add("--count", type=int, metavar="N", help="the most rows of a table, up to 1000 (default: 50)")
+    add("--count", type=int, metavar="N", help="rows to show in each table, up to 1000 (default: 50)")
     client_port.add_arguments(parser, "for put: ")
     connection.add_arguments(parser)
 

@@ -81,22 +81,22 @@ def _add_times(parser: argparse.ArgumentParser) -> None:
         "--once-per",
         type=duration(1),
         metavar="TIME",
-        help="do nothing if any host has already run the command in this period, such as 1h or 1d. A run may be a "
-        "tenth of the period early. `raftctl jobs` shows the last one",
+        help="do nothing if any host has already run the command in this period, such as 1h or 1d. A run may start up "
+        "to a tenth of the period early. `raftctl jobs` shows the last run",
     )
     parser.add_argument(
         "--give-back",
         action="store_true",
-        help="with --once-per: a failed run doesn't count. The other hosts wait for the end of a run, and after a "
-        "failure, the next one tries",
+        help="with --once-per: a failed run doesn't count. The other hosts wait for the run, and one of them tries "
+        "again if it fails",
     )
     parser.add_argument(
         "--lease",
         type=duration(1),
         default=30.0,
         metavar="TIME",
-        help="how long the lock stays taken if this host dies. The command survives an outage of the cluster of "
-        "half this time (default: 30s)",
+        help="how long the lock stays taken if this host dies. The command survives a cluster outage of half this time "
+        "(default: 30s)",
     )
 
 

@@ -38,7 +38,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         "--since",
         type=target_argument,
         metavar="WHEN",
-        help=f"begin at an index or a time, such as {EXAMPLES}; local by default",
+        help=f"begin at an index or a time, such as {EXAMPLES}; times are local by default",
     )
     add("--until", type=target_argument, metavar="WHEN", help="end at this index or time")
     add(
@@ -46,7 +46,8 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         type=_pattern,
         action="append",
         metavar="PATTERN",
-        help="only calls that contain this text or regular expression, in upper or lower case. Repeat it for others",
+        help="only calls that contain this text or regular expression, in upper or lower case. Repeat it for "
+        "alternatives",
     )
     add("-n", "--tail", type=_count, metavar="LINES", help="only the last lines")
     add("-f", "--follow", action="store_true", help="go on with new entries; without a start, it implies --tail 10")

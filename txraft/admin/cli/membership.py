@@ -23,9 +23,9 @@ _SERVER_HELP = "host[:rpc_port], the address for other servers (default port: th
 
 def add_bootstrap_arguments(parser: argparse.ArgumentParser) -> None:
     parser.description = (
-        "Begin a new, empty cluster although servers of `servers` are missing. Otherwise, a cluster begins by itself "
-        "when all of them have answered. The missing ones are left out; add them later. Use this on one server only, "
-        "and never for a cluster that has had data: a missing server may still have it."
+        "Begin a new, empty cluster without waiting for all servers that the key `servers` lists. The missing servers "
+        "are left out; add them later. Use this on one server only, and never for a cluster that has had data: a "
+        "missing server may still have it."
     )
     parser.epilog = "Example: raftctl bootstrap --config raft.conf"
     connection.add_arguments(parser)
@@ -70,7 +70,7 @@ def add_replace_arguments(parser: argparse.ArgumentParser) -> None:
 
 def add_move_arguments(parser: argparse.ArgumentParser) -> None:
     parser.description = (
-        "Tell the cluster that a member has a new address. The member keeps its data, its name and its role. Its own "
+        "Tell the cluster that a member has a new address. The member keeps its data, its id and its role. Its own "
         "raft.conf needs the line server_id=SERVER."
     )
     parser.epilog = "Example: raftctl move 10.0.0.3 10.0.0.9 --config raft.conf"
@@ -80,22 +80,22 @@ def add_move_arguments(parser: argparse.ArgumentParser) -> None:
         nargs="+",
         action=_Pairs,
         metavar="SERVER ADDRESS",
-        help=f"pairs of a member's name, as `raftctl members` shows it, and its new address: {_SERVER_HELP}",
+        help=f"pairs of a member's id, as `raftctl members` shows it, and its new address: {_SERVER_HELP}",
     )
     _add_common(parser)
 
 
 def add_cancel_arguments(parser: argparse.ArgumentParser) -> None:
     parser.description = (
-        "Give up the change whose new servers are still catching up, as after a mistyped address. The members stay as "
-        "they were. Once the new servers have caught up, it is too late."
+        "Cancel a change whose new servers are still catching up, such as after a mistyped address. The members stay "
+        "as they were. Once the new servers have caught up, it is too late."
     )
     connection.add_arguments(parser)
 
 
 def add_transfer_arguments(parser: argparse.ArgumentParser) -> None:
     parser.description = (
-        "Transfer the leadership to another voter, and wait until it leads. New writes wait meanwhile; pending ones "
+        "Transfer the leadership to another voter, and wait until it leads. New writes wait meanwhile; pending writes "
         "may get an unknown outcome. A leader that you stop cleanly does this by itself."
     )
     parser.epilog = "Example: raftctl transfer 10.0.0.2 --config raft.conf"

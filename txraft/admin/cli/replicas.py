@@ -25,23 +25,23 @@ def add_check_arguments(parser: argparse.ArgumentParser) -> None:
 
 def add_rebuild_arguments(parser: argparse.ArgumentParser) -> None:
     parser.description = (
-        "Replace the state of a server that differs by the majority's, then compare again. The server keeps running, "
-        "and keeps its old state in before-rebuild-INDEX in its snapshot directory. With --keep, do this before you "
-        "restart a server, since a restart can change its state."
+        "Repair a server whose state differs: give it the majority's state, and compare again. The server keeps "
+        "running, and keeps its old state in before-rebuild-INDEX in its snapshot directory. If you need --keep, use "
+        "it before you restart any server, since a restart can change its state."
     )
     parser.epilog = _EXIT_HELP
     parser.add_argument("target", type=server_id, metavar="SERVER", help="the server whose state is replaced")
     parser.add_argument(
         "--keep", action="store_true", help="if no majority agrees: keep the state of SERVER, and rebuild all others"
     )
-    parser.add_argument("--force", action="store_true", help="with --keep: also if SERVER is quarantined")
+    parser.add_argument("--force", action="store_true", help="with --keep: even if SERVER is quarantined")
     connection.add_arguments(parser)
 
 
 def add_migrate_arguments(parser: argparse.ArgumentParser) -> None:
     parser.description = (
-        "Try a failed migration again with the same code, after you have removed the cause. Otherwise, the servers "
-        "begin a migration by themselves, once all of them have the new class or a corrected one."
+        "Try a failed migration again with the same code, after you have removed the cause. New or corrected code "
+        "doesn't need this: its migration begins once all members have it."
     )
     connection.add_arguments(parser)
 

@@ -42,8 +42,8 @@ def add_sql_arguments(parser: argparse.ArgumentParser) -> None:
         "--time-limit",
         type=connection.seconds_in,
         metavar="SECONDS",
-        help="with --write: the processor time that the statements may take, in which the servers answer nobody "
-        "(default: 1)",
+        help="with --write: how much CPU time the statements may take; the servers answer nobody meanwhile (default: "
+        "1)",
     )
     add(
         "--from",
@@ -124,8 +124,8 @@ def _cell(value: object) -> str:
 
 def add_export_arguments(parser: argparse.ArgumentParser) -> None:
     parser.description = (
-        "Write the Database in a backup as an ordinary SQLite file, for reports and other tools. It needs no server "
-        "and no copy of the class. The machine's other attributes and parts aren't in that file."
+        "Write the Database in a backup as an ordinary SQLite file, for reports and other tools. This needs neither a "
+        "server nor your class. The machine's other attributes and parts aren't in that file."
     )
     parser.epilog = "Example: raftctl export monday.backup monday.sqlite"
     parser.add_argument("backup", metavar="BACKUP", help="a file that `raftctl backup` has saved; it stays unchanged")

@@ -25,8 +25,8 @@ UNKNOWN = 3
 
 def add_health_arguments(parser: argparse.ArgumentParser) -> None:
     parser.description = (
-        "Say whether the cluster is healthy, degraded or unavailable, why, and what to do. Any server can tell. Exit "
-        "status: 0 healthy, 1 degraded, 2 unavailable, 3 unknown, such as when no server answers."
+        "Say whether the cluster is healthy, degraded or unavailable, why, and what to do. You can ask any server. "
+        "Exit status: 0 healthy, 1 degraded, 2 unavailable, 3 unknown, such as when no server answers."
     )
     connection.add_arguments(parser)
 

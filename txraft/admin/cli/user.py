@@ -23,7 +23,7 @@ _FIRST_USER = (
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.description = (
-        "Manage the users of the cluster. As soon as there is one, all clients have to log in, on every server."
+        "Manage the users of the cluster. Once there is a user, all clients have to log in, on every server."
     )
     parser.epilog = "Example: raftctl user add alice --read-only --config raft.conf"
     actions = parser.add_subparsers(dest="action", metavar="ACTION", required=True)
@@ -34,11 +34,16 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         "add a user",
         "The command asks for the password twice. If standard input is not a terminal, the first line is the password.",
     )
-    change = _add_action(actions, "change", "change a user's password or rights", "What you don't name stays as it is.")
+    change = _add_action(
+        actions,
+        "change",
+        "change a user's password or rights",
+        "Change a user's password or rights. Other settings stay.",
+    )
     change.add_argument("--password", action="store_true", help="ask for a new password")
     remove = actions.add_parser("remove", help="remove a user", description="Remove a user, and close its connections.")
     remove.add_argument("name", metavar="USER")
-    remove.add_argument("--last", action="store_true", help="also if it is the last user, so that all clients get in")
+    remove.add_argument("--last", action="store_true", help="allow removing the last user, which lets all clients in")
     connection.add_arguments(remove)
 
 

@@ -323,7 +323,7 @@ ROUTES = (
     Route(
         "/v1/methods",
         "methods",
-        "List the commands and queries of a typed machine's active version." + _ANYWHERE,
+        "List the commands and queries of a typed class's active version." + _ANYWHERE,
         answers.Methods,
         lambda ops, _: ops.application.methods(),
         schema.Fields,
@@ -331,7 +331,7 @@ ROUTES = (
     Route(
         "/v1/call",
         "call",
-        "Run a command or a query of a typed machine. Any server can do this. A command runs at most once; after "
+        "Run a command or a query of a typed class. Any server can do this. A command runs at most once; after "
         "outcome_unknown or without a response, a repeated request may run it again.",
         answers.Called,
         lambda ops, body: ops.application.call(**body),
@@ -348,8 +348,8 @@ ROUTES = (
     Route(
         "/v1/state",
         "state",
-        "Return a typed machine's state, or the value at a path, as a file of JSON. It is the state after one entry, "
-        "and has every write acknowledged before this request." + _ANYWHERE,
+        "Return a typed class's state, or the value at a path, as a file of JSON. It is the state after one entry, and "
+        "has every write acknowledged before this request." + _ANYWHERE,
         None,
         lambda ops, body: ops.application.state(**body),
         schema.StatePath,
@@ -358,7 +358,7 @@ ROUTES = (
     Route(
         "/v1/state/page",
         "state_page",
-        "Return some items of the value at a path in a typed machine's state, each with a preview." + _ANYWHERE,
+        "Return some items of the value at a path in a typed class's state, each with a preview." + _ANYWHERE,
         answers.StatePage,
         lambda ops, body: ops.application.page(**body),
         schema.StateRange,
@@ -366,7 +366,7 @@ ROUTES = (
     Route(
         "/v1/sql/tables",
         "sql_tables",
-        "List the tables and views of a typed machine's Database." + _ANYWHERE,
+        "List the tables and views of a typed class's Database." + _ANYWHERE,
         answers.SqlTables,
         lambda ops, _: ops.sql.tables(),
         schema.Fields,
@@ -392,7 +392,7 @@ ROUTES = (
     Route(
         "/v1/counts",
         "counts",
-        "Return the calls, errors and time of each method of a typed machine, since this server's start.",
+        "Return the calls, errors and time of each method of a typed class, since this server's start.",
         answers.Counts,
         lambda ops, _: answers.Counts(methods=ops.method_counts.rows()),
     ),

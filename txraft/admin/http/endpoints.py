@@ -1,5 +1,5 @@
 """
-Reading requests and writing responses: what every endpoint of the admin HTTP needs.
+Reading requests and writing responses: what every endpoint of the admin port needs.
 
 An endpoint reads query parameters, a JSON body or a form with `read_query`, `read_json` or `read_form`. It returns a
 `Response` or a `FileResponse`, or raises an exception that `txraft.admin.problems` knows.

@@ -1,5 +1,5 @@
 """
-Access to the admin HTTP: certificates and tokens, and protection from other web pages in an operator's browser.
+Access to the admin port: certificates and tokens, and protection from other web pages in an operator's browser.
 
 `txraft.net.origins` explains the second. Here, another page may send requests that change nothing.
 """

@@ -1,9 +1,9 @@
 """
-The paths of raftcore's admin HTTP, for scripts that already use them.
+The paths of raftcore's admin port, for scripts that already use them.
 
 They answer with one line of text, `STATUS leader`, when the request is decided. `STATUS` is OK, NOT_LEADER,
 EMPTY_SERVER, IN_CFG, NOT_IN_CFG, INVALID_SERVER, LIMIT (another change is in progress), TIMEOUT or ERROR. `leader` is
-the address of the leader's admin HTTP, or its id if the address is unknown. Without a leader, it is left out. The HTTP
+the address of the leader's admin port, or its id if the address is unknown. Without a leader, it is left out. The HTTP
 status is always 200. If the state machine doesn't take the content of `/append_log_entry`, a second line says why.
 
 raftcore also changes the cluster on GET. Here, a change needs POST.

@@ -1,7 +1,7 @@
 """
 `/livez`, `/readyz` and `/metrics`. `metrics_port` serves nothing else.
 
-The admin HTTP has them, too. There, `/metrics` needs a token like any other path, but the probes don't.
+The admin port has them, too. There, `/metrics` needs a token like any other path, but the probes don't.
 """
 
 from __future__ import annotations

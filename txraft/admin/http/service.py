@@ -1,5 +1,5 @@
 """
-The admin HTTP of one server, as a Twisted service.
+The admin port of one server, as a Twisted service.
 
 `HttpService` owns a port. `AdminResource` finds the endpoint for each request and sends its response. `FileSender`
 sends a file piece by piece, as fast as the client reads and `snapshot_bandwidth` allows.
@@ -114,7 +114,7 @@ class HttpService(PortService):
 
 
 class AdminService(HttpService):
-    """Serves the admin HTTP of one server."""
+    """Serves the admin port of one server."""
 
     def __init__(
         self,
@@ -126,7 +126,7 @@ class AdminService(HttpService):
         bandwidth: int,
     ) -> None:
         """
-        :param admin_address: host:port that other servers name for this one's admin HTTP. Empty: they name none.
+        :param admin_address: host:port that other servers name for this one's admin port. Empty: they name none.
         :param bandwidth: the most bytes per second for each download. 0: no limit.
         """
         super().__init__(reactor, AdminResource(operations, gate, reactor, bandwidth), endpoint)
@@ -145,7 +145,7 @@ def metrics_service(reactor: Any, operations: Operations, endpoint: IStreamServe
 
 
 def all_endpoints(operations: Operations) -> list[Endpoint]:
-    """Return all endpoints of the admin HTTP."""
+    """Return all endpoints of the admin port."""
     return [
         *api_endpoints(operations),
         document_endpoint(),

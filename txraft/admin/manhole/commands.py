@@ -288,7 +288,7 @@ class Commands:
     @_command(
         'move_server("host:port", "new:port")',
         "tell the cluster a server's new address",
-        "The server keeps its name, its role and its data.",
+        "The server keeps its id, its role and its data.",
         _ANY_SERVER,
     )
     def _move(self, server: str, address: str) -> Deferred[Lines]:

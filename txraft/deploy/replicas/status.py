@@ -83,8 +83,8 @@ def _snapshots_differ(reports: list[Report], shown: Round) -> str:
     if shown.compared or all(each.says_same(reports[0]) for each in reports):
         return ""
     return (
-        f"{SNAPSHOTS_DIFFER} at entry {shown.at.index}. Either the replicas have diverged, or `snapshot` writes a "
-        "set or a map in no fixed order. A digest tells which; see docs/replicas.md#a-machine-of-bytes"
+        f"{SNAPSHOTS_DIFFER} at entry {shown.at.index}. Either the replicas have diverged, or `snapshot` writes a set "
+        "or a map in no fixed order. A digest tells which; see docs/replicas.md#plugins"
     )
 
 

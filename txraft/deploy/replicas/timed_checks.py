@@ -60,7 +60,7 @@ Fields = dict[str, Any]
 _FAILED = "a timed snapshot has failed; see its log"
 _NO_CHILD = "no child process writes its snapshots"
 _LASTING = _FAILED, _NO_CHILD
-_DOCS = "docs/replicas.md#a-machine-of-bytes"
+_DOCS = "docs/replicas.md#plugins"
 
 _log = Logger()
 

@@ -1,4 +1,4 @@
-"""The status of a server and its members, as plain values. The admin HTTP passes on every field."""
+"""The status of a server and its members, as plain values. The admin port passes on every field."""
 
 from __future__ import annotations
 

@@ -139,5 +139,5 @@ def _early_write(names: Sequence[str], version: int) -> str:
         f"A command has written to {', '.join(names)}, which the active version lacks. Such writes are dropped until "
         "all members have the new version. If the calls of the rollout can do without them, finish it. Otherwise, "
         "start the old code here, and write a migration that fills them in. To leave them out without this warning, "
-        f"guard them with `if self.version >= {version}`. See docs/deploy.md."
+        f"guard them with `if self.version >= {version}`. See docs/deploy.md#add-something."
     )
