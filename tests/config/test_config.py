@@ -315,10 +315,11 @@ class ReferenceTests(SynchronousTestCase):
     def test_the_shipped_file_shows_real_keys_with_their_defaults(self) -> None:
         text = (ROOT / "raft.conf").read_text()
         shown = dict(re.findall(r"(?m)^#(\S+)=(.*)$", text))
-        self.assertIn("data_dir", shown)
-        self.assertEqual(shown, {name: (KEYS | OPTIONS)[name].default or "" for name in shown})
+        defaults = {name: (KEYS | OPTIONS)[name].default for name in shown}
+        self.assertEqual({name for name in shown if shown[name] != defaults[name]}, {"tls_dir"})
+        self.assertIsNone(defaults["tls_dir"], "so the file shows an example")
         uncommented = parse(re.sub(r"(?m)^#(?=\S+=)", "", text))
-        self.assertEqual(attributes(uncommented), attributes(parse(text)))
+        self.assertEqual(attributes(uncommented), attributes(parse(text)) | {"tls_dir": uncommented.tls_dir})
         self.assertEqual(uncommented.machine_options, {name: shown[name] for name in shown if name in OPTIONS})
 
     def test_the_shipped_file_makes_a_cluster_of_one_server(self) -> None:
