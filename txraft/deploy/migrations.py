@@ -311,9 +311,11 @@ class Migrations:
                 reason_codes.MIGRATION_FAILED, _failed(switching), private=private_in_migration(switching.problem)
             )
         if lacking := self._lacking(raft, switching):
-            why = f"until {', '.join(lacking)} runs the same code and the same release of txraft as this server"
+            verb = "runs" if len(lacking) == 1 else "run"
+            why = f"until {', '.join(lacking)} {verb} the same code and the same release of txraft as this server"
         else:
-            why = f"until {', '.join(self._unready(raft)) or 'the leader'} is ready"
+            unready = self._unready(raft) or ["the leader"]
+            why = f"until {', '.join(unready)} {'is' if len(unready) == 1 else 'are'} ready"
         return Reason(reason_codes.MIGRATION_WAITS, f"The {switching.title} waits {why}.", grace_s=math.inf)
 
 
