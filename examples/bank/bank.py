@@ -1,4 +1,4 @@
-"""Accounts that clients pay money into; an example of a typed state machine."""
+"""Accounts that clients pay money into; an example of a typed class."""
 
 from txraft import Machine, command, query
 
