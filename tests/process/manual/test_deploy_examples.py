@@ -285,7 +285,7 @@ class Counter(txraft.Machine):
 
 
 class RealPods(Kubectl):
-    """The new code computes another state, and the old code has no copy. So no standby becomes ready."""
+    """The new code computes another state, and the old code has no archive. So no standby becomes ready."""
 
     def __init__(self, engine):
         super().__init__()
