@@ -291,7 +291,7 @@ def test_a_member_that_has_no_snapshot_yet_still_needs_the_old_file():
     late = next(name for name in world.ids if world.cluster.servers[name].machine.version_in_force == 1)
     world.network.crash(late)
     world.run(10)
-    assert f"until {late} has taken a snapshot" in world.reasons()["old_class_needed"]
+    assert f"no snapshot after the migration is known yet on {late}." in world.reasons()["old_class_needed"]
     world.cluster.start(late)
     world.wait(lambda: "old_class_unused" in world.reasons())
 

@@ -427,8 +427,8 @@ class Config:
     api_parts: tuple[str, ...] | None = key(
         NAME_LIST,
         None,
-        "The parts whose methods api_port serves, such as mails, or single methods, such as mails.put. By default, it "
-        "serves only the class's own methods.",
+        "Lets HTTP clients call methods of parts. List a part, such as mails, to allow all its methods, or a single "
+        "method, such as mails.put. By default, api_port serves only the class's own methods.",
     )
     idempotency_age: int = key(
         milliseconds(365 * 86_400_000, 1000),

@@ -300,7 +300,7 @@ class Migrations:
             yield Reason(reason_codes.OLD_CLASS_UNUSED, _can_go(switching), grace_s=math.inf)
         elif switching.old_files and switching.switched_index and not switching.is_old:
             names = ", ".join(self._needing(raft, switching))
-            sentence = f"Keep {switching.old_files} until {names} has taken a snapshot after the migration."
+            sentence = f"Keep {switching.old_files}: no snapshot after the migration is known yet on {names}."
             yield Reason(reason_codes.OLD_CLASS_NEEDED, sentence, grace_s=math.inf)
 
     def _why_not_begun(self, raft: Raft, switching: Switching) -> Reason:

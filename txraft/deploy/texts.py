@@ -112,8 +112,9 @@ def failed(facts: Facts, changed: str, error: MachineError) -> Reason:
     meanwhile = "Another server answers its clients" if peer_codes.is_served(facts) else "It answers no clients"
     sentence = (
         f"This server's changed code{changed} has failed before it became active: {error}{raised}. The server's log "
-        f"has the traceback. {meanwhile}, and it won't help to activate that code until it restarts. Undo the "
-        f"deployment here, or deploy corrected code. {_PAGE}"
+        f"has the traceback. {meanwhile}. Until it restarts, this server doesn't count towards the majority that the "
+        "new code needs. Undo the deployment here, or deploy corrected code. See "
+        "docs/deploy-reference.md#a-release-that-fails."
     )
     return Reason(reason_codes.CODE_DIFFERS, sentence, is_out=True)
 
