@@ -39,7 +39,8 @@ def test_clients_are_refused_first_and_other_servers_last(monkeypatch: pytest.Mo
 def test_the_verdict_gets_a_reason_exactly_when_the_next_client_would_be_refused(monkeypatch) -> None:
     """The descriptor of a refused connection is free again, but doesn't suffice for the next one."""
     port, seen = LimitedFactory(Factory.forProtocol(Protocol), Peers.CLIENTS), set()
-    with open(os.devnull) as file:
+    # The port looks at the second free descriptor, which other tests' open files can put far from the first.
+    with open(os.devnull), open(os.devnull) as file:
         lowest = file.fileno()
     for limit in range(lowest + 1, 2 * lowest + 200):
         monkeypatch.setattr(resource, "getrlimit", lambda _, limit=limit: (limit, limit))
