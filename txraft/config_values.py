@@ -246,7 +246,7 @@ def show_time(ms: int) -> str:
 
 def size(minimum: int, maximum: int = 1 << 40) -> Kind:
     """Return the kind of numbers of bytes from `minimum` to `maximum`. 1 MB is 1000 kB, and 1 MiB is 1024 KiB."""
-    allowed = f"{show_size(minimum)} to {show_size(maximum)}"
+    allowed = f"{'1 byte' if minimum == 1 else show_size(minimum)} to {show_size(maximum)}"
 
     def parse(text: str) -> int:
         value = _amount(text, _BYTES)
