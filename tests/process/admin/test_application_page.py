@@ -324,6 +324,8 @@ def test_the_state_leads_from_txrafts_parts_to_their_views(tmp_path, stack):
         [("See its parts", "#state-view", "doors"), ("See its locks on the dashboard", "#locks", "No lock")],
         [("mails", "#state-view", "sent\n\tint\t\n7")],
     ):
+        # If only the fragment changed, the page would show the previous state's links until it has replaced them.
+        browser.get("about:blank")
         browser.open(server, "/application#state")
         browser.shows("#state-view", "See its parts")
         assert "_" not in browser.text("#state-view .content")
