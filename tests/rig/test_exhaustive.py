@@ -344,9 +344,12 @@ class MutantTests(SynchronousTestCase):
 
     def test_a_read_that_joins_a_round_that_has_begun(self) -> None:
         """C01"""
-        self.patch(
-            ReadQueue, "request", lambda reads, read_id: reads.under_way.append(_Round(reads.round, 0, [read_id]))
-        )
+
+        def join(reads: ReadQueue, commit_index: int) -> None:
+            reads.under_way.append(_Round(reads.round, 0, reads.waiting))
+            reads.waiting = []
+
+        self.patch(ReadQueue, "begin_round", join)
         self.assertIn("a read is answered too early", self.broken(start=STARTS["agreed"], reads=1))
 
     def test_whatever_the_core_raises_is_a_violation_with_its_path(self) -> None:
