@@ -240,6 +240,22 @@ def test_a_crash_during_the_catch_up_resumes_under_another_leader():
     assert becomes(cluster, FOUR)
 
 
+def test_a_catch_up_that_the_log_has_forgotten_asks_for_an_operator():
+    """The leader can't tell this server from one that has become a voter and was removed."""
+    cluster = catching_up()
+    cluster.crash("s4")
+    cluster.network.heal()
+    assert becomes(cluster, THREE)
+    forget_the_past(cluster)
+    cluster.start("s4")
+    assert stays(cluster)
+    assert "it may have been removed while it was away; run `raftctl add`" in says(cluster, "s4")
+    change(cluster, voters=("s4",))
+    assert becomes(cluster, FOUR)
+    cluster.run(2)
+    assert not says(cluster, "s4")
+
+
 def test_a_failed_catch_up_is_repeated_after_a_back_off():
     cluster = begun()
     cluster.start("s4")
