@@ -37,6 +37,9 @@ PACKAGE = ROOT / "txraft"
 SEEDS = 200
 """A mutant has survived if so many seeds don't find it."""
 
+LIMIT_S = 1800
+"""A bug that makes a server spin keeps the simulated time from passing, so its process would never end."""
+
 KILLED, SURVIVED = 3, 0
 """Exit statuses of a mutant's process."""
 
@@ -179,7 +182,11 @@ def kill(mutant: Mutant, seeds: int, quick: bool = False) -> Death | None:
     """Run a mutant in its own process. Return how it was found, or None. `quick`: only use the mutant's profile."""
     child = json.dumps(attrs.asdict(mutant))
     command = [sys.executable, "-m", "tests.rig.mutants", "--child", child, "--seeds", str(seeds)]
-    run = subprocess.run(command + ["--quick"] * quick, capture_output=True, text=True, check=False, cwd=ROOT)
+    command += ["--quick"] * quick
+    try:
+        run = subprocess.run(command, capture_output=True, text=True, check=False, cwd=ROOT, timeout=LIMIT_S)
+    except subprocess.TimeoutExpired:
+        raise RuntimeError(f"{mutant.name}: the run didn't end within {LIMIT_S} s; look for an endless loop") from None
     if run.returncode == SURVIVED:
         return None
     if run.returncode != KILLED:

@@ -64,3 +64,10 @@ def test_a_mutant_that_cannot_be_loaded_does_not_count_as_killed():
     with pytest.raises(RuntimeError, match="the run itself failed"):
         kill(broken, seeds=1)
     assert mutants.SURVIVED == 0
+
+
+def test_a_mutant_that_never_ends_is_stopped_and_does_not_count_as_killed(monkeypatch):
+    monkeypatch.setattr(mutants, "LIMIT_S", 0.5)
+    endless = Mutant("endless", "E01", "HardState", "term: int = 0", "term: int = sum(iter(int, 1))")
+    with pytest.raises(RuntimeError, match="endless: the run didn't end"):
+        kill(endless, seeds=1)
