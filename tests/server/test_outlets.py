@@ -78,6 +78,15 @@ def test_a_slow_reader_loses_nothing(pipe, monkeypatch, is_blocking):
     writing.join()
 
 
+def test_a_line_waits_behind_the_backlog_although_the_pipe_has_room(pipe):
+    reader, writer = pipe
+    [outlet], may_write = outlets._outlets.values(), threading.Event()
+    outlet.call(lambda: may_write.wait(DEADLINE_S) and os.write(writer.fileno(), b"first\n"))
+    writer.write("second\n")
+    may_write.set()
+    assert [reader.readline(), reader.readline()] == ["first\n", "second\n"]
+
+
 def test_a_line_is_in_the_pipe_when_print_returns(pipe):
     reader, writer = pipe
     [outlet] = outlets._outlets.values()

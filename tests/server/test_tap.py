@@ -52,6 +52,20 @@ class OptionsTests(SynchronousTestCase):
             f"data in {self.directory}/raft-data\nservers=127.0.0.1:29922  # {self.config}:1\n",
         )
 
+    def test_a_file_in_the_rundir_never_makes_a_server_leave_its_data_behind(self) -> None:
+        def found() -> str | None:
+            options = Options()
+            options.parent = {"rundir": str(self.directory)}
+            with contextlib.chdir(shell), contextlib.redirect_stderr(io.StringIO()), pytest.raises(SystemExit):
+                options.parseOptions(["--list-state-machines"])
+            return options["config"]
+
+        shell = self.directory / "shell"
+        (shell / "raft-data").mkdir(parents=True)
+        self.assertEqual(found(), str(self.config))
+        (shell / "raft-data" / "raft.state").touch()
+        self.assertIsNone(found())
+
     def test_check_config_of_a_server_with_data_names_no_first_members(self) -> None:
         """A member ignores `servers`. Without that line, it doesn't wait to be added either."""
         (self.directory / "raft-data").mkdir()
