@@ -8,6 +8,8 @@ import io
 import json
 import os
 import re
+import time
+import types
 
 import pytest
 
@@ -24,7 +26,7 @@ from txraft.core.messages import HardState
 from txraft.errors import StorageError
 from txraft.kv.store.entries import Op, pack_fields
 from txraft.storage.files import FileSystem
-from txraft.storage.stopped import Paths, ReadOnlyFiles, StoppedServer
+from txraft.storage.stopped import Paths, ReadOnlyFiles, StoppedServer, is_in_use
 from txraft.testing.world.disk import Halted
 
 PATHS = Paths(DATA_DIR, LOG, STATE, SNAPSHOTS)
@@ -346,8 +348,39 @@ def test_verify_works_on_read_only_files(data_dir, capsys):
     assert not (data_dir / "lock").exists()
 
 
-def test_a_server_that_starts_during_a_verify_names_no_pid(tmp_path):
+def while_lock_waits(monkeypatch, *steps):
+    """Take one of these steps in each pause of `FileSystem.lock`. A further pause fails."""
+    left = list(steps)
+    fake = types.SimpleNamespace(monotonic=time.monotonic, sleep=lambda seconds: left.pop(0)())
+    monkeypatch.setattr("txraft.storage.files.time", fake)
+
+
+def test_a_server_that_starts_waits_for_the_commands_that_read_its_data(tmp_path, monkeypatch):
+    files, reading = FileSystem(), ReadOnlyFiles()
+    path = str(tmp_path / "lock")
+    files.close(files.lock(path))
+    first, second = reading.lock(path), reading.lock(path)
+    while_lock_waits(monkeypatch, lambda: files.close(first), lambda: files.close(second))
+    server = files.lock(path)
+    assert is_in_use(str(tmp_path))
+    files.close(server)
+
+
+def test_of_two_servers_that_wait_for_a_reader_one_starts_and_the_other_names_it(tmp_path, monkeypatch):
+    files, servers = FileSystem(), []
+    path = str(tmp_path / "lock")
+    files.close(files.lock(path))
+    reader = ReadOnlyFiles().lock(path)
+    while_lock_waits(monkeypatch, lambda: (files.close(reader), servers.append(files.lock(path))))
+    with pytest.raises(StorageError, match=f"in use by another process, pid {os.getpid()}; stop that process"):
+        files.lock(path)
+    [server] = servers
+    files.close(server)
+
+
+def test_a_server_that_starts_during_a_long_verify_names_no_pid(tmp_path, monkeypatch):
     """The lock file still has the pid of the server before. Another program may have it now."""
+    monkeypatch.setattr("txraft.storage.files.READERS_WAIT_S", 0.05)
     files, reading = FileSystem(), ReadOnlyFiles()
     path = str(tmp_path / "lock")
     files.close(files.lock(path))

@@ -42,6 +42,9 @@ class IFileSystem(Interface):
         """
         Lock a file until its handle is closed or the process ends. Create the file if it is missing.
 
+        If the holders only read, this blocks for up to `READERS_WAIT_S`. Otherwise, a look at the log would make a
+        server's start fail, and a supervisor may not try again.
+
         :raises StorageError: another process has the lock. The message has its pid, if known.
         """
 
@@ -134,6 +137,10 @@ _ZEROS_BYTES = 1 << 18
 _MAX_LOCK_BYTES = 32
 """A lock file holds only a pid."""
 
+READERS_WAIT_S = 10.0
+"""How long `lock` waits for commands that only read. It is limited, since `raftctl log | less` may never end."""
+_READERS_POLL_S = 0.02
+
 
 def storage_error(path: str, call: str, number: int, reason: str) -> StorageError:
     """Return the error for a failed call, with what to do. `number` is the `errno`, and `reason` its text."""
@@ -222,15 +229,23 @@ class FileSystem:
 
     def _flock(self, handle: OpenFile, kind: int) -> None:
         """:param kind: `LOCK_SH` to share the lock with other commands that only read."""
-        if self._try_lock(handle, kind):
-            return
-        directory = os.path.dirname(handle.path)
-        if kind == fcntl.LOCK_EX and self._try_lock(handle, fcntl.LOCK_SH):
-            raise StorageError(
-                f"{directory}: a command such as `raftctl verify` reads this data; wait until it has ended"
-            )
-        holder = os.pread(handle.descriptor, _MAX_LOCK_BYTES, 0).decode("ascii", "replace").strip()
-        raise StorageError(f"{directory}: in use by another process{holder and ', pid '}{holder}; {self._if_locked}")
+        directory, deadline = os.path.dirname(handle.path), time.monotonic() + READERS_WAIT_S
+        while not self._try_lock(handle, kind):
+            if kind == fcntl.LOCK_SH or not self._has_no_writer(handle):
+                pid = os.pread(handle.descriptor, _MAX_LOCK_BYTES, 0).decode("ascii", "replace").strip()
+                raise StorageError(f"{directory}: in use by another process{pid and ', pid '}{pid}; {self._if_locked}")
+            if time.monotonic() >= deadline:
+                raise StorageError(
+                    f"{directory}: a command such as `raftctl verify` reads this data; wait until it has ended"
+                )
+            time.sleep(_READERS_POLL_S)
+
+    def _has_no_writer(self, handle: OpenFile) -> bool:
+        if not self._try_lock(handle, fcntl.LOCK_SH):
+            return False
+        # A process that waits must not count as a reader for another one that waits.
+        fcntl.flock(handle.descriptor, fcntl.LOCK_UN)
+        return True
 
     @staticmethod
     def _try_lock(handle: OpenFile, kind: int) -> bool:
