@@ -6,7 +6,7 @@ import json
 import sys
 
 import txraft
-from tests.support.processes import DEADLINE_S, TWISTD, free_ports, run, started
+from tests.support.processes import DEADLINE_S, RAFTCTL, TWISTD, free_ports, run, started
 from txraft.client import connect
 
 NO_AGEING = "import txraft.server.history.service as s; s.History = lambda *a, new=s.History: new(*a[:-1], lambda: 0)"
@@ -34,6 +34,12 @@ def serve_kiosk(directory, stack, server_id):
     """Start a server with the package `kiosk`. Return a client."""
     port = serve(directory, stack, server_id, "kiosk.machine:Kiosk")
     return stack.enter_context(connect(Kiosk, f"127.0.0.1:{port}", timeout=DEADLINE_S))
+
+
+def activations(directory):
+    """Return how often the server's log activates code; 0 while the server doesn't answer yet."""
+    # Without `--grep`, this would read the files of a server that is still starting, and hold its lock.
+    return run([*RAFTCTL, "log", "--grep", "activate code"], directory).stdout.count("activate code")
 
 
 def contents_of(directory, backup):

@@ -35,8 +35,8 @@ import pytest
 
 from tests.releases import bakery
 from tests.releases.replaying import digests, replay, unpack
-from tests.releases.serving import contents_of, output_of, serve, serve_kiosk
-from tests.support.processes import DEADLINE_S, RAFTCTL, run, wait_until
+from tests.releases.serving import activations, contents_of, output_of, serve, serve_kiosk
+from tests.support.processes import DEADLINE_S, RAFTCTL, wait_until
 from tests.support.rollouts import LOGGED_ALARM
 from txraft.deploy.rules import peer_status
 from txraft.deploy.source_archive import archives
@@ -136,7 +136,7 @@ def test_the_source_archive_and_the_hidden_history_are_replayed(tmp_path, stack)
 def test_a_plugin_without_digests_is_replayed_with_its_archived_code(tmp_path, stack):
     unpack(DATA / "plugin.tar.xz", tmp_path)
     port = serve(tmp_path, stack, SERVER_ID, "till:plugin", "till_port")
-    wait_until(lambda: run([*RAFTCTL, "log"], tmp_path).stdout.count("activate code") == 2, "the switch")
+    wait_until(lambda: activations(tmp_path) == 2, "the switch")
     with socket.create_connection(("127.0.0.1", port), DEADLINE_S) as client:
         client.sendall(b"5\n")
         assert int(client.makefile().readline()) == (1 + 2 + 3 + 4) * 3 + 5 * 100
@@ -147,10 +147,6 @@ def serve_bakery(directory, stack, kind):
     paths = [directory / "site-packages"]
     port = serve(directory, stack, SERVER_ID, bakery.MACHINES[kind], bakery.port_key(kind), paths)
     return bakery.client(kind, [port], stack)
-
-
-def activations(directory):
-    return run([*RAFTCTL, "log"], directory).stdout.count("activate code")
 
 
 @pytest.mark.long

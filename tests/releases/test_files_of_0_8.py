@@ -16,8 +16,8 @@ import sys
 import pytest
 
 from tests.releases.replaying import unpack
-from tests.releases.serving import serve
-from tests.support.processes import RAFTCTL, ask, run, wait_until
+from tests.releases.serving import activations, serve
+from tests.support.processes import ask, wait_until
 from txraft.deploy.source_archive import archives
 
 DATA = pathlib.Path(__file__).parent / "data" / "0.8"
@@ -53,5 +53,5 @@ def test_an_unchanged_key_is_still_the_active_code(tmp_path, stack):
 @pytest.mark.long
 def test_the_log_is_replayed_with_the_value_that_a_key_had(tmp_path, stack):
     port = serve_stall(tmp_path, stack, 100)
-    wait_until(lambda: run([*RAFTCTL, "log"], tmp_path).stdout.count("activate code") == 2, "the switch")
+    wait_until(lambda: activations(tmp_path) == 2, "the switch")
     assert int(ask(port, "5")) == SOLD + 5 * 100

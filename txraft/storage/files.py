@@ -137,8 +137,8 @@ _ZEROS_BYTES = 1 << 18
 _MAX_LOCK_BYTES = 32
 """A lock file holds only a pid."""
 
-READERS_WAIT_S = 10.0
-"""How long `lock` waits for commands that only read. It is limited, since `raftctl log | less` may never end."""
+READERS_WAIT_S = 2.0
+"""How long `lock` waits for commands that only read. It is short, since it blocks an embedding program's event loop."""
 _READERS_POLL_S = 0.02
 
 

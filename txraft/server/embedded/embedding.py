@@ -43,6 +43,7 @@ from txraft.server.embedded.loop_reactor import LoopReactor, beside_loop
 from txraft.server.embedded.stdlib_log import forward_log
 from txraft.server.plan import Plan, make_plan
 from txraft.server.service import FrontEnd, ServerService
+from txraft.storage.files import READERS_WAIT_S
 from txraft.typed.model.machine import Machine
 from txraft.typed.plugin import TypedPlugin
 from txraft.util.patches import nothing_to_undo
@@ -54,7 +55,7 @@ Served = type[Machine] | IStateMachinePlugin
 
 POLL_S = 0.1
 """How often a worker checks whether the worker that runs the server has ended."""
-LOCKING_S = 3.0
+LOCKING_S = READERS_WAIT_S + 3.0
 """How long a worker that has bound the ports may take to lock the data directory."""
 FAILOVER_S = 5.0
 """How long the other servers get to answer the calls that were pending when this server failed."""
