@@ -42,8 +42,8 @@ class IFileSystem(Interface):
         """
         Lock a file until its handle is closed or the process ends. Create the file if it is missing.
 
-        If the holders only read, this blocks for up to `READERS_WAIT_S`. Otherwise, a look at the log would make a
-        server's start fail, and a supervisor may not try again.
+        If the holders only read, this blocks for up to `READERS_WAIT_S`. Without this wait, a look at the log would
+        make a server's start fail, and a supervisor may not try again.
 
         :raises StorageError: another process has the lock. The message has its pid, if known.
         """
