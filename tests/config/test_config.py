@@ -315,12 +315,20 @@ class ReferenceTests(SynchronousTestCase):
     def test_the_shipped_file_shows_real_keys_with_their_defaults(self) -> None:
         text = (ROOT / "raft.conf").read_text()
         shown = dict(re.findall(r"(?m)^#(\S+)=(.*)$", text))
-        defaults = {name: (KEYS | OPTIONS)[name].default for name in shown}
+        defaults = {name: (KEYS | OPTIONS)[name].default or "" for name in shown}
         self.assertEqual({name for name in shown if shown[name] != defaults[name]}, {"tls_dir"})
-        self.assertIsNone(defaults["tls_dir"], "so the file shows an example")
-        uncommented = parse(re.sub(r"(?m)^#(?=\S+=)", "", text))
+        self.assertEqual(defaults["tls_dir"], "", "so the file shows an example")
+        uncommented = parse(re.sub(r"(?m)^#(?=\S+=.)", "", text))
         self.assertEqual(attributes(uncommented), attributes(parse(text)) | {"tls_dir": uncommented.tls_dir})
         self.assertEqual(uncommented.machine_options, {name: shown[name] for name in shown if name in OPTIONS})
+
+    def test_the_shipped_file_has_each_key_of_the_manhole_once_for_a_script_to_enable(self) -> None:
+        text = (ROOT / "raft.conf").read_text()
+        shown = re.findall(r"(?m)^#(manhole_\w+)=", text)
+        self.assertCountEqual(shown, [name for name in KEYS if name.startswith("manhole_")])
+        edited = text.replace("#manhole_port=off", "manhole_port=2323")
+        config = parse(edited.replace("#manhole_password_file=", "manhole_password_file=passwords"))
+        self.assertEqual((config.manhole_port, config.manhole_password_file), (2323, "/etc/raft/passwords"))
 
     def test_the_shipped_file_makes_a_cluster_of_one_server(self) -> None:
         shipped = load_config(os.fspath(ROOT / "raft.conf"))
