@@ -21,6 +21,7 @@ from txraft.core.leader import Leader
 from txraft.deploy import migrations
 from txraft.errors import ChangeRefused
 from txraft.monitoring.monitor import Monitor
+from txraft.node.report_kinds import ReportKind
 from txraft.testing.world import server as simulated
 from txraft.testing.world.cluster import Cluster
 from txraft.typed.calls.prefixes import SWITCH
@@ -203,7 +204,7 @@ def test_a_late_note_about_an_abandoned_attempt_counts_for_no_other_one():
     late = migrations.MigrationStatus(
         switching.offer, True, True, switching.pending_index - 1, problem="KeyError: 'bob'"
     )
-    leader.migrations.receive(sender, migrations.PREFIX + msgspec.msgpack.encode(late))
+    leader.migrations.receive(sender, ReportKind.CONVERSION.prefix + msgspec.msgpack.encode(late))
     leader.migrations.tick(leader.raft, leader.migrations.switching)
     world.wait(lambda: world.versions() == {2} or switching.problem, 10)
     assert not switching.problem

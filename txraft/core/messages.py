@@ -254,13 +254,18 @@ class ReadIndexResponse:
 
 @dataclass(slots=True)
 class Report:
-    """How the sender is, for operators. Raft doesn't depend on it. `txraft.monitoring.reports` has the format."""
+    """
+    Whatever servers tell each other besides Raft: their health and code, checksums of results, pings, clients' calls.
+
+    The first byte of `payload` gives the kind, see `txraft.node.report_kinds`. Raft's safety depends on no report, but
+    its timeouts, deployments and clients do. `raft.proto` says what happens if a report is lost.
+    """
 
     payload: bytes
 
 
 ClientMessage = Propose | Proposed | ReadIndex | ReadIndexResponse | Report
-"""Messages for clients and operators. The node handles them, and not the core."""
+"""Messages that pass on requests of clients, and reports. The node handles them, and not the core."""
 
 CLIENT_MESSAGES = (Propose, Proposed, ReadIndex, ReadIndexResponse, Report)
 

@@ -25,7 +25,6 @@ from twisted.python.failure import Failure
 from txraft import reason_codes
 from txraft.compat.sentences import private_in_migration
 from txraft.core.leader import Leader
-from txraft.core.levels import Level
 from txraft.core.log import EntryKind
 from txraft.core.raft import Raft
 from txraft.deploy.tracked_state import TrackedState
@@ -35,12 +34,10 @@ from txraft.node.forking import IForker
 from txraft.node.local_server import LocalServer, Phase
 from txraft.node.notices import FRESH_S, NoticeKind, Notices
 from txraft.node.reason import Reason
+from txraft.node.report_kinds import ReportKind
 from txraft.node.snapshots.keeper import SnapshotKeeper
 
 _log = Logger("txraft.node.deployments.migrations")
-
-PREFIX = b"\xc0"
-"""How the payload of a `Report` begins if it is a `MigrationStatus`. The monitor's reports are JSON."""
 
 SILENCE_S = FRESH_S
 """Commands wait this long for a member that has failed. By then, its last status has expired."""
@@ -74,7 +71,7 @@ class MigrationStatus(msgspec.Struct, frozen=True, omit_defaults=True):
     clean_index: int = -1
 
 
-_KIND = NoticeKind(PREFIX, Level.V0_4, repeat_s=0.5, decode=msgspec.msgpack.Decoder(MigrationStatus).decode)
+_KIND = NoticeKind(ReportKind.CONVERSION, repeat_s=0.5, decode=msgspec.msgpack.Decoder(MigrationStatus).decode)
 
 
 class Migrations:

@@ -30,9 +30,10 @@ from txraft.deploy.result_codec import CannotTravel, decode_result, encode_resul
 from txraft.deploy.tracked_state import TrackedState
 from txraft.errors import NotLeader, OutcomeUnknown, Overloaded, Refusal, Stopped
 from txraft.node.local_server import LocalServer, Phase
+from txraft.node.report_kinds import ReportKind
 from txraft.node.requests.intake import Intake
 from txraft.node.requests.pending import Many, OnlyHere, Proposals, Reads, Separate, Waiter, answer_of, tell
-from txraft.node.requests.tunnels import FULL_BYTES, PLUGIN_FRAME, Tunnel, Tunnels
+from txraft.node.requests.tunnels import FULL_BYTES, Tunnel, Tunnels
 from txraft.node.requests.watches import Watches
 
 MAX_REPLY_BYTES = 4 * FULL_BYTES
@@ -100,7 +101,7 @@ class PluginRelay:
         self._server, self._clock, self._state, self._deployments = server, server.clock, state, deployments
         self._intake, self._proposals, self._reads, self._query = intake, proposals, reads, query
         self._watches = watches
-        self._tunnels = Tunnels(server, PLUGIN_FRAME)
+        self._tunnels = Tunnels(server, ReportKind.PLUGIN_TUNNEL)
         self._tunnels.accept = lambda tunnel: _Responder(server, intake, proposals, tunnel)
         self.receive = self._tunnels.receive
         self._tunnel: Tunnel | None = None

@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 from txraft.core.leader import Leader
-from txraft.core.levels import Level
 from txraft.core.raft import Raft
-from txraft.deploy.rules.peer_status import PREFIX, DeploymentStatus, decode_status, encode_status
+from txraft.deploy.rules.peer_status import DeploymentStatus, decode_status, encode_status
 from txraft.node.diagnosis.why import silent_voters
 from txraft.node.local_server import LocalServer
 from txraft.node.notices import NoticeKind, Notices, peers_with
+from txraft.node.report_kinds import ReportKind
 
-_KIND = NoticeKind(PREFIX, Level.V0_4, repeat_s=1.0, decode=decode_status, encode=encode_status)
+_KIND = NoticeKind(ReportKind.DEPLOYMENT, repeat_s=1.0, decode=decode_status, encode=encode_status)
 
 
 class PeerStatuses:
@@ -35,7 +35,7 @@ class PeerStatuses:
     def connected(self) -> list[str]:
         """Return the members that get this server's status."""
         link_status = self._transport.link_status
-        return [each for each in peers_with(self._server, _KIND.level) if link_status(each) == "connected"]
+        return [each for each in peers_with(self._server, _KIND.report.level) if link_status(each) == "connected"]
 
     def tell(self, raft: Raft, status: DeploymentStatus) -> None:
         """Send this server's status to its peers when it changes, when a peer connects, and once a second."""

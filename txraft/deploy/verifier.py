@@ -19,7 +19,6 @@ from typing import Protocol
 from msgspec.msgpack import encode
 from twisted.logger import Logger
 
-from txraft.core.levels import Level
 from txraft.core.log import EntryKind, EntryRun
 from txraft.core.raft import Raft
 from txraft.core.snapshot import SnapshotMeta
@@ -28,14 +27,15 @@ from txraft.deploy.rules.facts import Unconfirmed, Verdict
 from txraft.deploy.tracked_state import TrackedState
 from txraft.node.local_server import LocalServer
 from txraft.node.notices import NoticeKind, Notices
+from txraft.node.report_kinds import ReportKind
 
-PREFIX = b"\xc2"
+PREFIX = ReportKind.CHECKSUMS.prefix
 """How the payload of a `Report` begins if it is a `Checkpoints`."""
 
 OWN, RECEIVED = 0, 1
 """The slots of a `ChecksumStore`."""
 
-_KIND = NoticeKind(PREFIX, Level.V0_6, repeat_s=1.0, decode=decode)
+_KIND = NoticeKind(ReportKind.CHECKSUMS, repeat_s=1.0, decode=decode)
 _NO_END = 2**63
 
 _log = Logger("txraft.node.deployments.evidence")

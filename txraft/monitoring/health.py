@@ -9,7 +9,6 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 import attrs
 
 from txraft import reason_codes
-from txraft.core.levels import Level
 from txraft.core.membership import Membership
 from txraft.monitoring import reports
 from txraft.monitoring.reports import Absence, ServerReport
@@ -20,9 +19,10 @@ from txraft.node.diagnosis.status import LINKED, VOTING
 from txraft.node.diagnosis.why import silent_voters
 from txraft.node.notices import FRESH_S, NoticeKind, Notices
 from txraft.node.reason import USUAL_WAIT_S, Reason
+from txraft.node.report_kinds import ReportKind
 from txraft.seams import LinkDiagnosis, LinkState
 
-_KIND = NoticeKind(b"", Level.V0_3, repeat_s=math.inf, decode=reports.decode, encode=reports.encode)
+_KIND = NoticeKind(ReportKind.HEALTH, repeat_s=math.inf, decode=reports.decode, encode=reports.encode)
 """A report needs no repetition, since each sample of `Monitor` is news."""
 
 MANY_LEADERS = 6

@@ -67,6 +67,7 @@ from txraft.node.members.membership import PendingChanges
 from txraft.node.meters import Meters
 from txraft.node.notices import broadcast, peers_with
 from txraft.node.reason import Check, Reason
+from txraft.node.report_kinds import ReportKind
 from txraft.node.requests.forwarding import Forwarder
 from txraft.node.requests.intake import Intake
 from txraft.node.requests.isolation import Isolation
@@ -76,7 +77,7 @@ from txraft.node.requests.pending import Proposals, Reads, Waiter
 from txraft.node.requests.session import Repeating, Session
 from txraft.node.requests.slow_queries import SlowQueries
 from txraft.node.requests.stale import StaleReads
-from txraft.node.requests.tunnels import OPERATOR_FRAME, TYPED_FRAME, Tunnels
+from txraft.node.requests.tunnels import Tunnels
 from txraft.node.requests.watches import Watches
 from txraft.node.round_trips import RoundTrips
 from txraft.node.settings import NodeSettings
@@ -116,7 +117,7 @@ class Node(Service):
     :ivar query: asks this server's state machine, which may lack the newest writes. `read` waits for them.
     :ivar logins: authenticates clients. The service for clients sets it; None if clients need no login.
     :ivar checks: functions that report further problems of this server, as `Reason` objects. Append yours.
-    :ivar on_report: called with the sender and the payload of each `Report` of another server.
+    :ivar on_report: called with the sender and the payload of each `Report` that has no prefix of a `ReportKind`.
     :ivar on_failing: called when this server fails, while it can still send a `Report`.
     """
 
@@ -167,8 +168,7 @@ class Node(Service):
         self._changes = PendingChanges(transport.link_status)
         self._state = state = self._make_state()
         self.query = partial(state.run, machine.query)  # type: ignore[call-arg]
-        self.tunnels, self.typed_tunnels = Tunnels(server), Tunnels(server, TYPED_FRAME)
-        self.operator_tunnels = Tunnels(server, OPERATOR_FRAME)
+        self._make_tunnels()
         self._disk_room = DiskRoom(log_store, clock)
         self._round_trips = RoundTrips(server)
         self._make_keepers(forker)
@@ -194,6 +194,11 @@ class Node(Service):
         self.stale_reads = StaleReads(
             server, self.query, self.submit_read, self.snapshots.receiver, self.why_not_serving, slow
         )
+
+    def _make_tunnels(self) -> None:
+        self.tunnels = Tunnels(self._server, ReportKind.HTTP_TUNNEL)
+        self.typed_tunnels = Tunnels(self._server, ReportKind.TYPED_TUNNEL)
+        self.operator_tunnels = Tunnels(self._server, ReportKind.OPERATOR_TUNNEL)
 
     def _make_keepers(self, forker: IForker | None) -> None:
         """Create the components that apply entries, and that manage versions, snapshots and the leadership."""
@@ -516,7 +521,7 @@ class Node(Service):
 
     def send_report(self, payload: bytes) -> None:
         """Send a `Report` to the members that understand it. It is lost if a link is down."""
-        broadcast(self._server, payload, peers_with(self._server, Level.V0_3))
+        broadcast(self._server, payload, peers_with(self._server, ReportKind.HEALTH.level))
 
     def advertise(self, client_address: str = "", admin_address: str = "") -> None:
         """

@@ -17,6 +17,7 @@ import msgspec
 from txraft.core.levels import Level
 from txraft.core.messages import Report
 from txraft.node.local_server import LocalServer
+from txraft.node.report_kinds import ReportKind
 
 FRESH_S = 3.0
 """A received notice is valid for this long."""
@@ -29,13 +30,11 @@ class NoticeKind(Generic[_T]):
     """
     How one kind of notice travels.
 
-    :ivar prefix: how its payload begins.
-    :ivar level: only members with this level get it.
+    :ivar report: says how its payload begins, and which level a member needs to get it.
     :ivar repeat_s: a server repeats an unchanged notice after this time.
     """
 
-    prefix: bytes
-    level: Level
+    report: ReportKind
     repeat_s: float
     decode: Callable[[bytes], _T | None]
     encode: Callable[[_T], bytes] = msgspec.msgpack.encode
@@ -55,10 +54,11 @@ class Notices(Generic[_T]):
 
     def receive(self, sender: str, payload: bytes) -> bool:
         """Take the payload of a `Report` if it is of this kind, and return whether it is."""
-        if not payload.startswith(self._kind.prefix):
+        prefix = self._kind.report.prefix
+        if not payload.startswith(prefix):
             return False
         try:
-            notice = self._kind.decode(payload[len(self._kind.prefix) :])
+            notice = self._kind.decode(payload[len(prefix) :])
         except (ValueError, RecursionError, msgspec.DecodeError):
             # That is no reason to close a link of Raft.
             notice = None
@@ -95,8 +95,10 @@ class Notices(Generic[_T]):
 
     def send(self, notice: _T, peers: Iterable[str] | None = None) -> None:
         """Send a notice now. See `tell`."""
-        server, kind = self._server, self._kind
-        broadcast(server, kind.prefix + kind.encode(notice), peers_with(server, kind.level) if peers is None else peers)
+        report = self._kind.report
+        if peers is None:
+            peers = peers_with(self._server, report.level)
+        broadcast(self._server, report.prefix + self._kind.encode(notice), peers)
 
 
 def peers_with(server: LocalServer, level: Level) -> list[str]:

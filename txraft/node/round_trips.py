@@ -16,15 +16,16 @@ import attrs
 from txraft.compat.links import diagnose_link
 from txraft.core.follower import Follower
 from txraft.core.leader import Leader
-from txraft.core.levels import Level
 from txraft.core.raft import Raft
 from txraft.node.local_server import LocalServer
 from txraft.node.notices import broadcast, peers_with
+from txraft.node.report_kinds import ReportKind
 
-PING, PONG = b"\xc4", b"\xc5"
-"""How the payload of a `Report` begins. The rest is the sender's clock, which the answer repeats."""
+_PING = ReportKind.PING.prefix
+_PONG = ReportKind.PONG.prefix
 
 _TIME = struct.Struct(">d")
+"""What follows the prefix of a ping: the sender's clock, which the answer repeats."""
 
 PING_S = 1.0
 
@@ -86,7 +87,8 @@ class RoundTrips:
         if now < self._look_at:
             return
         self._look_at = now + PING_S / 4
-        self._peers = {each: self._peers.get(each) or _Peer(now) for each in peers_with(self._server, Level.V0_6)}
+        peer_ids = peers_with(self._server, ReportKind.PING.level)
+        self._peers = {each: self._peers.get(each) or _Peer(now) for each in peer_ids}
         for server_id in raft.liveness.round_trips_us.keys() - self._peers.keys():
             raft.liveness.measured(server_id, None)
         raft.liveness.connects_us = {
@@ -98,21 +100,22 @@ class RoundTrips:
                 self._ping(raft, server_id, now)
             elif raft.liveness.stretch(raft.liveness.to(server_id)) > 1:
                 # Long timeouts should end soon after a network has recovered. This ping can only shorten them.
-                broadcast(self._server, PING + _TIME.pack(now), [server_id])
+                broadcast(self._server, _PING + _TIME.pack(now), [server_id])
 
     def _ping(self, raft: Raft, server_id: str, now: float) -> None:
         peer, mark = self._peers[server_id], _TIME.pack(now)
         peer.sent, peer.ping_at = (mark, now, _work(raft)), now + LOST_S
-        broadcast(self._server, PING + mark, [server_id])
+        broadcast(self._server, _PING + mark, [server_id])
 
     def receive(self, sender: str, payload: bytes) -> bool:
         """Take the payload of a `Report` if it is a ping or its answer, and return whether it is."""
-        # A ping that may have waited for a slow command gets no answer.
-        if payload.startswith(PING) and self._clock.seconds() > self._server.was_busy_at + self._server.settings.tick_s:
-            broadcast(self._server, PONG + payload[1:], [sender])
-        elif payload.startswith(PONG):
+        if payload.startswith(_PING):
+            # A ping that may have waited for a slow command gets no answer.
+            if self._clock.seconds() > self._server.was_busy_at + self._server.settings.tick_s:
+                broadcast(self._server, _PONG + payload[1:], [sender])
+        elif payload.startswith(_PONG):
             self._answered(sender, payload[1:])
-        return payload.startswith((PING, PONG))
+        return payload.startswith((_PING, _PONG))
 
     def _answered(self, server_id: str, mark: bytes) -> None:
         raft, peer, now = self._server.live, self._peers.get(server_id), self._clock.seconds()

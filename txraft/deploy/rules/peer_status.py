@@ -12,9 +12,10 @@ from msgspec import Struct, field, msgpack
 from msgspec.structs import asdict
 
 from txraft.deploy.checksums import Mismatch
+from txraft.node.report_kinds import ReportKind
 from txraft.sessions.active_code import CodeId, Hashes
 
-PREFIX = b"\xc1"
+PREFIX = ReportKind.DEPLOYMENT.prefix
 """How the payload of a `Report` begins if it is a `DeploymentStatus`."""
 
 
@@ -100,7 +101,7 @@ _decoder = msgpack.Decoder(_Sent)
 
 
 def encode_status(status: DeploymentStatus) -> bytes:
-    """Return the bytes that follow `PREFIX`."""
+    """Return the bytes that follow the prefix of `ReportKind.DEPLOYMENT`."""
     fields = asdict(status)
     code = asdict(fields.pop("code"))
     return msgpack.encode(_Sent(**fields, **code))

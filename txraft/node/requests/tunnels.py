@@ -22,14 +22,14 @@ from collections.abc import Callable
 import msgspec
 from twisted.logger import Logger
 
-from txraft.core.levels import Level
 from txraft.core.messages import Report
 from txraft.node.local_server import LocalServer
+from txraft.node.report_kinds import ReportKind
 
-FRAME, TYPED_FRAME, PLUGIN_FRAME, OPERATOR_FRAME = b"\xd4", b"\xd5", b"\xd8", b"\xd9"
-"""How the payload of a `Report` begins if it is a `_Frame`: for HTTP, typed clients, a plugin's calls and operators."""
-
-_LEVELS = {FRAME: Level.V0_5, TYPED_FRAME: Level.V0_6, PLUGIN_FRAME: Level.V0_7, OPERATOR_FRAME: Level.V0_7}
+FRAME = ReportKind.HTTP_TUNNEL.prefix
+TYPED_FRAME = ReportKind.TYPED_TUNNEL.prefix
+PLUGIN_FRAME = ReportKind.PLUGIN_TUNNEL.prefix
+OPERATOR_FRAME = ReportKind.OPERATOR_TUNNEL.prefix
 
 PIECE_BYTES = 64 << 10
 WINDOW = 4
@@ -198,10 +198,11 @@ class Tunnels:
     :ivar is_needed: returns whether a client's request needs a tunnel. A server that stops keeps its links for it.
     """
 
-    def __init__(self, server: LocalServer, prefix: bytes = FRAME) -> None:
+    def __init__(self, server: LocalServer, kind: ReportKind) -> None:
         self.accept: Callable[[Tunnel], object] | None = None
         self.is_needed: Callable[[], bool] = lambda: False
-        self._server, self._prefix = server, prefix
+        self._server = server
+        self._kind = kind
         self._opened: dict[str, Tunnel] = {}
         self._accepted: dict[str, Tunnel] = {}
 
@@ -229,11 +230,11 @@ class Tunnels:
     def is_too_old(self, peer_id: str) -> bool:
         """Return whether a member is known to run a release without these tunnels."""
         known = self._server.transport.identities().get(peer_id)
-        return known is not None and known.level < _LEVELS[self._prefix]
+        return known is not None and known.level < self._kind.level
 
     def _send(self, peer_id: str, frame: _Frame) -> None:
         if self._server.live is not None and not self.is_too_old(peer_id):
-            self._server.transport.send(peer_id, Report(self._prefix + msgspec.msgpack.encode(frame)))
+            self._server.transport.send(peer_id, Report(self._kind.prefix + msgspec.msgpack.encode(frame)))
             self._server.transport.flush()
 
     def open(self, peer_id: str) -> Tunnel:
@@ -242,7 +243,7 @@ class Tunnels:
 
     def receive(self, sender: str, payload: bytes) -> bool:
         """Take the payload of a `Report` if it is a tunnel's frame, and return whether it is one."""
-        if not payload.startswith(self._prefix):
+        if not payload.startswith(self._kind.prefix):
             return False
         try:
             frame = _frames.decode(payload[1:])
