@@ -14,6 +14,7 @@ Commands are separated by `;` or newlines. Servers have numbers:
     tick N [count] / tick all [count]
     deliver / hold           deliver messages (the default), or hold them back
     drop                     drop the messages that are held back
+    upto I / upto all        deliver only the entries up to index I, as if the messages with later ones were lost
     partition 1 | 2 3        cut the links between the groups; `heal` ends all cuts
     cut 1>2                  cut one direction
     disk N slow / disk N ok  stop finishing writes, or go on
@@ -21,20 +22,23 @@ Commands are separated by `;` or newlines. Servers have numbers:
     snapshot N [sending]     N takes a snapshot and compacts its log; `sending`: from now on, transfers wait
     arrive                   finish the waiting snapshot transfers
     lose                     let them fail
-    show                     also print the servers here
+    show [title]             also print the servers here
+    mark / back              remember the whole cluster, or return to that moment to try another course
 """
 
 from __future__ import annotations
 
+import copy
 import random
 from collections.abc import Callable
+from dataclasses import replace
 
 from tests.support.core_text import SETTINGS, change, make_log, membership, propose, show, tick
 from txraft.core.change import ChangeRefused
 from txraft.core.errors import NotLeading
 from txraft.core.leader import Leader
-from txraft.core.log import Log
-from txraft.core.messages import HardState, Message
+from txraft.core.log import UNREACHABLE, Log, LogSlice
+from txraft.core.messages import AppendEntries, HardState, Message
 from txraft.core.raft import Raft
 from txraft.core.snapshot import SnapshotMeta
 from txraft.testing.checks.invariants import ClusterInvariants
@@ -55,6 +59,8 @@ class Script:
         self._slow: set[str] = set()
         self._writing: set[str] = set()
         self._held = False
+        self._upto_index = UNREACHABLE
+        self._marked: dict[str, object] = {}
         self._reads: list[str] = []
         self._invariants = ClusterInvariants()
 
@@ -147,6 +153,15 @@ class Script:
     def do_drop(self) -> None:
         self._under_way.clear()
 
+    def do_upto(self, index: str) -> None:
+        self._upto_index = UNREACHABLE if index == "all" else int(index)
+
+    def do_mark(self) -> None:
+        self._marked = copy.deepcopy({name: value for name, value in vars(self).items() if name != "output"})
+
+    def do_back(self) -> None:
+        vars(self).update(self._marked)
+
     def do_partition(self, *words: str) -> None:
         groups = [group.split() for group in " ".join(words).split("|")]
         for one in groups:
@@ -208,7 +223,9 @@ class Script:
             snapshot = self._sending[sender, receiver] = self._snapshots[sender]
             self.servers[sender].leader().snapshots.begun(receiver, snapshot.last_index)
 
-    def do_show(self) -> None:
+    def do_show(self, *title: str) -> None:
+        if title:
+            self.output.append(" ".join(title))
         for server_id, raft in sorted(self.servers.items()):
             self.output.append(
                 f"s{server_id}@{raft.term} {raft.role.name:13} last={raft.log.last_index}@{raft.log.last_term} "
@@ -253,6 +270,25 @@ class Script:
     def _deliver_all(self) -> bool:
         messages, self._under_way = self._under_way, []
         for sender, receiver, message in messages:
-            if (sender, receiver) not in self._cut and receiver in self.servers:
-                self.servers[receiver].step(sender, message)
+            if (sender, receiver) not in self._cut and receiver in self.servers and not self._is_beyond(message):
+                self.servers[receiver].step(sender, self._shortened(message))
         return bool(messages)
+
+    def _is_beyond(self, message: Message) -> bool:
+        """Return whether a message is lost because of `upto`. The receiver would refuse it again and again."""
+        return (
+            isinstance(message, AppendEntries)
+            and bool(message.entries.runs)
+            and message.prev_log_index > self._upto_index
+        )
+
+    def _shortened(self, message: Message) -> Message:
+        """Return a message without the entries after `upto`. A leader may end a message at any entry."""
+        if not isinstance(message, AppendEntries) or message.entries.last_index <= self._upto_index:
+            return message
+        runs = [
+            run.having(run.first_index, run.commands[: self._upto_index + 1 - run.first_index])
+            for run in message.entries.runs
+            if run.first_index <= self._upto_index
+        ]
+        return replace(message, entries=LogSlice(message.entries.first_index, runs), checksum=0)
