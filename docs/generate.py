@@ -12,7 +12,7 @@ import pathlib
 import re
 from collections.abc import Iterable, Iterator, Mapping
 
-from txraft.admin.cli.raftctl import make_parser
+from txraft.admin.cli.raftctl import Group, commands_in, make_parser
 from txraft.config.keys import KEYS
 from txraft.config.plugins import declared_keys, find_state_machine
 
@@ -66,13 +66,12 @@ def pages() -> dict[str, str]:
 
 def raftctl_page() -> Iterator[str]:
     """Yield the paragraphs of the page with all commands."""
-    top = make_parser()
-    commands = dict(commands_of(top, "raftctl"))
+    commands = dict(commands_of(make_parser(), "raftctl"))
     counts = collections.Counter(row(each) for parser in commands.values() for each in arguments_of(parser))
     common = [each for each, count in counts.items() if count >= COMMON]
     yield NOTICE.format(source="the command's module") + "\n"
     yield RAFTCTL
-    yield ", ".join(f"[`{name}`](#raftctl-{name})" for name in subcommands_of(top)) + "\n"
+    yield table(("to …", "use"), [(group.value, links_to(commands_in(group))) for group in Group])
     yield CONNECTION
     connection = [each for each in common if each[0] != "`--json`"]
     yield table(("option", "meaning"), connection)
@@ -86,6 +85,11 @@ def raftctl_page() -> Iterator[str]:
         yield f"```text\n{usage(name, parser, implied)}\n```\n"
         yield from command_section(parser, [each for each in own if each not in explained], shared)
         explained = {each: name for each in own if each[0].startswith("`--") or len(each[1]) > LONG} | explained
+
+
+def links_to(commands: Iterable[str]) -> str:
+    """Return a link to the section of each of these commands."""
+    return ", ".join(f"[`{name}`](#raftctl-{name})" for name in commands)
 
 
 def explained_above(rows: list[Row], explained: Mapping[Row, str]) -> Iterator[str]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import io
 import json
 import os
+import re
 import sys
 import tempfile
 from typing import Any
@@ -112,6 +113,20 @@ def test_status_imports_nothing_that_only_servers_or_other_commands_need(tmp_pat
     ours = "testing node storage kv typed server monitoring formats admin.http.api admin.cli.dev admin.manhole"
     needless = (*(f"txraft.{name}" for name in ours.split()), "lupa", "prometheus_client", "shtab", "msgspec")
     assert [module for module in done.stdout.split() if module.startswith(needless)] == []
+
+
+def test_help_lists_each_command_once_under_its_heading_and_fits_a_terminal(capsys, monkeypatch):
+    monkeypatch.setenv("COLUMNS", "80")
+    monkeypatch.setenv("NO_COLOR", "1")
+    with pytest.raises(SystemExit, match="0"):
+        raftctl.main(["--help"])
+    shown = capsys.readouterr().out
+    sections = re.findall(r"(?m)^(\w.*):\n((?:  \w.*\n)+)", shown)
+    listed = [(heading, *line.split(maxsplit=1)) for heading, lines in sections for line in lines.splitlines()]
+    assert sorted(listed) == sorted((group.value, name, text) for name, (_, text, group) in raftctl.COMMANDS.items())
+    assert [heading for heading, _ in sections] == [group.value for group in raftctl.Group]
+    assert shown.startswith(raftctl.make_parser(()).format_usage())
+    assert max(map(len, shown.splitlines())) < 80
 
 
 def test_help_and_completion_know_every_command_and_its_flags(capsys):

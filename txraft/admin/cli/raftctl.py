@@ -10,6 +10,7 @@ import argparse
 import importlib
 import sys
 from collections.abc import Container, Sequence
+from enum import Enum
 
 from txraft import __version__
 from txraft.admin.cli.mistakes import WrongUsage
@@ -19,45 +20,59 @@ from txraft.errors import TxraftError
 from txraft.util.loading import keep_until_exit, without_collections
 from txraft.util.system import IS_WINDOWS, needs_wsl
 
+
+class Group(Enum):
+    """What an operator wants to do. These are the headings of `raftctl --help`, in this order."""
+
+    WATCH = "see what the cluster is doing"
+    DATA = "work with your data, locks and jobs"
+    MEMBERS = "change the members or the leader"
+    DEPLOY = "deploy a new version of your class"
+    BACKUP = "back up and restore"
+    REPAIR = "find and repair damage"
+    ACCESS = "control who has access"
+    SETUP = "set up and try things out"
+
+
 COMMANDS = {
-    "health": ("txraft.admin.cli.status", "say if the cluster is healthy, and what to do"),
-    "status": ("txraft.admin.cli.status", "show a server's role, term, log and snapshots"),
-    "members": ("txraft.admin.cli.status", "list the leader and the other members"),
-    "why": ("txraft.admin.cli.status", "list what blocks a server at this moment"),
-    "call": ("txraft.admin.cli.call", "run a command or query of your class, or list them"),
-    "show": ("txraft.admin.cli.call", "print the state of your class as JSON"),
-    "bootstrap": ("txraft.admin.cli.membership", "begin a cluster without a missing server"),
-    "add": ("txraft.admin.cli.membership", "add servers to the cluster"),
-    "remove": ("txraft.admin.cli.membership", "remove servers from the cluster"),
-    "replace": ("txraft.admin.cli.membership", "replace servers by new ones"),
-    "move": ("txraft.admin.cli.membership", "tell the cluster a server's new address"),
-    "cancel": ("txraft.admin.cli.membership", "give up adding servers that are catching up"),
-    "transfer": ("txraft.admin.cli.membership", "make another server the leader"),
-    "check": ("txraft.admin.cli.replicas", "compare the states of all servers now"),
-    "rebuild": ("txraft.admin.cli.replicas", "replace a server's state that differs"),
-    "copy-code": ("txraft.admin.cli.copy_code", "copy your old class for a migration"),
-    "migrate": ("txraft.admin.cli.replicas", "try a failed migration again"),
-    "snapshot": ("txraft.admin.cli.backup", "take a snapshot on a server now"),
-    "backup": ("txraft.admin.cli.backup", "save the state of a running cluster to a file"),
-    "restore": ("txraft.admin.cli.backup", "create a new cluster from a backup"),
-    "recover": ("txraft.admin.cli.recover", "last resort when a majority is lost for good"),
-    "verify": ("txraft.admin.cli.offline", "check a stopped server's data for damage"),
-    "log": ("txraft.admin.cli.log", "show or search the commands of the last days"),
-    "user": ("txraft.admin.cli.user", "list, add, change or remove users"),
-    "sql": ("txraft.admin.cli.sql", "read or repair the rows of a machine's Database"),
-    "export": ("txraft.admin.cli.sql", "turn a backup's Database into an SQLite file"),
-    "import": ("txraft.admin.cli.importing", "make a backup from an SQLite file and a class"),
-    "lock": ("txraft.admin.cli.lock", "run a command on one host at a time"),
-    "jobs": ("txraft.admin.cli.jobs", "show queues, locks and schedules; put or retry jobs"),
-    "init": ("txraft.admin.cli.init", "write the configuration of a new cluster"),
-    "certs": ("txraft.admin.cli.certs", "make certificates to encrypt a cluster"),
-    "dev": ("txraft.dev.command", "run a test cluster on this host"),
-    "manhole-password": ("txraft.admin.cli.manhole_password", "set a password for telnet"),
-    "simulate": ("txraft.testing.command", "test simulated clusters under faults"),
-    "completion": ("txraft.admin.cli.raftctl", "print a script for tab completion in a shell"),
+    "health": ("txraft.admin.cli.status", "say if the cluster is healthy, and what to do", Group.WATCH),
+    "status": ("txraft.admin.cli.status", "show a server's role, term, log and snapshots", Group.WATCH),
+    "members": ("txraft.admin.cli.status", "list the leader and the other members", Group.WATCH),
+    "why": ("txraft.admin.cli.status", "list what blocks a server at this moment", Group.WATCH),
+    "call": ("txraft.admin.cli.call", "run a command or query of your class, or list them", Group.DATA),
+    "show": ("txraft.admin.cli.call", "print the state of your class as JSON", Group.DATA),
+    "bootstrap": ("txraft.admin.cli.membership", "begin a cluster without a missing server", Group.MEMBERS),
+    "add": ("txraft.admin.cli.membership", "add servers to the cluster", Group.MEMBERS),
+    "remove": ("txraft.admin.cli.membership", "remove servers from the cluster", Group.MEMBERS),
+    "replace": ("txraft.admin.cli.membership", "replace servers by new ones", Group.MEMBERS),
+    "move": ("txraft.admin.cli.membership", "tell the cluster a server's new address", Group.MEMBERS),
+    "cancel": ("txraft.admin.cli.membership", "give up adding servers that are catching up", Group.MEMBERS),
+    "transfer": ("txraft.admin.cli.membership", "make another server the leader", Group.MEMBERS),
+    "check": ("txraft.admin.cli.replicas", "compare the states of all servers now", Group.REPAIR),
+    "rebuild": ("txraft.admin.cli.replicas", "replace a server's state that differs", Group.REPAIR),
+    "copy-code": ("txraft.admin.cli.copy_code", "copy your old class for a migration", Group.DEPLOY),
+    "migrate": ("txraft.admin.cli.replicas", "try a failed migration again", Group.DEPLOY),
+    "snapshot": ("txraft.admin.cli.backup", "take a snapshot on a server now", Group.BACKUP),
+    "backup": ("txraft.admin.cli.backup", "save the state of a running cluster to a file", Group.BACKUP),
+    "restore": ("txraft.admin.cli.backup", "create a new cluster from a backup", Group.BACKUP),
+    "recover": ("txraft.admin.cli.recover", "last resort when a majority is lost for good", Group.REPAIR),
+    "verify": ("txraft.admin.cli.offline", "check a stopped server's data for damage", Group.REPAIR),
+    "log": ("txraft.admin.cli.log", "show or search the commands of the last days", Group.WATCH),
+    "user": ("txraft.admin.cli.user", "list, add, change or remove users", Group.ACCESS),
+    "sql": ("txraft.admin.cli.sql", "read or repair the rows of a machine's Database", Group.DATA),
+    "export": ("txraft.admin.cli.sql", "turn a backup's Database into an SQLite file", Group.BACKUP),
+    "import": ("txraft.admin.cli.importing", "make a backup from an SQLite file and a class", Group.BACKUP),
+    "lock": ("txraft.admin.cli.lock", "run a command on one host at a time", Group.DATA),
+    "jobs": ("txraft.admin.cli.jobs", "show queues, locks and schedules; put or retry jobs", Group.DATA),
+    "init": ("txraft.admin.cli.init", "write the configuration of a new cluster", Group.SETUP),
+    "certs": ("txraft.admin.cli.certs", "make certificates to encrypt a cluster", Group.ACCESS),
+    "dev": ("txraft.dev.command", "run a test cluster on this host", Group.SETUP),
+    "manhole-password": ("txraft.admin.cli.manhole_password", "set a password for telnet", Group.ACCESS),
+    "simulate": ("txraft.testing.command", "test simulated clusters under faults", Group.SETUP),
+    "completion": ("txraft.admin.cli.raftctl", "print a script for tab completion in a shell", Group.SETUP),
 }
 """
-The module and the line of help for each command.
+The module, the line of help and the group of each command.
 
 A module with one command has `add_arguments(parser)` and `run(options)`. One with several has `add_NAME_arguments` and
 `NAME` for each. The second function returns the exit status, which is 0 only if it did what the user asked for. It may
@@ -84,16 +99,39 @@ def completion(options: argparse.Namespace) -> int:
     return 0
 
 
+def commands_in(group: Group) -> dict[str, str]:
+    """Return the line of help for each command of a group."""
+    return {name: text for name, (_, text, its_group) in COMMANDS.items() if its_group is group}
+
+
+class _MainParser(argparse.ArgumentParser):
+    """The parser of `raftctl` itself. Its help lists the commands by group."""
+
+    def __init__(self, usage: str | None = None) -> None:
+        super().__init__(
+            prog="raftctl",
+            usage=usage,
+            description="Operate a txraft cluster: check its health, change its members, back it up.",
+            epilog="`raftctl COMMAND --help` explains a command. "
+            "Exit status: 0 success, 1 failure, 2 wrong command line.",
+        )
+        self.add_argument("--version", action="version", version=f"raftctl (txraft) {__version__}")
+
+    def format_help(self) -> str:
+        # argparse can group arguments, but not commands. So a parser that only prints has the commands as arguments.
+        listing = _MainParser(usage="%(prog)s [-h] [--version] COMMAND ...")
+        for group in Group:
+            section = listing.add_argument_group(group.value)
+            for name, text in commands_in(group).items():
+                section.add_argument(name, help=text)
+        return argparse.ArgumentParser.format_help(listing)
+
+
 def make_parser(wanted: Container[str] = COMMANDS) -> argparse.ArgumentParser:
     """Return a parser that lists all commands, and knows the arguments of the `wanted` ones."""
-    parser = argparse.ArgumentParser(
-        prog="raftctl",
-        description="Operate a txraft cluster: check its health, change its members, back it up.",
-        epilog="`raftctl COMMAND --help` explains a command. Exit status: 0 success, 1 failure, 2 wrong command line.",
-    )
-    parser.add_argument("--version", action="version", version=f"raftctl (txraft) {__version__}")
-    commands = parser.add_subparsers(metavar="COMMAND", required=True)
-    for name, (path, text) in COMMANDS.items():
+    parser = _MainParser()
+    commands = parser.add_subparsers(metavar="COMMAND", required=True, parser_class=argparse.ArgumentParser)
+    for name, (path, text, _) in COMMANDS.items():
         subparser = commands.add_parser(name, help=text, description=f"{text[:1].upper()}{text[1:]}.")
         if name in wanted and not (IS_WINDOWS and name in POSIX_ONLY):
             with without_collections():
