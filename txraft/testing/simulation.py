@@ -319,6 +319,7 @@ class Simulation:
         if profile.has_auto_join:
             self.faults.upgrade()
             self.faults.counts["all joined"] += self._endings.join(self._joins)
+            self.faults.counts.update("added by an operator" for _ in self._joins.added)
         ending = self.options.ending
         if ending != "safety" and not self._endings.repair():
             self.faults.counts["lost for good"] += 1

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import random
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Any
 
 import attrs
@@ -124,7 +125,7 @@ class Endings:
         self._leave_connected(self._cluster.ids)
         self._cluster.run(self._leader_within_s)
         if is_intact := self._cluster.has_committed and self._has_intact_quorum():
-            joins.require_voters()
+            joins.require_voters(partial(self._require_change, otherwise="an operator could not add a server"))
         self._is_supervised = False
         return is_intact
 

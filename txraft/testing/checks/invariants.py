@@ -370,6 +370,8 @@ class ClusterInvariants:
         """The membership in each configuration entry, by index and term."""
         self._configurations = no_configurations()
         """The committed configurations."""
+        self._catch_ups: dict[tuple[str, int], int] = {}
+        """For a server's id and data directory, the highest index of an entry that it had, and that let it catch up."""
 
     @property
     def leader_count(self) -> int:
@@ -389,6 +391,19 @@ class ClusterInvariants:
             if raft.log.last_index > index and raft.memberships.at(index) == committed:
                 found.update(dict.fromkeys(raft.memberships.since(index)))
         return [membership for membership in found if membership.voters]
+
+    def catch_up_end(self, raft: Raft) -> int | None:
+        """
+        Return the index of the committed entry that has ended or replaced the last catch-up in a server's log.
+
+        Return None if its data directory has never had an entry of its own catch-up, or if that still goes on.
+        """
+        began = self._catch_ups.get((raft.server_id, raft.incarnation))
+        if began is None or began >= len(self._committed):
+            return None
+        active = next(membership for index, membership in reversed(self._configurations) if index <= began)
+        since = [(began, active), *(pair for pair in self._configurations if pair[0] > began)]
+        return next((index for index, membership in since if not _catches_up(raft.server_id, membership)), None)
 
     def note_loss(self, server_id: str) -> None:
         """
@@ -551,8 +566,7 @@ class ClusterInvariants:
             violation = leader_violation(log, raft.commit_index, term, configurations)
         require(not violation, violation or "", raft.server_id, index, before, configurations[-1])
 
-    @staticmethod
-    def _check_active_membership(seen: _Seen, raft: Raft) -> None:
+    def _check_active_membership(self, seen: _Seen, raft: Raft) -> None:
         """Check that a server uses the newest membership in its log, committed or not. Paper §6."""
         newest, membership = seen.configurations[-1], raft.membership
         if seen.active is None or seen.active[0] is not newest or seen.active[1] is not membership:
@@ -560,6 +574,9 @@ class ClusterInvariants:
             if found != newest:
                 broken("a server uses another membership than its log's newest", raft.server_id, found, newest)
             seen.active = newest, membership
+            if _catches_up(raft.server_id, membership):
+                disk = raft.server_id, raft.incarnation
+                self._catch_ups[disk] = max(newest[0], self._catch_ups.get(disk, 0))
 
     def _check_leader(self, seen: _Seen, raft: Raft) -> None:
         if not isinstance(raft.role, Leader):
@@ -677,6 +694,10 @@ class ClusterInvariants:
             }
             is_harmless = vote_result(candidate.membership, votes) is not VoteResult.WON
             require(is_harmless, "Leader Completeness: could be elected without", candidate.server_id, index, term)
+
+
+def _catches_up(server_id: str, membership: Membership) -> bool:
+    return server_id in membership.next_voters and server_id not in membership.voters
 
 
 def _was_ever_voter(raft: Raft) -> bool:

@@ -1,7 +1,10 @@
-"""Checks a run with `auto_join`, in which no operator adds a server."""
+"""Checks a run with `auto_join`. An operator adds a server only in the one case that docs/members.md names."""
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
+from txraft.core.change import Change
 from txraft.testing.checks.invariants import require
 from txraft.testing.world.cluster import Cluster
 
@@ -11,12 +14,19 @@ JOIN_S = 30.0
 BACK_OFF_S = 60.0
 """Changes that have failed during the faults may delay a server by this much more."""
 
+ASKS_FOR_OPERATOR = "it may have been removed while it was away; run `raftctl add`"
+
 
 class Joins:
-    """Each data directory must become a voter, unless an operator removes it. No removed one may come back."""
+    """
+    Each data directory must become a voter, unless an operator removes it. No removed one may come back.
+
+    :ivar added: ids of the servers that needed an operator.
+    """
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
+        self.added: tuple[str, ...] = ()
         self._index = 0
         self._named: set[tuple[str, int]] = set()
         self._gone: set[tuple[str, int]] = set()
@@ -35,10 +45,37 @@ class Joins:
                 self._gone |= self._named - named
                 self._index, self._named = raft.commit_index, named
 
-    def require_voters(self) -> None:
-        """Call this when all faults have ended, and a majority has its disks."""
-        self._cluster.run(JOIN_S)
-        require(self._cluster.run_until(lambda: not self._missing(), BACK_OFF_S), "no voter in time", self._missing())
+    def require_voters(self, require_change: Callable[[Change], None]) -> None:
+        """
+        Call this when all faults have ended, and a majority has its disks.
+
+        :param require_change: makes a change as an operator does, and fails the run if that fails.
+        """
+        cluster = self._cluster
+        cluster.run(JOIN_S)
+        if cluster.run_until(lambda: not self._missing(), BACK_OFF_S):
+            return
+        missing = self._missing()
+        self.added = tuple(filter(self._needs_operator, missing))
+        others = {server_id: why for server_id, why in missing.items() if server_id not in self.added}
+        require(not others or self._lacks_second_applicant(others), "no voter in time", others)
+        require_change(Change(voters=self.added))
+        require(cluster.run_until(lambda: not self._missing(), JOIN_S), "no voter in time", self._missing())
+
+    def _needs_operator(self, server_id: str) -> bool:
+        """Return whether the leader's log no longer shows how a server's catch-up ended, and the leader says so."""
+        node = self._cluster.node(server_id)
+        leader = self._cluster.leader()
+        if leader is None or leader.raft is None or node.raft is None:
+            return False
+        end_index = self._cluster._invariants.catch_up_end(node.raft)
+        is_compacted = end_index is not None and end_index <= leader.raft.log.base_index
+        advice = f"{leader.raft.server_id}: {ASKS_FOR_OPERATOR}"
+        return is_compacted and any(advice in sentence for sentence in node.status().waiting_for)
+
+    def _lacks_second_applicant(self, missing: dict[str, object]) -> bool:
+        """Return whether there is one voter and one applicant. A single voter adds servers only two at once."""
+        return len(self._named) == len(missing) == 1
 
     def _missing(self) -> dict[str, object]:
         self.check()
@@ -48,5 +85,4 @@ class Joins:
             is_unwanted = self._unwanted_disks.get(server_id) is self._cluster.servers[server_id].disk
             if (server_id, node.identity.incarnation) not in self._named and not is_unwanted:
                 missing[server_id] = node.status().waiting_for
-        # A single voter waits for a second applicant.
-        return {} if len(self._named) == len(missing) == 1 else missing
+        return {} if self._lacks_second_applicant(missing) else missing
