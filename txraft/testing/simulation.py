@@ -35,6 +35,7 @@ from txraft.testing.checks.invariants import require
 from txraft.testing.checks.joins import Joins
 from txraft.testing.checks.open_requests import OpenRequests
 from txraft.testing.checks.replicas import MachineBroken
+from txraft.testing.checks.spins import CallCounter, warning_of_long_calls
 from txraft.testing.checks.time_truth import TrueTime
 from txraft.testing.faults.kinds import PATIENCE, Faults
 from txraft.testing.faults.profiles import ALL, PROFILES, profile_of
@@ -79,6 +80,9 @@ RENEWALS = 4
 
 LAST_REQUESTS = 3
 """Number of requests to each server just before the cluster stops."""
+
+MAX_CALLS = 10_000
+"""A server spins if it makes more calls at one moment."""
 
 
 @attrs.frozen
@@ -185,6 +189,10 @@ class _UnaidedCluster(Cluster):
 
     def _late_founders(self) -> list[str]:
         return []
+
+    def _call_counter(self, server_id: str) -> CallCounter:
+        # The requests of a schedule come in no bursts. A low limit makes a spin quick to find and to shorten.
+        return CallCounter(self, server_id, MAX_CALLS, excuses_clients=False)
 
 
 class Observer(Protocol):
@@ -491,7 +499,8 @@ def run_options(options: Options) -> Report:
     """
     simulation = Simulation(options)
     try:
-        return simulation.run()
+        with warning_of_long_calls(f"seed {options.seed} of {options.profile}", lambda: simulation.cluster.events):
+            return simulation.run()
     except Exception as error:
         error.add_note(f"{simulation.options} at {simulation.cluster.clock.now:.3f} s")
         raise

@@ -83,10 +83,15 @@ class ProcessClock:
     run.
     """
 
-    def __init__(self, clock: SimulatedClock, rate: float = 1.0, on_run: Callable[[], object] = lambda: None) -> None:
+    def __init__(
+        self,
+        clock: SimulatedClock,
+        rate: float = 1.0,
+        on_run: Callable[[Callable[..., object]], object] = lambda call: None,
+    ) -> None:
         """
         :param rate: seconds of this clock for each second of the simulation.
-        :param on_run: called whenever the process runs.
+        :param on_run: called with each call of the process, before that runs.
         """
         self._clock = clock
         self._on_run = on_run
@@ -100,6 +105,8 @@ class ProcessClock:
         """How late timers fire, as on a busy host. A process that is awake is never late."""
         self._busy_until = 0.0
         self._held: list[Callable[[], object]] = []
+        self.is_catching_up = False
+        """Whether the current call has waited for the end of a pause."""
 
     def seconds(self) -> float:
         # Without `max`, because this runs several times in every event.
@@ -120,7 +127,7 @@ class ProcessClock:
         if self._is_stopped or self._is_busy:
             self._held.append(partial(self._run, call, args, kw))
         elif self.is_alive:
-            self._on_run()
+            self._on_run(call)
             self.timers += 1
             call(*args, **kw)
 
@@ -142,7 +149,7 @@ class ProcessClock:
         if self.is_paused:
             self._held.append(call)
         elif self.is_alive:
-            self._on_run()
+            self._on_run(call)
             call()
 
     def pause(self) -> None:
@@ -156,7 +163,14 @@ class ProcessClock:
         if not self.is_paused:
             held, self._held = self._held, []
             for call in held:
-                self._clock.callLater(0, self.when_awake, call)
+                self._clock.callLater(0, self._catch_up, call)
+
+    def _catch_up(self, call: Callable[[], object]) -> None:
+        self.is_catching_up = True
+        try:
+            self.when_awake(call)
+        finally:
+            self.is_catching_up = False
 
     def be_busy(self, seconds: float) -> None:
         """Let the current call take this long. The process's clock moves at once, and nothing else runs until then."""

@@ -2,7 +2,7 @@
 A cluster in memory. The node and the log are the production code; the clock, the disks and the network are simulated.
 
 After every event, the cluster checks the invariants of the Raft paper's Figure 3, and that all state machines received
-the same commands. If a check fails, `Cluster.run` raises `InvariantBroken`.
+the same commands. If a check fails, or a server spins while no time passes, `Cluster.run` raises `InvariantBroken`.
 """
 
 from __future__ import annotations
@@ -31,6 +31,7 @@ from txraft.storage.store import LogStore
 from txraft.testing.checks.bootstrap import SecondCluster
 from txraft.testing.checks.invariants import ClusterInvariants, SentMessages, require
 from txraft.testing.checks.machine_truth import Record, Witness
+from txraft.testing.checks.spins import CallCounter
 from txraft.testing.checks.store_truth import TrueStore
 from txraft.testing.checks.time_truth import TrueTime
 from txraft.testing.workloads.recording import RecordingMachine
@@ -39,6 +40,9 @@ from txraft.testing.world.disk import FakeDisk, Halted
 from txraft.testing.world.network import Network, SimulatedTransport
 from txraft.testing.world.server import CLUSTER_ID, FakeForker, Server
 from txraft.testing.world.writer import FakeWriter
+
+MAX_CALLS = 1_000_000
+"""A server spins if it makes more calls at one moment. The limit is high, because a test may cause any burst."""
 
 
 class Cluster:
@@ -137,8 +141,15 @@ class Cluster:
 
     def _start(self, server: Server) -> None:
         assert server.node is None, f"{server.server_id} runs already"
-        on_run = functools.partial(self._changed.setdefault, server.server_id)
-        server.clock = ProcessClock(self.clock, server.clock_rate, on_run)
+        count = self._call_counter(server.server_id).count
+
+        def on_run(call: Callable[..., object]) -> None:
+            self._changed[server.server_id] = None
+            # A long pause leaves any number of calls, which all run at its end.
+            if not clock.is_catching_up:
+                count(call)
+
+        clock = server.clock = ProcessClock(self.clock, server.clock_rate, on_run)
         server.writer = FakeWriter(server.clock, lambda: server.disk_seconds())
         server.transport = self.network.transport(server.server_id, server.clock.when_awake)
         server.transport.hides_history, server.transport.is_old = server.hides_history, server.is_old
@@ -175,6 +186,9 @@ class Cluster:
             raft.tick = functools.partial(self._tick, node, raft, raft.tick)  # type: ignore[method-assign]
             self.on_start(server)
         server.transport.on_send = _LinkedMessages(raft, server.transport).check
+
+    def _call_counter(self, server_id: str) -> CallCounter:
+        return CallCounter(self, server_id, MAX_CALLS, excuses_clients=True)
 
     def _bootstrap(self, server_id: str, bootstrap: Callable[[Membership], None], membership: Membership) -> None:
         with self._judging():

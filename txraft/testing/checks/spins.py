@@ -1,0 +1,136 @@
+"""
+Finds a server that spins: it works on and on while no simulated time passes, so that no deadline could end the run.
+
+Most spins consist of many calls, such as a timer that sets itself again, or messages and writes that cause each other.
+`CallCounter` fails the run for these. An endless loop within one call looks like a slow call, and only the real clock
+could end it, which would make the result depend on the host. So `warning_of_long_calls` only says where the run is.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import sys
+import threading
+import time
+import traceback
+from collections import Counter
+from collections.abc import Callable, Iterator
+from functools import partial
+from math import inf
+from typing import TYPE_CHECKING
+
+from txraft.core.errors import InvariantBroken
+
+if TYPE_CHECKING:
+    from txraft.testing.world.cluster import Cluster
+
+MOMENT_S = 0.001
+"""Calls are counted for this long, and not for one instant, because a tiny delay hardly moves the time either."""
+
+SAMPLE = 1000
+"""Number of calls after the limit that show what a server does."""
+
+LONG_CALL_S = 30.0
+"""One event gets a warning after this much CPU time. A process that waits in a debugger uses none."""
+
+SHOWN_FRAMES = 8
+
+
+class CallCounter:
+    """
+    Counts the timers, messages and finished writes of one server process.
+
+    :param limit: the most calls within `MOMENT_S`.
+    :param excuses_clients: whether a server may go on while requests are answered. A single server answers without
+        delay, so a test that sends its next request after each answer needs no simulated time at all.
+    """
+
+    def __init__(self, cluster: Cluster, server_id: str, limit: int, excuses_clients: bool) -> None:
+        self._cluster = cluster
+        self._clock = cluster.clock
+        self._server_id = server_id
+        self._limit = limit
+        self._excuses_clients = excuses_clients
+        self._moment_end = -inf
+        self._count = 0
+        # What happens during the sample.
+        self._calls: Counter[str] = Counter()
+        self._sent_before: Counter[str] = Counter()
+        self._answers_before = 0
+
+    def count(self, call: Callable[..., object]) -> None:
+        """:raises InvariantBroken: the server spins. The run ends even if the server catches this."""
+        if self._clock.now > self._moment_end:
+            self._moment_end = self._clock.now + MOMENT_S
+            self._count = 0
+        self._count += 1
+        if self._count > self._limit:
+            self._sample(call)
+
+    def _sample(self, call: Callable[..., object]) -> None:
+        if self._count == self._limit + 1:
+            self._calls.clear()
+            self._sent_before = self._sent()
+            self._answers_before = self._answers()
+        self._calls[_name_of(call)] += 1
+        if self._count < self._limit + SAMPLE:
+            return
+        if self._excuses_clients and self._answers() != self._answers_before:
+            self._count = 0
+            return
+        with self._cluster.record.judging():
+            raise InvariantBroken(
+                f"a server spins while no time passes: {self._server_id} made {self._count:,} calls at "
+                f"{self._clock.now:.3f} s\n  its last {SAMPLE:,} calls: {_most_common(self._calls)}\n"
+                f"  it sent meanwhile: {_most_common(self._sent() - self._sent_before)}"
+            )
+
+    def _sent(self) -> Counter[str]:
+        frames = self._cluster.network.frames.items()
+        return Counter({f"{kind} to {to}": count for (sender, to, kind), count in frames if sender == self._server_id})
+
+    def _answers(self) -> int:
+        return sum(node.meters.applied.count + node.meters.reads.count for node in self._cluster.running())
+
+
+def _name_of(call: Callable[..., object]) -> str:
+    while isinstance(call, partial):
+        call = call.func
+    return getattr(call, "__qualname__", type(call).__qualname__)
+
+
+def _most_common(counts: Counter[str]) -> str:
+    return ", ".join(f"{name} ({count:,})" for name, count in counts.most_common(4)) or "nothing"
+
+
+@contextlib.contextmanager
+def warning_of_long_calls(run: str, events: Callable[[], int]) -> Iterator[None]:
+    """
+    Print this thread's stack if one event in this block takes `LONG_CALL_S`. The run goes on unchanged.
+
+    :param run: names the run in the warning.
+    :param events: returns the number of events so far. Another thread calls it.
+    """
+    thread_id = threading.get_ident()
+    has_ended = threading.Event()
+
+    def watch() -> None:
+        seen = events()
+        warn_at = time.process_time() + LONG_CALL_S
+        while not has_ended.wait(LONG_CALL_S / 10):
+            if events() != seen:
+                seen = events()
+                warn_at = time.process_time() + LONG_CALL_S
+            elif time.process_time() >= warn_at:
+                warn_at = inf
+                stack = "".join(traceback.format_stack(sys._current_frames()[thread_id], SHOWN_FRAMES))
+                what = f"one call has taken {LONG_CALL_S:g} s so far. If it is an endless loop, press Ctrl-C"
+                print(f"warning: {run}: {what}. It is here:\n{stack}", end="", file=sys.stderr, flush=True)
+
+    watcher = threading.Thread(target=watch, name="txraft-simulation-watch", daemon=True)
+    watcher.start()
+    try:
+        yield
+    finally:
+        has_ended.set()
+        watcher.join()
