@@ -230,15 +230,6 @@ def test_nobody_is_asked_about_the_server_in_the_same_process():
     assert next_scout(client) is None
 
 
-def test_a_query_that_silences_its_servers_is_repeated_early_only_once():
-    client = waiting_client(welcome())
-    next_scout(client).received(encode(welcome("b:1", term=2)))
-    client.run()
-    client.reply(welcome("b:1", term=2))
-    assert (client.address, len(client.requests)) == ("b:1", 1)
-    assert next_scout(client) is None
-
-
 def count_hellos(client, seconds):
     end, count = client.now + seconds, 0
     while client.wake_at <= end:

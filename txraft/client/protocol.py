@@ -11,7 +11,7 @@ One server gets all calls: the leader, if possible. If that server is a follower
 `Scout` tries another one. The client moves only when that one has answered, so a server that is out of reach delays no
 call. A scout also asks another server if this one falls silent; see `txraft.client.silence`. After a move or a lost
 connection, all calls without an outcome are sent again. Commands belong to a session, so the cluster executes each of
-them once. See docs/sessions.md.
+them once. See docs/sessions.md. A query runs again each time, so moves repeat it only once; see `_Repeats`.
 
 Commands that wait together travel as a pack (`txraft.typed.calls.packs`), once the server has sent `Costs`. Drivers
 don't notice that: each call keeps its id, its deadline and its outcome.
@@ -102,6 +102,11 @@ DRAIN_S = 0.5
 
 _WRONG_PORT = " (is this its client_port? If the servers encrypt, pass tls_dir. Or has it reached max_clients?)"
 
+_NOT_AGAIN = (
+    "no answer in time, and another server hasn't answered this query either. It isn't sent a third time, because a "
+    "slow query would block each server in turn"
+)
+
 _TLS_ADVICE = {
     TlsFault.UNTRUSTED_SERVER: ". The files in tls_dir are of another cluster, or have expired",
     TlsFault.REFUSED_CLIENT: ". The server refuses the certificate in tls_dir, and its log says why",
@@ -176,7 +181,6 @@ class _Call(msgspec.Struct, eq=False):
     :ivar is_unchanged: whether the server has said so, and will tell when it changes. Then no deadline counts.
     :ivar refusals: how often a server has refused it for now.
     :ivar may_have_run: whether an attempt may have been applied, although it has no answer.
-    :ivar has_left_silence: whether a server fell silent while it had this call, and the client has left it early.
     :ivar is_alone: whether it must not travel in a pack.
     :ivar pack: the pack in which it travels.
     :ivar members: the calls of a pack.
@@ -201,7 +205,6 @@ class _Call(msgspec.Struct, eq=False):
     pack: _Call | None = None
     members: Sequence[_Call] = ()
     wanted: int = 0
-    has_left_silence: bool = False
 
 
 @attrs.define
@@ -312,6 +315,38 @@ class _Connection:
         return not (self.leave_at < inf or (self.pending and is_full))
 
 
+class _Repeats(set[int]):
+    """
+    The ids of the queries and watches that a move has repeated, until a server answers them.
+
+    A move is the client's own decision to leave a server, because that server is silent or another one is better. The
+    server may be running a slow query, which would then stall each further server, too. The client can't tell which
+    query that is, so a move repeats each query only once. While a server has such a query:
+
+    - The client doesn't move early. Only `SILENCE_S` without a byte makes it leave.
+    - It even stays longer if nothing else waits, because only this server can still answer.
+    - If it leaves for the sake of other calls, the query fails.
+
+    Only the first point holds for a watch, which must outlive any number of failed servers. After a lost connection or
+    a refusal, all calls are sent again.
+    """
+
+    def forbid_early_move(self, connection: _Connection) -> bool:
+        """Return whether the server has one of these calls."""
+        return not (connection.pending.keys().isdisjoint(self) and connection.watches.keys().isdisjoint(self))
+
+    def forbid_timeout(self, connection: _Connection, calls: Iterable[_Call]) -> bool:
+        """Return whether the server has one of these queries, and `calls` has nothing else."""
+        return self.forbid_early_move(connection) and all(call.kind is QUERY and call.id in self for call in calls)
+
+    def note_move(self, connection: _Connection) -> list[_Call]:
+        """Add the calls that a move from this server repeats. Return the queries that must fail instead."""
+        queries = [call for call in connection.pending.values() if call.kind is QUERY]
+        failed = [call for call in queries if call.id in self]
+        self.update(call.id for call in [*queries, *connection.watches.values()] if not call.is_over)
+        return failed
+
+
 class Ready(msgspec.Struct):
     """
     What the driver does next, in this order.
@@ -362,6 +397,7 @@ class ClientProtocol:
         # What a server has refused for now, and when to send it again.
         self._refused: list[_Call] = []
         self._retry_at = inf
+        self._repeats = _Repeats()
         self._session: _Session | None = None
         self._is_opening = False
         self._needs_leader = False  # Until a call that isn't a stale query.
@@ -546,8 +582,7 @@ class ClientProtocol:
         if (connection := self._connection) is not None and now >= connection.overdue_at:
             self._begin_silence(connection, now)
         if connection is not None and (connection.wants_better or connection.silence):
-            look = self._scout if connection.wants_better else self._ask_witness
-            deadline = min(deadline, look(connection, now))
+            deadline = min(deadline, self._look_around(connection, now))
             if now >= connection.leave_at:
                 connect, deadline = self._move(connection, now), self._end_late_calls(now)
         if now >= self._retry_at:
@@ -571,6 +606,13 @@ class ClientProtocol:
     def _connect(self, address: str, now: float) -> tuple[str, int]:
         self._connection = _Connection(address, now + CONNECT_S, now + self._patience.seconds, now)
         return parse_address(address, None)
+
+    def _look_around(self, connection: _Connection, now: float) -> float:
+        """Try other servers, and set `leave_at` if the client should move. Return when to go on with that."""
+        if self._repeats.forbid_early_move(connection):
+            connection.leave_at = inf
+            return inf
+        return self._scout(connection, now) if connection.wants_better else self._ask_witness(connection, now)
 
     def _scout(self, connection: _Connection, now: float) -> float:
         """Look for a better server, and set `leave_at` when one has answered. Return when to go on with that."""
@@ -597,6 +639,7 @@ class ClientProtocol:
     def _move(self, connection: _Connection, now: float) -> tuple[str, int]:
         """Go to the server that has answered the scout."""
         assert connection.scout is not None
+        self._abandon(connection)
         if connection.wants_better:
             # A move is no problem, and must not hide one.
             problem = self._problem
@@ -609,13 +652,22 @@ class ClientProtocol:
     def _time_out(self, connection: _Connection, now: float) -> None:
         """Give up a silent server, unless the answer may wait in this client's own event loop."""
         late_s = now - connection.dead_at
-        if late_s < LATE_S or connection.excuses == self.max_excuses:
+        if self._repeats.forbid_timeout(connection, self._calls.values()):
+            # Look again soon, since another call may begin.
+            connection.dead_at = now + MIN_CHECK_S
+        elif late_s < LATE_S or connection.excuses == self.max_excuses:
             # Perhaps all servers are overloaded. Then early questions would only add to that.
             self._patience.learn(SILENCE_S, now)
+            self._abandon(connection)
             self._lose(self._silence(), now)
         else:
             # A connection takes several turns of that loop.
             connection.dead_at, connection.excuses = now + min(10 * late_s, CONNECT_S), connection.excuses + 1
+
+    def _abandon(self, connection: _Connection) -> None:
+        """The client is about to leave a server that may still be working on its queries."""
+        for call in self._repeats.note_move(connection):
+            self._end(call, Unavailable(f"{connection.address}: {_NOT_AGAIN}"))
 
     def _lose(self, why: str, now: float, avoid_s: float = MIN_AVOID_S) -> None:
         """The server can't be used now. If this is the first time, don't go back to it for `avoid_s`."""
@@ -680,7 +732,8 @@ class ClientProtocol:
             silence.witness_s *= 1 if scout.is_lost else 4
             connection.scout = None
             return silence.pause(self._rng, now)
-        if self._may_desert(connection) and (address := self._choice.next_witness(connection.own_address, now)):
+        may_desert = self._calls and connection.address != self.home()
+        if may_desert and (address := self._choice.next_witness(connection.own_address, now)):
             connection.scout = Scout(address, self._hello, now + silence.witness_s)
         return connection.scout.dead_at if connection.scout else inf
 
@@ -701,16 +754,8 @@ class ClientProtocol:
         silence.heard = welcome
         return silence.pause(self._rng, now)
 
-    def _may_desert(self, connection: _Connection) -> bool:
-        """Each call leaves only one silent server early. It may be a slow query, which would stop the next one, too."""
-        calls = [*connection.pending.values(), *connection.watches.values()]
-        is_suspect = any(call.has_left_silence and not call.is_unchanged for call in calls)
-        return bool(self._calls) and not is_suspect and connection.address != self.home()
-
     def _desert(self, connection: _Connection, now: float) -> None:
         """Leave a silent server before its timeout."""
-        for call in [*connection.pending.values(), *connection.watches.values()]:
-            call.has_left_silence = True
         if connection.welcome is not None:
             self._choice.deserted = self._choice.deserted or connection.address
         self._lose(self._silence(), now)
@@ -745,6 +790,7 @@ class ClientProtocol:
         self._choice.moves = 0
         if isinstance(reply, Unchanged):
             call.is_unchanged = True
+            self._repeats.discard(call.id)
             return ""
         connection.remove(call)
         self._session, self._is_opening = _Session(reply.session, reply.window), False
@@ -1045,6 +1091,7 @@ class ClientProtocol:
     def _forget(self, call: _Call) -> None:
         del self._calls[call.id]
         call.is_over = True
+        self._repeats.discard(call.id)
         if call.session is not None:
             call.session.unanswered.pop(call.sequence, None)
         elif call.pack is not None:

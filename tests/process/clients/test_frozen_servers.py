@@ -1,4 +1,4 @@
-"""Each kind of client leaves a real leader that is frozen, sooner than its silence alone would end the connection."""
+"""Clients leave a real leader that is frozen, but don't carry a blocking query from server to server."""
 
 from __future__ import annotations
 
@@ -7,11 +7,13 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
+from tests.support.blocker import MARK, Blocker
 from tests.support.client_bank import Bank
 from tests.support.each_client import KINDS, blocking
 from tests.support.processes import DEADLINE_S
 from tests.support.real_servers import last_term_as_leader, three_servers
 from txraft.client import connect, watch
+from txraft.client.protocol import SILENCE_S
 
 pytestmark = [pytest.mark.process, pytest.mark.slow]
 
@@ -42,3 +44,18 @@ def test_old_and_new_connections_are_served_while_the_leader_is_frozen(tmp_path,
     assert sorted(totals) == [*range(before + 1, before + 1 + len(clients))]
     assert next(balances) == max(totals)
     balances.close()
+
+
+def test_a_query_that_blocks_its_server_runs_at_most_twice_and_is_answered(tmp_path, stack):
+    lines = "state_machine=tests.support.blocker:Blocker", "min_election_timeout=500", "max_election_timeout=800"
+    servers = three_servers(tmp_path, *lines, port_key="client_port")
+    for server in servers:
+        server.start(stack)
+    client = stack.enter_context(connect(Blocker, addresses(servers), DEADLINE_S))
+    assert client.add() == 1
+    # This outlasts `SILENCE_S`, so the client has a reason to leave each server, whichever wins the election.
+    assert client.block(SILENCE_S + 1) == 1
+    for server in servers:
+        # A server that still had the query to read would run it before this one.
+        assert stack.enter_context(connect(Blocker, addresses([server]), DEADLINE_S)).add() > 1
+    assert sum((server.directory / "output").read_text().count(MARK) for server in servers) in (1, 2)
