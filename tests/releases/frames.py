@@ -315,6 +315,7 @@ MESSAGES_0_8 = {
     "AppendEntriesResponse 0.8": m.AppendEntriesResponse(5, 9, 4, is_patient=True),
     "ReadIndex 0.8": m.ReadIndex(5, 21, 22, needs_round=True),
 }
+HELLOS_0_8 = {"Hello 0.8": codec.Hello(1, "", "s1", "s2", 7, level=8, version="0.8.0")}
 MEMBERSHIP_0_8 = dataclasses.replace(Membership.decode(_MEMBERS), read_lease_ms=111)
 REPLIES_0_8 = {"Welcome 0.8": wire.Welcome(1, ("a:1",), "", 4096, True, term=112, address="a:1", was_busy=True)}
 _KEYS = {"till_limit": "3d4e5f6a7b8c", "till_label": UNCOUNTED}

@@ -17,7 +17,7 @@ from twisted.python.failure import Failure
 from txraft.deploy.tracked_state import TrackedState
 from txraft.storage.files import FileSystem
 from txraft.storage.snapshot_file import SnapshotFileReader
-from txraft.storage.stopped import Paths, StoppedServer
+from txraft.storage.stopped import Paths, StoppedLog, StoppedServer
 from txraft.typed.calls import error_parts
 from txraft.typed.packs import outcomes_in
 from txraft.typed.state_machine import TypedStateMachine
@@ -38,11 +38,16 @@ def unpack(archive: pathlib.Path, directory: pathlib.Path, start: int | None = N
             path.unlink()
 
 
-def replay(data: pathlib.Path, machine: type) -> tuple[dict[str, str], TrackedState]:
-    """Start from the newest snapshot. Return the result of each later entry and the state after it, by index."""
+def stored_log(data: pathlib.Path) -> StoppedLog:
+    """Return the log and the newest snapshot of a data directory."""
     paths = Paths(*(str(data / name) for name in ("", "raft.log", "raft.state", "snapshots")))
     with contextlib.closing(StoppedServer(FileSystem(), paths)) as server:
-        found = server.log()
+        return server.log()
+
+
+def replay(data: pathlib.Path, machine: type) -> tuple[dict[str, str], TrackedState]:
+    """Start from the newest snapshot. Return the result of each later entry and the state after it, by index."""
+    found = stored_log(data)
     state, steps, start = TrackedState(TypedStateMachine(machine)), {}, 0
     if found.snapshot is not None:
         start = found.snapshot.meta.last_index

@@ -10,12 +10,11 @@ A real server of 0.7 wrote each archive in data/0.7, and was killed. The JSON fi
 - `history`: then the migration, and sales of 5 to 8 at 500. After the kill, the price became 600.
 - `plugin`: a plugin without digests, under `auto_join`, has sold 1 to 4 at 3. Its snapshot has two of these sales.
   After the kill, the price became 100. It imports no library, whose version would count as code.
-- `bakery_*`: each machine of `bakery.py` has taken two orders at 110 before its snapshot, and two after it. The archive
-  also has the installed project.
+- `bakery_*`: see `test_frozen_projects.py`.
 
-`deployments.json` has what three real servers wrote and sent for each of these machines. They deployed other source and
-another data file, each after a kill. It has the entries of the kind CHECK by index, the table after them if each
-entry's time is 1000 + its index, and one deployment status of each shape.
+`deployments.json` has what three real servers wrote and sent for each machine of `bakery.py`. They deployed other
+source and another data file, each after a kill. It has the entries of the kind CHECK by index, the table after them if
+each entry's time is 1000 + its index, and one deployment status of each shape.
 
 These files are never made again. If a test fails, servers in production lose data or differ after an upgrade.
 """
@@ -23,7 +22,6 @@ These files are never made again. If a test fails, servers in production lose da
 from __future__ import annotations
 
 import importlib
-import importlib.metadata
 import json
 import pathlib
 import shutil
@@ -33,11 +31,9 @@ import sys
 import msgspec
 import pytest
 
-from tests.releases import bakery
 from tests.releases.replaying import digests, replay, unpack
 from tests.releases.serving import activations, contents_of, output_of, serve, serve_kiosk
 from tests.support.processes import DEADLINE_S, RAFTCTL, wait_until
-from tests.support.rollouts import LOGGED_ALARM
 from txraft.deploy.rules import peer_status
 from txraft.deploy.source_archive import archives
 from txraft.node.members.join_rules import Mark
@@ -51,7 +47,6 @@ FACTS = json.loads((DATA / "scripted.json").read_text())
 DEPLOYMENTS = json.loads((DATA / "deployments.json").read_text())
 SERVER_ID = "127.0.0.1:15001"
 SALES = [count * price for count, price in enumerate([300] * 2 + [400] * 2 + [500] * 4, 1)]
-ORDERS = dict.fromkeys(["ann", "bob", "cy", "di"], 110)
 
 
 @pytest.mark.parametrize("start", FACTS["starts"])
@@ -140,37 +135,3 @@ def test_a_plugin_without_digests_is_replayed_with_its_archived_code(tmp_path, s
     with socket.create_connection(("127.0.0.1", port), DEADLINE_S) as client:
         client.sendall(b"5\n")
         assert int(client.makefile().readline()) == (1 + 2 + 3 + 4) * 3 + 5 * 100
-
-
-def serve_bakery(directory, stack, kind):
-    """Start a server with the installed project in this directory. Return a client."""
-    paths = [directory / "site-packages"]
-    port = serve(directory, stack, SERVER_ID, bakery.MACHINES[kind], bakery.port_key(kind), paths)
-    return bakery.client(kind, [port], stack)
-
-
-@pytest.mark.long
-@pytest.mark.parametrize("kind", bakery.MACHINES)
-def test_an_unchanged_project_is_still_the_active_code(tmp_path, stack, kind):
-    """So its source, its data file and its library have the hashes that 0.7 gave them."""
-    if sys.version_info[:2] != (3, 11) or (kind == "digests" and importlib.metadata.version("zope.interface") != "8.7"):
-        pytest.skip("the versions of Python and of the libraries count as code")
-    unpack(DATA / f"bakery_{kind}.tar.xz", tmp_path)
-    shutil.rmtree(tmp_path / "data/kept-source")
-    client = serve_bakery(tmp_path, stack, kind)
-    assert (client.order("eve"), client.book()) == (110, ORDERS | {"eve": 110})
-    wait_until(lambda: activations(tmp_path) == 2, "the entry that records the new release")
-    output = (tmp_path / "output").read_text()
-    assert "standby" not in output and LOGGED_ALARM.findall(output) == []
-
-
-@pytest.mark.long
-@pytest.mark.parametrize("kind", bakery.MACHINES)
-def test_a_changed_project_replays_with_the_archived_source_and_data_file(tmp_path, stack, kind):
-    unpack(DATA / f"bakery_{kind}.tar.xz", tmp_path)
-    package = tmp_path / "site-packages" / "bakery"
-    (package / "prices.json").write_text('{"bread": 200}')
-    (package / "prices.py").write_text((package / "prices.py").read_text().replace("+ 0", "+ 15"))
-    client = serve_bakery(tmp_path, stack, kind)
-    wait_until(lambda: activations(tmp_path) == 2, "the switch")
-    assert (client.order("eve"), client.book()) == (235, ORDERS | {"eve": 235})

@@ -46,7 +46,7 @@ BETWEEN_SERVERS = [
         ("0.6", MESSAGES, HELLOS, SNAPSHOT_FRAMES),
         ("0.6", frames.MESSAGES_0_6, frames.HELLOS_0_6, frames.SNAPSHOT_FRAMES_0_3),
         ("0.7", MESSAGES | frames.MESSAGES_0_6, HELLOS | frames.HELLOS_0_7, frames.SNAPSHOT_FRAMES_0_3),
-        ("0.8", MESSAGES | frames.MESSAGES_0_8, HELLOS, {}),
+        ("0.8", MESSAGES | frames.MESSAGES_0_8, HELLOS | frames.HELLOS_0_8, {}),
     ]
     for values, decode, encode in [
         (messages, codec.decode_message, codec.encode_message),
