@@ -120,9 +120,8 @@ def with_price_5(release):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(
-    ("kind", "release"), [(Cluster, TYPED), pytest.param(PluginCluster, PLUGIN, marks=pytest.mark.soak)]
-)
+@pytest.mark.soak
+@pytest.mark.parametrize(("kind", "release"), [(Cluster, TYPED), (PluginCluster, PLUGIN)])
 def test_the_upgrade_is_no_deployment_and_the_new_archives_replay_the_log(old_cluster, kind, release):
     cluster = old_cluster(kind, release, 3)
     old_archives = [path for host in cluster.hosts for path in host.directory.rglob("kept-source/*.zip")]
@@ -136,9 +135,8 @@ def test_the_upgrade_is_no_deployment_and_the_new_archives_replay_the_log(old_cl
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(
-    ("kind", "release"), [pytest.param(Cluster, TYPED, marks=pytest.mark.soak), (PluginCluster, PLUGIN)]
-)
+@pytest.mark.soak
+@pytest.mark.parametrize(("kind", "release"), [(Cluster, TYPED), (PluginCluster, PLUGIN)])
 def test_an_old_archive_replays_the_log(old_cluster, kind, release):
     cluster = old_cluster(kind, release, 1)
     cluster.crash(with_price_5(release))

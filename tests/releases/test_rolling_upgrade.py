@@ -194,6 +194,7 @@ def test_no_write_is_lost_and_snapshots_pass_between_the_releases(tmp_path, stac
     assert_all_is_there(servers.all, writer.stop())
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize("release", ["0.7"], indirect=True)
 def test_a_read_lease_begins_with_the_last_upgrade_and_keeps_the_old_release_out(tmp_path, stack, release):
     servers = Servers(tmp_path, stack, release)
@@ -336,17 +337,30 @@ def test_rows_jobs_and_idempotency_keys_count_once_during_an_upgrade(tmp_path, s
 def test_an_installed_project_stays_active_in_an_upgrade_and_its_next_deployment_keeps_the_past(
     tmp_path, stack, release, kind
 ):
-    machine = f"state_machine={bakery.MACHINES[kind]}"
-    servers = Servers(tmp_path, stack, release, machine, port_key=bakery.port_key(kind))
+    has_lease = release.name >= "0.8"
+    settings = [f"state_machine={bakery.MACHINES[kind]}", *["read_lease=100ms"] * has_lease]
+    servers = Servers(tmp_path, stack, release, *settings, port_key=bakery.port_key(kind))
     for server in servers.all:
         server.paths = (bakery.install(server.directory),)
         servers.start_old(server)
     servers.wait_until_all_serve()
     client, names = bakery.client(kind, [server.client_port for server in servers.all], stack), itertools.count()
-    caller = Caller(lambda: client.order(str(next(names))))
+
+    def order_and_read():
+        name = str(next(names))
+        price = client.order(name)
+        assert client.book()[name] == price, "a query sees each acknowledged command"
+        return price
+
+    def wait_until_well():
+        servers.wait_until_all_serve()
+        if has_lease:
+            wait_until(lambda: all(servers.status(each).get("read_lease_ms") == 100 for each in servers.all), "a lease")
+
+    caller = Caller(order_and_read)
     stack.callback(caller.stop)
-    upgrade(servers, caller, servers.wait_until_all_serve)
-    servers.wait_until_all_serve()
+    upgrade(servers, caller, wait_until_well)
+    wait_until_well()
 
     def deploy(server):
         bakery.install(server.directory, net=200, fee=15)
