@@ -13,11 +13,13 @@ from txraft.core.change import Change
 from txraft.core.levels import Level
 from txraft.deploy.replicas import timed_checks
 from txraft.errors import CheckRefused
+from txraft.interfaces import SnapshotWay
 from txraft.monitoring.health import Health
 from txraft.monitoring.monitor import History, Monitor
 from txraft.node.snapshots import taking
 from txraft.sessions.active_code import Activate
 from txraft.sessions.comparisons import Check, encode
+from txraft.testing.checks.machine_truth import Witness
 from txraft.testing.world import server as simulated
 
 DELAY_S = 1.0
@@ -160,6 +162,69 @@ def test_a_server_that_is_busy_with_a_snapshot_takes_another_afterwards():
 
 
 # -- what they must not cost
+
+
+@pytest.mark.parametrize("way", SnapshotWay)
+def test_an_empty_one_replaces_no_other_and_is_no_failure(way, monkeypatch, logged):
+    world = TimedWorld(size=1)
+    world.sell_and_save(20)
+    before = world.snapshots_of("s1")
+    with monkeypatch.context() as patch:
+        patch.setattr(Witness, "_state", lambda witness: [b""])
+        world.cluster.servers["s1"].witness.snapshot_way = way
+        world.sell(20)
+        world.run(QUIET_S)
+    assert world.snapshots_of("s1") == before
+    assert not [line for line in map(formatEvent, logged) if "failed" in line]
+    world.sell_and_save(20)
+    assert len(world.snapshots_of("s1")) == 1
+
+
+def restart_without_restore(world, is_restorable=lambda chunks: False):
+    """Crash s1, and start it with a `restore` that raises."""
+    world.cluster.crash("s1", keep="all")
+    world.start("s1")
+    witness = world.cluster.servers["s1"].witness
+
+    def restore(chunks):
+        if not is_restorable(chunks):
+            raise NotImplementedError
+        Witness.restore(witness, chunks)
+
+    witness.restore, witness.snapshot_way = restore, SnapshotWay.INCREMENTAL
+    world.node("s1")._protection.timed_start.build = lambda: witness
+
+
+@pytest.mark.parametrize("size", [1, 3])
+def test_the_log_stands_in_for_one_that_cannot_be_restored(size):
+    world = TimedWorld(size=size)
+    world.sell_and_save(20)
+    restart_without_restore(world)
+    assert (world.sell(1), world.totals()) == (21, [21] * size)
+    world.run(QUIET_S)
+    assert (world.snapshots_of("s1"), world.node("s1").raft.log.base_index) == ([], 0)
+
+
+def test_a_server_stops_and_keeps_its_snapshots_if_the_log_cannot_stand_in():
+    world = TimedWorld(size=1)
+    world.sell(20)
+    world.ask(lambda replicas: world.node("s1").purger.purge())
+    world.sell_and_save(20)
+    before = world.cluster.servers["s1"].disk.file_names("/data/snapshots")
+    restart_without_restore(world)
+    world.wait(lambda: world.node("s1").failure)
+    assert "cannot be restored from the snapshot" in str(world.node("s1").failure)
+    assert world.cluster.servers["s1"].disk.file_names("/data/snapshots") == before
+
+
+def test_the_log_is_compacted_only_once_a_snapshot_is_restored():
+    world = TimedWorld(size=1)
+    world.sell_and_save(20)
+    world.restart("s1")
+    world.sell_and_save(20)
+    assert len(world.snapshots_of("s1")) == 2
+    restart_without_restore(world)
+    assert world.sell(1) == 41
 
 
 def test_a_timed_snapshot_replaces_the_last_one_and_compacts_nothing():

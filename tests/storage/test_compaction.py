@@ -232,12 +232,19 @@ def test_a_start_works_wherever_the_log_begins():
             assert server.look() == server.acknowledged, (last_index, first_index)
 
 
-def test_a_run_across_the_start_of_the_log_is_recovered_without_its_first_entry(server):
-    server.write(None, run(1, "abcdef"))
-    server.take(3)
+@pytest.mark.parametrize(
+    ("installed", "taken", "base"), [(0, [13], (0, 0)), (10, [13], (10, 1)), (10, [12, 13], (11, 2))]
+)
+def test_the_first_entry_of_the_log_is_recovered_if_the_term_before_it_is_known(server, installed, taken, base):
+    server.write(HardState(2, None))
+    if installed:
+        server.install(installed, 1)
+    server.write(None, run(installed + 1, "x" * (16 - installed), term=2))
+    for index in taken:
+        server.take(index, 2)
     recovered = server.open_again()
-    assert (recovered.base_index, recovered.base_term) == (1, 1)
-    assert entries(recovered.runs) == [(index, 1, b"abcdef"[index - 1 : index]) for index in range(2, 7)]
+    assert (recovered.base_index, recovered.base_term) == base
+    assert entries(recovered.runs) == [(index, 2, b"x") for index in range(base[0] + 1, 17)]
 
 
 def test_a_gap_between_snapshot_and_log_is_refused_with_the_reason(server):

@@ -52,14 +52,15 @@ async def _once_more(in_child: InChild, clock: Any) -> ControlResult:
     return await in_child(False)
 
 
+def outline(value: object) -> str:
+    """Return a number's value, a container's length, or else the type. Texts are left out: they may be secrets."""
+    if type(value) in (bool, float) or (type(value) is int and value.bit_length() < 64):
+        return repr(value)
+    return str(len(value)) if isinstance(value, dict | list | set | tuple) else type(value).__name__
+
+
 def setup_of(machine: object, modules: Iterable[str]) -> Setup:
-    """Outline the variables of a new machine and its imported modules. Texts are left out: they may be secrets."""
-
-    def outline(value: object) -> str:
-        if type(value) in (bool, float) or (type(value) is int and value.bit_length() < 64):
-            return repr(value)
-        return str(len(value)) if isinstance(value, dict | list | set | tuple) else type(value).__name__
-
+    """Outline the variables of a new machine and its imported modules."""
     spaces = {name: globals_of(name) for name in modules} | {"": getattr(machine, "__dict__", {})}
     return {
         name: {key: outline(each) for key, each in [*space.items()] if key[:2] != "__" and type(each) is not ModuleType}

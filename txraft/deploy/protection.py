@@ -19,6 +19,7 @@ from txraft.deploy.replays import Replays
 from txraft.deploy.replicas.comparison import Replicas
 from txraft.deploy.replicas.confirmation import unapplied
 from txraft.deploy.replicas.status import differences
+from txraft.deploy.replicas.timed_start import TimedStart
 from txraft.deploy.reporter import Reporter
 from txraft.deploy.rules.own_code import id_of
 from txraft.deploy.stopping import Stopping
@@ -63,6 +64,7 @@ class Protection(Extension):
         self.replicas = replicas = Replicas(
             server, state, store.snapshots, snapshots, upgrades, forker, propose, end_reads
         )
+        self.timed_start = TimedStart(server, state, store.snapshots, snapshots)
         self.verifier = verifier = ReplayVerifier(server, state)
         self.replays = replays = Replays(server, state, store.snapshots, snapshots, verifier, replicas.digester)
         self.deployments = deployments = Deployments(
@@ -167,6 +169,9 @@ class Protection(Extension):
                 "this server is on standby, and the active code may be unable to read its snapshots; ask a server "
                 "with the active code, or finish the deployment"
             )
+        if raft.applied_index < self.timed_start.skipped_index:
+            # The core has begun with that snapshot, and may not know the members before it.
+            raise SnapshotRefused("this server is still replaying its log; try again in a moment")
         if state.keeps_writes:
             raise SnapshotRefused("the new version is about to become active; try again in a moment")
         if self.verifier.is_verifying or self.deployments.awaits_evidence(raft):
@@ -174,6 +179,9 @@ class Protection(Extension):
 
     def before_taking(self, meta: SnapshotMeta) -> None:
         self.verifier.before_snapshot(meta)
+
+    def restore_timed(self, raft: Raft, snapshot: Snapshot) -> Deferred[None]:
+        return Deferred.fromCoroutine(self.timed_start.restore(raft, snapshot))
 
     def wants_snapshot(self, offer: Snapshot) -> bool:
         return self.replicas.wants(offer) or (not self.replicas.rebuild_index and self.deployments.wants(offer))

@@ -86,7 +86,7 @@ class Stopping:
         for _ in range(2):
             changed_index = state.changed_index
             is_unfit = state.unconfirmed_index or state.has_inactive_plugin or self._server.is_quarantined
-            if is_unfit or changed_index <= self._snapshots.newest_index:
+            if is_unfit or self._snapshots.cannot_restore or changed_index <= self._snapshots.newest_index:
                 return
             try:
                 if (await self._snapshots.take()).meta.last_index >= changed_index:

@@ -88,6 +88,10 @@ class Extension:
     def before_taking(self, meta: SnapshotMeta) -> None:
         """Called when the present state is about to become a snapshot."""
 
+    def restore_timed(self, raft: Raft, snapshot: Snapshot) -> Deferred[None]:
+        """Restore the state at the start, if `start` has called `SnapshotKeeper.found_timed` for this snapshot."""
+        return succeed(None)
+
     def wants_snapshot(self, offer: Snapshot) -> bool:
         """Return True to accept the leader's snapshot although this server's log has all of its entries."""
         return False

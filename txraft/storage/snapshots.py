@@ -4,7 +4,7 @@ A server's snapshots on disk: their directory, and the `ISnapshotStore` that use
     <index>-<term>.snapshot              a complete snapshot; index and term have 20 digits
     <index>-<term>.tmp                   a snapshot that this server is writing
     <index>-<term>-<size>-<digest>.part  a snapshot that another server is sending
-    before-...-<index>/                  the snapshots of a state that differed and was replaced; never deleted
+    before-...-<index>/                  snapshots of a state that differed, or that can't be restored; never deleted
     .history/                            older snapshots; see `txraft.storage.history`
 
 A file gets the ending `.snapshot` only after it was synced, read back and verified. Then the directory is synced. Older
@@ -257,11 +257,30 @@ class SnapshotDirectory:
         self.kept = tuple(each for each in self.kept if each.meta.last_index >= index)
         for path in snapshot_paths(self._files, self.path):
             if last_entry_of(path)[0] < index:
-                moved = os.path.join(directory, os.path.basename(path))
-                self._files.rename(path, moved)
-                self._syncs.directory_of(moved)
-                self._syncs.directory_of(path)
+                self._move(path, directory)
         self._aside = "", 0
+
+    def _move(self, path: str, directory: str) -> None:
+        moved = os.path.join(directory, os.path.basename(path))
+        self._files.rename(path, moved)
+        self._syncs.directory_of(moved)
+        self._syncs.directory_of(path)
+
+    def withdraw(self, snapshot: Snapshot, name: str) -> str:
+        """
+        Move a snapshot into the directory `name`, and return that path. If `name` is empty, delete the snapshot.
+
+        The log must reach back to the snapshot before it, or to entry 1.
+        """
+        is_kept = snapshot in self.kept
+        self.kept = tuple(each for each in self.kept if each != snapshot)
+        # A snapshot from the leader may have replaced it meanwhile.
+        if not (name and is_kept):
+            unlink_if_there(self._files, self._syncs, self.path_of(snapshot.meta))
+            return ""
+        make_directory(self._files, self._syncs, self._join(name))
+        self._move(self.path_of(snapshot.meta), self._join(name))
+        return self._join(name)
 
     def _remove_others(self, replaced_index: int) -> None:
         """Remove old and damaged snapshots. A failure only costs disk space."""
@@ -464,6 +483,10 @@ class SnapshotStore:
     def purge(self, snapshot: Snapshot) -> Deferred[list[str]]:
         """See `SnapshotDirectory.purge`."""
         return self._writer.run(self._directory.purge, snapshot)
+
+    def withdraw(self, snapshot: Snapshot, name: str = "") -> Deferred[str]:
+        """See `SnapshotDirectory.withdraw`."""
+        return self._writer.run(self._directory.withdraw, snapshot, name)
 
     def clear_history(self) -> Deferred[None]:
         """See `History.clear`."""

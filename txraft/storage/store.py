@@ -163,7 +163,8 @@ class LogStore:
             identity = attrs.evolve(identity, machine=machine)
             if records_machine:
                 self._state_file.write(identity, hard_state)
-        return Recovered(identity, hard_state, *_with_base(snapshot, runs), commit_index=wal.commit_index)
+        based = _with_base(self.snapshots.kept(), runs)
+        return Recovered(identity, hard_state, *based, commit_index=wal.commit_index)
 
     def _recover_log(self, wal: WriteAheadLog, snapshot: Snapshot | None) -> list[EntryRun]:
         if snapshot is None:
@@ -498,13 +499,15 @@ class LogStore:
             _log.warn("{path}: a file could not be closed: {error}", path=self._data_dir, error=error)
 
 
-def _with_base(snapshot: Snapshot | None, runs: list[EntryRun]) -> tuple[list[EntryRun], Snapshot | None, int, int]:
+def _with_base(kept: Sequence[Snapshot], runs: list[EntryRun]) -> tuple[list[EntryRun], Snapshot | None, int, int]:
     """Return the last four fields of `Recovered`: runs, snapshot, base index and base term."""
-    if snapshot is None:
+    if not kept:
         return runs, None, 0, 0
-    meta = snapshot.meta
-    if not runs or runs[0].first_index > meta.last_index:
-        return runs, snapshot, meta.last_index, meta.last_term
+    snapshot = kept[0]
+    terms = {0: 0} | {each.meta.last_index: each.meta.last_term for each in kept}
+    base_index = runs[0].first_index - 1 if runs else snapshot.meta.last_index
+    if base_index in terms:
+        return runs, snapshot, base_index, terms[base_index]
     # The term before the first entry isn't known. So the first entry itself becomes the base, and leaves the runs.
     base, *later = runs
     rest = [base.starting_at(base.first_index + 1)] if len(base.commands) > 1 else []

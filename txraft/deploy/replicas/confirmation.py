@@ -127,16 +127,17 @@ def last_digest(raft: Raft, first_index: int, last_index: int, findings: Finding
 
 
 def _digests(raft: Raft, first_index: int, last_index: int) -> list[Report]:
-    reports = (entry for _, entry in _checks_from(raft, first_index) if isinstance(entry, Report))
+    reports = (entry for _, entry in checks_from(raft, first_index) if isinstance(entry, Report))
     return [each for each in reports if first_index <= each.index <= last_index and not each.problem]
 
 
 def unapplied(raft: Raft) -> Iterator[tuple[int, Entry | None]]:
     """Yield (index, entry) for each unapplied entry about replica comparisons or code changes (the kind CHECK)."""
-    return _checks_from(raft, raft.applied_index + 1)
+    return checks_from(raft, raft.applied_index + 1)
 
 
-def _checks_from(raft: Raft, index: int) -> Iterator[tuple[int, Entry | None]]:
+def checks_from(raft: Raft, index: int) -> Iterator[tuple[int, Entry | None]]:
+    """Like `unapplied`, from this index on. The log must reach back to it."""
     log = raft.log
     for first_index in range(index, log.last_index + 1, _SCANNED_ENTRIES):
         for run in log.runs(first_index, min(first_index + _SCANNED_ENTRIES, log.last_index + 1)):

@@ -34,7 +34,7 @@ from txraft.errors import SnapshotRefused
 from txraft.node.local_server import LocalServer
 from txraft.node.reason import Reason
 from txraft.node.snapshots.keeper import SnapshotKeeper
-from txraft.sessions.comparisons import Check, Findings, Report, Round, decode
+from txraft.sessions.comparisons import Check, Entry, Findings, Report, Round, decode
 
 DELAY_S = 10.0
 """A check comes this long after a command, if its cost allows that."""
@@ -70,6 +70,7 @@ class TimedChecks:
     Decides when a timed check is due, and takes this server's snapshot there.
 
     :ivar sleep: what a child calls to wait.
+    :ivar is_found: whether the newest snapshot was a timed one at the start.
     """
 
     def __init__(
@@ -81,13 +82,14 @@ class TimedChecks:
         is_rolling: Callable[[Raft], bool],
     ) -> None:
         self.sleep: Callable[[float], None] = time.sleep
+        self.is_found = False
         self._server, self._clock, self._state = server, server.clock, state
         self._snapshots, self._digester, self._is_rolling = snapshots, digester, is_rolling
         self._replayed = 0, 0
         """The term and the index of the last entry that the log had at the start."""
         self._checked_index, self._checked_at = 0, -math.inf
         self._due_at = math.inf
-        self._has_failed = self._is_owed = False
+        self._has_failed = self._is_owed = self._was_empty = False
 
     @property
     def is_on(self) -> bool:
@@ -104,10 +106,10 @@ class TimedChecks:
         """Call this before the log is replayed or compacted."""
         log, index = raft.log, self._snapshots.newest_index
         self._replayed = log.term(log.last_index) or 0, log.last_index
-        if log.base_index < index <= log.last_index and (run := log.runs(index, index + 1)[0]).kind is EntryKind.CHECK:
-            last = decode(run.commands[0])
-            if _is_timed(last) or (isinstance(last, Report) and last.method == METHOD):
-                self._snapshots.found_timed()
+        last = _check_entry(raft, index)
+        self.is_found = _is_timed(last) or (isinstance(last, Report) and last.method == METHOD)
+        if self.is_found:
+            self._snapshots.found_timed()
 
     def _is_new(self, raft: Raft, index: int) -> bool:
         """Return whether an applied entry has come after the start. A later leader may have replaced the log's end."""
@@ -161,7 +163,7 @@ class TimedChecks:
     def _obstacle(self, raft: Raft) -> str:
         """Return why this server can't take a timed snapshot now; empty if it can."""
         snapshots = self._snapshots
-        if self._has_failed:
+        if self._has_failed or snapshots.cannot_restore:
             return _FAILED
         if snapshots.taker.would_stall:
             return _NO_CHILD
@@ -179,7 +181,17 @@ class TimedChecks:
         self._is_owed, cpu_s = False, self._digester.cpu_s
         began_s = cpu_s()
         taking = self._snapshots.take_timed(raft, SnapshotHasher(delay_s, self.sleep, cpu_s))
+        taking.addCallback(self._note_if_empty, raft.applied_index)
         return taking.addCallbacks(_fields_of, self._failed, callbackArgs=(int((cpu_s() - began_s) * 1000),))
+
+    def _note_if_empty(self, summary: bytes | None, index: int) -> bytes | None:
+        if self._snapshots.newest_index < index and not self._was_empty:
+            self._was_empty = True
+            _log.info(
+                "the state machine's `snapshot` has returned no bytes, so the log stands in for this timed snapshot. "
+                "Unless the state really is empty, correct `snapshot`, or the next clean stop loses the state"
+            )
+        return summary
 
     def _failed(self, failure: Failure) -> Fields:
         self._has_failed = True
@@ -207,6 +219,18 @@ class TimedChecks:
         if causes:
             sentence = f"The replicas can't be compared: {causes[0]}. With a `digest` they could; see {_DOCS}."
             yield Reason(reason_codes.NOT_COMPARABLE, sentence, grace_s=math.inf)
+
+
+def is_timed_check(raft: Raft, index: int) -> bool:
+    """Return whether the log has a timed check at this index."""
+    return _is_timed(_check_entry(raft, index))
+
+
+def _check_entry(raft: Raft, index: int) -> Entry | None:
+    """Return the entry at this index, if the log has it and it is of the kind CHECK."""
+    log = raft.log
+    is_check = log.base_index < index <= log.last_index and log.kind(index) is EntryKind.CHECK
+    return decode(log.command(index)) if is_check else None
 
 
 def _is_timed(entry: object) -> bool:

@@ -264,10 +264,9 @@ HasState = Callable[[Sequence[bytes]], bool]
 """Takes the chunks of a snapshot, and returns whether the machine has that state already, and so needs no `restore`."""
 
 
-@inlineCallbacks
 def prepare(
     store: ISnapshotStore, state: State, snapshot: Snapshot, has_state: HasState | None = None
-) -> Generator[Deferred[Any], Any, Restore]:
+) -> Deferred[Restore]:
     """
     Read a snapshot, one chunk in each reactor turn. Fires with a function that makes the snapshot the state.
 
@@ -276,6 +275,14 @@ def prepare(
 
     Fails with `StorageError`.
     """
+    return read_snapshot(store, state, snapshot, has_state).addCallback(lambda restoring: restoring.finish)
+
+
+@inlineCallbacks
+def read_snapshot(
+    store: ISnapshotStore, state: State, snapshot: Snapshot, has_state: HasState | None = None
+) -> Generator[Deferred[Any], Any, Restoring]:
+    """Do the same as `prepare`, but fire with the `Restoring`."""
     restoring = Restoring(state, snapshot, has_state)
     reader: ISnapshotReader = yield store.open(snapshot)
     try:
@@ -291,7 +298,7 @@ def prepare(
     # Not in a `finally`. When a simulated server crashes, this generator never goes on. The interpreter closes it at
     # some later moment, and a `finally` would then act in the middle of the simulation.
     reader.close()
-    return restoring.finish
+    return restoring
 
 
 class Restoring:
@@ -299,9 +306,12 @@ class Restoring:
     A state that is being prepared from a snapshot.
 
     A machine with `IPreparedRestore` gets each chunk as it comes. For another machine the chunks are kept.
+
+    :ivar is_empty: whether the snapshot has no bytes of the machine so far.
     """
 
     def __init__(self, state: State, snapshot: Snapshot, has_state: HasState | None = None) -> None:
+        self.is_empty = True
         self._machine: Any = state.machine
         self._state, self._has_state = state, has_state
         self._sessions = SessionTable()
@@ -326,6 +336,7 @@ class Restoring:
 
     def add(self, chunk: bytes) -> None:
         """Add a chunk of the machine's state. `finish` raises what the machine raises."""
+        self.is_empty &= not chunk
         if self._prepared is None:
             self._chunks.append(chunk)
         elif self._error is None:

@@ -102,6 +102,8 @@ class SnapshotKeeper:
 
     :ivar look_at_bytes: once `Log.added_bytes` reaches this, call `carry_out` in each flush. Before, once a tick is
         enough.
+    :ivar cannot_restore: whether the start has skipped a snapshot because `restore` has raised. The server then takes
+        only the snapshots that it can't do without.
     """
 
     def __init__(
@@ -128,6 +130,7 @@ class SnapshotKeeper:
         """The last entry of the timed snapshot that the next snapshot replaces; 0 if there is none."""
         self._restore_stall_s: float | None = None
         self.look_at_bytes = 0
+        self.cannot_restore = False
         self._due_for = -1, -1
         self._due_at_bytes = self._bytes_before = self._log_bytes = 0
         self._compacted: tuple[object, ...] = ()
@@ -137,15 +140,22 @@ class SnapshotKeeper:
 
     def start(self, snapshot: Snapshot | None) -> None:
         """Begin to restore the state machine from the newest snapshot on disk. None: there is nothing to restore."""
-        if snapshot is not None:
+        if snapshot is None:
+            return
+        assert self._server.raft is not None
+        prepared: Deferred[Any]
+        if self._timed:
+            prepared = self._server.extension.restore_timed(self._server.raft, snapshot)
+        else:
             prepared = prepare(self._store, self._state, snapshot)
-            prepared.addCallback(self._start_from).addErrback(self._server.on_failure)
+        prepared.addCallback(self._start_from).addErrback(self._server.on_failure)
 
-    def _start_from(self, restore: Restore) -> None:
+    def _start_from(self, restore: Restore | None) -> None:
         raft = self._server.live
         # A leader may have sent a newer snapshot meanwhile. Then the machine has that one's state.
         if raft is not None and not raft.is_restored:
-            self.become(restore)
+            if restore is not None:
+                self.become(restore)
             raft.restored()
             self._wake()
 
@@ -195,7 +205,8 @@ class SnapshotKeeper:
         is_busy = self._waiters or self._sender.is_sending
         regular_index = self.regular_index if self._timed else newest_index
         self.look_at_bytes = 0 if is_busy else self._due_at(raft.log, newest_index, regular_index)
-        if newest is not None:
+        # Until a timed snapshot is restored, the log may be needed in its place.
+        if newest is not None and (raft.is_restored or not self._timed):
             # Compact again only if one of these values has changed. `is_applied` is among them, since a received
             # snapshot may be ahead of the machine.
             is_applied = raft.applied_index >= newest_index
@@ -261,7 +272,8 @@ class SnapshotKeeper:
         """Take a timed snapshot of the state as it is now. See `SnapshotTaker.take_timed`."""
 
         def taken(summary: bytes | None) -> bytes | None:
-            self._replaced_index = index
+            if self.newest_index >= index:
+                self._replaced_index = index
             return summary
 
         index = raft.applied_index

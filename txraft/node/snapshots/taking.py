@@ -5,7 +5,8 @@ There are three ways; see `txraft.interfaces.SnapshotWay`. In each of them the s
 turn of the reactor, so that nothing is applied between the two.
 
 A *timed* snapshot is one that the size of the log doesn't call for; see `txraft.deploy.replicas.timed_checks`. The
-server can do without it. So it gets one attempt, and its failure is no problem of the server's health.
+server can do without it. So it gets one attempt, and its failure is no problem of the server's health. If the
+machine returns no bytes, the snapshot is discarded: `snapshot` may be a stub, and the log still has the state.
 """
 
 from __future__ import annotations
@@ -69,6 +70,10 @@ class Tap(Protocol):
 
     def summary(self) -> bytes:
         """Return a result for the parent, after the last chunk."""
+
+
+class _Empty(Exception):
+    """The machine has returned no bytes for a timed snapshot."""
 
 
 @attrs.frozen
@@ -135,6 +140,8 @@ class SnapshotTaker:
         self._tap: Tap | None = None
         """Set while a timed snapshot is being taken."""
         self._summary: bytes | None = None
+        self._has_bytes = False
+        """Whether the machine has returned any bytes for the current snapshot."""
         self._way: SnapshotWay | None = None
         self._started = self._stall_s = 0.0
         self._retry_at: float | None = None
@@ -217,10 +224,11 @@ class SnapshotTaker:
         """
         Take a timed snapshot. No other may be running. Fails like `take`, but neither logs nor records anything then.
 
-        Fires with the summary of `tap`, or with None if no child has written the snapshot.
+        Fires with the summary of `tap`, or with None if no child has written the snapshot. An empty one isn't kept.
         """
         assert self._running is None
         done: Deferred[Snapshot] = Deferred()
+        done.addErrback(lambda failure: failure.trap(_Empty))
         summarized: Deferred[bytes | None] = done.addCallback(lambda _: self._summary)
         self._waiters.append(done)
         self._tap, self._summary = tap, None
@@ -273,6 +281,7 @@ class SnapshotTaker:
         Make one attempt. Each attempt gets new metadata, because more entries may have been applied since the last.
         """
         self._way = way
+        self._has_bytes = False
         writer = self._store.begin(self._describe())
         try:
             if way is SnapshotWay.FORK:
@@ -281,7 +290,7 @@ class SnapshotTaker:
             sessions = self._sessions.image()
             chunks = self._chunks() if way is SnapshotWay.INCREMENTAL else self._machine.snapshot()
             self.holds_state = way is SnapshotWay.INCREMENTAL and self._image is None
-            writes = chain(zip(repeat(writer.write_sessions), sessions), zip(repeat(writer.write), chunks))
+            writes = chain(zip(repeat(writer.write_sessions), sessions), zip(repeat(writer.write), self._noted(chunks)))
             return await self._in_slices(writer, writes, started)
         except Exception:  # This includes `CancelledError`.
             await writer.abort()
@@ -297,17 +306,31 @@ class SnapshotTaker:
             chunks = self._machine.snapshot() if self._stream is None else self._stream.chunks()
         return chunks
 
+    def _noted(self, chunks: Iterable[bytes]) -> Iterator[bytes]:
+        """Pass on the machine's chunks, and set `_has_bytes`."""
+        for chunk in chunks:
+            self._has_bytes |= len(chunk) > 0
+            yield chunk
+
+    def _discard_if_empty(self) -> None:
+        if self._tap is not None and not self._has_bytes:
+            raise _Empty
+
     async def _by_fork(self, writer: ISnapshotWriter) -> Snapshot:
         def write(alive: Callable[[], None]) -> bytes | None:
             tap = self._tap
-            writer.write_here(self._sessions.chunks(), tap.read(self._chunks, alive) if tap else self._chunks(), alive)
-            return tap.summary() if tap else None
+            sessions = self._sessions.chunks()
+            writer.write_here(sessions, self._noted(tap.read(self._chunks, alive) if tap else self._chunks()), alive)
+            return bytes([self._has_bytes]) + tap.summary() if tap else None
 
         assert self._forker is not None, "no way to fork"
         started = self._clock.seconds()
         done = self._forker.run(write)
         self._record_stall(started)
-        self._summary = await done
+        if answer := await done:
+            self._has_bytes = bool(answer[0])
+            self._summary = answer[1:]
+        self._discard_if_empty()
         return await writer.adopt()
 
     async def _in_slices(self, writer: ISnapshotWriter, writes: Iterator[_Write], started: float) -> Snapshot:
@@ -322,6 +345,7 @@ class SnapshotTaker:
                 written.addErrback(lambda _: None)  # If one fails, the last one fails, too.
             await last
             started = self._clock.seconds()
+        self._discard_if_empty()
         return await writer.commit()
 
     def _slice(self, writes: Iterator[_Write], max_bytes: int) -> Iterator[_Write]:

@@ -76,7 +76,9 @@ class Forgetting:
         # No entry is dropped for a timed snapshot.
         regular_index = node.snapshots.regular_index if node is not None else newest_index
         stop_index = regular_index - raft.settings.log_keep_entries + 1
-        if log.first_index >= stop_index or newest_index > raft.applied_index:
+        # Nor is any dropped while a start may still skip such a snapshot.
+        may_skip = node is not None and not raft.is_restored and node.replicas.timed.is_found
+        if log.first_index >= stop_index or newest_index > raft.applied_index or may_skip:
             self._overdue_from = None
             return
         held_bytes = log.bytes_between(log.first_index, stop_index)

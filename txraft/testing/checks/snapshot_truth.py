@@ -156,6 +156,10 @@ class TrueSnapshots(proxyForInterface(ISnapshotStore, "_store")):  # type: ignor
     def set_aside(self, name: str, index: int) -> Deferred[ISnapshotStore]:
         return ISnapshotArchive(self._store).set_aside(name, index)
 
+    def withdraw(self, snapshot: Snapshot, name: str = "") -> Deferred[str]:
+        withdrawn: Deferred[str] = self._store.withdraw(snapshot, name)
+        return withdrawn
+
     def receive(self, offer: Snapshot) -> Deferred[IPartialSnapshot]:
         def received(partial: IPartialSnapshot) -> IPartialSnapshot:
             parts = self._names(".part")

@@ -1,0 +1,138 @@
+"""A plugin whose `snapshot` or `restore` doesn't work yet survives a crash, as long as its log reaches back."""
+
+from __future__ import annotations
+
+import json
+
+import attrs
+import pytest
+
+from tests.support.plugin_rollouts import PluginCluster, plugin_shop
+from tests.support.processes import DEADLINE_S, wait_until
+from tests.support.releases import check_out
+from tests.support.rollouts import KEPT, Release
+from tests.support.snapshot_formats import QUICK_CHECKS, await_timed_checks
+
+pytestmark = [pytest.mark.process, pytest.mark.long]
+
+NO_SNAPSHOT = "Book.snapshot = lambda self: []\nBook.restore = lambda self, chunks: None\n"
+NO_RESTORE = """
+def restore(self, chunks):
+    raise NotImplementedError
+
+Book.restore = restore
+"""
+HALF_A_RESTORE = """
+def restore(self, chunks, restore=Book.restore):
+    if len(json.loads(b"".join(chunks))) > int(os.environ.get("RESTORABLE", 0)):
+        self.orders["ghost"] = 1, "9"
+        raise KeyError("price")
+    restore(self, chunks)
+
+Book.restore = restore
+"""
+WARNING = "`restore` has raised"
+
+
+def shop(methods, **environment):
+    return Release({"app/shop.py": plugin_shop(top=QUICK_CHECKS) + methods}, environment=environment)
+
+
+@pytest.fixture
+def running(tmp_path, stack):
+    def running(release, size=1, *settings):
+        cluster = PluginCluster(tmp_path, stack, release, size, settings)
+        stack.callback(lambda: print(cluster.logs()))
+        assert cluster.outcome() == KEPT
+        return cluster
+
+    return running
+
+
+def crash(cluster, release=None):
+    for host in cluster.hosts:
+        host.kill()
+    for host in cluster.hosts:
+        host.start(release)
+
+
+def snapshots_of(host, folder="snapshots"):
+    return sorted(path.name for path in host.directory.rglob("*.snapshot") if path.parent.match(folder))
+
+
+def await_a_check(cluster):
+    """Place an order, and wait until the server has reported on the timed check after it."""
+    [host] = cluster.hosts
+
+    def status():
+        return json.loads(host.get("/v1/status")[1])
+
+    cluster.order(1)
+    index = status()["applied_index"]
+    wait_until(lambda: status()["comparison"]["index"] >= index and status()["last_index"] > index, "a timed check")
+
+
+def test_an_empty_timed_snapshot_is_discarded_and_is_no_failure(running):
+    cluster = running(shop(NO_SNAPSHOT))
+    for _ in range(2):
+        await_a_check(cluster)
+    assert cluster.logs().count("has returned no bytes") == 1 and "failed" not in cluster.logs()
+    assert not snapshots_of(cluster.hosts[0])
+    crash(cluster)
+    assert cluster.outcome() == KEPT
+
+
+def test_a_start_skips_the_empty_timed_snapshot_of_0_8(running, tmp_path_factory):
+    new = shop(NO_SNAPSHOT)
+    cluster = running(
+        attrs.evolve(new, environment={"PYTHONPATH": str(check_out("0.8", tmp_path_factory.mktemp("old")))})
+    )
+    await_timed_checks(cluster)
+    for _ in range(2):
+        crash(cluster, new)
+        assert (cluster.outcome(), snapshots_of(cluster.hosts[0])) == (KEPT, [])
+
+
+@pytest.mark.parametrize("size", [1, pytest.param(3, marks=pytest.mark.soak)])
+@pytest.mark.parametrize("methods", [NO_RESTORE, HALF_A_RESTORE], ids=["stub", "half"])
+def test_the_log_stands_in_for_a_timed_snapshot_that_cannot_be_restored(running, methods, size):
+    cluster = running(shop(methods), size)
+    await_timed_checks(cluster)
+    taken = [snapshots_of(host) for host in cluster.hosts]
+    crash(cluster)
+    assert cluster.outcome() == KEPT
+    assert [snapshots_of(host, "before-replay-*") for host in cluster.hosts] == taken
+    assert [host.output.count(WARNING) for host in cluster.hosts] == [1] * size
+    if size == 1:
+        await_a_check(cluster)
+    cluster.rolling_restart(cluster.hosts[0].release)
+    assert (cluster.outcome(), cluster.logged_alarms()) == (KEPT, [])
+    assert cluster.logs().count(WARNING) == size
+
+
+def test_the_replay_begins_at_an_older_snapshot_that_can_be_restored(running):
+    cluster = running(shop(HALF_A_RESTORE), 1, "log_keep_entries=0")
+    [host] = cluster.hosts
+    cluster.order()
+    assert host.raftctl("snapshot", "--purge").returncode == 0
+    release = shop(HALF_A_RESTORE, RESTORABLE=str(len(cluster.told)))
+    [regular] = snapshots_of(host)
+    await_timed_checks(cluster)
+    before = snapshots_of(host)
+
+    crash(cluster)
+    assert host.process.wait(DEADLINE_S) == 1 and "cannot be restored from the snapshot" in host.output
+    assert snapshots_of(host) == before
+
+    host.start(release)
+    assert (cluster.outcome(), snapshots_of(host)) == (KEPT, [regular])
+
+
+def test_new_code_that_cannot_restore_the_old_snapshot_stops_at_once(running):
+    cluster = running(shop(""))
+    [host] = cluster.hosts
+    await_timed_checks(cluster)
+    before = snapshots_of(host)
+    crash(cluster, shop(NO_RESTORE))
+    assert host.process.wait(DEADLINE_S) == 1 and "cannot be restored from the snapshot" in host.output
+    assert snapshots_of(host) == before
