@@ -22,6 +22,8 @@ class Meaning:
     :ivar holds_commands: a leader with this reason appends no commands.
     :ivar is_absence: servers are missing. The log has no warning at first, if they have stopped on purpose.
     :ivar is_passing: a server goes through this when it starts, joins, leaves, or gets new code.
+    :ivar is_note: the reason is advice, and may last for ever in a healthy cluster. So it is in the `notes` of `why`,
+        and not in `waiting_for`, which scripts poll until it is empty.
     """
 
     advice: str = ""
@@ -31,6 +33,7 @@ class Meaning:
     holds_commands: bool = False
     is_absence: bool = False
     is_passing: bool = False
+    is_note: bool = False
 
 
 MEANINGS: dict[str, Meaning] = {}
@@ -127,15 +130,15 @@ LOG_DIFFERS = _code("log_differs")
 # -- for `raftctl why` alone: they never count for the verdict
 
 MACHINE_UPGRADE = _code("machine_upgrade")
-UNPROTECTED = _code("unprotected")
-NOT_COMPARABLE = _code("not_comparable")
-HOSTS_DIFFER = _code("hosts_differ")
-TABLES_DIFFER = _code("tables_differ")
+UNPROTECTED = _code("unprotected", is_note=True)
+NOT_COMPARABLE = _code("not_comparable", is_note=True)
+HOSTS_DIFFER = _code("hosts_differ", is_note=True)
+TABLES_DIFFER = _code("tables_differ", is_note=True)
 MIGRATION_WAITS = _code("migration_waits")
 MIGRATION_RUNS = _code("migration_runs")
 OLD_CLASS_NEEDED = _code("old_class_needed")
-OLD_CLASS_UNUSED = _code("old_class_unused")
-COPY_CANNOT_RUN = _code("copy_cannot_run")
-COPY_INCOMPLETE = _code("copy_incomplete")
-LITERAL_PATH = _code("literal_path")
-READ_LEASE = _code("read_lease")
+OLD_CLASS_UNUSED = _code("old_class_unused", is_note=True)
+COPY_CANNOT_RUN = _code("copy_cannot_run", is_note=True)
+COPY_INCOMPLETE = _code("copy_incomplete", is_note=True)
+LITERAL_PATH = _code("literal_path", is_note=True)
+READ_LEASE = _code("read_lease", is_note=True)

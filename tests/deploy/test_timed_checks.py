@@ -39,7 +39,7 @@ def last_index(world):
 
 
 def why(world, name="s1"):
-    return " ".join(world.node(name).status().waiting_for)
+    return " ".join(reason.sentence for reason in world.node(name).reasons())
 
 
 # -- keeping the past
@@ -438,7 +438,9 @@ def test_pickles_are_never_compared_and_why_says_so():
     world.sell_and_save(20)
     world.run(QUIET_S)
     assert (world.differences(), world.calls.count("s1")) == ([], 1)
-    assert "pickled or compressed" in why(world) and "`digest`" in why(world)
+    [note] = world.node("s1").inspector.notes(is_public=False)
+    assert "pickled or compressed" in note and "`digest`" in note
+    assert [world.node(name).status().waiting_for for name in world.ids] == [()] * 3
 
 
 @pytest.mark.parametrize("seed", seeds(2, 24))

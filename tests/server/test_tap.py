@@ -289,7 +289,7 @@ def test_why_names_a_data_directory_that_is_taken_literally(server: Server) -> N
 
     with server.started("data_dir=~/x"):
         server.wait_for_leader()
-        assert "data_dir=~/x is taken literally, because there is data in" in " ".join(get("why")["waiting_for"])
+        assert "data_dir=~/x is taken literally, because there is data in" in " ".join(get("why")["notes"])
         wait_until(lambda: get("health")["verdict"]["state"] == "healthy", "the verdict ignores it")
 
 

@@ -45,7 +45,7 @@ from txraft.net.refused import FILE as REFUSED_FILE
 from txraft.net.tcp import host_endpoint
 from txraft.node import RaftNode
 from txraft.node.forking import Forker
-from txraft.node.members.cluster_identity import restored_alone
+from txraft.node.members.cluster_identity import outdated_list, restored_alone
 from txraft.node.reason import Reason
 from txraft.node.settings import NodeSettings
 from txraft.server.collector import COUNTING_S, Collector
@@ -115,6 +115,9 @@ def make_server(plan: Plan, reactor: Any, max_wait_s: float = 0.0, machine: ISta
     def warnings() -> list[str]:
         return [*(tls or plain).warnings(), *renewal.warnings()]
 
+    def advice() -> list[str]:
+        return [*lack_of_files(config), *outdated_list(node.raft, node.settings.bootstrap)]
+
     machine = build_machine(plan) if machine is None else machine
     read_code(plan, machine)
     with _located_errors(config):
@@ -148,7 +151,7 @@ def make_server(plan: Plan, reactor: Any, max_wait_s: float = 0.0, machine: ISta
         (http, "http_server_port"),
         *((manhole, key) for _, manhole, key in manholes),
         (greeting, "data_dir"),
-        (Greeting(report.ports(config, listens_on), lambda: [*lack_of_files(config), *operations.notes()]), "data_dir"),
+        (Greeting(report.ports(config, listens_on), advice), "data_dir"),
     )
     node.checks.append(FullPorts(services).reasons)
     parts = _parts(config, services, front_end, front_end_maker(config, node, reactor, tls, plain))

@@ -245,8 +245,9 @@ class Operations:
         return [*self._status().waiting_for, *self._warnings()]
 
     def notes(self) -> list[str]:
-        """Return advice about this server's settings. It isn't in `why`, which programs take for a health check."""
-        return [*outdated_list(self.node.raft, self.node.settings.bootstrap)]
+        """Return advice that may last for ever. It isn't in `why`, which programs take for a health check."""
+        node = self.node
+        return [*node.inspector.notes(self._is_public), *outdated_list(node.raft, node.settings.bootstrap)]
 
     def progress(self) -> Answer:
         """Return `answers.Progress` for a pending change. Only the leader has any."""

@@ -185,7 +185,7 @@ class Inspector:
             transfer_to=leader.reconfiguration.transfer_to if leader else None,
             storage=storage,
             snapshots=snapshots,
-            waiting_for=tuple(reason.sentence for reason in reasons),
+            waiting_for=tuple(reason.sentence for reason in reasons if not _is_note(reason)),
             failure=str(server.failure) if server.failure else "",
             comparison=comparison,
             machine=machine,
@@ -195,15 +195,21 @@ class Inspector:
     def public_status(self) -> NodeStatus:
         """Return the status without the texts that may contain users' data. See `Reason.private`."""
         status, reasons = self.inspect()
+        blocking = [each for each in reasons if status.waiting_for and not _is_note(each)]
         taking, unchecked = status.snapshots.taking, status.comparison.why_unchecked
         taking = attrs.evolve(taking, failure=hide(taking.failure, self.snapshots.taker.private_failure))
         return attrs.evolve(
             status,
-            waiting_for=tuple(hide(each.sentence, each.private) for each in reasons if status.waiting_for),
+            waiting_for=tuple(hide(each.sentence, each.private) for each in blocking),
             failure=hide(status.failure, private_in_failure(self.server.failure)),
             snapshots=attrs.evolve(status.snapshots, taking=taking),
             comparison=attrs.evolve(status.comparison, why_unchecked=hide(unchecked, private_in_comparison(unchecked))),
         )
+
+    def notes(self, is_public: bool) -> list[str]:
+        """Return the sentences of the reasons that are only advice. `is_public`: see `public_status`."""
+        notes = filter(_is_note, self.inspect()[1])
+        return [hide(each.sentence, each.private) if is_public else each.sentence for each in notes]
 
     def client_addresses(self) -> tuple[str, tuple[str, ...], str]:
         """Return the cluster's id, where the members serve clients, and where the leader does if it is another one."""
@@ -258,6 +264,10 @@ class Inspector:
 
     def _checked(self) -> list[Reason]:
         return [reason for check in self.checks for reason in check()]
+
+
+def _is_note(reason: Reason) -> bool:
+    return reason_codes.meaning_of(reason.code).is_note
 
 
 def _role(server: LocalServer, raft: Raft) -> str:
