@@ -74,6 +74,8 @@ class Deployments:
         self._replicas, self._snapshots, self._upgrades, self._replays = replicas, snapshots, upgrades, replays
         self._table, self.statuses = state.sessions.comparisons, PeerStatuses(server)
         self._served_index = self._accepted_index = self._wanted_index = 0
+        self._asked_index = 0
+        """The entry that a snapshot must include for an operator's request."""
         self._waited_s = self._leaves_at = self._due_at = 0.0
         self._accepted_code, _, entry = (server.settings.accept_changed_code or "").partition("@")
         self._accepted_entry = int(entry or 0)
@@ -180,7 +182,7 @@ class Deployments:
             replay=self._replays.progress,
             has_migrated=self._has_migrated,
             is_quarantined=server.is_quarantined,
-            lacks_snapshot=state.has_inactive_plugin and self._snapshots.is_due,
+            lacks_snapshot=self._lacks_snapshot,
             is_log_full=self._snapshots.limit.is_held,
             is_paused=self._replicas.holds_state,
             is_leaving=self.is_leaving,
@@ -202,6 +204,12 @@ class Deployments:
         awaited = [each for each, peer in role.progress.items() if not (peer.has_answered or role.is_silent(each))]
         members = [each for each in role.progress if each in raft.membership.members]
         return [each for each in members if each in awaited or not self._server.is_down(role, each)]
+
+    @property
+    def _lacks_snapshot(self) -> bool:
+        if self._asked_index and self._asked_index > self._snapshots.newest_index:
+            return self._state.writes_no_snapshots
+        return self._state.has_inactive_plugin and self._snapshots.is_due
 
     @property
     def _can_compare(self) -> bool:
@@ -298,6 +306,10 @@ class Deployments:
     def wants(self, offer: Snapshot) -> bool:
         """Return whether this server has asked for this snapshot, since its own code may write none."""
         return self._state.has_inactive_plugin and 0 < self._wanted_index <= offer.meta.last_index
+
+    def ask_for_snapshot(self, index: int) -> None:
+        """On standby, ask the leader for a snapshot that includes this entry, until one is here."""
+        self._asked_index = max(self._asked_index, index)
 
     def may_write_snapshot(self, raft: Raft) -> bool:
         """Return whether each server can be expected to read a snapshot that this server's code writes."""
@@ -612,7 +624,7 @@ class Deployments:
             self._wanted_index = 0
         elif self._wanted_index <= (kept_index := max(state.origin, self._snapshots.newest_index)):
             # Keep the index until a snapshot arrives. If it grew with each command, no snapshot would be new enough.
-            self._wanted_index = max(state.changed_index, state.unconfirmed_index, kept_index + 1)
+            self._wanted_index = max(state.changed_index, state.unconfirmed_index, self._asked_index, kept_index + 1)
         given = switch.help_of(facts, state.changed_index)
         self._replicas.share(given.snapshots)
         if given.checks:

@@ -21,6 +21,7 @@ from txraft.deploy.replicas.confirmation import unapplied
 from txraft.deploy.replicas.status import differences
 from txraft.deploy.replicas.timed_start import TimedStart
 from txraft.deploy.reporter import Reporter
+from txraft.deploy.rules import peer_codes
 from txraft.deploy.rules.own_code import id_of
 from txraft.deploy.stopping import Stopping
 from txraft.deploy.tracked_state import TrackedState
@@ -182,6 +183,13 @@ class Protection(Extension):
 
     def restore_timed(self, raft: Raft, snapshot: Snapshot) -> Deferred[None]:
         return Deferred.fromCoroutine(self.timed_start.restore(raft, snapshot))
+
+    def uses_leaders_snapshots(self, raft: Raft) -> bool:
+        is_standby = self._state.writes_no_snapshots and not self._server.is_quarantined
+        return is_standby and peer_codes.is_served(self.deployments.facts(raft))
+
+    def ask_for_snapshot(self, raft: Raft, index: int) -> None:
+        self.deployments.ask_for_snapshot(index)
 
     def wants_snapshot(self, offer: Snapshot) -> bool:
         return self.replicas.wants(offer) or (not self.replicas.rebuild_index and self.deployments.wants(offer))

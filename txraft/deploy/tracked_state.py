@@ -83,6 +83,11 @@ class TrackedState(State):
         return self.has_inactive_code and self.extras.running_class is None
 
     @property
+    def writes_no_snapshots(self) -> bool:
+        """Whether the code isn't active, and its state may be wrong or its snapshots unreadable for the active code."""
+        return self.has_inactive_plugin or (self.has_inactive_code and bool(self.unconfirmed))
+
+    @property
     def has_new_versions(self) -> bool:
         """Whether the user's class, or a component in it, declares another `version` here than the cluster uses."""
         own = self.extras.class_versions

@@ -92,6 +92,13 @@ class Extension:
         """Restore the state at the start, if `start` has called `SnapshotKeeper.found_timed` for this snapshot."""
         return succeed(None)
 
+    def uses_leaders_snapshots(self, raft: Raft) -> bool:
+        """Return True if this server may write no snapshot for now, but the leader can send it one."""
+        return False
+
+    def ask_for_snapshot(self, raft: Raft, index: int) -> None:
+        """Ask the leader for a snapshot that includes this entry. The request ends when such a snapshot is here."""
+
     def wants_snapshot(self, offer: Snapshot) -> bool:
         """Return True to accept the leader's snapshot although this server's log has all of its entries."""
         return False

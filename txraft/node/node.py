@@ -507,16 +507,16 @@ class Node(Service):
         Take a snapshot now, whether or not one is due. Fires when it is durable. Every server can take one.
 
         Fails with `SnapshotRefused` if nothing was applied yet, or with `StorageError`. The server goes on in both
-        cases.
+        cases. A standby that may write no snapshot uses one that the active code has written.
         """
-        return self.snapshots.take()
+        return self.snapshots.obtain()
 
     def status(self) -> NodeStatus:
         """Return what this server is doing and what is pending. Cheap. Works in every phase."""
         return self.inspector.inspect()[0]
 
     def reasons(self) -> list[Reason]:
-        """Return each thing that blocks this server. `status` has only their sentences."""
+        """Return each thing that blocks this server, and its notes. `status` has only the sentences of the former."""
         return self.inspector.inspect()[1]
 
     def send_report(self, payload: bytes) -> None:

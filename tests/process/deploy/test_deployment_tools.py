@@ -154,9 +154,8 @@ def test_raftctl_works_at_a_server_on_standby(tmp_path, stack):
     assert "default" in succeeds("user", "list")
     assert "verified" in succeeds("backup", "leader.backup")
     assert "has everything" in succeeds("snapshot")
-    # Its own state may go into a backup only while a check has confirmed it.
-    own = standby.raftctl("backup", "own.backup", standby.server_id)
-    assert "verified" in own.stdout or "nothing has confirmed it yet" in own.stderr
+    assert "verified" in succeeds("backup", "own.backup", standby.server_id)
+    assert "NOT purged" not in succeeds("snapshot", "--purge")
 
 
 @pytest.mark.long

@@ -174,6 +174,23 @@ def test_a_release_that_raises_on_two_standbys_leaves_the_old_code_serving(start
     assert "Degraded" in old.raftctl("health").stdout
 
 
+@pytest.mark.long
+def test_a_canary_is_backed_up_and_purged_with_the_old_results(start):
+    canary = start(release(), 3).hosts[0]
+    canary.stop()
+    canary.start(release("price = 77"))
+    canary.wait_until_ready()
+    assert ask(canary, "tea") == [1, "3"]
+    done = canary.raftctl("backup", "canary.backup", canary.server_id)
+    assert done.returncode == 0, done.stderr
+    assert b'["tea", [1, "3"]]' in (canary.directory / "canary.backup").read_bytes()
+    assert ask(canary, "ann@example") == [2, "3"]
+    done = canary.raftctl("snapshot", "--purge")
+    assert (done.returncode, done.stdout.count(": purged")) == (0, 3), done.stdout
+    files = [path for path in canary.directory.rglob("*") if path.is_file()]
+    assert [path.suffix for path in files if b"ann@example" in path.read_bytes()] == [".snapshot"]
+
+
 def test_a_set_in_the_snapshot_and_a_log_in_the_package_raise_no_alarm(start):
     def packaged(body):
         top = "print('started', file=open(Path(__file__).with_name('shop.log'), 'a'), flush=True)"

@@ -79,7 +79,7 @@ class Facts(Struct, frozen=True, kw_only=True):
     :ivar served_index: the last entry whose effect this server's clients may have seen, or that is in its snapshots.
     :ivar has_migrated: a migration has just replaced the class, as it does on all servers at the same entry.
     :ivar is_paused: no entries are applied, since the state is being compared or saved.
-    :ivar lacks_snapshot: a snapshot is due, but this server's code may write none.
+    :ivar lacks_snapshot: a snapshot is due, or an operator has asked for one, but this server may write none.
     :ivar is_log_full: this follower stores no entries until it has a newer snapshot.
     :ivar is_handing_over: this server is stopping, and is the last voter with the active code.
     :ivar may_accept: the operator has approved this code with `accept_changed_code`, and no command has come since the

@@ -16,6 +16,7 @@ from typing import Any
 import attrs
 from twisted.internet.defer import Deferred, fail, inlineCallbacks, maybeDeferred, succeed
 from twisted.internet.interfaces import IDelayedCall
+from twisted.internet.task import deferLater
 from twisted.logger import Logger
 
 from txraft.core.leader import Leader
@@ -39,6 +40,9 @@ NOTABLE_STALL_S = 0.1
 
 APPLIED_WITHIN_S = 30.0
 """How long `SnapshotKeeper.hold` waits for an entry that this server lacks, in seconds."""
+
+FETCHED_WITHIN_S = 300.0
+"""How long `SnapshotKeeper.obtain` waits for the leader to take a snapshot and begin to send it, in seconds."""
 
 _FOLLOWERS_SHARE = 2
 """A follower's limit for its log is this many times a leader's. Usually the leader's limit stops the growth first."""
@@ -382,21 +386,52 @@ class SnapshotKeeper:
                 hint="" if IPreparedRestore.providedBy(self._state.machine) else "; see IPreparedRestore",
             )
 
-    # -- for backups
+    # -- for operators
+
+    def obtain(self, at_least: int | None = None, anew: bool = False) -> Deferred[Snapshot]:
+        """
+        Do the same as `take`. But a standby that may write no snapshot uses the one that it has, or the leader's.
+
+        :param at_least: the entry that a standby's snapshot must include. None: the last one that changed the state.
+        """
+        return Deferred.fromCoroutine(self._obtain(self._state_index if at_least is None else at_least, anew))
+
+    @property
+    def _state_index(self) -> int:
+        """The first entry at which a snapshot would have the present state."""
+        return max(self._state.changed_index, self._state.origin, 1)
+
+    async def _obtain(self, at_least: int, anew: bool) -> Snapshot:
+        server = self._server
+        give_up_at = self._clock.seconds() + FETCHED_WITHIN_S
+        while server.live is not None and server.extension.uses_leaders_snapshots(server.live):
+            if self.newest_index >= at_least:
+                return self._taken(self._store.kept()[0])
+            if self.receiver.status():
+                give_up_at = self._clock.seconds() + FETCHED_WITHIN_S
+            elif self._clock.seconds() >= give_up_at:
+                raise SnapshotRefused(
+                    f"this server is on standby, and hasn't got the leader's snapshot within {FETCHED_WITHIN_S:.0f} s; "
+                    "see `raftctl health`"
+                )
+            server.extension.ask_for_snapshot(server.live, at_least)
+            await deferLater(self._clock, server.settings.tick_s)
+        return await self.take(anew)
 
     @inlineCallbacks
     def hold(self, at_least: int) -> Generator[Deferred[Any], Any, HeldSnapshot]:
         """
-        Take a snapshot that holds every entry up to `at_least`, and keep it readable. Fires with a `HeldSnapshot`.
+        Obtain a snapshot with every write up to entry `at_least`, and keep it readable. Fires with a `HeldSnapshot`.
 
         Fails with `SnapshotRefused` if this server doesn't apply that entry within `APPLIED_WITHIN_S`, and like `take`.
         """
         yield self.when_applied(at_least)
-        snapshot = yield self._take_intact()
+        state_index = min(at_least, self._state_index)
+        snapshot = yield self._obtain_intact(state_index)
         if snapshot.meta.last_index < at_least:
-            # That snapshot had begun before the entry was applied. Take another.
-            snapshot = yield self.take()
-        assert snapshot.meta.last_index >= at_least, (snapshot.meta.last_index, at_least)
+            # That snapshot may have begun before the entry was applied. Take another.
+            snapshot = yield self.obtain(state_index)
+        assert snapshot.meta.last_index >= state_index, (snapshot.meta.last_index, state_index)
         if self._server.live is None:
             raise SnapshotRefused("this server is stopping")
         if self._server.is_quarantined:
@@ -405,13 +440,13 @@ class SnapshotKeeper:
         return HeldSnapshot(snapshot, reader)
 
     @inlineCallbacks
-    def _take_intact(self) -> Generator[Deferred[Any], Any, Snapshot]:
-        """Take a snapshot. If `take` returns an existing one, verify it, because the disk may have damaged it since."""
+    def _obtain_intact(self, at_least: int) -> Generator[Deferred[Any], Any, Snapshot]:
+        """If `obtain` returns an existing snapshot, verify it, because the disk may have damaged it since."""
         before = self._store.kept()
-        snapshot: Snapshot = yield self.take()
+        snapshot: Snapshot = yield self.obtain(at_least)
         if snapshot in before and not (yield self._store.check(snapshot)):
             # The check has dropped the damaged one, so this is a new one.
-            snapshot = yield self.take()
+            snapshot = yield self.obtain(at_least)
         return snapshot
 
     def when_applied(self, index: int) -> Deferred[None]:

@@ -2,7 +2,8 @@
 Removes the past from a server, so that deleted data is in none of its files: `raftctl snapshot --purge`.
 
 1. The server applies all writes that were acknowledged before the request. Then it continues the log in a new file.
-2. When all entries of the older files are applied, the server takes a new snapshot.
+2. When all entries of the older files are applied, the server takes a new snapshot. A standby that may write none
+   needs one of the leader's that includes these entries.
 3. It forgets these entries in memory, so that it can't send them to another server.
 4. It verifies the snapshot once more, and deletes the older snapshots, and then the older files of the log.
 5. It deletes its history, and ends the children that make a backup from it.
@@ -74,7 +75,7 @@ class Purger:
             ) from None
         old_index = await self._store.cut()
         await self._keeper.when_applied(old_index)
-        snapshot = await self._new_snapshot()
+        snapshot = await self._new_snapshot(old_index)
         await self._forget(old_index)
         self._trusted_raft()
         set_aside = await self._store.purge(snapshot)
@@ -89,10 +90,11 @@ class Purger:
             raise SnapshotRefused("this server is not running")
         if self._server.is_quarantined:
             raise SnapshotRefused("this server is quarantined, since its state differs from the others'")
-        self._keeper.require_savable()
+        if not self._server.extension.uses_leaders_snapshots(raft):
+            self._keeper.require_savable()
         return raft
 
-    async def _new_snapshot(self) -> Snapshot:
+    async def _new_snapshot(self, old_index: int) -> Snapshot:
         """
         Write a new snapshot, even if one exists for this entry: release 0.4 has left deleted rows in its snapshots.
         """
@@ -102,7 +104,7 @@ class Purger:
                 await self._keeper.take()
         if self._keeper.newest_index > self._trusted_raft().applied_index:
             raise SnapshotRefused("this server is installing the leader's snapshot; try again when it has caught up")
-        return await self._keeper.take(anew=True)
+        return await self._keeper.obtain(old_index, anew=True)
 
     async def _forget(self, index: int) -> None:
         clock, raft = self._server.clock, self._trusted_raft()

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping, Sequence
-from typing import Any
+from typing import Any, cast
 
 from twisted.internet.defer import Deferred
 from twisted.python.components import proxyForInterface
@@ -13,6 +13,7 @@ from zope.interface import implementer
 from txraft.core.snapshot import SnapshotMeta
 from txraft.seams import IPartialSnapshot, ISnapshotArchive, ISnapshotStore, ISnapshotWriter, Snapshot
 from txraft.storage.snapshot_file import BadSnapshot, Decoder
+from txraft.storage.snapshots import SnapshotStore
 from txraft.testing.checks.machine_truth import Record
 from txraft.testing.world.disk import FakeDisk
 
@@ -157,8 +158,7 @@ class TrueSnapshots(proxyForInterface(ISnapshotStore, "_store")):  # type: ignor
         return ISnapshotArchive(self._store).set_aside(name, index)
 
     def withdraw(self, snapshot: Snapshot, name: str = "") -> Deferred[str]:
-        withdrawn: Deferred[str] = self._store.withdraw(snapshot, name)
-        return withdrawn
+        return cast(SnapshotStore, self._store).withdraw(snapshot, name)
 
     def receive(self, offer: Snapshot) -> Deferred[IPartialSnapshot]:
         def received(partial: IPartialSnapshot) -> IPartialSnapshot:
