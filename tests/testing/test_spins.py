@@ -93,6 +93,8 @@ def test_a_spin_ends_the_run_although_the_server_catches_the_error(low_limits):
         with pytest.raises(InvariantBroken):
             for _ in range(2 * LIMIT):
                 server.clock.when_awake(list)
+        # A server that has failed makes no further call.
+        server.clock.die()
 
     server.clock.callLater(0, poll)
     with pytest.raises(InvariantBroken, match=SPINS):
