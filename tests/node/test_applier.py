@@ -13,7 +13,7 @@ from txraft.core.log import EntryKind, EntryRun, Log
 from txraft.errors import MachineError
 from txraft.node.machine.applier import Applier
 from txraft.node.machine.state import State
-from txraft.node.requests.pending import Proposals
+from txraft.node.requests.proposals import Proposals
 from txraft.sessions.table import NewCommands, Opening, SessionCommand, SessionTable
 from txraft.testing.workloads.recording import RecordingMachine
 

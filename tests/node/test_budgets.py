@@ -13,7 +13,7 @@ from tests.support.counting_calls import counted, node_of
 from txraft.core.messages import AppendEntries, AppendEntriesResponse
 from txraft.formats import codec
 from txraft.node import RaftNode
-from txraft.node.requests.pending import LARGE_BATCH
+from txraft.node.requests.proposals import LARGE_BATCH
 from txraft.testing.world.cluster import Cluster
 from txraft.typed.state_machine import TypedStateMachine
 

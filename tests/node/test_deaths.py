@@ -18,7 +18,7 @@ from txraft.node.diagnosis.memory import check_memory
 from txraft.node.diagnosis.replay_watch import ReplayWatch
 from txraft.node.machine.applier import Applier
 from txraft.node.machine.state import State
-from txraft.node.requests.pending import Proposals
+from txraft.node.requests.proposals import Proposals
 
 COUNT = 3000
 

@@ -13,7 +13,7 @@ from txraft.core.messages import Message, PreVote, Propose, Proposed, ProposeOut
 from txraft.errors import NotLeader, OutcomeUnknown
 from txraft.node import RaftNode
 from txraft.node.requests.forwarding import WINDOW, Inbox, Outbox
-from txraft.node.requests.pending import Batch
+from txraft.node.requests.proposals import Batch
 from txraft.testing.world.cluster import Cluster
 
 RUNS = [(EntryKind.COMMAND, [b"x"])]

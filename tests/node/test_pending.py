@@ -8,7 +8,9 @@ from twisted.internet.defer import Deferred
 
 from txraft.core.log import EntryKind, EntryRun
 from txraft.errors import NotLeader, OutcomeUnknown
-from txraft.node.requests.pending import GATHER_TURNS, LARGE_BATCH, OnlyHere, Proposals, Reads
+from txraft.node.requests.proposals import GATHER_TURNS, LARGE_BATCH, Proposals
+from txraft.node.requests.reads import Reads
+from txraft.node.requests.waiters import OnlyHere
 from txraft.testing.world.cluster import Cluster
 
 

@@ -3,7 +3,7 @@
 from types import SimpleNamespace
 
 from txraft.machine_extras import Unfinished
-from txraft.node.requests.pending import READS_TOGETHER, Reads
+from txraft.node.requests.reads import READS_TOGETHER, Reads
 from txraft.typed.port import _Lone
 
 

@@ -54,7 +54,7 @@ def test_a_waiter_that_raises_stops_neither_the_server_nor_the_next_answer(monke
     cluster, leader, _ = started()
     broken, sound, logged = Noting(), Noting(), []
     broken.callback = lambda result: 1 / 0
-    monkeypatch.setattr("txraft.node.requests.pending._log.observer", logged.append)
+    monkeypatch.setattr("txraft.node.requests.waiters._log.observer", logged.append)
     leader.submit(b"x", broken)
     leader.submit(b"y", sound)
     assert cluster.run_until(lambda: sound.outcomes, 1)

@@ -12,7 +12,7 @@ from txraft.client import stale
 from txraft.errors import ChildFailed, DatabaseError, Quarantined, Stopped
 from txraft.frontend import Host
 from txraft.node.requests import slow_queries, tunnels
-from txraft.node.requests.pending import Reads
+from txraft.node.requests.reads import Reads
 from txraft.node.requests.watches import MIN_SLOW_REST_S
 from txraft.parts import Database
 from txraft.parts.database import store

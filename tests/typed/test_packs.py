@@ -15,7 +15,7 @@ from txraft.core.log import Log as RaftLog
 from txraft.errors import AnswerNotKept, MachineError
 from txraft.node.machine.applier import Applier
 from txraft.node.machine.state import State
-from txraft.node.requests.pending import Proposals
+from txraft.node.requests.proposals import Proposals
 from txraft.parts import Database
 from txraft.sessions import table
 from txraft.sessions.table import Opening, SessionCommand, SessionPack, SessionTable

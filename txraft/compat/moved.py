@@ -53,7 +53,8 @@ _MOVES = {
         "membership dry_run joining join_rules cluster_identity peer_disks>cluster_identity identity>cluster_identity "
         "belonging>cluster_identity"
     ),
-    ("txraft.node", "txraft.node.requests"): "pending forwarding session watches",
+    ("txraft.node", "txraft.node.requests"): "pending>waiters forwarding session watches",
+    ("txraft.node.requests", "txraft.node.requests"): "pending>waiters",
     ("txraft.node", "txraft.node.snapshots"): "snapshot_taking>taking snapshot_transfer>transfer",
     ("txraft.node", "txraft.deploy.replicas"): "comparison_status>status digests rebuilding",
     ("txraft.node", "txraft.node.diagnosis"): (
@@ -118,6 +119,7 @@ _OLD_PACKAGES = (
 
 _SPLITS = {
     "txraft.node.replicas": "txraft.deploy.replicas.comparison",
+    "txraft.node.requests.pending": "txraft.node.requests.proposals txraft.node.requests.reads",
     "txraft.tap": "txraft.server.plan txraft.server.assembly",
     "txraft.kv.access": "txraft.kv.server.auth",
     "txraft.kv.commands": "txraft.kv.server.dispatch",

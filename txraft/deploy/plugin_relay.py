@@ -32,8 +32,10 @@ from txraft.errors import NotLeader, OutcomeUnknown, Overloaded, Refusal, Stoppe
 from txraft.node.local_server import LocalServer, Phase
 from txraft.node.report_kinds import ReportKind
 from txraft.node.requests.intake import Intake
-from txraft.node.requests.pending import Many, OnlyHere, Proposals, Reads, Separate, Waiter, answer_of, tell
+from txraft.node.requests.proposals import Many, Proposals
+from txraft.node.requests.reads import Reads, Separate, answer_of
 from txraft.node.requests.tunnels import FULL_BYTES, Tunnel, Tunnels
+from txraft.node.requests.waiters import OnlyHere, Waiter, tell
 from txraft.node.requests.watches import Watches
 
 MAX_REPLY_BYTES = 4 * FULL_BYTES

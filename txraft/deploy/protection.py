@@ -32,7 +32,7 @@ from txraft.node.extension import Extension
 from txraft.node.forking import IForker
 from txraft.node.local_server import LocalServer
 from txraft.node.reason import Reason
-from txraft.node.requests.pending import Proposals
+from txraft.node.requests.proposals import Proposals
 from txraft.node.snapshots.keeper import SnapshotKeeper
 from txraft.node.upgrades import Upgrades
 from txraft.seams import ILogStore, Snapshot

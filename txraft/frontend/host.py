@@ -20,7 +20,7 @@ from txraft.frontend.port import Port
 from txraft.net.addresses import format_address, is_wildcard, parse_address
 from txraft.node.diagnosis.memory import peak_bytes, resident_bytes
 from txraft.node.reason import Check, Reason
-from txraft.node.requests.pending import Waiter
+from txraft.node.requests.waiters import Waiter
 from txraft.util.presence import presence_of, with_presence
 
 _DEFAULT_LIMITS = ConnectionLimits()

@@ -14,7 +14,7 @@ from txraft.core.snapshot import SnapshotMeta
 from txraft.errors import Quarantined, Refusal, Stopped
 from txraft.node.diagnosis.machine_status import ComparisonStatus, MemberCode
 from txraft.node.reason import Check, Reason
-from txraft.node.requests.pending import Waiter
+from txraft.node.requests.waiters import Waiter
 from txraft.seams import Snapshot
 
 

@@ -73,11 +73,13 @@ from txraft.node.requests.intake import Intake
 from txraft.node.requests.isolation import Isolation
 from txraft.node.requests.keyed_commands import KeyedCommands
 from txraft.node.requests.lone_reads import LoneReads
-from txraft.node.requests.pending import Proposals, Reads, Waiter
+from txraft.node.requests.proposals import Proposals
+from txraft.node.requests.reads import Reads
 from txraft.node.requests.session import Repeating, Session
 from txraft.node.requests.slow_queries import SlowQueries
 from txraft.node.requests.stale import StaleReads
 from txraft.node.requests.tunnels import Tunnels
+from txraft.node.requests.waiters import Waiter
 from txraft.node.requests.watches import Watches
 from txraft.node.round_trips import RoundTrips
 from txraft.node.settings import NodeSettings

@@ -12,7 +12,7 @@ from txraft.errors import DatabaseFailed, WrongVersion
 from txraft.node.diagnosis.replay_watch import ReplayWatch
 from txraft.node.extension import Diversion
 from txraft.node.machine.state import State
-from txraft.node.requests.pending import Proposals
+from txraft.node.requests.proposals import Proposals
 from txraft.util.replay import replay
 
 MAX_CHUNK = 4096

@@ -1,7 +1,8 @@
 """
 Requests of clients, from their arrival to their answer: waiting, forwarding, sessions, watches and stale reads.
 
-- `intake` accepts or refuses each request, and `pending` holds the requests that wait for their answer.
+- `intake` accepts or refuses each request. `proposals` and `reads` hold the requests that wait for their answer, and
+  `waiters` deliver it.
 - `forwarding`: a follower passes commands to the leader, and answers from its own state machine. So no results travel
   between servers.
 - `watches`: a client names the result that it has seen, and waits for another one. It asks again only when its user

@@ -36,7 +36,8 @@ from txraft.core.messages import ClientMessage, Propose, Proposed, ProposeOutcom
 from txraft.core.raft import Raft
 from txraft.errors import CommandTooLarge, DiskFull, NotLeader, OutcomeUnknown, Overloaded, Refusal, Stopped
 from txraft.node.local_server import LocalServer, Phase
-from txraft.node.requests.pending import Batch, Many, Proposals, Reads, Relayed
+from txraft.node.requests.proposals import Batch, Many, Proposals, Relayed
+from txraft.node.requests.reads import Reads
 
 WINDOW = 16
 """How many messages a server may send before the leader answers."""

@@ -27,8 +27,10 @@ from txraft.node.leadership import Succession
 from txraft.node.local_server import LocalServer
 from txraft.node.requests.forwarding import Forwarder
 from txraft.node.requests.lone_reads import LoneReads
-from txraft.node.requests.pending import Many, OnlyHere, Proposals, Reads, Separate, Waiter
+from txraft.node.requests.proposals import Many, Proposals
+from txraft.node.requests.reads import Reads, Separate
 from txraft.node.requests.session import repeat_if_unknown
+from txraft.node.requests.waiters import OnlyHere, Waiter
 from txraft.node.snapshots.keeper import SnapshotKeeper
 from txraft.node.upgrades import Upgrades
 from txraft.util.presence import Presence

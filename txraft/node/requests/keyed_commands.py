@@ -25,7 +25,7 @@ from txraft.core.log import EntryKind
 from txraft.core.messages import Propose
 from txraft.errors import Refusal, UpgradePending
 from txraft.node.local_server import LocalServer
-from txraft.node.requests.pending import Waiter
+from txraft.node.requests.waiters import Waiter
 from txraft.node.upgrades import Upgrades
 from txraft.sessions.idempotency import LETTER, WITH_VALUES, KeyedCommand, KeyTable, TooManyKeys, hash_of
 

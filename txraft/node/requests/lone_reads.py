@@ -17,7 +17,8 @@ from txraft.core.raft import Raft
 from txraft.machine_extras import Unfinished
 from txraft.node.local_server import LocalServer
 from txraft.node.meters import Meters
-from txraft.node.requests.pending import Reads, Waiter, answer_of, tell
+from txraft.node.requests.reads import Reads, answer_of
+from txraft.node.requests.waiters import Waiter, tell
 from txraft.node.snapshots.taking import SnapshotTaker
 
 

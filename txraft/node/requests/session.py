@@ -15,7 +15,7 @@ from twisted.internet.interfaces import IReactorTime
 from twisted.python.failure import Failure
 
 from txraft.errors import NOTHING_DONE, AnswerNotKept, NotAllowed, OutcomeUnknown, SessionExpired
-from txraft.node.requests.pending import Waiter
+from txraft.node.requests.waiters import Waiter
 from txraft.sessions.idempotency import TooManyKeys
 
 ProposeInSession = Callable[[str, int, bytes, int], Deferred[Any]]

@@ -26,7 +26,7 @@ from txraft.errors import ChildFailed, DatabaseError, DatabaseFailed, Refusal, S
 from txraft.machine_extras import Unfinished
 from txraft.node.forking import Bounded, IForker
 from txraft.node.local_server import LocalServer
-from txraft.node.requests.pending import Waiter, tell
+from txraft.node.requests.waiters import Waiter, tell
 from txraft.util.presence import Presence, presence_of, with_presence
 
 MAX_CHILDREN = 2

@@ -26,8 +26,9 @@ from txraft.core.raft import Raft
 from txraft.errors import REMOVED, Overloaded, Refusal, Stopped
 from txraft.machine_extras import Unfinished
 from txraft.node.local_server import LocalServer
-from txraft.node.requests.pending import Waiter, answer_of
+from txraft.node.requests.reads import answer_of
 from txraft.node.requests.slow_queries import SlowQueries
+from txraft.node.requests.waiters import Waiter
 from txraft.node.snapshots.transfer import SnapshotReceiver
 
 _NEVER = -(1 << 62)

@@ -34,7 +34,7 @@ from twisted.python.failure import Failure
 from txraft.errors import Refusal
 from txraft.machine_extras import Front, Unfinished
 from txraft.node.local_server import LocalServer, Phase
-from txraft.node.requests.pending import answer_of
+from txraft.node.requests.reads import answer_of
 from txraft.node.requests.slow_queries import SlowQueries
 from txraft.node.requests.wait_queues import WaitQueue
 from txraft.util.presence import Presence, with_presence

@@ -1,0 +1,344 @@
+"""
+Proposals of clients that wait until their entries are applied.
+
+On a server that doesn't lead, they also wait for an answer from the leader, and have a deadline. See
+`txraft.node.requests.forwarding`. Times are in seconds of the node's clock.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+from math import inf
+from typing import Any
+
+import msgspec
+from twisted.internet.defer import Deferred
+
+from txraft.core.log import ENTRY_OVERHEAD_BYTES, EntryKind, EntryRun
+from txraft.errors import OutcomeUnknown
+from txraft.node.meters import Meters
+from txraft.node.requests.waiters import OnlyHere, Waiter, tell
+
+LARGE_BATCH = 64
+"""From this many commands on, a batch is appended at once: its fixed cost is small beside that of its commands."""
+
+GATHER_TURNS = 4
+"""While no disk write is running, a batch may grow for this many reactor turns."""
+
+
+class Relayed(msgspec.Struct):
+    """The waiter for commands that a follower has forwarded. The follower gets the results from its own machine."""
+
+    errback: Callable[[Exception], None]
+
+    def callback(self, results: object) -> None:
+        pass
+
+
+class Many(msgspec.Struct, eq=False):
+    """The waiter for several commands that were proposed together. `results` grows as they are applied."""
+
+    missing: int
+    deferred: Waiter
+    results: list[object] = msgspec.field(default_factory=list)
+
+
+_Waiter = Waiter | Many
+
+
+def _count(waiter: _Waiter) -> int:
+    """How many entries the waiter still waits for."""
+    return waiter.missing if isinstance(waiter, Many) else 1
+
+
+def _deferred(waiter: _Waiter) -> Waiter:
+    return waiter.deferred if isinstance(waiter, Many) else waiter
+
+
+def _fail(waiter: _Waiter, error: Exception, meters: Meters) -> None:
+    meters.proposals_failed(error, _count(waiter))
+    tell(_deferred(waiter).errback, error)
+
+
+@dataclass(slots=True, eq=False)
+class Batch:
+    """
+    Proposals for another leader: commands in runs of one kind, and their waiters in the same order.
+
+    :ivar size: the bytes that the commands take in the log.
+    :ivar deadline: when to give up.
+    :ivar after_index: if the other leader has appended the commands, they come after this entry.
+    :ivar began: when the first command arrived.
+    """
+
+    deadline: float
+    began: float = 0.0
+    _meters: Meters = field(default_factory=Meters)
+    after_index: int = 0
+    size: int = 0
+    runs: list[tuple[EntryKind, list[bytes]]] = field(default_factory=list)
+    waiters: deque[_Waiter] = field(default_factory=deque)
+
+    @property
+    def count(self) -> int:
+        """The number of commands."""
+        return sum(len(commands) for _, commands in self.runs)
+
+    def add(self, kind: EntryKind, commands: Sequence[bytes], waiters: Sequence[_Waiter], size: int) -> None:
+        """Add commands, `size` bytes in all."""
+        if self.runs and self.runs[-1][0] is kind:
+            self.runs[-1][1].extend(commands)
+        else:
+            self.runs.append((kind, list(commands)))
+        self.waiters += waiters
+        self.size += size
+
+    def take_in(self, batch: Batch) -> None:
+        """Add the proposals of another batch."""
+        for kind, commands in batch.runs:
+            self.add(kind, commands, (), 0)
+        self.waiters += batch.waiters
+        self.size += batch.size
+
+    def fail(self, error: Exception) -> None:
+        """Fail all proposals."""
+        waiters, self.waiters = self.waiters, deque()
+        for waiter in waiters:
+            _fail(waiter, error, self._meters)
+
+
+class _Appended(msgspec.Struct, eq=False):
+    """
+    A batch that is in the log: the waiters for its entries, in the log's order.
+
+    The first waiter waits for the entry at `next_index`. All entries are of `term`. There is a `deadline` if
+    another server has appended them.
+    """
+
+    next_index: int
+    term: int
+    waiters: deque[_Waiter]
+    _began: float
+    _meters: Meters
+    deadline: float = inf
+
+    def answer(self, run: EntryRun, results: Sequence[object]) -> None:
+        """
+        Answer the proposals whose entries are in `run`.
+
+        A callback may lead to `end`. So `next_index` and `waiters` are up to date before each callback.
+        """
+        waiters, first_index = self.waiters, run.first_index
+        at, stop = self.next_index - first_index, len(results)
+        start, waited_s = at, self._meters.seconds() - self._began
+        while waiters and at < stop:
+            waiter = waiters[0]
+            if isinstance(waiter, Many):
+                part = results[at : at + waiter.missing]
+                waiter.results += part
+                waiter.missing -= len(part)
+                at += len(part)
+                self.next_index = first_index + at
+                if not waiter.missing:
+                    waiters.popleft()
+                    tell(waiter.deferred.callback, waiter.results)
+            else:
+                waiters.popleft()
+                at += 1
+                self.next_index = first_index + at
+                tell(waiter.callback, results[at - 1])
+        self._meters.applied.add(waited_s, at - start)
+
+    def end(self, why: str, kept_index: int) -> None:
+        """Fail the proposals with an entry after `kept_index`."""
+        waiters = list(self.waiters)
+        # In place, because `answer` may be going through this very deque.
+        self.waiters.clear()
+        index = self.next_index
+        for waiter in waiters:
+            first_index, index = index, index + _count(waiter)
+            if index - 1 <= kept_index:
+                self.waiters.append(waiter)
+            else:
+                _fail(waiter, OutcomeUnknown(first_index, why), self._meters)
+
+
+class Proposals:
+    """
+    Proposals that wait for their result. It's true while there are any.
+
+    Commands are gathered until their batch is due, and then appended to the log together. Before that they have had no
+    effect, so they can still be refused.
+
+    :ivar gathered_count: the number of commands in the next batch.
+    """
+
+    def __init__(self, meters: Meters | None = None) -> None:
+        self.meters = meters or Meters()
+        self.gathered_count = 0
+        self._began = 0.0
+        """When the first of the gathered commands arrived."""
+        self._kind = EntryKind.COMMAND
+        self._commands: list[bytes] = []
+        """The last gathered commands, all of `_kind`."""
+        self._before: list[tuple[EntryKind, list[bytes]]] = []
+        """The commands that were gathered before `_commands`, by kind, in order."""
+        self._turns = 0
+        self._last_count = 1
+        self._gathered: deque[_Waiter] = deque()
+        self._appended: deque[_Appended] = deque()
+
+    def __bool__(self) -> bool:
+        return bool(self._gathered or self._appended)
+
+    def gather_many(self, commands: Sequence[bytes], kind: EntryKind = EntryKind.COMMAND) -> Deferred[Any]:
+        """Add several commands to the next batch, next to each other. Fires with the list of their results."""
+        waiter: Deferred[Any] = Deferred()
+        self.add(commands, kind, Many(len(commands), waiter))
+        return waiter
+
+    def add(self, commands: Sequence[bytes], kind: EntryKind, waiter: _Waiter) -> None:
+        """Add commands to the next batch. A `Waiter` is for exactly one."""
+        if kind is not self._kind:
+            self._begin(kind)
+        if not self._gathered:
+            self._began = self.meters.seconds()
+        self._commands += commands
+        self.gathered_count += len(commands)
+        self._gathered.append(waiter)
+
+    def _begin(self, kind: EntryKind) -> None:
+        if self._commands:
+            self._before.append((self._kind, self._commands))
+        self._kind, self._commands = kind, []
+
+    def is_due(self, is_writing: bool) -> bool:
+        """
+        Whether to append the batch now. Call this once a turn.
+
+        A batch costs each server as much as dozens of commands, so a small batch waits for more. During a disk write it
+        waits for the end of that write. Otherwise it waits for a few turns, as long as each turn brings more proposals.
+        A single proposal doesn't wait, because there may be no others.
+        """
+        if self.gathered_count >= LARGE_BATCH:
+            return True
+        if is_writing:
+            return False
+        last_count, self._last_count = self._last_count, len(self._gathered)
+        self._turns += 1
+        return self._last_count == last_count or self._turns >= GATHER_TURNS
+
+    def take_gathered(self) -> list[tuple[EntryKind, list[bytes]]]:
+        """
+        Return the commands of the batch by kind, in order, and begin the next batch.
+
+        Call `appended` next.
+        """
+        gathered = [*self._before, (self._kind, self._commands)] if self._commands else self._before
+        self._before, self._commands = [], []
+        self.gathered_count, self._turns, self._last_count = 0, 0, 1
+        return gathered
+
+    def appended(self, first_index: int, term: int) -> None:
+        """Record that the batch is in the log, from `first_index` on."""
+        self._appended.append(_Appended(first_index, term, self._gathered, self._began, self.meters))
+        self._gathered = deque()
+
+    def refuse_gathered(self, error: Exception) -> None:
+        """Fail the proposals of the batch. It is not appended."""
+        waiters, self._gathered = self._gathered, deque()
+        self.take_gathered()
+        for waiter in waiters:
+            _fail(waiter, error, self.meters)
+
+    def take_for_leader(self, refusal: Callable[[], Exception], deadline: float, max_bytes: int) -> list[Batch]:
+        """
+        Take out the gathered proposals, for another leader. Those that must not be forwarded fail with `refusal()`.
+
+        :param max_bytes: the size of a batch, unless it is a single proposal.
+        """
+        waiters, self._gathered = self._gathered, deque()
+        commands = [(kind, command) for kind, run in self.take_gathered() for command in run]
+        batches: list[Batch] = []
+        refused: list[_Waiter] = []
+        at = 0
+        for waiter in waiters:
+            part = [command for _, command in commands[at : at + _count(waiter)]]
+            kind, at = commands[at][0], at + len(part)
+            size = sum(map(len, part)) + len(part) * ENTRY_OVERHEAD_BYTES
+            # Several commands must be in one message, and the transport drops one that is too long.
+            if type(_deferred(waiter)) in (OnlyHere, Relayed) or (len(part) > 1 and size > max_bytes):
+                refused.append(waiter)
+                continue
+            if not batches or batches[-1].size + size > max_bytes:
+                batches.append(Batch(deadline, self._began, self.meters))
+            batches[-1].add(kind, part, (waiter,), size)
+        for waiter in refused:
+            _fail(waiter, refusal(), self.meters)
+        return batches
+
+    def forwarded(self, batch: Batch, first_index: int, term: int) -> None:
+        """
+        Record that a leader has appended this batch, from `first_index` on. Earlier batches have no higher `term`.
+        """
+        self._appended.append(_Appended(first_index, term, batch.waiters, batch.began, self.meters, batch.deadline))
+
+    @property
+    def answered_index(self) -> int:
+        """The last entry of the proposal that is getting its result. Only its waiter's callback may ask."""
+        return self._appended[0].next_index - 1
+
+    def is_awaited(self, index: int) -> bool:
+        """Return whether a client of this server waits for the entry at `index`, which is being applied."""
+        for appended in self._appended:
+            stop_index = appended.next_index
+            if index < stop_index:
+                break
+            for waiter in appended.waiters:
+                stop_index += _count(waiter)
+                if index < stop_index:
+                    return type(_deferred(waiter)) is not Relayed
+        return False
+
+    def expire(self, now: float) -> None:
+        """Fail each forwarded proposal that the leader has appended, but that wasn't applied by its deadline."""
+        late = [appended for appended in self._appended if appended.deadline <= now and appended.deadline < inf]
+        if late:
+            self._appended = deque(appended for appended in self._appended if appended not in late)
+        for appended in late:
+            appended.end("it was not committed in time", kept_index=0)
+
+    def answer(self, run: EntryRun, results: Sequence[object]) -> None:
+        """
+        Answer the proposals whose entries are in `run`, which was applied.
+
+        A proposal's entry is lost if `run` has a later term, or has an entry of another term at the proposal's index.
+        Such a proposal fails with `OutcomeUnknown`.
+
+        :param results: one for each entry of `run`; empty for entries that no client waits for.
+        """
+        term = run.term
+        while self._appended and (self._appended[0].next_index <= run.last_index or self._appended[0].term < term):
+            appended = self._appended[0]
+            if appended.term != term:
+                self._appended.popleft()
+                appended.end("another entry replaced it", kept_index=0)
+                continue
+            appended.answer(run, results)
+            if appended.waiters:
+                return
+            # A callback may have led to `end`, which removes a batch without waiters.
+            if self._appended and self._appended[0] is appended:
+                self._appended.popleft()
+
+    def end(self, why: str, kept_index: int) -> None:
+        """
+        Fail the appended proposals with an entry after `kept_index`.
+
+        The other proposals keep waiting. An entry will be applied at their index, though it may not be theirs.
+        """
+        for appended in self._appended:
+            appended.end(why, kept_index)
+        self._appended = deque(appended for appended in self._appended if appended.waiters)

@@ -1,0 +1,330 @@
+"""
+Linearizable reads of clients that wait for their answer.
+
+A read waits until the leadership is confirmed, and until the state machine has applied everything that was committed
+when the read arrived.
+
+On a server that doesn't lead, it also waits for an answer from the leader, and has a deadline. See
+`txraft.node.requests.forwarding`. Times are in seconds of the node's clock.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from math import inf
+from typing import Any
+
+import msgspec
+
+from txraft.machine_extras import Unfinished
+from txraft.node.meters import Meters
+from txraft.node.requests.waiters import OnlyHere, Waiter, tell
+from txraft.util.presence import Presence
+
+READS_TOGETHER = 16
+"""So many queries of different connections run before their replies are sent."""
+
+
+def answer_of(query: Callable[[bytes], object], request: bytes) -> object:
+    """Return the answer of the state machine, or the exception that it raised."""
+    try:
+        return query(request)
+    except BaseException as error:
+        return _as_answer(error)
+
+
+def _as_answer(error: BaseException) -> Exception:
+    """Return the exception that takes the place of an answer."""
+    if isinstance(error, Exception):
+        return error
+    # Such as SystemExit, which argparse raises. The reactor would log it, and this read would have no end.
+    return RuntimeError(f"the query raised {error!r}")
+
+
+@dataclass(slots=True, eq=False)
+class Separate:
+    """
+    The waiter for independent queries that arrived together. They may see different states, and none waits for another.
+
+    :ivar deliver: gets the range of some queries and their answers. An error takes the place of an answer.
+    :ivar presence: gets the number of a query, and returns whether its caller still waits.
+    """
+
+    deliver: Callable[[slice, list[object]], None]
+    first: int
+    stop: int
+    presence: Callable[[int], Presence] = lambda number: Presence.WAITING
+
+    def txraft_presence(self) -> Presence:
+        return self.presence(self.first)
+
+    def take(self, count: int) -> Separate:
+        """Return a waiter for the first queries. This one keeps the others."""
+        self.first += count
+        return Separate(self.deliver, self.first - count, self.first, self.presence)
+
+    def callback(self, answers: list[object]) -> None:
+        self.deliver(slice(self.first, self.stop), answers)
+
+    def errback(self, error: Exception) -> None:
+        self.callback([error] * (self.stop - self.first))
+
+
+class _Read(msgspec.Struct, eq=False):
+    """
+    A pending read.
+
+    :ivar begun: the applied index and the answers so far, if the slice of time ended before the last query.
+    """
+
+    requests: Sequence[bytes]
+    is_many: bool
+    waiter: Waiter
+    begun: tuple[int, list[object]] | None = None
+
+    def evaluate(self, applied_index: int, query: Callable[[bytes], object], is_over: Callable[[], bool]) -> list[Any]:
+        """Return the answers up to the end of the slice, or up to one that is `Unfinished`. At least one is new."""
+        # Keep earlier answers only if the state is unchanged. No entry is applied meanwhile, but a snapshot may have
+        # replaced the state.
+        answers = self.begun[1] if self.begun is not None and self.begun[0] == applied_index else []
+        is_new = False
+        for request in self.requests[len(answers) :]:
+            if is_new and is_over():
+                break
+            # This is `answer_of` without the call.
+            try:
+                answer = query(request)
+            except BaseException as error:
+                answer = _as_answer(error)
+            answers.append(answer)
+            if type(answer) is Unfinished:
+                break
+            is_new = True
+        return answers
+
+
+class _ReadBatch(msgspec.Struct, eq=False):
+    """The reads of one turn. `deadline` counts while this server doesn't lead."""
+
+    reads: deque[_Read]
+    deadline: float = 0.0
+    began: float = 0.0
+
+
+class Reads:
+    """
+    Reads that wait for their answer. It's true while there are any.
+
+    A read begins as *new*. Then the leader is asked to confirm that it still leads, under one read id for all new
+    reads. Once it has, the read waits until the state machine has applied everything up to the read index. Thesis §6.4.
+
+    A confirmation counts for all reads with this id or a lower one. So after a change of the leader, it's enough to ask
+    the new one for the last id.
+
+    :ivar count: the number of requests in all reads.
+    :ivar new: the reads that no leader was asked for yet.
+    :ivar confirmed: the reads that wait for the state machine, with their indexes.
+    :ivar last_id: the newest read id; 0 before the first one.
+    :ivar round_id: the newest read id that no lease may confirm; 0 once that is confirmed, or if there is none.
+    :ivar finish: takes over a read with a slow query; see `SlowQueries.finish`.
+    """
+
+    finish: Callable[[Unfinished, Sequence[bytes], bool, Waiter], None]
+
+    def __init__(self, meters: Meters | None = None) -> None:
+        self._meters = meters or Meters()
+        self.count = 0
+        self.last_id = self.round_id = 0
+        self.new: list[_Read] = []
+        self._asked: dict[int, _ReadBatch] = {}
+        """By read id, in ascending order."""
+        self.confirmed: deque[tuple[int, _ReadBatch]] = deque()
+
+    def __bool__(self) -> bool:
+        return bool(self.new or self._asked or self.confirmed)
+
+    def add(self, requests: Sequence[bytes], is_many: bool, waiter: Waiter) -> None:
+        """
+        Add a read. `waiter` gets the answer to its only request, or a list of answers if `is_many`.
+
+        In such a list, an exception that the query raised takes the place of its answer.
+        """
+        self.count += len(requests)
+        self.new.append(_Read(requests, is_many, waiter))
+
+    def require_round(self) -> None:
+        """Let no lease confirm the new reads. Nor may it confirm later ones meanwhile, as that would confirm these."""
+        self.round_id = self.last_id + 1
+
+    def take_new(self, timeout_s: float = inf) -> int | None:
+        """Return the read id under which to ask for all new reads, or None if there are none."""
+        if not self.new:
+            return None
+        self.last_id, now = self.last_id + 1, self._meters.seconds()
+        self._asked[self.last_id], self.new = _ReadBatch(deque(self.new), now + timeout_s, now), []
+        return self.last_id
+
+    @property
+    def are_asked(self) -> bool:
+        """Whether reads wait for a leader's confirmation."""
+        return bool(self._asked)
+
+    def confirm(self, read_id: int, index: int) -> None:
+        """
+        Record that a leader has confirmed the reads up to `read_id`. They are answered once `index` is applied.
+        """
+        if read_id >= self.round_id:
+            self.round_id = 0
+        while self._asked and (first_id := next(iter(self._asked))) <= read_id:
+            self.confirmed.append((index, self._asked.pop(first_id)))
+
+    def refuse_new(self, refusal: Callable[[], Exception]) -> None:
+        """Fail the new reads that only this server may answer: it doesn't lead any more."""
+        refused = [read for read in self.new if type(read.waiter) is OnlyHere]
+        if refused:
+            self.new = [read for read in self.new if read not in refused]
+            self._refuse(_ReadBatch(deque(refused)), refusal())
+
+    def refuse_asked(self, error: Exception) -> None:
+        """Fail the reads that aren't confirmed."""
+        asked, self._asked = self._asked, {}
+        for batch in asked.values():
+            self._refuse(batch, error)
+
+    def leadership_ended(self, kept_index: int, error: Exception) -> None:
+        """
+        Fail the reads that only this server may answer, unless they are confirmed and wait for no entry after
+        `kept_index`.
+        """
+        batches = [*self._asked.values(), *(batch for index, batch in self.confirmed if index > kept_index)]
+        for batch in batches:
+            refused = _ReadBatch(deque(read for read in batch.reads if type(read.waiter) is OnlyHere))
+            for read in refused.reads:
+                batch.reads.remove(read)
+            self._refuse(refused, error)
+
+    def expire(self, now: float, refusal: Callable[[], Exception]) -> None:
+        """Fail the reads whose deadline has passed."""
+        while self._asked and (first := next(iter(self._asked.items())))[1].deadline <= now:
+            del self._asked[first[0]]
+            self._refuse(first[1], refusal())
+        while self.confirmed and self.confirmed[0][1].deadline <= now:
+            self._refuse(self.confirmed.popleft()[1], refusal())
+
+    def refuse_all(self, error: Exception) -> None:
+        """Fail every read."""
+        for read in self.take_all():
+            self._meters.reads_refused += len(read.requests)
+            tell(read.waiter.errback, error)
+
+    def take_all(self) -> list[_Read]:
+        """Remove and return every read. The caller must answer them."""
+        batches = [_ReadBatch(deque(self.new)), *self._asked.values(), *(batch for _, batch in self.confirmed)]
+        self.new, self._asked = [], {}
+        self.confirmed.clear()
+        reads = [read for batch in batches for read in batch.reads]
+        self.count -= sum(len(read.requests) for read in reads)
+        for batch in batches:
+            # In place, as in `_refuse`.
+            batch.reads.clear()
+        return reads
+
+    def _refuse(self, batch: _ReadBatch, error: Exception) -> None:
+        reads = list(batch.reads)
+        # In place, because `answer` may be going through this very deque.
+        batch.reads.clear()
+        for read in reads:
+            self.count -= len(read.requests)
+            self._meters.reads_refused += len(read.requests)
+            tell(read.waiter.errback, error)
+
+    def can_answer(self, applied_index: int) -> bool:
+        """Whether a read can be answered once everything up to `applied_index` is applied."""
+        return bool(self.confirmed) and self.confirmed[0][0] <= applied_index
+
+    @property
+    def holds_state(self) -> bool:
+        """Whether applying must pause, because a partly answered read needs the same state for its other queries."""
+        return bool(self.confirmed and (reads := self.confirmed[0][1].reads) and reads[0].begun is not None)
+
+    def answer(self, applied_index: int, query: Callable[[bytes], object], is_over: Callable[[], bool]) -> None:
+        """Answer the reads whose index is applied. Stop once `is_over` returns true, after at least one query."""
+        is_late = False
+        while not is_late and self.confirmed and self.confirmed[0][0] <= applied_index:
+            batch = self.confirmed[0][1]
+            reads, answered = batch.reads, 0
+            while reads and not is_late:
+                read = reads[0]
+                if len(reads) > 1 and hasattr(read.waiter, "txraft_only_replies"):
+                    answered += self._answer_together(reads, query, is_over)
+                    is_late = is_over()
+                    continue
+                # The read with which a watch begins has `Watches.shared_query`.
+                answers = read.evaluate(applied_index, getattr(read.waiter, "txraft_query", query), is_over)
+                if len(answers) < len(read.requests) or (answers and type(answers[-1]) is Unfinished):
+                    answered += self._answer_partly(reads, answers, applied_index)
+                else:
+                    reads.popleft()
+                    self.count -= len(answers)
+                    answered += len(answers)
+                    if read.is_many:
+                        tell(read.waiter.callback, answers)
+                    else:
+                        waiter = read.waiter
+                        tell(waiter.errback if isinstance(answers[0], Exception) else waiter.callback, answers[0])
+                is_late = self.count > 0 and is_over()
+            self._meters.reads.add(self._meters.seconds() - batch.began, answered)
+            if self.confirmed and not self.confirmed[0][1].reads:
+                self.confirmed.popleft()
+
+    def _answer_together(
+        self, reads: deque[_Read], query: Callable[[bytes], object], is_over: Callable[[], bool]
+    ) -> int:
+        """
+        Run the first queries, and only then send their replies. Return how many they were.
+
+        A system call after each query would push the query's code out of the processor's caches. This is for
+        waiters with `txraft_only_replies`: each has one query, and a quick `callback` that takes errors, too.
+        """
+        done: list[tuple[_Read, object]] = []
+        while reads and len(done) < READS_TOGETHER and hasattr(reads[0].waiter, "txraft_only_replies"):
+            read = reads.popleft()
+            done.append((read, answer_of(query, read.requests[0])))
+            if is_over():
+                break
+        self.count -= len(done)
+        for read, answer in done:
+            if type(answer) is Unfinished:
+                self.finish(answer, read.requests, False, read.waiter)
+            else:
+                tell(read.waiter.callback, answer)
+        return len(done)
+
+    def _answer_partly(self, reads: deque[_Read], answers: list[Any], applied_index: int) -> int:
+        """
+        Handle a first read that lacks answers, or whose last answer is `Unfinished`. Return how many of its queries
+        have left the queue.
+        """
+        read, is_slow = reads[0], type(answers[-1]) is Unfinished
+        requests, waiter = read.requests, read.waiter
+        if not isinstance(waiter, Separate):
+            if not is_slow:
+                read.begun = applied_index, answers
+                return 0
+            reads.popleft()
+            self.count -= len(requests)
+            self.finish(answers[-1], requests, read.is_many, waiter)
+            return len(requests)
+        # Update the read before any callback, since a callback may refuse the remaining queries.
+        count, read.requests = len(answers), requests[len(answers) :]
+        quick, slow = waiter.take(count - is_slow), waiter.take(is_slow)
+        self.count -= count
+        if not read.requests:
+            reads.popleft()
+        if is_slow:
+            self.finish(answers.pop(), requests[count - 1 : count], True, slow)
+        if answers:
+            tell(quick.callback, answers)
+        return count
