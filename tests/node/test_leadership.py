@@ -12,7 +12,7 @@ from tests.support.watched import Watched
 from txraft.admin.operations.operations import Operations
 from txraft.core.change import Change
 from txraft.core.messages import AppendEntriesResponse, TimeoutNow
-from txraft.node import leadership
+from txraft.node import leadership, slow_leader
 from txraft.testing.checks.endings import Endings
 from txraft.testing.faults.profiles import PROFILES
 from txraft.testing.simulation import run_seed
@@ -21,10 +21,15 @@ from txraft.testing.world.cluster import Cluster
 STEADY_S, REST_S = 1.0, 8.0
 
 
+def set_rest(monkeypatch, seconds):
+    monkeypatch.setattr(leadership, "REST_S", seconds)
+    monkeypatch.setattr(slow_leader, "REST_S", seconds)
+
+
 @pytest.fixture(autouse=True)
 def short_waits(monkeypatch):
     monkeypatch.setattr(leadership, "STEADY_S", STEADY_S)
-    monkeypatch.setattr(leadership, "REST_S", REST_S)
+    set_rest(monkeypatch, REST_S)
     monkeypatch.setattr("txraft.testing.world.server.DEATHS", 0)
 
 
@@ -364,7 +369,7 @@ def test_an_operators_transfer_lasts_for_a_while(leads_already):
 
 
 def test_an_operator_is_told_if_a_transfer_will_not_last(monkeypatch):
-    monkeypatch.setattr(leadership, "REST_S", 600)
+    set_rest(monkeypatch, 600)
     cluster = Ranked(5, 1, 5)
 
     def notes(server_id):

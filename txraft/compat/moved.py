@@ -47,7 +47,7 @@ _MOVES = {
     ("txraft", "txraft.formats"): "codec framing",
     ("txraft", "txraft.util"): "clock",
     ("txraft.node", "txraft.frontend"): "logins",
-    ("txraft.node", "txraft.node"): "raft_node>node peer_versions>upgrades slow_leader>leadership rebirth>token_floor",
+    ("txraft.node", "txraft.node"): "raft_node>node peer_versions>upgrades rebirth>token_floor",
     ("txraft.node", "txraft.node.machine"): "state applier timer>timers machine_timers>timers",
     ("txraft.node", "txraft.node.members"): (
         "membership dry_run joining join_rules cluster_identity peer_disks>cluster_identity identity>cluster_identity "

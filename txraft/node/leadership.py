@@ -1,13 +1,13 @@
 """
 Who should lead. Elections choose any server with a complete log; transfers then move the leadership to the best one.
 
-Each server tells its leader whether it is ready, and its priority. Only a ready voter can be a successor
-(`Leader.successors`). The leader transfers its leadership for the first of these reasons that holds:
+Each server tells its leader whether it is ready (see `backlog`), and its priority. Only a ready voter can be a
+successor (`Leader.successors`). The leader transfers its leadership for the first of these reasons that holds:
 
 1. It is stopping, or can't serve: it replays its log, is quarantined, or has had no space for commands for a while.
 2. Other servers are preferred, such as those whose state a rebuild needs. The reasons below only choose among the
    preferred servers.
-3. It is much slower than a successor. If all are slow, nothing changes.
+3. It is much slower than a successor. If all are slow, nothing changes. See `slow_leader`.
 4. A successor has a higher `leader_priority`, and has been ready for a while.
 5. It is about to pause, and asks for a transfer: see `Succession.step_aside`.
 
@@ -21,31 +21,29 @@ import math
 from collections.abc import Callable, Collection, Iterator
 from contextlib import suppress
 
-import attrs
 from twisted.internet.defer import Deferred, succeed
 from twisted.internet.task import deferLater
 from twisted.logger import Logger, LogLevel
 
 from txraft import errors, reason_codes
 from txraft.core.change import ChangeRefused
-from txraft.core.follower import Follower
 from txraft.core.leader import Leader
 from txraft.core.membership import Membership
 from txraft.core.messages import Readiness
 from txraft.core.raft import Raft
-from txraft.node.local_server import LocalServer, Phase
+from txraft.node.backlog import Backlog, known_commit_index
+from txraft.node.local_server import LocalServer, Phase, PlannedTransfer
 from txraft.node.machine.applier import Applier
 from txraft.node.machine.state import State
 from txraft.node.reason import Reason
+from txraft.node.slow_leader import PERIOD_S as PERIOD_S
+from txraft.node.slow_leader import REST_S, SlowLeader
 
 LOOK_S = 0.1
 """How often a leader checks whether another server should lead."""
 
 RETRY_S = 1.0
 """How long a leader waits after an attempt to transfer. Writes wait during each attempt."""
-
-BEHIND_S = 1.0
-"""A server is behind if it needs longer than this to apply what is committed, or three election timeouts if more."""
 
 NO_ROOM_TIMEOUTS = 10
 """A leader without space for commands transfers its leadership after this many election timeouts."""
@@ -56,52 +54,14 @@ How long a server must have been ready before it gets the leadership for its pri
 time doubles, up to `REST_S`.
 """
 
-REST_S = 600.0
-"""For this long, priorities don't undo an operator's transfer, or one away from a slow leader."""
-
 MAX_DRAIN_S = 2.0
 """How long new proposals wait for the earlier ones before the transfer begins."""
 
 SHOWN_S = 60.0
 """For this long, `raftctl why` reports a transfer away from a slow leader."""
 
-PERIOD_S = 1.0
-SLOW_PERIODS = 3
-
-FACTOR = 4
-"""How many times slower a leader must be. Equal disks differ by up to 2, since an entry may wait for a write to end."""
-
-NOTABLE_S = 0.05
-"""A smaller delay isn't worth an election. This applies to one disk write, or to one period of applying commands."""
-
-NOTABLE_COMMAND_S = 0.0005
-"""
-A state machine that needs less for a command never counts as slow. At such speeds, the leader's other work would
-distort the comparison.
-"""
-
 Preference = Callable[[], Collection[str] | None]
 """Returns the ids of the servers that should lead, or None if any may. A leader asks ten times a second."""
-
-
-@attrs.frozen
-class _Transfer:
-    """
-    A decision to transfer. `why` follows the word "because".
-
-    :ivar write_s: the leader's time for a write, if its disk is the reason. `command_s` is its time for a command, if
-        its state machine is the reason.
-    """
-
-    successor: str
-    why: str
-    decided_at: float
-    write_s: float = math.inf
-    command_s: float = math.inf
-
-    @property
-    def is_for_speed(self) -> bool:
-        return min(self.write_s, self.command_s) < math.inf
 
 
 class Succession:
@@ -130,12 +90,12 @@ class Succession:
         :param transfer: like `RaftNode.transfer_leadership`, but not as an operator's order.
         """
         self.preferred: list[Preference] = []
-        self.planned: _Transfer | None = None
+        self.planned: PlannedTransfer | None = None
         self.has_work = False
         self.speed = SlowLeader(server, applier, self._candidates)
         self._server, self._clock = server, server.clock
         self._quarantined, self._transfer = quarantined, transfer
-        self._backlog = _Backlog(server, state)
+        self._backlog = Backlog(server, state)
         self._leader: Leader | None = None
         self._is_leaving = False
         self._takeovers: dict[str, tuple[float, float]] = {}
@@ -213,7 +173,7 @@ class Succession:
         if leader is None or self.planned is not None or leader.reconfiguration.transfer_to is not None:
             return
         if candidates := self._candidates(leader):
-            self.planned, self.has_work = _Transfer(candidates[0], why, self._clock.seconds()), True
+            self.planned, self.has_work = PlannedTransfer(candidates[0], why, self._clock.seconds()), True
 
     def check_transfer(self, leader: Leader, server_id: str) -> None:
         """
@@ -327,9 +287,9 @@ class Succession:
         if why := self._why_unable(now):
             # Don't wait for earlier entries: this server may never write or apply them.
             self._had_room_at = now
-            self._begin(leader, _Transfer(successors[0], why, now), now)
+            self._begin(leader, PlannedTransfer(successors[0], why, now), now)
         elif raft.server_id not in (best := self._best([raft.server_id, *ready])):
-            self.planned = _Transfer(best[0], "the cluster needs the state of that server", now)
+            self.planned = PlannedTransfer(best[0], "the cluster needs the state of that server", now)
         elif now >= self._ordered_until:
             self.planned = self._for_priority(leader, now)
         self.has_work |= self.planned is not None
@@ -347,7 +307,7 @@ class Succession:
         is_full = now - self._had_room_at >= NO_ROOM_TIMEOUTS * server.settings.max_election_timeout / 1000
         return "it has no space for commands" if is_full else ""
 
-    def _for_priority(self, leader: Leader, now: float) -> _Transfer | None:
+    def _for_priority(self, leader: Leader, now: float) -> PlannedTransfer | None:
         own = self._server.settings.leader_priority
         for server_id in self._candidates(leader):
             peer = leader.progress[server_id]
@@ -359,12 +319,13 @@ class Succession:
                 # Wait longer next time. If this server leads again soon, the other server has failed to take over or to
                 # stay the leader.
                 self._takeovers[server_id], self._ready_since[server_id] = (now, min(2 * wait_s, REST_S)), now
-                return _Transfer(server_id, f"that server has leader_priority={peer.priority}, and this one {own}", now)
+                why = f"that server has leader_priority={peer.priority}, and this one {own}"
+                return PlannedTransfer(server_id, why, now)
         return None
 
     # -- the transfer
 
-    def _transfer_when_drained(self, leader: Leader, transfer: _Transfer, now: float) -> None:
+    def _transfer_when_drained(self, leader: Leader, transfer: PlannedTransfer, now: float) -> None:
         raft = leader.raft
         is_drained = min(raft.log.durable_index, raft.commit_index) == raft.log.last_index
         if not is_drained and now < transfer.decided_at + MAX_DRAIN_S:
@@ -374,7 +335,7 @@ class Succession:
         if transfer.successor in self._ready(leader):
             self._begin(leader, transfer, now)
 
-    def _begin(self, leader: Leader, transfer: _Transfer, now: float) -> None:
+    def _begin(self, leader: Leader, transfer: PlannedTransfer, now: float) -> None:
         self._look_at = now + RETRY_S + leader.raft.liveness.longest_timeout_s()
         with suppress(ChangeRefused):
             leader.reconfiguration.transfer(transfer.successor)
@@ -388,231 +349,5 @@ class Succession:
             )
 
 
-# -- readiness
-
-
-class _Backlog:
-    """
-    Finds out whether a server has applied what the cluster has committed, and sets `LocalServer.is_replaying`.
-
-    It counts in rounds, as a leader does for a new server (thesis §4.2.1). A round ends when the server has applied all
-    that was committed when the round began.
-
-    :ivar is_behind: whether the last round took too long, or the present one does. See `BEHIND_S`.
-    """
-
-    def __init__(self, server: LocalServer, state: State) -> None:
-        self.is_behind = self._has_caught_up = False
-        self._server, self._state = server, state
-        self._limit_s = max(BEHIND_S, 3 * server.settings.max_election_timeout / 1000)
-        self._origin = 0
-        self._goal_index: int | None = None
-        self._began_at, self._last_round_s = 0.0, math.inf
-
-    def start(self, raft: Raft) -> None:
-        self._began_at = self._server.clock.seconds()
-        self._server.is_replaying = not raft.is_restored or raft.log.has_commands()
-
-    def tick(self, raft: Raft, now: float) -> None:
-        server = self._server
-        if self._state.origin != self._origin:
-            # A snapshot has replaced the state. The entries after it are still to be applied.
-            self._origin, self._goal_index, self._last_round_s = self._state.origin, None, math.inf
-            server.is_replaying = True
-        if raft.leader_id is None or not raft.is_restored:
-            self._goal_index = None
-            if not self._has_caught_up:
-                self._began_at = now
-        elif self._goal_index is None:
-            self._goal_index = _commit_index(raft)
-        round_s = now - self._began_at
-        self.is_behind |= round_s >= self._limit_s
-        server.is_replaying |= self.is_behind and not self._has_caught_up
-        # Until it has committed an entry of its own term, a new leader doesn't know how much is committed.
-        if self._goal_index is None or raft.applied_index < self._goal_index:
-            return
-        if raft.log.term(raft.applied_index) == raft.term:
-            self.is_behind = round_s >= self._limit_s
-            # End the replay also if the rounds get no shorter. The server is then slow or overloaded, which is another
-            # problem with other remedies.
-            if not self.is_behind or round_s >= self._last_round_s:
-                server.is_replaying, self._has_caught_up = False, True
-            self._goal_index, self._began_at, self._last_round_s = _commit_index(raft), now, round_s
-
-
-def _commit_index(raft: Raft) -> int:
-    """Return how much the cluster has committed, as far as this server has heard. Its own log may be shorter."""
-    return max(raft.commit_index, raft.role.leader_commit if isinstance(raft.role, Follower) else 0)
-
-
 def _applied(raft: Raft) -> str:
-    return f"It has applied {raft.applied_index:,} of {max(_commit_index(raft), raft.log.last_index):,} entries."
-
-
-# -- speed
-
-
-@attrs.define
-class _Probe:
-    """An entry whose write and commit are being timed. `quick` are the peers that had it when it was committed."""
-
-    index: int
-    appended_at: float
-    committed_at: float | None = None
-    quick: tuple[str, ...] = ()
-
-
-@attrs.define
-class _Writes:
-    """The probes of one period: their total time until they were on this disk, and until they were committed."""
-
-    count: int = 0
-    own_s: float = 0.0
-    quorum_s: float = 0.0
-    quick: tuple[str, ...] = ()
-
-
-class SlowLeader:
-    """
-    Measures the speed of one server, and finds a quicker one if this server leads. It times at most one entry a tick.
-
-    A leader answers a write when its own disk has the entry and its own state machine has applied it. So it compares:
-
-    - its disk with a quorum of the others: how long an entry takes to become durable here, and to be committed.
-    - its state machine with each follower's: the time for a command, which followers report in `apply_ns`.
-
-    Both are summed up over periods of a second. Only several slow periods in a row count, so a single stall doesn't.
-
-    :ivar wants_probe: whether to call `begin_probe` when commands were appended.
-    :ivar last_transfer: the last one that this server began because it was slow.
-    :ivar rests_until: until then, this server reports neither speed nor priority, so that it isn't made the leader
-        again.
-    """
-
-    def __init__(self, server: LocalServer, applier: Applier, candidates: Callable[[Leader], list[str]]) -> None:
-        """:param candidates: returns the servers that may take over."""
-        self.wants_probe = False
-        self.last_transfer: _Transfer | None = None
-        self.rests_until = -math.inf
-        self._server, self._applier, self._candidates = server, applier, candidates
-        self._period_ends = 0.0
-        self._leader: Leader | None = None
-        self._probe: _Probe | None = None
-        self._writes = _Writes()
-        self._longest_write_ticks = 0
-        self._slow_disk_periods = self._slow_machine_periods = self._unchanged_periods = 0
-
-    @property
-    def is_probing(self) -> bool:
-        """Whether this leader is timing an entry, to compare its disk with the followers'."""
-        return self._probe is not None
-
-    @property
-    def is_near_transfer(self) -> bool:
-        """Whether one more slow period makes this leader transfer its leadership."""
-        return max(self._slow_disk_periods, self._slow_machine_periods) >= SLOW_PERIODS - 1
-
-    def tick(self, raft: Raft, is_current: bool) -> None:
-        """:param is_current: whether this server applies the same commands as the leader at about the same time."""
-        server, self.wants_probe = self._server, self._probe is None
-        self._longest_write_ticks = max(self._longest_write_ticks, raft.write_age_ticks or 0)
-        if server.patient_until > server.clock.seconds() + server.settings.max_election_timeout / 1000:
-            # The followers may still be applying the same slow command. If they are much quicker, they elect another
-            # leader by themselves.
-            self.count_anew()
-        if not is_current and (self._leader is None or self._server.is_replaying):
-            # The time for old commands says nothing about the present ones.
-            self._applier.take_measurements()
-            raft.apply_ns = 0
-
-    def begin_probe(self, leader: Leader) -> None:
-        """Begin to time the last entry, which was just appended."""
-        self._probe = _Probe(leader.raft.log.last_index, self._server.clock.seconds())
-        self.wants_probe = False
-
-    def count_anew(self) -> None:
-        """Forget the slow periods so far."""
-        self._slow_disk_periods = self._slow_machine_periods = 0
-
-    def rest(self, raft: Raft, transfer: _Transfer) -> None:
-        """Record that a transfer for speed has begun."""
-        self.last_transfer, self.rests_until, raft.apply_ns = transfer, transfer.decided_at + REST_S, 0
-
-    def update(self, raft: Raft, leader: Leader | None, now: float) -> _Transfer | None:
-        """Measure. Return a transfer if a period is over, and this server is too slow to lead."""
-        if leader is not self._leader:
-            self._leader, self._probe, self._writes = leader, None, _Writes()
-            self.count_anew()
-        if leader is not None:
-            self._follow_probe(leader, now)
-        if now < self._period_ends or not (self._writes.count or self._applier.command_count):
-            return None
-        self._period_ends = now + PERIOD_S
-        for_machine = self._judge_machine(raft, now)
-        for_disk = self._judge_disk(leader, now) if leader is not None and self._writes.count else None
-        return for_machine or for_disk
-
-    def _follow_probe(self, leader: Leader, now: float) -> None:
-        log, probe = leader.raft.log, self._probe
-        if probe is not None and probe.committed_at is None and leader.raft.commit_index >= probe.index:
-            probe.committed_at = now
-            probe.quick = tuple(peer for peer, each in leader.progress.items() if each.match_index >= probe.index)
-        if probe is not None and log.durable_index >= probe.index:
-            writes, self._probe = self._writes, None
-            writes.count += 1
-            writes.own_s += now - probe.appended_at
-            writes.quorum_s += (now if probe.committed_at is None else probe.committed_at) - probe.appended_at
-            writes.quick = probe.quick or writes.quick
-
-    def _judge_disk(self, leader: Leader, now: float) -> _Transfer | None:
-        writes, self._writes = self._writes, _Writes()
-        own_s, quorum_s = writes.own_s / writes.count, writes.quorum_s / writes.count
-        is_slow = own_s >= FACTOR * quorum_s and own_s - quorum_s >= NOTABLE_S
-        self._slow_disk_periods = self._slow_disk_periods + 1 if is_slow else 0
-        if self._slow_disk_periods < SLOW_PERIODS:
-            return None
-        # A successor whose state machine is even slower than this disk is no help.
-        able = [peer for apply_s, peer in self._speeds(leader) if peer in writes.quick and apply_s < own_s]
-        why = f"its disk needs {_ms(own_s)} for a write that the others commit in {_ms(quorum_s)}"
-        return _Transfer(able[0], why, now, write_s=own_s) if able else None
-
-    def _judge_machine(self, raft: Raft, now: float) -> _Transfer | None:
-        count, busy_s = self._applier.take_measurements()
-        if not count:
-            return None
-        own_s = busy_s / count
-        self._rest_while_slow(own_s, now)
-        raft.apply_ns = 0 if now < self.rests_until else max(1, int(own_s * 1e9))
-        able = []
-        if self._leader is not None and busy_s >= NOTABLE_S and own_s >= NOTABLE_COMMAND_S:
-            able = [(apply_s, peer) for apply_s, peer in self._speeds(self._leader) if 0 < FACTOR * apply_s <= own_s]
-        self._slow_machine_periods = self._slow_machine_periods + 1 if able else 0
-        if self._slow_machine_periods < SLOW_PERIODS:
-            return None
-        apply_s, peer = able[0]
-        why = f"its state machine needs {_ms(own_s)} for a command, and that of {peer} {_ms(apply_s)}"
-        return _Transfer(peer, why, now, command_s=own_s)
-
-    def _rest_while_slow(self, command_s: float, now: float) -> None:
-        """Extend `rests_until` if this server is still about as slow as it was at its transfer."""
-        write_s, self._longest_write_ticks = self._longest_write_ticks * self._server.settings.tick_s, 0
-        last = self.last_transfer
-        if last is None or now >= self.rests_until:
-            return
-        # The threshold is a third: the others needed a quarter of the time at most, and a probe may have waited for two
-        # writes.
-        is_unchanged = 3 * write_s >= last.write_s or 3 * command_s >= last.command_s
-        self._unchanged_periods = self._unchanged_periods + 1 if is_unchanged else 0
-        if self._unchanged_periods >= SLOW_PERIODS:
-            self.rests_until = now + REST_S
-
-    def _speeds(self, leader: Leader) -> list[tuple[float, str]]:
-        """Return the candidates with their time for a command, or 0 if that is unknown: by priority, then by speed."""
-        peers = {server_id: leader.progress[server_id] for server_id in self._candidates(leader)}
-        ranked = sorted((-peer.priority, not peer.readiness, peer.apply_ns, each) for each, peer in peers.items())
-        # Release 0.3 also reports the time for the commands of a replay, and doesn't say so.
-        return [(0.0 if is_old else apply_ns / 1e9, server_id) for _, is_old, apply_ns, server_id in ranked]
-
-
-def _ms(seconds: float) -> str:
-    return f"{seconds * 1000:.{0 if seconds >= 0.01 else 2}f} ms"
+    return f"It has applied {raft.applied_index:,} of {max(known_commit_index(raft), raft.log.last_index):,} entries."

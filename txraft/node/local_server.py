@@ -6,6 +6,7 @@ from collections.abc import Callable
 from enum import IntEnum
 from math import inf
 
+import attrs
 from twisted.internet.interfaces import IReactorTime
 from twisted.python.failure import Failure
 
@@ -33,6 +34,26 @@ class Phase(IntEnum):
     FAILED = 4
 
 
+@attrs.frozen
+class PlannedTransfer:
+    """
+    A decision to transfer. `why` follows the word "because".
+
+    :ivar write_s: the leader's time for a write, if its disk is the reason. `command_s` is its time for a command, if
+        its state machine is the reason.
+    """
+
+    successor: str
+    why: str
+    decided_at: float
+    write_s: float = inf
+    command_s: float = inf
+
+    @property
+    def is_for_speed(self) -> bool:
+        return min(self.write_s, self.command_s) < inf
+
+
 class LocalServer:
     """
     This server, as its components see it. They know nothing else of `Node`.
@@ -42,7 +63,7 @@ class LocalServer:
     :ivar live: the core while this server may act, which is from the start until it closes or fails; else None.
     :ivar is_quarantined: whether this server's state differs from the majority's, so that no client may see it.
     :ivar is_replaying: whether this server has yet to catch up with the cluster after its start, or after a snapshot
-        has replaced its state. See `txraft.node.leadership`.
+        has replaced its state. See `txraft.node.backlog`.
     :ivar extension: see `Extension`. It writes `is_quarantined`, and the next three flags.
     :ivar refuses_clients: whether this server must give its clients no results for now. It still votes.
     :ivar must_not_lead: whether this server's state may be wrong, so that it should leave the leadership to another.

@@ -1,0 +1,67 @@
+"""Whether a server has caught up with the cluster. One that still replays its log, or is behind, should not lead."""
+
+from __future__ import annotations
+
+import math
+
+from txraft.core.follower import Follower
+from txraft.core.raft import Raft
+from txraft.node.local_server import LocalServer
+from txraft.node.machine.state import State
+
+BEHIND_S = 1.0
+"""A server is behind if it needs longer than this to apply what is committed, or three election timeouts if more."""
+
+
+class Backlog:
+    """
+    Finds out whether a server has applied what the cluster has committed, and sets `LocalServer.is_replaying`.
+
+    It counts in rounds, as a leader does for a new server (thesis §4.2.1). A round ends when the server has applied all
+    that was committed when the round began.
+
+    :ivar is_behind: whether the last round took too long, or the present one does. See `BEHIND_S`.
+    """
+
+    def __init__(self, server: LocalServer, state: State) -> None:
+        self.is_behind = self._has_caught_up = False
+        self._server, self._state = server, state
+        self._limit_s = max(BEHIND_S, 3 * server.settings.max_election_timeout / 1000)
+        self._origin = 0
+        self._goal_index: int | None = None
+        self._began_at, self._last_round_s = 0.0, math.inf
+
+    def start(self, raft: Raft) -> None:
+        self._began_at = self._server.clock.seconds()
+        self._server.is_replaying = not raft.is_restored or raft.log.has_commands()
+
+    def tick(self, raft: Raft, now: float) -> None:
+        server = self._server
+        if self._state.origin != self._origin:
+            # A snapshot has replaced the state. The entries after it are still to be applied.
+            self._origin, self._goal_index, self._last_round_s = self._state.origin, None, math.inf
+            server.is_replaying = True
+        if raft.leader_id is None or not raft.is_restored:
+            self._goal_index = None
+            if not self._has_caught_up:
+                self._began_at = now
+        elif self._goal_index is None:
+            self._goal_index = known_commit_index(raft)
+        round_s = now - self._began_at
+        self.is_behind |= round_s >= self._limit_s
+        server.is_replaying |= self.is_behind and not self._has_caught_up
+        # Until it has committed an entry of its own term, a new leader doesn't know how much is committed.
+        if self._goal_index is None or raft.applied_index < self._goal_index:
+            return
+        if raft.log.term(raft.applied_index) == raft.term:
+            self.is_behind = round_s >= self._limit_s
+            # End the replay also if the rounds get no shorter. The server is then slow or overloaded, which is another
+            # problem with other remedies.
+            if not self.is_behind or round_s >= self._last_round_s:
+                server.is_replaying, self._has_caught_up = False, True
+            self._goal_index, self._began_at, self._last_round_s = known_commit_index(raft), now, round_s
+
+
+def known_commit_index(raft: Raft) -> int:
+    """Return how much the cluster has committed, as far as this server has heard. Its own log may be shorter."""
+    return max(raft.commit_index, raft.role.leader_commit if isinstance(raft.role, Follower) else 0)

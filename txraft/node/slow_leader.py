@@ -1,0 +1,197 @@
+"""Notices a leader whose disk or state machine is much slower than a follower's. `leadership` then transfers."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+
+import attrs
+
+from txraft.core.leader import Leader
+from txraft.core.raft import Raft
+from txraft.node.local_server import LocalServer, PlannedTransfer
+from txraft.node.machine.applier import Applier
+
+REST_S = 600.0
+"""For this long, priorities don't undo an operator's transfer, or one away from a slow leader."""
+
+PERIOD_S = 1.0
+SLOW_PERIODS = 3
+
+FACTOR = 4
+"""How many times slower a leader must be. Equal disks differ by up to 2, since an entry may wait for a write to end."""
+
+NOTABLE_S = 0.05
+"""A smaller delay isn't worth an election. This applies to one disk write, or to one period of applying commands."""
+
+NOTABLE_COMMAND_S = 0.0005
+"""
+A state machine that needs less for a command never counts as slow. At such speeds, the leader's other work would
+distort the comparison.
+"""
+
+
+@attrs.define
+class _Probe:
+    """An entry whose write and commit are being timed. `quick` are the peers that had it when it was committed."""
+
+    index: int
+    appended_at: float
+    committed_at: float | None = None
+    quick: tuple[str, ...] = ()
+
+
+@attrs.define
+class _Writes:
+    """The probes of one period: their total time until they were on this disk, and until they were committed."""
+
+    count: int = 0
+    own_s: float = 0.0
+    quorum_s: float = 0.0
+    quick: tuple[str, ...] = ()
+
+
+class SlowLeader:
+    """
+    Measures the speed of one server, and finds a quicker one if this server leads. It times at most one entry a tick.
+
+    A leader answers a write when its own disk has the entry and its own state machine has applied it. So it compares:
+
+    - its disk with a quorum of the others: how long an entry takes to become durable here, and to be committed.
+    - its state machine with each follower's: the time for a command, which followers report in `apply_ns`.
+
+    Both are summed up over periods of a second. Only several slow periods in a row count, so a single stall doesn't.
+
+    :ivar wants_probe: whether to call `begin_probe` when commands were appended.
+    :ivar last_transfer: the last one that this server began because it was slow.
+    :ivar rests_until: until then, this server reports neither speed nor priority, so that it isn't made the leader
+        again.
+    """
+
+    def __init__(self, server: LocalServer, applier: Applier, candidates: Callable[[Leader], list[str]]) -> None:
+        """:param candidates: returns the servers that may take over."""
+        self.wants_probe = False
+        self.last_transfer: PlannedTransfer | None = None
+        self.rests_until = -math.inf
+        self._server, self._applier, self._candidates = server, applier, candidates
+        self._period_ends = 0.0
+        self._leader: Leader | None = None
+        self._probe: _Probe | None = None
+        self._writes = _Writes()
+        self._longest_write_ticks = 0
+        self._slow_disk_periods = self._slow_machine_periods = self._unchanged_periods = 0
+
+    @property
+    def is_probing(self) -> bool:
+        """Whether this leader is timing an entry, to compare its disk with the followers'."""
+        return self._probe is not None
+
+    @property
+    def is_near_transfer(self) -> bool:
+        """Whether one more slow period makes this leader transfer its leadership."""
+        return max(self._slow_disk_periods, self._slow_machine_periods) >= SLOW_PERIODS - 1
+
+    def tick(self, raft: Raft, is_current: bool) -> None:
+        """:param is_current: whether this server applies the same commands as the leader at about the same time."""
+        server, self.wants_probe = self._server, self._probe is None
+        self._longest_write_ticks = max(self._longest_write_ticks, raft.write_age_ticks or 0)
+        if server.patient_until > server.clock.seconds() + server.settings.max_election_timeout / 1000:
+            # The followers may still be applying the same slow command. If they are much quicker, they elect another
+            # leader by themselves.
+            self.count_anew()
+        if not is_current and (self._leader is None or self._server.is_replaying):
+            # The time for old commands says nothing about the present ones.
+            self._applier.take_measurements()
+            raft.apply_ns = 0
+
+    def begin_probe(self, leader: Leader) -> None:
+        """Begin to time the last entry, which was just appended."""
+        self._probe = _Probe(leader.raft.log.last_index, self._server.clock.seconds())
+        self.wants_probe = False
+
+    def count_anew(self) -> None:
+        """Forget the slow periods so far."""
+        self._slow_disk_periods = self._slow_machine_periods = 0
+
+    def rest(self, raft: Raft, transfer: PlannedTransfer) -> None:
+        """Record that a transfer for speed has begun."""
+        self.last_transfer, self.rests_until, raft.apply_ns = transfer, transfer.decided_at + REST_S, 0
+
+    def update(self, raft: Raft, leader: Leader | None, now: float) -> PlannedTransfer | None:
+        """Measure. Return a transfer if a period is over, and this server is too slow to lead."""
+        if leader is not self._leader:
+            self._leader, self._probe, self._writes = leader, None, _Writes()
+            self.count_anew()
+        if leader is not None:
+            self._follow_probe(leader, now)
+        if now < self._period_ends or not (self._writes.count or self._applier.command_count):
+            return None
+        self._period_ends = now + PERIOD_S
+        for_machine = self._judge_machine(raft, now)
+        for_disk = self._judge_disk(leader, now) if leader is not None and self._writes.count else None
+        return for_machine or for_disk
+
+    def _follow_probe(self, leader: Leader, now: float) -> None:
+        log, probe = leader.raft.log, self._probe
+        if probe is not None and probe.committed_at is None and leader.raft.commit_index >= probe.index:
+            probe.committed_at = now
+            probe.quick = tuple(peer for peer, each in leader.progress.items() if each.match_index >= probe.index)
+        if probe is not None and log.durable_index >= probe.index:
+            writes, self._probe = self._writes, None
+            writes.count += 1
+            writes.own_s += now - probe.appended_at
+            writes.quorum_s += (now if probe.committed_at is None else probe.committed_at) - probe.appended_at
+            writes.quick = probe.quick or writes.quick
+
+    def _judge_disk(self, leader: Leader, now: float) -> PlannedTransfer | None:
+        writes, self._writes = self._writes, _Writes()
+        own_s, quorum_s = writes.own_s / writes.count, writes.quorum_s / writes.count
+        is_slow = own_s >= FACTOR * quorum_s and own_s - quorum_s >= NOTABLE_S
+        self._slow_disk_periods = self._slow_disk_periods + 1 if is_slow else 0
+        if self._slow_disk_periods < SLOW_PERIODS:
+            return None
+        # A successor whose state machine is even slower than this disk is no help.
+        able = [peer for apply_s, peer in self._speeds(leader) if peer in writes.quick and apply_s < own_s]
+        why = f"its disk needs {_ms(own_s)} for a write that the others commit in {_ms(quorum_s)}"
+        return PlannedTransfer(able[0], why, now, write_s=own_s) if able else None
+
+    def _judge_machine(self, raft: Raft, now: float) -> PlannedTransfer | None:
+        count, busy_s = self._applier.take_measurements()
+        if not count:
+            return None
+        own_s = busy_s / count
+        self._rest_while_slow(own_s, now)
+        raft.apply_ns = 0 if now < self.rests_until else max(1, int(own_s * 1e9))
+        able = []
+        if self._leader is not None and busy_s >= NOTABLE_S and own_s >= NOTABLE_COMMAND_S:
+            able = [(apply_s, peer) for apply_s, peer in self._speeds(self._leader) if 0 < FACTOR * apply_s <= own_s]
+        self._slow_machine_periods = self._slow_machine_periods + 1 if able else 0
+        if self._slow_machine_periods < SLOW_PERIODS:
+            return None
+        apply_s, peer = able[0]
+        why = f"its state machine needs {_ms(own_s)} for a command, and that of {peer} {_ms(apply_s)}"
+        return PlannedTransfer(peer, why, now, command_s=own_s)
+
+    def _rest_while_slow(self, command_s: float, now: float) -> None:
+        """Extend `rests_until` if this server is still about as slow as it was at its transfer."""
+        write_s, self._longest_write_ticks = self._longest_write_ticks * self._server.settings.tick_s, 0
+        last = self.last_transfer
+        if last is None or now >= self.rests_until:
+            return
+        # The threshold is a third: the others needed a quarter of the time at most, and a probe may have waited for two
+        # writes.
+        is_unchanged = 3 * write_s >= last.write_s or 3 * command_s >= last.command_s
+        self._unchanged_periods = self._unchanged_periods + 1 if is_unchanged else 0
+        if self._unchanged_periods >= SLOW_PERIODS:
+            self.rests_until = now + REST_S
+
+    def _speeds(self, leader: Leader) -> list[tuple[float, str]]:
+        """Return the candidates with their time for a command, or 0 if that is unknown: by priority, then by speed."""
+        peers = {server_id: leader.progress[server_id] for server_id in self._candidates(leader)}
+        ranked = sorted((-peer.priority, not peer.readiness, peer.apply_ns, each) for each, peer in peers.items())
+        # Release 0.3 also reports the time for the commands of a replay, and doesn't say so.
+        return [(0.0 if is_old else apply_ns / 1e9, server_id) for _, is_old, apply_ns, server_id in ranked]
+
+
+def _ms(seconds: float) -> str:
+    return f"{seconds * 1000:.{0 if seconds >= 0.01 else 2}f} ms"
