@@ -299,7 +299,7 @@ class Reconfiguration:
             raise ChangeRefused("too late: the new voters are in the log already; wait, and then change them back")
         if not membership.next_voters:
             raise ChangeRefused("no server is catching up, so there is nothing to cancel")
-        if raft.commit_index < raft.memberships.current_index or raft.log.term(raft.commit_index) != raft.term:
+        if raft.commit_index < raft.memberships.current_index or not raft.has_committed_own_term:
             raise TooEarly("the beginning of the change is not committed yet; try again in a moment")
         self.cancelled = newcomers(membership)
         self._abandon("", f"an operator has cancelled the catch-up of {', '.join(self.cancelled)}")
@@ -313,7 +313,7 @@ class Reconfiguration:
         :raises ChangeRefused: the change isn't possible, or not now.
         """
         raft = self._raft
-        if raft.log.term(raft.commit_index) != raft.term:
+        if not raft.has_committed_own_term:
             # Otherwise the changes of two leaders could have quorums without a common server: Ongaro, "bug in
             # single-server membership changes", 2015.
             raise TooEarly("the leader was just elected and has committed nothing yet; try again in a moment")
@@ -380,7 +380,7 @@ class Reconfiguration:
         is_committed = raft.commit_index >= raft.memberships.current_index
         # A removed server of an earlier release would refuse this entry, and might not learn of its removal.
         is_busy = self.has_steps or self.transfer_to or self.departing
-        if raft.log.term(raft.commit_index) == raft.term and is_committed and not is_busy:
+        if raft.has_committed_own_term and is_committed and not is_busy:
             self._append(dataclasses.replace(raft.membership, read_lease_ms=length_ms))
 
     def leadership_began(self, progress: dict[str, Progress]) -> None:
@@ -463,7 +463,7 @@ class Reconfiguration:
         """Begin the next step of a change, if the one before is committed. Call this while `has_steps`."""
         raft = self._raft
         membership = raft.memberships.current
-        if raft.commit_index < raft.memberships.current_index or raft.log.term(raft.commit_index) != raft.term:
+        if raft.commit_index < raft.memberships.current_index or not raft.has_committed_own_term:
             return
         if membership.outgoing:
             self._append(settled(membership))

@@ -75,8 +75,8 @@ class Leader(Role):
         """When the last round of reads began. Overlapping rounds are at least a millisecond apart."""
         self._has_committed = False
         """
-        Whether an entry of this term is committed. Until then, an earlier leader may have committed more than this one
-        knows, and answered clients. So reads wait (thesis §6.4).
+        `Raft.has_committed_own_term`, without two calls for each read. Until then, an earlier leader may have committed
+        more than this one knows, and answered clients. So reads wait (thesis §6.4).
         """
         self._ticked_index = 0
         """The commit index at the last tick."""

@@ -264,6 +264,16 @@ class Raft:
         return self.memberships.current
 
     @property
+    def has_committed_own_term(self) -> bool:
+        """Whether an entry of the current term is committed. Until then, a leader doesn't know how much is."""
+        return self.log.term(self.commit_index) == self.term
+
+    @property
+    def has_applied_own_term(self) -> bool:
+        """Whether an entry of the current term is applied, and so all that earlier leaders have committed."""
+        return self.log.term(self.applied_index) == self.term
+
+    @property
     def read_round(self) -> int:
         """A number that changes whenever reads need a round. With a lease it is 0, since heartbeats are rounds, too."""
         role = self.role

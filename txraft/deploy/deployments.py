@@ -657,4 +657,4 @@ def _is_old_cluster(raft: Raft) -> bool:
 
 def _is_current(raft: Raft) -> bool:
     """Return whether this server has a leader, and has applied an entry of that leader's term."""
-    return raft.leader_id is not None and raft.is_restored and raft.log.term(raft.applied_index) == raft.term
+    return raft.leader_id is not None and raft.is_restored and raft.has_applied_own_term

@@ -199,7 +199,7 @@ class Migrations:
     def _may_migrate(self, leader: Leader) -> bool:
         """Return whether the leader may begin or end a migration now. All earlier migration entries must be applied."""
         raft = leader.raft
-        is_current = raft.log.term(raft.applied_index) == raft.term and not self._awaits_own_entry()
+        is_current = raft.has_applied_own_term and not self._awaits_own_entry()
         return is_current and leader.reconfiguration.transfer_to is None and not raft.holds_time
 
     def _append(self, leader: Leader, entry: bytes) -> None:

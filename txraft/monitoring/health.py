@@ -205,7 +205,7 @@ class Health:
         elif status.role == "leader" or now - self._elections[-1][1] > FRESH_S:
             # A leader of an earlier release sends no reports.
             raft = self.node.raft
-            self._has_caught_up |= raft is not None and raft.log.term(status.applied_index) == status.term
+            self._has_caught_up |= raft is not None and raft.has_applied_own_term
 
     def _report(self, status: NodeStatus, reasons: list[Reason], now: float) -> ServerReport:
         reasons = [reason for reason in reasons if reason.code != reason_codes.VOTERS_DOWN]

@@ -41,7 +41,7 @@ class Backlog:
             # A snapshot has replaced the state. The entries after it are still to be applied.
             self._origin, self._goal_index, self._last_round_s = self._state.origin, None, math.inf
             server.is_replaying = True
-        if raft.leader_id is None or not raft.is_restored:
+        if raft.role.leader_id is None or not raft.is_restored:
             self._goal_index = None
             if not self._has_caught_up:
                 self._began_at = now
@@ -53,7 +53,7 @@ class Backlog:
         # Until it has committed an entry of its own term, a new leader doesn't know how much is committed.
         if self._goal_index is None or raft.applied_index < self._goal_index:
             return
-        if raft.log.term(raft.applied_index) == raft.term:
+        if raft.has_applied_own_term:
             self.is_behind = round_s >= self._limit_s
             # End the replay also if the rounds get no shorter. The server is then slow or overloaded, which is another
             # problem with other remedies.

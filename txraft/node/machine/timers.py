@@ -51,8 +51,7 @@ def can_wait(raft: Raft, state: State, wait_ms: int) -> bool:
 
 
 def _may_append_command(raft: Raft, leader: Leader) -> bool:
-    is_current = raft.log.term(raft.applied_index) == raft.term
-    return is_current and raft.has_room and not leader.reconfiguration.transfer_to
+    return raft.has_applied_own_term and raft.has_room and not leader.reconfiguration.transfer_to
 
 
 def _needs_entry(raft: Raft, state: State) -> bool:
