@@ -189,8 +189,8 @@ def assert_within(found: list[float], budgets: list[int]) -> None:
 @pytest.mark.parametrize(
     ("method", "asked", "budgets"),
     [
-        ("propose", 0, [150, 102, 102]),
-        ("propose", 1, [165, 154, 102]),
+        ("propose", 0, [150, 101, 101]),
+        ("propose", 1, [165, 153, 101]),
         ("read", 0, [68, 0, 30]),
         ("read", 1, [58, 57, 30]),
     ],

@@ -105,9 +105,19 @@ class Leader(Role):
         """Begin to count `Raft.elapsed_ms`, unless a leader has done so."""
         self.raft.elapsed_ms = self.raft.elapsed_ms or 1
 
+    @property
+    def may_append(self) -> bool:
+        """
+        Whether this leader may append entries that can wait. During a transfer it may not, because the successor must
+        catch up with the end of the log (thesis §3.10).
+
+        Only the steps of a membership change in progress, and new data directory ids, are appended regardless.
+        """
+        return self.reconfiguration.transfer_to is None
+
     def append_time(self) -> None:
         """Append an entry that only tells the time, unless this leader takes no commands now."""
-        if self.raft.has_room and not self.reconfiguration.transfer_to:
+        if self.raft.has_room and self.may_append:
             with suppress(UncommittedFull):
                 self.reserve(0, 1)
                 self.propose([b""], EntryKind.NOOP)

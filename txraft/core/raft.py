@@ -67,15 +67,6 @@ class RaftSettings:
             raise ValueError(f"expected 0 < heartbeat_ticks < min_election_ticks < max_election_ticks: {self}")
 
     @property
-    def max_write_bytes(self) -> int:
-        """
-        About the most that one write takes, which is what a follower may receive during the write before it.
-
-        A leader may have much more to write. All at once, that could take a slow disk longer than `stalled_disk_ticks`.
-        """
-        return self.max_inflight_bytes + self.max_append_bytes
-
-    @property
     def stalled_disk_ticks(self) -> int:
         """A leader steps down if one write takes this long. A server with a faster disk can lead better."""
         return 4 * self.max_election_ticks
@@ -405,8 +396,9 @@ class Raft:
 
     def allow_checksums(self, all_know: bool) -> None:
         """Say whether all members know checksums. Then a leader begins their chain, unless it is being replaced."""
-        self.all_know_checksums, role = all_know, self.role
-        if all_know and isinstance(role, Leader) and not self.log.chain.last and not role.reconfiguration.transfer_to:
+        self.all_know_checksums = all_know
+        role = self.role
+        if all_know and isinstance(role, Leader) and not self.log.chain.last and role.may_append:
             role.append_unreserved(EntryKind.NOOP, CHAIN_START)
 
     def restored(self) -> None:
@@ -833,7 +825,10 @@ class Raft:
         # Without room, a candidate writes no entries either. It may lose often, and write more each time.
         is_held = self.is_disk_full or (self.holds_entries and not isinstance(self.role, Leader))
         is_written = self.log.written_index == self.log.last_index
-        runs = [] if is_held or is_written else self.log.take_unwritten(self.settings.max_write_bytes)
+        # Write at most what a follower may receive during the write before. A leader may have much more, which could
+        # take a slow disk longer than `stalled_disk_ticks`.
+        max_bytes = self.settings.max_inflight_bytes + self.settings.max_append_bytes
+        runs = [] if is_held or is_written else self.log.take_unwritten(max_bytes)
         if hard_state is None and not runs:
             return None
         last_index = self.log.written_index

@@ -406,7 +406,7 @@ class Deployments:
 
     def _take(self, step: Step, leader: Leader, facts: Facts) -> None:
         next_index = leader.raft.log.last_index + 1
-        if step in (Step.NOTHING, Step.SHARE_STATE) or leader.reconfiguration.transfer_to is not None:
+        if step in (Step.NOTHING, Step.SHARE_STATE) or not leader.may_append:
             return
         reason = recovery.override_reason(facts) if facts.unconfirmed else None
         if reason not in (None, OverrideReason.UNSERVED):

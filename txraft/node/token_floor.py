@@ -4,8 +4,8 @@ lost history may have used.
 
 `txraft.typed.versions.token_floor` has what the entry does. No token may be drawn before it. So until the entry is in
 the log, the leader appends no commands. It also stops the clock, since a timer may pass a lock on or add a job. And it
-makes no other server a voter. So only the server that `raftctl` has prepared can lead, and no other one has to know
-these rules.
+makes no other server a voter. So only the server that `raftctl` has prepared can lead, no transfer can be in progress
+(`Leader.may_append`), and no other server has to know these rules.
 
 Reads wait for the entry, too. Otherwise a query could confirm a token whose holder has lost the lock since the backup.
 """

@@ -141,7 +141,7 @@ class Upgrades:
             level = next(filter(self.all_know, self._machine_levels), Level.V0_2)
             upgrade = self._machine.next_upgrade(level, with_version)
         self.is_settled &= upgrade is None
-        if upgrade is None or self._proposed == (leader, upgrade) or leader.reconfiguration.transfer_to is not None:
+        if upgrade is None or self._proposed == (leader, upgrade) or not leader.may_append:
             return
         self._append(leader, upgrade, with_version)
 

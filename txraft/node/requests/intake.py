@@ -168,7 +168,7 @@ class Intake:
             self._forwarder.set_aside(raft)
             self._forwarder.send_proposals(raft)
             return
-        if role.reconfiguration.transfer_to or self._succession.planned or self._upgrades.holds_commands:
+        if not role.may_append or self._succession.planned or self._upgrades.holds_commands:
             return
         if self._server.holds_commands:
             if self._server.must_not_lead:
