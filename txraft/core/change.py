@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING
 from txraft.core.membership import Membership
 from txraft.core.messages import TimeoutNow
 from txraft.core.progress import Progress, ReplicationState
+from txraft.core.quorum import is_majority
 from txraft.core.snapshot import MAX_ATTEMPTS
 
 if TYPE_CHECKING:
@@ -344,10 +345,10 @@ class Reconfiguration:
         members = {*self._raft.membership.members} - {self._raft.server_id}
         peers = {server_id: leader.progress[server_id] for server_id in voters if server_id in members}
         down = [*filter(leader.is_silent, peers)]
-        if 2 * len(down) >= len(voters):
+        if not is_majority(voters, {*voters} - {*down}):
             raise NoMajority(down)
         unknown = [server_id for server_id, peer in peers.items() if not peer.has_answered and server_id not in down]
-        if 2 * len(down + unknown) >= len(voters):
+        if not is_majority(voters, {*voters} - {*down, *unknown}):
             raise TooEarly(f"{', '.join(unknown)}: no answer yet; try again in a moment")
 
     def _append(self, membership: Membership) -> None:

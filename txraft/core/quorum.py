@@ -6,7 +6,7 @@ Pure functions without state. Sources: Raft paper §5.2, §5.3 and §6; thesis �
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from enum import Enum
 
 from txraft.core.membership import Membership
@@ -48,12 +48,23 @@ def vote_result(membership: Membership, votes: Mapping[str, bool]) -> VoteResult
 
 
 def is_quorum(membership: Membership, server_ids: Iterable[str]) -> bool:
-    """Return whether these servers are a quorum."""
-    return vote_result(membership, dict.fromkeys(server_ids, True)) is VoteResult.WON
+    """Return whether these servers are a quorum. Only voters count."""
+    named = {*server_ids}
+    return all(is_majority(half, named) for half in membership.halves)
+
+
+def is_majority(voters: Collection[str], server_ids: Iterable[str]) -> bool:
+    """Return whether these servers are a majority of one set of voters. For a whole membership, use `is_quorum`."""
+    return len({*server_ids}.intersection(voters)) >= majority_size(len(voters))
+
+
+def majority_size(voter_count: int) -> int:
+    """Return how many of so many voters are a majority."""
+    return voter_count // 2 + 1
 
 
 def _half_result(voters: tuple[str, ...], votes: Mapping[str, bool]) -> VoteResult:
-    needed = len(voters) // 2 + 1
+    needed = majority_size(len(voters))
     granted = sum(votes.get(voter, False) for voter in voters)
     refused = sum(not votes.get(voter, True) for voter in voters)
     if granted >= needed:

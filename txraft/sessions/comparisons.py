@@ -25,6 +25,7 @@ import msgspec
 from msgspec import UNSET, Struct, UnsetType
 from msgspec.structs import replace
 
+from txraft.core.quorum import is_majority
 from txraft.sessions.active_code import Activate
 
 LETTER = b"k"
@@ -172,8 +173,8 @@ class Round(Struct):
     def majority(self) -> Report | None:
         """Return a report of the state that a majority of the voters has, or None."""
         for report in self.compared:
-            group = {*self.like(report)}
-            if all(2 * len(group.intersection(half)) > len(half) for half in self.check.halves):
+            group = self.like(report)
+            if all(is_majority(half, group) for half in self.check.halves):
                 return report
         return None
 

@@ -15,6 +15,7 @@ from txraft.admin.cli.connection import server_id
 from txraft.admin.cli.screen import Screen
 from txraft.admin.client.admin_client import AdminClient
 from txraft.admin.client.asking import Answer
+from txraft.core.quorum import majority_size
 from txraft.errors import TxraftError
 from txraft.net.addresses import format_address, parse_address
 
@@ -234,7 +235,7 @@ def _transfer_lines(answer: Answer, members: Sequence[Answer]) -> list[str]:
         return [tables.printable(f"{answer['target']} is already the leader: nothing would change.")]
     lines = [
         f"The leadership would go from {answer['leader_id'] or '(no leader)'} to {answer['target']}.",
-        f"The members would not change: {voters} voters survive {tables.failures((voters - 1) // 2)}.",
+        f"The members would not change: {voters} voters survive {tables.failures(voters - majority_size(voters))}.",
     ]
     if answer["lag"]:
         lines.append(f"{answer['target']} lacks {answer['lag']:,} entries, and would catch up first.")

@@ -7,6 +7,7 @@ import attrs
 from txraft.core.change import Change, ChangeRefused
 from txraft.core.leader import Leader
 from txraft.core.membership import Membership
+from txraft.core.quorum import majority_size
 
 
 @attrs.frozen
@@ -84,5 +85,5 @@ def already_so(membership: Membership, change: Change) -> list[str]:
 
 def constitution(voters: tuple[str, ...], learners: tuple[str, ...]) -> Constitution:
     """Return the constitution of a cluster with these members. A majority of the voters decides."""
-    quorum = len(voters) // 2 + 1
+    quorum = majority_size(len(voters))
     return Constitution(voters, learners, quorum, len(voters) - quorum)
