@@ -88,8 +88,8 @@ RULES = {
     "user_code typed util.development",
     "admin.cli.copy_imports": "typed.versions.migration user_code",
     "admin.cli.client_port": "admin client errors net.addresses typed",
-    "server": "__version__ admin client compat config config_values deploy errors frontend interfaces machine_extras "
-    "monitoring net node reason_codes seams storage typed user_code.ownership util",
+    "server": "__version__ admin client compat config config_values core.quorum deploy errors frontend interfaces "
+    "machine_extras monitoring net node reason_codes seams storage typed user_code.ownership util",
     "server.process.user_logging": "user_code.libraries user_code.ownership util",
     "server.check_config": "core.log errors user_code interfaces deploy.rules deploy.texts server.plan "
     "machine_extras server.check_class sessions storage",

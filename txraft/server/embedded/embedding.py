@@ -29,6 +29,7 @@ from txraft.client.signatures import AnyClient, AsyncioClient, TwistedClient, ty
 from txraft.client.threads import HomeLoop
 from txraft.config import embedded
 from txraft.config.plugins import plugin_of
+from txraft.core.quorum import is_quorum
 from txraft.errors import CannotStart, ConfigError, FatalError, Stopped
 from txraft.frontend import Host
 from txraft.interfaces import IStateMachinePlugin
@@ -231,9 +232,9 @@ class RaftService(Service):
         return stopped
 
     def _fail(self, node: RaftNode) -> None:
-        """Stop after a failure. If the other servers are a majority, they may still answer the pending calls."""
+        """Stop after a failure. If the other servers are a quorum, they may still answer the pending calls."""
         why, client = f"this server has stopped: {node.failure}", self._client
-        if client is None or not _others_are_a_majority(node):
+        if client is None or not _others_are_a_quorum(node):
             self._stop(why)
             return
         self._why_stopped, self._client = why, None
@@ -345,11 +346,9 @@ def _own_port(plan: Plan, made: Server) -> OwnPort | None:
     return None
 
 
-def _others_are_a_majority(node: RaftNode) -> bool:
-    if node.raft is None:
-        return False
-    voters = node.raft.membership.voters
-    return 2 * len({*voters} - {node.raft.server_id}) > len(voters)
+def _others_are_a_quorum(node: RaftNode) -> bool:
+    raft = node.raft
+    return raft is not None and is_quorum(raft.membership, {*raft.membership.members} - {raft.server_id})
 
 
 def serve(
