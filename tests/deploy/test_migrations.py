@@ -19,11 +19,12 @@ from txraft.config.plugins import id_of
 from txraft.core.change import Change
 from txraft.core.leader import Leader
 from txraft.deploy import migrations
-from txraft.errors import ChangeRefused
+from txraft.errors import ChangeRefused, NotLeader
 from txraft.monitoring.monitor import Monitor
 from txraft.node.report_kinds import ReportKind
 from txraft.testing.world import server as simulated
 from txraft.testing.world.cluster import Cluster
+from txraft.typed.calls.methods import encode_call
 from txraft.typed.calls.prefixes import SWITCH
 from txraft.typed.plugin import TypedPlugin
 from txraft.typed.state_machine import TypedStateMachine
@@ -162,6 +163,22 @@ def test_commands_wait_for_a_slow_migration_and_queries_do_not():
     world.wait(lambda: len(outcomes) == 3, 3)
     assert sorted(result_of(OLD.deposit, each) for each in outcomes) == [5021, 5022, 5023]
     assert (world.versions(), world.cluster.elect().raft.term) == ({2}, term)
+
+
+def test_a_held_command_times_out_at_a_leader_that_may_wait_for_an_operator_during_a_migration():
+    world = World(forward_timeout=2000)
+    world.deploy_all(NEW)
+    world.slow_down(12)
+    world.wait(lambda: all(replica.switching.pending_index for replica in world.replicas()))
+    leader, outcomes = world.cluster.elect(), []
+    leader.propose(encode_call(OLD.deposit, ("ann", 1), {})).addBoth(outcomes.append)
+    # Its state turns out to be unconfirmed, and no other server is fit to lead.
+    for node in world.cluster.running():
+        node.deployments.tick = lambda raft: None
+        node._server.holds_commands = node._server.refuses_clients = node._server.must_not_lead = True
+    world.wait(lambda: outcomes, 3)
+    assert outcomes[0].check(NotLeader)
+    assert world.cluster.leader() is leader
 
 
 @pytest.mark.parametrize("is_leader", [False, True])

@@ -168,9 +168,8 @@ class Intake:
             self._forwarder.set_aside(raft)
             self._forwarder.send_proposals(raft)
             return
-        if not role.may_append or self._succession.planned or self._upgrades.holds_commands:
-            return
-        if self._server.holds_commands:
+        is_paused = not role.may_append or self._succession.planned or self._upgrades.holds_commands
+        if is_paused or self._server.holds_commands:
             if self._server.must_not_lead:
                 # Such a leader may wait for an operator. Move the proposals to the outbox, where they can time out.
                 self._forwarder.set_aside(raft)
