@@ -233,10 +233,10 @@ def test_a_request_that_trickles_in_has_a_deadline_and_an_idle_connection_a_long
 
 
 def test_a_command_without_an_answer_in_time_has_an_unknown_outcome(ports):
-    ports.cluster.elect()._server.holds_commands = True
+    ports.cluster.elect()._server.must_not_append = True
     client = ports.connect()
     assert client.ask("POST", "/call/anything").problem == (504, "outcome_unknown")
-    ports.cluster.elect()._server.holds_commands = False
+    ports.cluster.elect()._server.must_not_append = False
     assert client.ask("POST", "/call/anything", {"value": 2}).json == 2
     assert client.transport.value().count(b"HTTP/1.1") == 1
 

@@ -175,7 +175,7 @@ def test_a_held_command_times_out_at_a_leader_that_may_wait_for_an_operator_duri
     # Its state turns out to be unconfirmed, and no other server is fit to lead.
     for node in world.cluster.running():
         node.deployments.tick = lambda raft: None
-        node._server.holds_commands = node._server.refuses_clients = node._server.must_not_lead = True
+        node._server.must_not_append = node._server.refuses_clients = node._server.must_not_lead = True
     world.wait(lambda: outcomes, 3)
     assert outcomes[0].check(NotLeader)
     assert world.cluster.leader() is leader
@@ -370,7 +370,7 @@ def one_fault(world, rng):
 
 
 PHASES = {
-    "appended": lambda world: any(node.upgrades.holds_commands for node in world.cluster.running()),
+    "appended": lambda world: any(node.migrations.is_running for node in world.cluster.running()),
     "pending": lambda world: all(replica.switching.pending_index for replica in world.replicas()),
     "computed": lambda world: any(node.migrations._sent.digest for node in world.cluster.running()),
     "decided": lambda world: any(

@@ -125,7 +125,7 @@ def test_without_the_entry_reads_go_by_the_servers_clock_and_wait_only_once(monk
         monkeypatch.setattr(store.leader._disk_room, "update", lambda raft: None)
         store.leader._disk_room.problem = "no space"
     else:
-        store.leader._server.holds_commands = True
+        store.leader._server.must_not_append = True
     requests = resp("GET", "b") + resp("GET", "a") + resp("DBSIZE") + resp("TTL", "b")
     assert store.ask(requests, EXPIRY_WAIT_S + 0.1) == ONE + NULL + b":1\r\n:-1\r\n"
     assert store.ask(resp("KEYS", "*"), 0.05) == ONLY_B

@@ -191,7 +191,7 @@ def assert_within(found: list[float], budgets: list[int]) -> None:
     [
         ("propose", 0, [150, 101, 101]),
         ("propose", 1, [165, 153, 101]),
-        ("read", 0, [68, 0, 30]),
+        ("read", 0, [67, 0, 30]),
         ("read", 1, [58, 57, 30]),
     ],
 )

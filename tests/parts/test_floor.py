@@ -135,7 +135,7 @@ def test_a_login_does_not_wait_for_a_floor_that_a_standby_cannot_append(old: Clu
     new = recovered(old)
     new.start("s1")
     server, caught_up = new.node("s1").inspector.server, []
-    server.refuses_clients = server.holds_commands = True
+    server.refuses_clients = server.must_not_append = True
     new.node("s1").catch_up().addCallback(caught_up.append)
     assert new.run_until(caught_up.copy, 2)
     assert server.may_owe_floor
@@ -145,11 +145,11 @@ def test_a_query_at_a_new_member_waits_while_the_leader_is_on_standby(old: Clust
     new = recovered(old, ("s1", "s2", "s3"))
     new.start()
     server = new.node("s1").inspector.server
-    server.refuses_clients = server.holds_commands = True
+    server.refuses_clients = server.must_not_append = True
     new.run(2)
     token = ask(new, "s2", locks.token, "a", "first")
     new.run(0.5)
-    server.refuses_clients = server.holds_commands = False
+    server.refuses_clients = server.must_not_append = False
     assert new.run_until(token.copy, 2)
     assert token[0] > 1000 * NOW_MS
 

@@ -250,7 +250,7 @@ class World:
 
     def serves(self, name):
         node = self.node(name)
-        return node.raft.leader_id is not None and node._server.can_serve and not node._server.refuses_clients
+        return node.raft.leader_id is not None and node._server.may_answer_stale
 
     def reasons(self, name):
         return {reason.code: reason for reason in self.node(name).rollout.reasons()}

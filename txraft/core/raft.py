@@ -401,6 +401,10 @@ class Raft:
         if all_know and isinstance(role, Leader) and not self.log.chain.last and role.may_append:
             role.append_unreserved(EntryKind.NOOP, CHAIN_START)
 
+    def request_ready(self) -> None:
+        """Set `has_news`, because the owner has work for its next call of `ready`."""
+        self.has_news = True
+
     def restored(self) -> None:
         """The state machine has been restored from the snapshot that this server started with."""
         self.is_restored = True
@@ -524,7 +528,9 @@ class Raft:
         :param needs_round: ask a quorum even if this leader has a lease, so that the answer depends on no clock.
         :raises NotLeading: this server is not the leader.
         """
-        leader, may_use_lease = self.leader(), self.memberships.current.read_lease_ms and not needs_round
+        if not isinstance(leader := self.role, Leader):
+            raise NotLeading
+        may_use_lease = self.memberships.current.read_lease_ms and not needs_round
         (leader.lease.reads if may_use_lease else leader.reads.waiting).append(read_id)
         self.has_news = True
 

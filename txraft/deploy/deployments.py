@@ -340,7 +340,10 @@ class Deployments:
     def _release(self, raft: Raft) -> None:
         """Stop holding the node back, since the log has shown that the machine is unprotected."""
         server = self._server
-        self.is_busy = server.holds_commands = server.refuses_clients = server.must_not_lead = False
+        self.is_busy = False
+        server.refuses_clients = False
+        server.must_not_lead = False
+        server.must_not_append = False
         server.hold_time(raft, self, False)
         server.arm_flush()
 
@@ -360,23 +363,25 @@ class Deployments:
             self._served_index, self._served_under = facts.served_index, self._table.code
         if leader is not None and not self._awaits_own_entry(raft):
             self._take(switch.next_step(facts), leader, facts)
-        may, held, was_on_standby = MAY[switch.stage_of(facts)], server.holds_commands, server.refuses_clients
-        server.holds_commands = not (may.append and leader is not None and facts.is_current)
-        server.hold_time(raft, self, server.holds_commands or not may.count_time)
+        may = MAY[switch.stage_of(facts)]
+        was_held = server.must_not_append
+        was_on_standby = server.refuses_clients
+        server.must_not_append = not (may.append and leader is not None and facts.is_current)
+        server.hold_time(raft, self, server.must_not_append or not may.count_time)
         server.refuses_clients, server.must_not_lead = not may.serve, not may.lead
-        self.is_busy = server.refuses_clients or (server.holds_commands and leader is not None)
+        self.is_busy = server.refuses_clients or (server.must_not_append and leader is not None)
         # After a replay that differs only in results, a start with the old environment can still bring them back.
         self._needs_snapshot |= state.has_inactive_code or state.unconfirmed > Unconfirmed.DIGEST or bool(state.dispute)
         if server.refuses_clients and not was_on_standby:
             self._end_reads(self.refusal(raft))
-        if held and not server.holds_commands:
+        if was_held and not server.must_not_append:
             server.arm_flush()
 
     def is_starting(self, raft: Raft) -> bool:
         """Return whether no leader can take commands yet, as far as this server knows."""
         leader = self.statuses.others(raft).get(raft.leader_id or "")
         if raft.leader_id == raft.server_id:
-            return self._server.holds_commands
+            return self._server.must_not_append
         return raft.leader_id is None or (leader is not None and not leader.serves)
 
     def refusal(self, raft: Raft) -> Quarantined:

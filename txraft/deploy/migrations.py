@@ -142,11 +142,11 @@ class Migrations:
             self._switched_index = index
             self._snapshots.keep_nothing_before(index)
         # Wait until the new code is active. Its activation needs a snapshot, too, and one is enough for both.
-        if raft.log.base_index < index and self._server.can_serve and not self._server.refuses_clients:
+        if raft.log.base_index < index and self._server.may_lead and self._server.may_answer:
             self._snapshots.take_unless_kept(index)
 
     def _own_status(self, raft: Raft, switching: Switching) -> MigrationStatus:
-        is_ready = raft.commit_index - raft.applied_index <= MAX_LAG and self._server.can_serve
+        is_ready = raft.commit_index - raft.applied_index <= MAX_LAG and self._server.may_lead
         is_clean = not switching.is_old and raft.log.base_index >= switching.switched_index
         clean_index = switching.switched_index if is_clean else -1
         digest, problem = self._work.result if self._work is not None else ("", "")

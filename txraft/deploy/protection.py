@@ -73,6 +73,7 @@ class Protection(Extension):
         )
         self.reporter = Reporter(server, state, deployments, replicas, replays)
         self.migrations = Migrations(server, state, snapshots, forker)
+        self.may_convert_state = self.migrations.switching is not None
         self.stopping = Stopping(server, state, store, snapshots, deployments)
         self.preferred_leaders = deployments.serving, deployments.confirmed, deployments.with_majority, replicas.sources
         self.checks = self.reporter.reasons, self.migrations.reasons

@@ -85,7 +85,7 @@ class Stopping:
         # Try twice: the first call may join a snapshot that had begun earlier, and lacks the last entries.
         for _ in range(2):
             changed_index = state.changed_index
-            is_unfit = state.unconfirmed_index or state.has_inactive_plugin or self._server.is_quarantined
+            is_unfit = state.unconfirmed_index or state.has_inactive_plugin or not self._server.may_share_state
             if is_unfit or self._snapshots.cannot_restore or changed_index <= self._snapshots.newest_index:
                 return
             try:

@@ -23,14 +23,16 @@ class Extension:
     Hooks that add rules about the state machine to a node. The defaults add none, which gives plain Raft.
 
     Raft keeps the logs equal, and assumes that equal logs give equal states. `txraft.deploy` overrides these hooks to
-    check that assumption. It holds the node back with the flags of `LocalServer`, such as `refuses_clients`.
+    check that assumption. It holds the node back with the causes in `LocalServer`'s table, such as `refuses_clients`.
 
     :ivar preferred_leaders: functions that return the servers which should lead. See `Succession.preferred`.
     :ivar checks: functions that report problems to operators. See `Node.checks`.
+    :ivar may_convert_state: whether `is_converting_state` can ever return True. If not, it isn't called.
     """
 
     preferred_leaders: Sequence[Callable[[], Collection[str] | None]] = ()
     checks: Sequence[Check] = ()
+    may_convert_state = False
 
     # -- events
 
@@ -66,7 +68,7 @@ class Extension:
         return False
 
     def refusal(self, raft: Raft) -> Refusal:
-        """Return the error for clients while `LocalServer.refuses_clients` or `is_quarantined` is set."""
+        """Return the error for clients while `LocalServer.may_answer` is false."""
         return Quarantined(None)
 
     def excluded_leaders(self) -> Collection[str]:

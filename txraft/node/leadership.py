@@ -70,8 +70,6 @@ class Succession:
 
     :ivar preferred: functions that name the servers that should lead. Each narrows the choice of the earlier ones,
         unless none of its servers can lead.
-    :ivar planned: a transfer that waits for earlier entries. Proposals must wait, too: an entry that isn't committed
-        and on this disk at the transfer would end with `OutcomeUnknown`.
     :ivar has_work: whether to call `update` at the end of each flush.
     """
 
@@ -90,7 +88,6 @@ class Succession:
         :param transfer: like `RaftNode.transfer_leadership`, but not as an operator's order.
         """
         self.preferred: list[Preference] = []
-        self.planned: PlannedTransfer | None = None
         self.has_work = False
         self.speed = SlowLeader(server, applier, self._candidates)
         self._server, self._clock = server, server.clock
@@ -129,13 +126,15 @@ class Succession:
         """Measure this server's speed, and begin the planned transfer once the earlier entries are committed."""
         now, leader = self._clock.seconds(), raft.role if isinstance(raft.role, Leader) else None
         if leader is not self._leader:
-            self._leader, self.planned, self._ready_since = leader, None, {}
+            self._leader = leader
+            self._server.planned_transfer = None
+            self._ready_since = {}
             self._look_at, self._had_room_at, self._ordered_until = now, now, now
         for_speed = self.speed.update(raft, leader, now)
-        self.planned = self.planned or for_speed
-        if leader is not None and self.planned is not None:
-            self._transfer_when_drained(leader, self.planned, now)
-        self.has_work = self.speed.is_probing or self.planned is not None
+        self._server.planned_transfer = planned = self._server.planned_transfer or for_speed
+        if leader is not None and planned is not None:
+            self._transfer_when_drained(leader, planned, now)
+        self.has_work = self.speed.is_probing or self._server.planned_transfer is not None
 
     def leave(self) -> Deferred[None]:
         """Prepare a stop: be no successor from now on, and transfer the leadership. Never fails."""
@@ -170,10 +169,11 @@ class Succession:
     def step_aside(self, why: str) -> None:
         """Plan a transfer if this server leads and another may take over. `why` follows the word "because"."""
         leader = self._leader
-        if leader is None or self.planned is not None or leader.reconfiguration.transfer_to is not None:
+        if leader is None or self._server.planned_transfer or leader.reconfiguration.transfer_to is not None:
             return
         if candidates := self._candidates(leader):
-            self.planned, self.has_work = PlannedTransfer(candidates[0], why, self._clock.seconds()), True
+            self._server.planned_transfer = PlannedTransfer(candidates[0], why, self._clock.seconds())
+            self.has_work = True
 
     def check_transfer(self, leader: Leader, server_id: str) -> None:
         """
@@ -243,7 +243,7 @@ class Succession:
         server = self._server
         if server.is_replaying:
             readiness = Readiness.REPLAYING
-        elif not server.can_serve or self._backlog.is_behind or self._is_leaving or server.phase is Phase.DRAINING:
+        elif not server.may_lead or self._backlog.is_behind or self._is_leaving or server.phase is Phase.DRAINING:
             readiness = Readiness.UNREADY
         else:
             readiness = Readiness.READY
@@ -282,17 +282,17 @@ class Succession:
             self._had_room_at = now
         if raft.ordered_term == raft.term:
             raft.ordered_term, self._ordered_until = 0, now + REST_S
-        if not ready or self.planned is not None or leader.reconfiguration.transfer_to is not None:
+        if not ready or self._server.planned_transfer is not None or leader.reconfiguration.transfer_to is not None:
             return
         if why := self._why_unable(now):
             # Don't wait for earlier entries: this server may never write or apply them.
             self._had_room_at = now
             self._begin(leader, PlannedTransfer(successors[0], why, now), now)
         elif raft.server_id not in (best := self._best([raft.server_id, *ready])):
-            self.planned = PlannedTransfer(best[0], "the cluster needs the state of that server", now)
+            self._server.planned_transfer = PlannedTransfer(best[0], "the cluster needs the state of that server", now)
         elif now >= self._ordered_until:
-            self.planned = self._for_priority(leader, now)
-        self.has_work |= self.planned is not None
+            self._server.planned_transfer = self._for_priority(leader, now)
+        self.has_work |= self._server.planned_transfer is not None
 
     def _why_unable(self, now: float) -> str:
         """Return why this server must not stay the leader; empty if it may."""
@@ -302,7 +302,7 @@ class Succession:
         if server.is_replaying and not server.is_quarantined:
             # After a restart of all servers, a short replay isn't worth another election.
             return "it still replays the log" if self._backlog.is_behind else ""
-        if not server.can_serve:
+        if not server.may_lead:
             return "it can't serve clients"
         is_full = now - self._had_room_at >= NO_ROOM_TIMEOUTS * server.settings.max_election_timeout / 1000
         return "it has no space for commands" if is_full else ""
@@ -330,7 +330,8 @@ class Succession:
         is_drained = min(raft.log.durable_index, raft.commit_index) == raft.log.last_index
         if not is_drained and now < transfer.decided_at + MAX_DRAIN_S:
             return
-        self.planned, raft.has_news = None, True
+        self._server.planned_transfer = None
+        raft.request_ready()
         self.speed.count_anew()
         if transfer.successor in self._ready(leader):
             self._begin(leader, transfer, now)

@@ -1,4 +1,4 @@
-"""What all components of a node share: this server's identity, its core, and whether it may still act."""
+"""What all components of a node share: this server's identity, its core, and what it may do."""
 
 from __future__ import annotations
 
@@ -37,7 +37,10 @@ class Phase(IntEnum):
 @attrs.frozen
 class PlannedTransfer:
     """
-    A decision to transfer. `why` follows the word "because".
+    A decision to transfer the leadership. `why` follows the word "because".
+
+    Proposals wait until it begins: an entry that isn't committed and on this disk by then would end with
+    `OutcomeUnknown`.
 
     :ivar write_s: the leader's time for a write, if its disk is the reason. `command_s` is its time for a command, if
         its state machine is the reason.
@@ -58,18 +61,45 @@ class LocalServer:
     """
     This server, as its components see it. They know nothing else of `Node`.
 
-    Each flag has one component that writes it.
+    **What it may do.** A running server answers a client from its own state unless it is quarantined, or a deployment
+    makes it refuse clients. Each *cause* below is an attribute with one writer. Other components ask for a
+    *consequence*, which is a property. Only the writers, diagnostics and repairs read the causes. No consequence is
+    stored, because some also depend on the role, the core's transfer, and a conversion of the state.
+
+    | cause            | it is set                                                 | by                     |
+    |------------------|-----------------------------------------------------------|------------------------|
+    | is_quarantined   | while the state differs from the majority's               | `deploy.replicas`      |
+    | refuses_clients  | while the code isn't active, or the state isn't confirmed | `deploy.deployments`   |
+    | must_not_lead    | while the state isn't confirmed, and may be wrong         | the same               |
+    | must_not_append  | while a deployment lets it append no commands             | the same               |
+    | diversion        | while a queue takes the requests of a plugin's clients    | `deploy.plugin_relay`  |
+    | is_replaying     | from a start or a new snapshot until it has caught up     | `node.backlog`         |
+    | may_owe_floor    | until the counters of a restored state are raised         | `node.token_floor`     |
+    | planned_transfer | while a transfer waits for earlier entries                | `node.leadership`      |
+
+    | consequence            | it is false with                                                                  |
+    |------------------------|-----------------------------------------------------------------------------------|
+    | may_answer             | is_quarantined, or refuses_clients                                                |
+    | may_answer_stale       | the same, or is_replaying, or must_not_lead                                       |
+    | may_read_machine       | the same as may_answer, or diversion                                              |
+    | may_take_requests      | the same as may_answer, unless it has both refuses_clients and diversion          |
+    | may_share_state        | is_quarantined                                                                    |
+    | may_lead               | is_quarantined, or is_replaying, or must_not_lead                                 |
+    | may_accept_entries     | both refuses_clients and must_not_append                                          |
+    | may_append_own_entries | must_not_append                                                                   |
+    | may_share_read_index   | both refuses_clients and may_owe_floor                                            |
+
+    | consequence        | it is true with                                                                       |
+    |--------------------|---------------------------------------------------------------------------------------|
+    | are_commands_held  | a conversion of the state; on a leader also a transfer, planned_transfer,             |
+    |                    | must_not_append, or may_owe_floor                                                     |
+    | are_commands_stuck | both must_not_append and must_not_lead                                                |
+
+    `MAY` in `txraft.deploy.rules.switch` says which causes each stage of a deployment sets. None of them takes away
+    the server's vote.
 
     :ivar live: the core while this server may act, which is from the start until it closes or fails; else None.
-    :ivar is_quarantined: whether this server's state differs from the majority's, so that no client may see it.
-    :ivar is_replaying: whether this server has yet to catch up with the cluster after its start, or after a snapshot
-        has replaced its state. See `txraft.node.backlog`.
-    :ivar extension: see `Extension`. It writes `is_quarantined`, and the next three flags.
-    :ivar refuses_clients: whether this server must give its clients no results for now. It still votes.
-    :ivar must_not_lead: whether this server's state may be wrong, so that it should leave the leadership to another.
-    :ivar holds_commands: whether this server, as a leader, must append no command yet.
-    :ivar diversion: takes all proposals and reads of clients for now; None if the node handles them.
-    :ivar may_owe_floor: whether it must first raise the counters of a restored state. See `txraft.node.token_floor`.
+    :ivar extension: see `Extension`.
     :ivar found_level: the state shows that the cluster uses this level. See `txraft.node.upgrades`.
     :ivar wake: brings the core's timers and clocks up to date, if this server sleeps. See `txraft.node.ticker`.
     :ivar lease_clock: returns seconds for `Raft.lease_clock_ms`.
@@ -91,22 +121,118 @@ class LocalServer:
         self.lease_clock = unstoppable_clock(clock)
         self.identity = Identity("", settings.server_id, 0)
         self.extension, self._tick_s = Extension(), settings.tick_s
-        self.diversion: Diversion | None = None
         self.addresses = Addresses()
         self.raft: Raft | None = None
         self.live: Raft | None = None
         self.phase = Phase.NEW
         self.failure: FatalError | None = None
-        self.is_quarantined = self.is_replaying = self.is_flush_armed = False
-        self.refuses_clients = self.must_not_lead = self.holds_commands = self.may_owe_floor = False
+        self.is_flush_armed = False
+        self.is_quarantined = False
+        self.refuses_clients = False
+        self.must_not_lead = False
+        self.must_not_append = False
+        self.diversion: Diversion | None = None
+        self.is_replaying = False
+        self.may_owe_floor = False
+        self.planned_transfer: PlannedTransfer | None = None
         self.found_level = Level.V0_1
         self.was_busy_at = self.patient_until = self._slow_began = -inf
         self._time_holds: dict[object, bool] = {}
 
+    # -- what this server may do
+
     @property
-    def can_serve(self) -> bool:
-        """Whether this server's state is fit to answer clients. If not, it can't be a successor or stay the leader."""
-        return not (self.is_replaying or self.is_quarantined or self.must_not_lead)
+    def may_answer(self) -> bool:
+        """
+        Whether commands and linearizable reads may get their results from this server's state.
+
+        A replay doesn't matter, because such a request waits until the state has caught up.
+        """
+        return not (self.is_quarantined or self.refuses_clients)
+
+    @property
+    def may_answer_stale(self) -> bool:
+        """Whether stale reads may, too. They don't wait, so the state must have caught up already."""
+        return not (self.is_quarantined or self.refuses_clients or self.is_replaying or self.must_not_lead)
+
+    @property
+    def may_read_machine(self) -> bool:
+        """Whether a plugin may read its machine directly. No diversion can hold back such a read, or pass it on."""
+        return not (self.is_quarantined or self.refuses_clients or self.diversion is not None)
+
+    @property
+    def may_take_requests(self) -> bool:
+        """Whether a port may give this server requests. If it refuses clients, a diversion asks the leader."""
+        return self.diversion is not None if self.refuses_clients else not self.is_quarantined
+
+    @property
+    def may_share_state(self) -> bool:
+        """Whether the state may reach the disk and the peers: as a snapshot, a checksum, or an entry of its timers."""
+        return not self.is_quarantined
+
+    @property
+    def may_lead(self) -> bool:
+        """Whether this server may be a successor, and stay the leader. It may even while it refuses clients."""
+        return not (self.is_quarantined or self.is_replaying or self.must_not_lead)
+
+    @property
+    def may_accept_entries(self) -> bool:
+        """Whether, as the leader, it accepts entries that need no result from its state: forwarded ones, and checks."""
+        return not (self.refuses_clients and self.must_not_append)
+
+    @property
+    def may_append_own_entries(self) -> bool:
+        """Whether a deployment lets it append upgrades, checks, a lease and the floor. See `Leader.may_append`, too."""
+        return not self.must_not_append
+
+    @property
+    def may_share_read_index(self) -> bool:
+        """
+        Whether, as the leader, it may confirm a follower's read.
+
+        A leader that refuses clients confirms its own reads before the token floor, since an operator's login needs
+        one. But a follower would answer queries with that index.
+        """
+        return not (self.refuses_clients and self.may_owe_floor)
+
+    @property
+    def are_commands_held(self) -> bool:
+        """Whether accepted commands must wait before the log. Of the causes, a follower knows only a conversion."""
+        if self.extension.may_convert_state and self.extension.is_converting_state():
+            return True
+        if self.raft is None or not isinstance(leader := self.raft.role, Leader):
+            return False
+        return not leader.may_append or self.planned_transfer is not None or self.must_not_append or self.may_owe_floor
+
+    @property
+    def are_commands_stuck(self) -> bool:
+        """Whether a leader's held commands may have to wait for an operator, so that they need a deadline."""
+        return self.must_not_append and self.must_not_lead
+
+    @property
+    def holds_commands(self) -> bool:
+        """The former name of `must_not_append`, for `txraft.deploy.replicas`."""
+        return self.must_not_append
+
+    def running_raft(self, longest: int, needs_state: bool = False) -> Raft:
+        """
+        Return the core, for commands and requests of up to `longest` bytes.
+
+        :param needs_state: whether their results come from this server's state.
+        :raises Refusal: this server isn't running, `longest` is above `max_command_bytes`, or the state is needed and
+            `may_answer` is false.
+        """
+        raft = self.raft
+        if raft is None or self.phase is not Phase.RUNNING:
+            raise self.stopped()
+        if longest > self.settings.max_command_bytes:
+            raise CommandTooLarge(longest, "max_command_bytes", self.settings.max_command_bytes)
+        # This is `may_answer` without the call, which each request would pay for.
+        if needs_state and (self.is_quarantined or self.refuses_clients):
+            raise self.extension.refusal(raft)
+        return raft
+
+    # -- its place in the cluster, its life cycle and its clocks
 
     @property
     def is_removed(self) -> bool:
@@ -186,19 +312,6 @@ class LocalServer:
         """Stop for good. This is the errback for Deferreds whose failure is fatal."""
         assert failure.value is not None
         self.fail_with(failure.value)
-
-    def running_raft(self, longest: int) -> Raft:
-        """
-        Return the core, for commands and requests of up to `longest` bytes.
-
-        :raises Refusal: this server isn't running, or `longest` is above `max_command_bytes`.
-        """
-        raft = self.raft
-        if raft is None or self.phase is not Phase.RUNNING:
-            raise self.stopped()
-        if longest > self.settings.max_command_bytes:
-            raise CommandTooLarge(longest, "max_command_bytes", self.settings.max_command_bytes)
-        return raft
 
     def leadership(self) -> Leader:
         """

@@ -176,8 +176,8 @@ class Node(Service):
         self._make_keepers(forker)
         self._make_readers(forker)
         self._intake = Intake(
-            server, self._proposals, self._reads, self._forwarder, self._disk_room, self.snapshots, self.upgrades,
-            self.succession, state.extras, self._lone_reads,
+            server, self._proposals, self._reads, self._forwarder, self._disk_room, self.snapshots, self.succession,
+            state.extras, self._lone_reads,
         )  # fmt: skip
         self.read_each: Callable[..., None] = self._intake.read_each
         self._joining = self.inspector.joining = Joining(server, log_store, wall_ms, self.change_membership)
@@ -262,8 +262,7 @@ class Node(Service):
         It is False while that state may be wrong: if this server's code isn't the active one, its state is unconfirmed
         or quarantined, or a protected plugin replays its log. `propose` and `read` need no such check.
         """
-        server = self._server
-        return not (server.refuses_clients or server.is_quarantined or server.diversion is not None)
+        return self._server.may_read_machine
 
     def live_raft(self) -> Raft | None:
         """Return the core while this server may act, which is from the start until it closes or fails; else None."""
@@ -379,8 +378,7 @@ class Node(Service):
         raft = self.raft
         if raft is None or self._server.phase is not Phase.RUNNING:
             return self._server.stopped()
-        is_refusing = self._server.diversion is None if self._server.refuses_clients else self._server.is_quarantined
-        return self._extension.refusal(raft) if is_refusing else None
+        return None if self._server.may_take_requests else self._extension.refusal(raft)
 
     # -- reads
 
@@ -788,7 +786,7 @@ class Node(Service):
     def _is_idle(self, raft: Raft) -> bool:
         """Return whether the components can do without ticks for `REST_MS`."""
         server = self._server
-        if server.phase is not Phase.RUNNING or not server.can_serve or server.diversion is not None:
+        if server.phase is not Phase.RUNNING or not server.may_lead or server.diversion is not None:
             return False
         if self._has_requests or self.succession.has_work or not raft.has_room:
             return False
@@ -893,7 +891,7 @@ class Node(Service):
         self._disk_room.update(raft)
         self.snapshots.carry_out(raft, lacking)
         limit = self.snapshots.limit
-        is_refusing = limit.is_reached or self._disk_room.problem or self._server.is_quarantined
+        is_refusing = limit.is_reached or self._disk_room.problem or not self._server.may_share_state
         raft.set_room(for_commands=not is_refusing, for_entries=not limit.is_held)
 
     def _write(self, raft: Raft, persist: Persist) -> bool:

@@ -45,7 +45,7 @@ class TokenFloor:
         raft, server = leader.raft, self._server
         # A server that refuses clients answers no queries. It may wait for an operator, whose login needs a read.
         raft.holds_reads = not server.refuses_clients
-        if server.holds_commands or not raft.is_restored or not raft.has_applied_own_term:
+        if not (server.may_append_own_entries and raft.is_restored and raft.has_applied_own_term):
             return
         if (entry := self._machine.floor_entry(server.identity.cluster_id)) is not None:
             leader.append_unreserved(EntryKind.COMMAND, entry)

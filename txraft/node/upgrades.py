@@ -113,10 +113,10 @@ class Upgrades:
             return
         if leader.reconfiguration.catching_up:
             leader.reconfiguration.keep_from_voting(self._unfit(leader))
-        if self._server.holds_commands:
-            self.is_settled = False
-        else:
+        if self._server.may_append_own_entries:
             self._propose_upgrade(leader)
+        else:
+            self.is_settled = False
         if self._server.may_owe_floor:
             self.is_settled = False
             self._token_floor.propose(leader)
@@ -126,7 +126,7 @@ class Upgrades:
         server, leader, wanted_ms = self._server, raft.role, raft.settings.read_lease_ms
         is_due = isinstance(leader, Leader) and wanted_ms != raft.membership.read_lease_ms
         # A leader that can't serve may soon give way, and may be the one with the outdated raft.conf.
-        if is_due and server.can_serve and not server.holds_commands and self.all_know(Level.V0_8):
+        if is_due and server.may_lead and server.may_append_own_entries and self.all_know(Level.V0_8):
             raft.leader().reconfiguration.set_read_lease(wanted_ms)
         if raft.memberships.has_had_lease:
             self.found(Level.V0_8)
@@ -156,13 +156,6 @@ class Upgrades:
         if with_version:
             self._version_proposer = leader
 
-    @property
-    def holds_commands(self) -> bool:
-        """Whether a leader must append no command, because a token floor is due or the state is being converted."""
-        if self._server.may_owe_floor and not self._server.holds_commands:
-            return True
-        return self.switching is not None and self._server.extension.is_converting_state()
-
     def _may_change_version(self, leader: Leader) -> bool:
         raft = leader.raft
         if leader is not self._leader:
@@ -176,8 +169,11 @@ class Upgrades:
 
     def _unfit(self, leader: Leader) -> dict[str, str]:
         """Return the new servers that would stop at the upgrade in the log, and why."""
-        is_changing = self._version_proposer is leader or self.holds_commands
-        needed = _versions_in(self._server.identity.machine) if is_changing else self._active_versions()
+        server = self._server
+        # A recovered server activates its version just before the token floor, and a conversion does so when it ends.
+        is_floor_due = server.may_owe_floor and server.may_append_own_entries
+        is_changing = self._version_proposer is leader or is_floor_due or server.extension.is_converting_state()
+        needed = _versions_in(server.identity.machine) if is_changing else self._active_versions()
         machines = {server_id: found.machine for server_id, found in self._transport.identities().items()}
         return {
             server_id: why

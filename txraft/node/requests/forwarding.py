@@ -452,7 +452,7 @@ class Forwarder:
         sizes = [len(command) for _, commands in message.runs for command in commands]
         try:
             leader = server.leadership()
-            may_only_listen = raft.is_outsider(sender) and sender in leader.reconfiguration.uninformed
+            may_only_listen = sender in leader.reconfiguration.uninformed and raft.is_outsider(sender)
             if raft.term != message.term or sender not in leader.progress or may_only_listen:
                 raise server.not_leader(raft)
             if self.is_too_early(message):
@@ -530,9 +530,8 @@ class Forwarder:
         Send a follower the read index. The core has confirmed that this server still led after the follower asked.
         """
         sender, question = self._questions.pop(read_id)
-        # A leader that refuses clients confirms reads before its token floor, but the follower may answer queries. It
-        # asks again.
-        if not (self._server.may_owe_floor and self._server.refuses_clients):
+        # A follower that gets no answer asks again.
+        if self._server.may_share_read_index:
             self._send(sender, ReadIndexResponse(question.term, question.stream, question.id, index))
             if (raft := self._server.live) is not None and isinstance(raft.role, Leader):
                 raft.role.tell_commit()

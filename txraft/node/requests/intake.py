@@ -32,7 +32,6 @@ from txraft.node.requests.reads import Reads, Separate
 from txraft.node.requests.session import repeat_if_unknown
 from txraft.node.requests.waiters import OnlyHere, Waiter
 from txraft.node.snapshots.keeper import SnapshotKeeper
-from txraft.node.upgrades import Upgrades
 from txraft.util.presence import Presence
 
 _CHECK, _COMMAND = EntryKind.CHECK, EntryKind.COMMAND
@@ -48,7 +47,6 @@ class Intake:
     _forwarder: Forwarder
     _disk_room: DiskRoom
     _snapshots: SnapshotKeeper
-    _upgrades: Upgrades
     _succession: Succession
     _machine: MachineExtras
     _lone_reads: LoneReads
@@ -131,12 +129,10 @@ class Intake:
         Reserve space for `count` commands of `size` bytes in all, and arm the flush that appends or forwards them.
 
         :param longest: the bytes of the longest command.
-        :param needs_state: whether the results come from this server's state, which a quarantine forbids.
+        :param needs_state: whether the results come from this server's state. See `LocalServer.may_answer`.
         :raises Refusal: the commands can't be taken; nothing was done.
         """
-        raft = self._server.running_raft(longest)
-        if needs_state and (self._server.is_quarantined or self._server.refuses_clients):
-            raise self._server.extension.refusal(raft)
+        raft = self._server.running_raft(longest, needs_state)
         leader = raft.role
         if not isinstance(leader, Leader):
             if not forward or raft.is_outside:
@@ -144,7 +140,7 @@ class Intake:
             self._forwarder.make_room(size + count * ENTRY_OVERHEAD_BYTES, count)
             self._server.arm_flush()
             return
-        if self._server.holds_commands and self._server.refuses_clients:
+        if not needs_state and not self._server.may_accept_entries:
             raise self._server.extension.refusal(raft)
         if leader is not self._reserved_by:
             # Proposals from before this leadership don't count towards its limit yet. Move them to the outbox, which
@@ -168,10 +164,9 @@ class Intake:
             self._forwarder.set_aside(raft)
             self._forwarder.send_proposals(raft)
             return
-        is_paused = not role.may_append or self._succession.planned or self._upgrades.holds_commands
-        if is_paused or self._server.holds_commands:
-            if self._server.must_not_lead:
-                # Such a leader may wait for an operator. Move the proposals to the outbox, where they can time out.
+        if self._server.are_commands_held:
+            if self._server.are_commands_stuck:
+                # Move the proposals to the outbox, where they can time out.
                 self._forwarder.set_aside(raft)
             return
         if role is not self._reserved_by:
@@ -230,12 +225,11 @@ class Intake:
         """
         limit = self._server.settings.max_pending_reads
         try:
-            raft = self._server.running_raft(longest)
             if needs_state and (diversion := self._server.diversion) is not None:
+                self._server.running_raft(longest)
                 diversion.submit(None, requests, is_many, waiter)
                 return
-            if needs_state and (self._server.is_quarantined or self._server.refuses_clients):
-                raise self._server.extension.refusal(raft)
+            raft = self._server.running_raft(longest, needs_state)
             if not isinstance(raft.role, Leader) and (type(waiter) is OnlyHere or raft.is_outside):
                 raise self._server.not_leader(raft)
             if self._reads.count and self._reads.count + len(requests) > limit:

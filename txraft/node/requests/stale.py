@@ -80,7 +80,7 @@ class _Age:
                 is_new = peer.silence.applied_index is not None and peer.silence.ticks <= 1
                 heard[server_id] = self.ticked_at_ms if is_new else self._heard_at_ms.get(server_id, _NEVER)
             self._heard_at_ms = heard
-            return _Contact(committed_index(raft.membership, heard.__getitem__), raft.term, raft.commit_index)
+            return _Contact(committed_index(raft.memberships.current, heard.__getitem__), raft.term, raft.commit_index)
         if isinstance(role, Follower) and role.leader_id is not None and not role.is_left and role.silence.ticks <= 1:
             return _Contact(self.ticked_at_ms, raft.term, max(role.leader_commit, raft.commit_index))
         return None
@@ -134,7 +134,7 @@ class StaleReads:
             raise Stopped("this server is not a member of a cluster")
         if not raft.is_restored or self._receiver.is_restoring:
             raise Stopped("this server restores its state from a snapshot")
-        if not self._server.can_serve or self._server.refuses_clients or self._age.current_at_ms == _NEVER:
+        if not self._server.may_answer_stale or self._age.current_at_ms == _NEVER:
             raise Stopped("this server has yet to catch up with a leader")
         if (age_ms := self._age_ms) > max_age_ms:
             raise Stopped(
@@ -173,7 +173,8 @@ class StaleReads:
         # If `max_age_ms` is so small that even a healthy server misses it, the other servers may refuse, too. The
         # client would try them in turn until its timeout, and delay all its other calls.
         is_too_strict = raft is not None and max_age_ms < self._age_ms <= 1000 * raft.liveness.longest_timeout_s()
-        if is_too_strict or (self._server.refuses_clients and self._server.diversion is not None):
+        is_passed_on = not self._server.may_answer and self._server.may_take_requests
+        if is_too_strict or is_passed_on:
             # An ordinary read meets any bound.
             try:
                 self._submit_read(request, waiter)
