@@ -204,11 +204,11 @@ def test_a_lone_request_stays_within_its_calls(method, asked, budgets):
 
 def test_a_tick_stays_within_its_calls():
     """A server has 100 ticks a second, so a single request of 1 ms pays for a tenth of one."""
-    assert_within(calls_of_a_tick(may_sleep=False), [84, 41, 41])
+    assert_within(calls_of_a_tick(may_sleep=False), [82, 41, 41])
 
 
 def test_a_tick_of_a_sleeping_server_stays_within_its_calls():
-    assert_within(calls_of_a_tick(), [24, 13, 13])
+    assert_within(calls_of_a_tick(), [23, 13, 13])
 
 
 @pytest.mark.parametrize("settings", [{}, {"machine": lambda: TypedStateMachine(Bank)}], ids=["plugin", "typed"])

@@ -763,7 +763,7 @@ class Node(Service):
         except Exception as error:
             self.fail_with(error)
         # Most ticks of a follower need no flush. It flushes at the leader's next message, or when it campaigns.
-        awaits_help = self._forwarder.outbox or (self._has_requests and not isinstance(raft.role, Leader))
+        awaits_help = self._forwarder.outbox if isinstance(raft.role, Leader) else self._has_requests
         if raft.has_news or self.snapshots.has_news or awaits_help or self._disk_room.is_due(raft):
             self._flush()
         if self._server.live is not None:
