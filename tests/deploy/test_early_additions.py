@@ -148,7 +148,7 @@ def test_the_new_code_does_not_trust_a_snapshot_from_which_the_old_code_has_drop
     world.start("s3", listing)
     world.wait(lambda: world.is_ready("s3"))
     leader = world.cluster.elect()
-    world.wait(lambda: leader.replicas._may_propose(leader.raft))
+    world.wait(lambda: leader.replicas.checks.may_propose(leader.raft))
     leader.replicas.send_state(leader.raft, ["s3"])
     world.run(5)
     taken = []

@@ -10,7 +10,7 @@ from twisted.logger import LogLevel, capturedLogs, formatEvent
 from twisted.python.failure import Failure
 
 from txraft.core.change import Change
-from txraft.deploy.replicas.comparison import DELAY_S
+from txraft.deploy.replicas.checks import DELAY_S
 from txraft.deploy.replicas.digests import Digest
 from txraft.errors import ChangeRefused, CheckRefused, OutcomeUnknown, Quarantined, SnapshotRefused
 from txraft.node.snapshots.taking import SnapshotTaker

@@ -139,7 +139,7 @@ class Deployments:
         self._is_new = raft.log.last_index == 0
         self._upgrades.start(raft)
         if self.is_enabled:
-            self._replicas.check_replay(raft)
+            self._replicas.start(raft)
         self.verifier.start(raft)
         self.evaluate(raft)
 
@@ -233,7 +233,7 @@ class Deployments:
         False for a new member: it also replays commands from before the deployment, so a difference proves nothing.
         """
         state = self._state
-        is_differing = bool(state.unconfirmed) and self._replicas.confirmation.result is Result.DIFFERS
+        is_differing = bool(state.unconfirmed) and self._replicas.own.confirmation.result is Result.DIFFERS
         return is_differing and state.has_inactive_code and not self._takes_snapshot
 
     @property
@@ -272,7 +272,7 @@ class Deployments:
 
     def status(self, raft: Raft, facts: Facts) -> DeploymentStatus:
         """Return the deployment status that this server sends to its peers."""
-        last, active = self._replicas.confirmation.result, facts.active
+        last, active = self._replicas.own.confirmation.result, facts.active
         needs_snapshot = self._snapshots.is_due or (last is Result.DIFFERS and self._takes_snapshot)
         # A new member with new code has applied the whole past with it, and has no archive to repair that.
         needs_snapshot |= not facts.can_compare and not self._state.origin and bool(self._replays.why_no_copy)
@@ -541,7 +541,7 @@ class Deployments:
         self._update_was_compared()
         self._replays.tick(raft, _is_current(raft) and not self._server.is_replaying)
         if state.is_confirmed_by(self._snapshots.newest_index):
-            self._replicas.restore_confirmed(raft)
+            self._replicas.quarantine.restore_confirmed(raft)
         self._check_tentative(raft)
         facts = self.facts(raft)
         if recovery.settles_for_equal(facts) and state.settle_for_equal():
@@ -604,15 +604,15 @@ class Deployments:
             self._equal_s += self._server.settings.tick_s
             if self._equal_s >= recording.HOST_FILES_S:
                 # The last check may be old, so ask for another one.
-                self.was_compared, self._replicas.confirmation = False, Confirmation()
+                self.was_compared, self._replicas.own.confirmation = False, Confirmation()
 
     def _update_was_compared(self) -> None:
         """
         Record whether this server, on new code, has caught up and then passed a comparison with its peers' states.
         """
-        state, last = self._state, self._replicas.confirmation
+        state, last = self._state, self._replicas.own.confirmation
         if not state.unconfirmed and last.result is Result.DIFFERS:
-            self._replicas.confirmation = last = Confirmation()
+            self._replicas.own.confirmation = last = Confirmation()
         self._is_new &= not self.was_compared
         if last.result is Result.DIFFERS:
             self.was_compared = False

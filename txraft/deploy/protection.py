@@ -82,13 +82,14 @@ class Protection(Extension):
     def _wire(self) -> None:
         """Set all callbacks between the components here, since a constructor can't be given a later component."""
         replicas, deployments = self.replicas, self.deployments
-        replicas.verified_replicas = deployments.verified_replicas
-        replicas.on_compared = deployments.evaluate
-        replicas.on_other_replay = self.verifier.record_own_mismatch
-        replicas.is_rolling, replicas.has_standby = deployments.is_rolling, deployments.has_standby
-        replicas.is_starting = lambda: self.verifier.is_starting
-        replicas.on_same_replay = self.verifier.record_verified
-        replicas.is_disputed = deployments.is_disputed
+        replicas.own.verified_replicas = deployments.verified_replicas
+        replicas.own.on_compared = deployments.evaluate
+        replicas.own.on_other_replay = self.verifier.record_own_mismatch
+        replicas.own.is_rolling = deployments.is_rolling
+        replicas.checks.has_standby = deployments.has_standby
+        replicas.own.is_starting = lambda: self.verifier.is_starting
+        replicas.own.on_same_replay = self.verifier.record_verified
+        replicas.own.is_disputed = deployments.is_disputed
         self.replays.on_tolerated = deployments.warn
         self._state.on_failure = self.reporter.log_failure
         deployments.on_evaluated = self.reporter.announce
@@ -141,7 +142,7 @@ class Protection(Extension):
         return self.migrations.is_running
 
     def refusal(self, raft: Raft) -> Refusal:
-        return (self.replicas if self._server.is_quarantined else self.deployments).refusal(raft)
+        return (self.replicas.quarantine if self._server.is_quarantined else self.deployments).refusal(raft)
 
     def excluded_leaders(self) -> Collection[str]:
         return self.replicas.quarantined()
@@ -193,10 +194,11 @@ class Protection(Extension):
         self.deployments.ask_for_snapshot(index)
 
     def wants_snapshot(self, offer: Snapshot) -> bool:
-        return self.replicas.wants(offer) or (not self.replicas.rebuild_index and self.deployments.wants(offer))
+        quarantine = self.replicas.quarantine
+        return quarantine.wants(offer) or (not quarantine.rebuild_index and self.deployments.wants(offer))
 
     def before_receiving(self, raft: Raft, offer: Snapshot) -> Deferred[None]:
-        return self.replicas.before_receiving(raft, offer)
+        return self.replicas.quarantine.before_receiving(raft, offer)
 
     def on_restored(self, raft: Raft) -> None:
         self.replicas.restored()

@@ -131,6 +131,11 @@ def _digests(raft: Raft, first_index: int, last_index: int) -> list[Report]:
     return [each for each in reports if first_index <= each.index <= last_index and not each.problem]
 
 
+def is_up_to_date(raft: Raft) -> bool:
+    """Return whether this server has caught up with a leader, and so knows the latest comparison of the replicas."""
+    return raft.log.term(raft.applied_index) == raft.term and raft.leader_id is not None and not any(unapplied(raft))
+
+
 def unapplied(raft: Raft) -> Iterator[tuple[int, Entry | None]]:
     """Yield (index, entry) for each unapplied entry about replica comparisons or code changes (the kind CHECK)."""
     return checks_from(raft, raft.applied_index + 1)

@@ -16,7 +16,7 @@ from txraft.core.change import DEPARTURE_TIMEOUTS, MAX_IDLE_TIMEOUTS, Change
 from txraft.core.errors import InvariantBroken
 from txraft.core.membership import Membership
 from txraft.core.raft import Raft
-from txraft.deploy.replicas.comparison import PATIENCE_S
+from txraft.deploy.replicas.own_digest import PATIENCE_S
 from txraft.errors import CheckRefused, Overloaded
 from txraft.node import RaftNode
 from txraft.node.diagnosis.machine_status import EQUAL

@@ -1,0 +1,230 @@
+"""
+Puts checks and reports into the log. `txraft.sessions.comparisons` has these entries.
+
+The leader appends a check soon after the state has changed, as far as the cost of a digest allows. Each member then
+proposes its report. A protected machine without digests gets the checks of `timed_checks` instead.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+import msgspec
+from twisted.internet.defer import Deferred
+from twisted.logger import Logger
+from twisted.python.failure import Failure
+
+from txraft.core.leader import Leader
+from txraft.core.levels import Level
+from txraft.core.raft import Raft
+from txraft.deploy.replicas.confirmation import is_up_to_date
+from txraft.deploy.replicas.digests import Digester
+from txraft.deploy.replicas.own_digest import PATIENCE_S, OwnDigest
+from txraft.deploy.replicas.quarantine import Quarantine, directories_of, rebuilds_in
+from txraft.deploy.replicas.timed_checks import TimedChecks
+from txraft.deploy.tracked_state import TrackedState
+from txraft.node.local_server import LocalServer
+from txraft.node.upgrades import Upgrades
+from txraft.sessions.comparisons import Check, Entry, Findings, Rebuild, Report, encode
+
+POLL_S = 0.1
+"""The interval at which a server checks whether a report, a check or a rebuild is due."""
+
+DELAY_S = 2.0
+"""A check comes this long after the first change of the state, if its cost allows that."""
+
+RETRY_S = 1.0
+"""How long a server waits before it repeats an entry that was refused."""
+
+HURRIED_S = 0.5
+"""The shortest pause between two checks while an unconfirmed server waits for a check."""
+
+_REBUILT_FIRST = "a deployment could spread the differing state of {servers}, so the majority's state replaces it now"
+
+_log = Logger("txraft.node.replicas.comparison.Replicas")
+
+
+class Checks:
+    """
+    Decides when a check or this server's report is due, and proposes one entry at a time.
+
+    :ivar stale_since: since when the last check is outdated, in seconds of the clock; None if it isn't.
+    :ivar has_standby: returns whether a peer has other code, or waits for a snapshot because it had.
+    """
+
+    def __init__(
+        self,
+        server: LocalServer,
+        state: TrackedState,
+        upgrades: Upgrades,
+        digester: Digester,
+        timed: TimedChecks,
+        own: OwnDigest,
+        quarantine: Quarantine,
+        propose: Callable[..., Deferred[Any]],
+    ) -> None:
+        """`propose` replicates a log entry about a comparison."""
+        self.stale_since: float | None = None
+        self.has_standby: Callable[[Raft], bool] = lambda raft: False
+        self._server = server
+        self._clock = server.clock
+        self._state = state
+        self._table = state.sessions.comparisons
+        self._upgrades = upgrades
+        self._digester = digester
+        self._timed = timed
+        self._own = own
+        self._quarantine = quarantine
+        self._propose = propose
+        self._is_proposing = False
+        self._has_checked_at_once = False
+        self._reported = 0, 0
+        """The index of the check that this process has last reported on, and `State.origin` at that time."""
+        # In seconds of the clock.
+        self._propose_at = 0.0
+        self._hurried_until = 0.0
+
+    def update_staleness(self, raft: Raft, now: float) -> None:
+        """Note whether the state or the members have changed since the last check."""
+        if not self._table.needs_check(self._server.identity.cluster_id, directories_of(raft)):
+            self.stale_since = None
+        elif self.stale_since is None:
+            self.stale_since = now
+
+    def report_if_due(self, raft: Raft, findings: Findings) -> None:
+        """Propose this server's report on the last check, unless the table has it."""
+        current = findings.current
+        is_busy = self._own.digesting or self._own.confirming or self._quarantine.rebuild_index
+        if is_busy or raft.server_id not in current.check.members:
+            return
+        known, own = current.reports.get(raft.server_id), self._own.report
+        if own is not None and not own.problem and 0 < self._state.unequal_index <= own.index:
+            # An entry after the check has shown that this code wasn't the active one.
+            own = None
+        # After a restore, ask for a new check. The restored state was never compared, whatever this server has reported
+        # before.
+        if own is None and (known is None or self._reported != (current.at.index, self._state.origin)):
+            own = self._own.new_report(current.at.index, problem="it has missed that entry", asks_again=True)
+        if own is None or (known is not None and known.says_same(own) and not own.asks_again):
+            return
+        if raft.server_id in raft.membership.members and self.may_propose(raft):
+            self.propose_quietly(own)
+
+    def awaited(self, raft: Raft, findings: Findings) -> list[str]:
+        """Return the running members that have yet to report the hash of their state for the last comparison."""
+        own = self._own
+        if own.digesting is None and self._clock.seconds() >= own.checked_at + PATIENCE_S + 2 * _cost_s(findings):
+            return []
+        down = getattr(raft.role, "silent_voters", ())
+        if isinstance(raft.role, Leader):
+            down = [server_id for server_id in raft.role.progress if self._server.is_down(raft.role, server_id)]
+        up = {*raft.membership.members} - {*down, *rebuilds_in(findings)}
+        return [server_id for server_id in findings.current.missing if server_id in up]
+
+    # -- as the leader
+
+    def append_if_due(self, raft: Raft, findings: Findings | None, now: float) -> None:
+        """Append a regular or a timed check, if this server leads and one is due."""
+        if isinstance(raft.role, Leader) and self._is_check_due(raft.role, findings, now):
+            self.propose_quietly(self.entry(raft))
+        elif self._timed.is_on:
+            self._advance_timed(raft, findings)
+
+    def _is_check_due(self, leader: Leader, findings: Findings | None, now: float) -> bool:
+        raft = leader.raft
+        pause_s: float | None = max(HURRIED_S, 2 * _cost_s(findings))
+        if now >= self._hurried_until:
+            if self._digester.machine is None or self.stale_since is None or now < self.stale_since + DELAY_S:
+                return False
+            pause_s = self.pause_s(findings)
+        # With active code, check even a cluster of one server. Its digests confirm its replay if it restarts with
+        # changed code after a crash.
+        if self._server.holds_commands or (self._table.code is None and self.why_not(raft, findings)):
+            return False
+        if pause_s is None or now < self._own.checked_at + pause_s or not self.may_propose(raft):
+            return False
+        # Only the last check takes reports. Without this wait, a slow server would never be compared.
+        return findings is None or not self.awaited(raft, findings)
+
+    def _advance_timed(self, raft: Raft, findings: Findings | None) -> None:
+        if findings and (spreading := self._spreading(raft, findings)) and self.may_propose(raft):
+            _log.warn(_REBUILT_FIRST, servers=", ".join(spreading))
+            self.propose_quietly(Rebuild(spreading))
+        attempt = self._timed.tick(raft, findings, self.stale_since is not None, self.pause_s(findings))
+        if attempt and self.may_propose(raft) and not (findings and self.awaited(raft, findings)):
+            self.propose_quietly(msgspec.structs.replace(self.entry(raft), attempt=attempt))
+
+    def _spreading(self, raft: Raft, findings: Findings) -> dict[str, int]:
+        """
+        As the leader, return the outliers whose state a rollout may spread, with the ids of their data directories.
+
+        All servers get the state of the last old one. If that is an outlier, acknowledged writes are lost.
+        """
+        if not findings.suspicions or not isinstance(raft.role, Leader) or self._server.holds_commands:
+            return {}
+        members, confirmed = directories_of(raft), [raft.server_id, *self._own.verified_replicas(raft)]
+        outliers = findings.outliers(members) if self.has_standby(raft) else ()
+        return {server_id: members[server_id] for server_id in outliers if server_id in confirmed}
+
+    def hurry(self) -> None:
+        """As the leader, compare the replicas soon despite the CPU cost, since a follower needs its state verified."""
+        self._hurried_until = self._clock.seconds() + POLL_S
+
+    def at_once(self, raft: Raft, findings: Findings | None) -> bool:
+        """As the leader, put a hash of the state into the log for peers to compare. Repeat until it returns True."""
+        if self._is_proposing:
+            return False
+        if self._has_checked_at_once and findings is not None and findings.current.at.index > self._state.changed_index:
+            return raft.server_id in findings.current.reports
+        self._has_checked_at_once = True
+        self.propose_quietly(self.entry(raft))
+        return False
+
+    def pause_s(self, findings: Findings | None) -> float | None:
+        """
+        Return the seconds between two comparisons of the replicas, so that hashing takes at most `check_percent` of the
+        slowest server's time. None: periodic comparisons are off.
+        """
+        percent = self._server.settings.check_percent
+        return max(_cost_s(findings), self._timed.disk_s) * 100 / percent if percent else None
+
+    def why_not(self, raft: Raft, findings: Findings | None) -> str:
+        """Return why the replicas can't be compared, as a text for operators; empty if they can."""
+        if not raft.membership.members:
+            return "this server belongs to no cluster yet"
+        if len(raft.membership.members) < 2 and not (findings is not None and findings.alarms):
+            return "the cluster has only one member"
+        upgrades = self._upgrades
+        if not upgrades.all_know(Level.V0_3) and (behind := upgrades.behind(Level.V0_3)):
+            return f"{', '.join(behind)} must run txraft {Level.V0_3.release} or later first"
+        return ""
+
+    def entry(self, raft: Raft) -> Check:
+        """Return a new check of the present members."""
+        return Check(self._server.identity.cluster_id, tuple(raft.membership.halves), directories_of(raft))
+
+    # -- proposing
+
+    def may_propose(self, raft: Raft) -> bool:
+        """Return whether this server is up to date, and no earlier entry is on its way or has just been refused."""
+        is_free = not self._is_proposing and self._clock.seconds() >= self._propose_at
+        return is_free and is_up_to_date(raft)
+
+    def propose_quietly(self, entry: Entry) -> None:
+        """Propose an entry in the background, ignoring errors. If it is lost, a later tick proposes it again."""
+
+        def ended(outcome: object) -> None:
+            self._is_proposing = False
+            if isinstance(entry, Report) and not isinstance(outcome, Failure):
+                self._reported = entry.index, entry.origin
+            self._propose_at = self._clock.seconds() + (RETRY_S if isinstance(outcome, Failure) else 0.0)
+
+        self._is_proposing = True
+        self._propose(encode(entry), forward=isinstance(entry, Report)).addBoth(ended)
+
+
+def _cost_s(findings: Findings | None) -> float:
+    """Return the longest time, in seconds, that any server took to hash its state in the last two comparisons."""
+    rounds = (findings.current, findings.previous) if findings is not None else ()
+    return max((report.cost_ms for each in rounds if each for report in each.reports.values()), default=0) / 1000

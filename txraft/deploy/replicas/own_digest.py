@@ -1,0 +1,267 @@
+"""
+This server's part in a check: it hashes its state, and confirms that state by its peers' digests.
+
+A server with an unconfirmed state pauses at the check, and reports its digest only if another server's digest confirms
+it. See `txraft.deploy.replicas.confirmation`. After a restart, a server with the user's code also pauses at the last
+check for which its log has its own digest, and at a later one that only its peers have reported on. A command that
+reads the environment may give another result in a replay.
+
+When an operator checks a machine without digests, its snapshots are hashed, and raise no alarm.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection
+from functools import partial
+from typing import Any
+
+import attrs
+import msgspec
+from twisted.internet.defer import CancelledError, Deferred
+from twisted.python.failure import Failure
+
+from txraft.compat.sentences import DIGEST_FAILED
+from txraft.core.leader import Leader
+from txraft.core.raft import Raft
+from txraft.deploy.checksums import Mismatch
+from txraft.deploy.replicas.confirmation import (
+    NO_DIGEST,
+    Confirmation,
+    Result,
+    confirm,
+    is_worth_a_digest,
+    last_own_digest,
+    unapplied,
+)
+from txraft.deploy.replicas.digests import Digest, Digester
+from txraft.deploy.replicas.quarantine import Quarantine
+from txraft.deploy.replicas.timed_checks import TimedChecks
+from txraft.deploy.rules.facts import Unconfirmed
+from txraft.deploy.tracked_state import TrackedState
+from txraft.node.local_server import LocalServer
+from txraft.node.snapshots.keeper import SnapshotKeeper
+from txraft.seams import ISnapshotStore
+from txraft.sessions.comparisons import Check, Findings, Report, differing_parts
+
+PATIENCE_S = 30.0
+"""How long the next check waits for the report of a member that is up, beyond what the last digest took."""
+
+_UNCONFIRMED = "its code has changed, and nothing has confirmed its state"
+_MAX_PROBLEM_CHARACTERS = 300
+
+
+class OwnDigest:
+    """
+    The hash of this server's state at the last check.
+
+    :ivar report: what this server has to report on that check; None while it has nothing.
+    :ivar digesting: fires when the hash is computed; None if none is being computed.
+    :ivar confirming: the comparison for which applying has paused; None if it hasn't.
+    :ivar checked_at: when that check was applied here, in seconds of the clock.
+    :ivar confirmation: the result of the last check at which this server's state was in doubt, as after a code change.
+    :ivar verified_replicas: returns the running peers whose state is known to be right.
+    :ivar is_rolling: returns whether a rollout is under way. Checks then also hash details such as the order of dicts.
+    :ivar is_disputed: returns whether the peers' states may be as wrong as this server's. See `recovery.is_disputed`.
+    :ivar is_starting: returns `ReplayVerifier.is_starting`.
+    :ivar on_same_replay: called with the index of a digest from before the restart that the replay has reached.
+    :ivar on_other_replay: called when replaying the log has given a different state than before the restart.
+    :ivar on_compared: called when a check has confirmed this server's state, or has found it different.
+    """
+
+    def __init__(
+        self,
+        server: LocalServer,
+        state: TrackedState,
+        store: ISnapshotStore,
+        snapshots: SnapshotKeeper,
+        digester: Digester,
+        timed: TimedChecks,
+        quarantine: Quarantine,
+        on_done: Callable[[], None],
+    ) -> None:
+        """`on_done` is called when a hash is computed, or has failed."""
+        self.report: Report | None = None
+        self.digesting: Deferred[Any] | None = None
+        self.confirming: Confirmation | None = None
+        self.checked_at = 0.0
+        self.confirmation = Confirmation()
+        self.verified_replicas: Callable[[Raft], Collection[str]] = lambda raft: ()
+        self.is_rolling: Callable[[Raft], bool] = lambda raft: False
+        self.is_disputed: Callable[[Raft], bool] = lambda raft: False
+        self.is_starting: Callable[[], bool] = lambda: False
+        self.on_same_replay: Callable[[int], None] = lambda index: None
+        self.on_other_replay: Callable[[Mismatch], None] = lambda found: None
+        self.on_compared: Callable[[Raft], None] = lambda raft: None
+        self._server = server
+        self._clock = server.clock
+        self._state = state
+        self._table = state.sessions.comparisons
+        self._store = store
+        self._snapshots = snapshots
+        self._digester = digester
+        self._timed = timed
+        self._quarantine = quarantine
+        self._on_done = on_done
+        self._digested_index = 0
+        self._earlier: list[Report] = []
+        """This server's last digest from before its start, if there is one."""
+
+    def at_check(self, raft: Raft, findings: Findings) -> None:
+        """Hash the state at the check that was just applied, if that is of use. Call this before the next entry."""
+        index = findings.current.at.index
+        self.checked_at = self._clock.seconds()
+        self.forget()
+        if self._has_missed(raft, findings):
+            self._state.unchecked_index = index
+        is_replayed = index == self._state.unchecked_index and self._table.code is not None
+        if findings.current.check.attempt:
+            self.digesting = self._timed.hash_at(raft, findings.current)
+            self.digesting.addCallbacks(partial(self._hashed, index), lambda failure: failure.trap(CancelledError))
+        elif not self._quarantine.rebuild_index and (is_replayed or self._needs_digest(raft, findings)):
+            if is_replayed or self._state.unconfirmed_index:
+                self.confirming = Confirmation(index, is_live=not self._server.is_replaying)
+            self._digest(raft, index)
+            self.confirm(raft)
+
+    def _has_missed(self, raft: Raft, findings: Findings) -> bool:
+        """Return whether peers may have hashed, before a crash, a state that this server has only computed now."""
+        state = self._state
+        if not (self.is_starting() and state.changed_index) or self._digester.machine is None or state.unchecked_index:
+            return False
+        return state.unconfirmed <= Unconfirmed.DIGEST and not state.dispute and is_worth_a_digest(raft, findings)
+
+    def _needs_digest(self, raft: Raft, findings: Findings) -> bool:
+        if self._state.unconfirmed_index:
+            return is_worth_a_digest(raft, findings)
+        # Skip a check if a later one is in the log. Otherwise a server that replays or catches up would digest its
+        # state many times.
+        is_over = any(isinstance(entry, Check) for _, entry in unapplied(raft))
+        return not is_over and raft.server_id in findings.current.check.members
+
+    def _digest(self, raft: Raft, index: int) -> None:
+        machine = self._digester.machine
+        if machine is None and not self._state.is_trusted:
+            self.report = self.new_report(index, problem=NO_DIGEST)
+            return
+        new_bytes = raft.log.bytes_between(max(self._digested_index, raft.log.base_index) + 1, index + 1)
+        if self._digested_index <= raft.log.base_index:
+            new_bytes += sum(snapshot.size for snapshot in self._store.kept()[:1])
+        self._digested_index = index
+        if machine is None:
+            # Equal states may have different snapshots. The problem keeps their hashes from raising an alarm.
+            report = self.new_report(index, problem=NO_DIGEST)
+        else:
+            report = self.new_report(index, method=self._digester.method)
+        self.digesting = self._digester.digest(new_bytes, machine is None or self.is_rolling(raft))
+        self.digesting.addBoth(self._digested, report)
+
+    def _digested(self, outcome: Digest | Failure, report: Report) -> None:
+        self.digesting = None
+        self._on_done()
+        if isinstance(outcome, Digest):
+            self.report = msgspec.structs.replace(
+                report,
+                digests=outcome.parts,
+                cost_ms=outcome.cost_ms,
+                is_partial=outcome.is_partial or msgspec.UNSET,
+                exact=outcome.exact or msgspec.UNSET,
+            )
+        elif not outcome.check(CancelledError):
+            problem = f"{DIGEST_FAILED}{type(outcome.value).__name__}: {outcome.value}"
+            # The text may have a lone surrogate, which msgpack refuses.
+            problem = problem[:_MAX_PROBLEM_CHARACTERS].encode(errors="replace").decode()
+            # Count the time of a failed digest as its cost. A child that ran out of memory or time was expensive, too.
+            cost_ms = int((self._clock.seconds() - self.checked_at) * 1000)
+            self.report = msgspec.structs.replace(report, problem=problem, cost_ms=min(cost_ms, 60_000))
+
+    def _hashed(self, index: int, fields: dict[str, Any] | None) -> None:
+        self.digesting = None
+        self._on_done()
+        self.report = None if fields is None else self.new_report(index, **fields)
+
+    def new_report(self, index: int, **fields: Any) -> Report:
+        """Return this server's report on the check at `index`."""
+        identity = self._server.identity
+        return Report(index, identity.server_id, identity.incarnation, self._state.origin, **fields)
+
+    def forget(self) -> None:
+        """Drop the digest, and end its child."""
+        if self.digesting is not None:
+            self.digesting.cancel()
+        self.digesting = self.report = self.confirming = None
+
+    def restored(self) -> None:
+        """Begin anew, since a snapshot has replaced the state."""
+        self.forget()
+        self._digested_index = 0
+        self.checked_at = self._clock.seconds()
+        self.confirmation = Confirmation()
+
+    # -- confirming this server's state
+
+    def check_replay(self, raft: Raft) -> None:
+        """At startup, find this server's last state hash in the log, to verify that the replay reproduces it."""
+        own = last_own_digest(raft, raft.applied_index + 1, raft.log.last_index)
+        self._state.unchecked_index = own.index if own is not None else 0
+        self._earlier = [own] if own is not None else []
+
+    def confirm(self, raft: Raft) -> None:
+        """
+        Decide whether this server's state is right, once trusted peers have put their state hashes into the log. Then
+        resume applying entries, which was paused for this comparison.
+        """
+        findings, own, begun = self._table.last, self.report, self.confirming
+        if begun is None or own is None or findings is None:
+            return
+        # A leader doesn't wait. It holds commands back while it is unconfirmed, and so also the reports that it would
+        # wait for.
+        is_waiting = self._clock.seconds() < self.checked_at + PATIENCE_S and not isinstance(raft.role, Leader)
+        state = self._state
+        found = confirm(raft, findings, own, self.verified_replicas(raft), is_waiting and bool(state.unconfirmed))
+        if found is None:
+            return
+        self.confirming = None
+        self._server.arm_flush()
+        if own.index > state.unchecked_index and self.is_disputed(raft):
+            found = Confirmation(own.index)
+        self._record_differences(own, found)
+        if own.index >= state.unchecked_index:
+            state.unchecked_index = 0
+        if found.result is Result.DIFFERS:
+            if not state.unconfirmed:
+                # Ask for a new check before a snapshot. It shows whether the others have the same wrong state.
+                found = attrs.evolve(found, result=Result.NO_REFERENCE)
+            state.mark_unconfirmed(own.index, Unconfirmed.DIGEST)
+            self.on_compared(raft)
+        if not state.unconfirmed:
+            return
+        self.confirmation = attrs.evolve(found, is_live=begun.is_live)
+        if found.is_equal:
+            state.mark_equal(raft.applied_index)
+        if found.result is Result.EQUAL:
+            state.confirm(raft.applied_index)
+            self.on_compared(raft)
+            if self._snapshots.is_due:
+                self._snapshots.take().addErrback(lambda _: None)
+        elif found.is_equal:
+            # The regular comparison needs only `==`. But this exact digest must not confirm another server.
+            self.report = msgspec.structs.replace(own, exact=msgspec.UNSET)
+        else:
+            parts = found.parts or msgspec.UNSET
+            self.report = self.new_report(own.index, problem=_UNCONFIRMED, cost_ms=own.cost_ms, changed_parts=parts)
+
+    def _record_differences(self, own: Report, found: Confirmation) -> None:
+        """Record how the state differs from this server's digest before its restart, and from all trusted digests."""
+        state = self._state
+        is_replay = own.index == state.unchecked_index and state.unconfirmed <= Unconfirmed.DIGEST and not own.problem
+        if is_replay and found.is_equal:
+            self.on_same_replay(own.index)
+        earlier = [each for each in self._earlier if each.index == own.index]
+        mismatch = Mismatch(False, state.origin + 1, own.index, found.parts or differing_parts(own, earlier))
+        if is_replay and (differing_parts(own, earlier) if earlier else found.parts):
+            self.on_other_replay(mismatch)
+        # Without a call since the snapshot, nothing was replayed. The machine hashes in another way.
+        if found.result is Result.DIFFERS and state.changed_index and state.other_state is None:
+            state.other_state = mismatch
+            if is_replay:
+                state.mark_disputed(mismatch)

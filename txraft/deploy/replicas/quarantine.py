@@ -1,0 +1,148 @@
+"""
+Keeps a server whose state differs away from clients, until a rebuild has replaced that state.
+
+The replicated table of comparisons says who is quarantined. Such a server refuses its clients and transfers the
+leadership. It still votes, and still stores entries. `rebuilding` has the steps of a rebuild.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping
+
+from twisted.internet.defer import Deferred, succeed
+
+from txraft import reason_codes
+from txraft.core.leader import Leader
+from txraft.core.raft import Raft
+from txraft.deploy.replicas.confirmation import is_up_to_date, unapplied
+from txraft.deploy.replicas.rebuilding import Rebuilder, RebuildSender
+from txraft.deploy.tracked_state import TrackedState
+from txraft.errors import Quarantined, Refusal
+from txraft.node.forking import IForker
+from txraft.node.local_server import LocalServer
+from txraft.node.reason import Reason
+from txraft.node.snapshots.keeper import SnapshotKeeper
+from txraft.seams import ISnapshotStore, Snapshot
+from txraft.sessions.comparisons import Alarm, Findings, Rebuild
+
+
+class Quarantine:
+    """
+    Acts on the verdict of the comparisons: quarantines this server, and runs rebuilds on both sides.
+
+    :ivar shared: the followers that need this leader's snapshot after a change of their code. See `Replicas.share`.
+    """
+
+    def __init__(
+        self,
+        server: LocalServer,
+        state: TrackedState,
+        store: ISnapshotStore,
+        snapshots: SnapshotKeeper,
+        forker: IForker | None,
+        end_reads: Callable[[Refusal], None],
+    ) -> None:
+        """`end_reads` fails all pending reads and watches."""
+        self.shared: Mapping[str, int] = {}
+        self._server = server
+        self._state = state
+        self._table = state.sessions.comparisons
+        self._end_reads = end_reads
+        self.rebuilder = Rebuilder(server, state, store, snapshots, forker)
+        self._sender = RebuildSender(server, store, snapshots)
+
+    @property
+    def _findings(self) -> Findings | None:
+        return self._table.of(self._server.identity.cluster_id)
+
+    @property
+    def _own_alarm(self) -> Alarm | None:
+        findings, identity = self._findings, self._server.identity
+        alarm = findings.alarms.get(identity.server_id) if findings is not None else None
+        return alarm if alarm is not None and alarm.is_about(identity.incarnation) else None
+
+    @property
+    def rebuild_index(self) -> int:
+        """The log index that a snapshot must reach to replace this server's diverged state; 0: no repair is due."""
+        alarm = self._own_alarm if self._server.is_quarantined else None
+        return alarm.rebuild_index if alarm is not None and alarm.rebuild_index > self._state.origin else 0
+
+    def update(self, raft: Raft) -> None:
+        """Begin or end this server's quarantine, as the table of comparisons says."""
+        alarm, was_quarantined = self._own_alarm, self._server.is_quarantined
+        self._server.is_quarantined = alarm is not None and alarm.is_quarantined
+        if self._server.is_quarantined and not was_quarantined:
+            self._end_reads(self.refusal(raft))
+
+    def refusal(self, raft: Raft) -> Quarantined:
+        """Return the error for clients of a diverged server. It names the leader, unless that has diverged, too."""
+        findings, leader = self._findings, self._server.not_leader(raft)
+        alarm = findings.alarms.get(leader.leader_id or "") if findings is not None else None
+        if alarm is not None and alarm.is_quarantined:
+            return Quarantined(None)
+        return Quarantined(leader.leader_id, leader.client_address, leader.admin_address)
+
+    # -- replacing this server's state
+
+    def wants(self, offer: Snapshot) -> bool:
+        """
+        Return whether to accept the leader's snapshot in order to replace a wrong state, although the log is complete.
+        """
+        index = offer.meta.last_index
+        return self.rebuild_index <= index if self.rebuild_index else self._state.is_confirmed_by(index)
+
+    def before_receiving(self, raft: Raft, offer: Snapshot) -> Deferred[None]:
+        """
+        Save a diverged state to disk for later inspection, before the leader's snapshot replaces it. Do the same for
+        any state whose replacement a `Rebuild` entry has ordered.
+        """
+        indexes = [
+            at for at, entry in unapplied(raft) if isinstance(entry, Rebuild) and raft.server_id in entry.servers
+        ]
+        alarm = self._own_alarm
+        # An unconfirmed state isn't worth saving, since no client has seen it.
+        if (alarm is None and not indexes) or (self._state.unconfirmed_index and not (alarm and alarm.parts)):
+            return succeed(None)
+        return self.rebuilder.save(offer, max(indexes, default=self.rebuild_index))
+
+    def restore_confirmed(self, raft: Raft) -> None:
+        """
+        Replace this server's possibly wrong state by the newest snapshot, from the leader or a replay with old code.
+        """
+        if not self.rebuild_index:
+            self.rebuilder.advance(raft, self._state.unconfirmed_index, lambda: bool(self._state.unconfirmed))
+
+    def reasons(self) -> Iterator[Reason]:
+        """Yield a message for operators if a disk error delays this server's rebuild."""
+        if self.rebuild_index and self.rebuilder.problem:
+            yield Reason(reason_codes.DIVERGED, f"The rebuild of this server has to wait: {self.rebuilder.problem}.")
+
+    # -- each poll
+
+    def advance(self, raft: Raft, findings: Findings | None, leader: Leader | None) -> None:
+        """Go on with this server's rebuild. As the leader, send snapshots to the servers that need one."""
+        if findings is None:
+            self._sender.advance(leader, self.shared)
+            return
+        if (index := self.rebuild_index) and is_up_to_date(raft):
+            self.rebuilder.advance(raft, index, lambda: True)
+        # Only a leader whose state is known to be right may send it. Any other could spread a wrong state.
+        is_right = raft.server_id in findings.sources or not findings.has_difference
+        is_source = is_right and not self._server.is_quarantined
+        self._sender.advance(leader if is_source else None, {**self.shared, **rebuilds_in(findings)})
+
+    def stop(self) -> None:
+        """End the child that saves the old state, and the transfers of snapshots."""
+        self.rebuilder.stop()
+        self._sender.advance(None, {})
+
+
+def directories_of(raft: Raft) -> dict[str, int]:
+    """Return the id of each member's data directory, by server id. A member with a wiped disk has a new one."""
+    membership = raft.membership
+    return {server_id: membership.incarnation(server_id) for server_id in sorted(membership.members)}
+
+
+def rebuilds_in(findings: Findings) -> dict[str, int]:
+    """Return the servers whose state is being replaced by a snapshot, each with the log index of that order."""
+    return {server_id: alarm.rebuild_index for server_id, alarm in findings.alarms.items() if alarm.rebuild_index}
