@@ -7,7 +7,7 @@ import random
 import pytest
 
 from txraft.errors import StorageError
-from txraft.node.requests.pending import Proposals
+from txraft.node.requests.proposals import Proposals
 from txraft.storage.store import LogStore
 from txraft.testing.checks.invariants import InvariantBroken
 from txraft.testing.faults.damage import STATE_FILE, Damage

@@ -12,7 +12,7 @@ import pytest
 from txraft.core.errors import InvariantBroken
 from txraft.core.messages import AppendEntriesResponse
 from txraft.node import RaftNode
-from txraft.node.requests.pending import Reads
+from txraft.node.requests.reads import Reads
 from txraft.testing import NetworkFaults, simulation
 from txraft.testing.campaign import run_seeds
 from txraft.testing.checks import spins

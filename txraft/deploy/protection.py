@@ -187,7 +187,7 @@ class Protection(Extension):
         return Deferred.fromCoroutine(self.timed_start.restore(raft, snapshot))
 
     def uses_leaders_snapshots(self, raft: Raft) -> bool:
-        is_standby = self._state.writes_no_snapshots and not self._server.is_quarantined
+        is_standby = self._state.writes_no_snapshots and self._server.may_share_state
         return is_standby and peer_codes.is_served(self.deployments.facts(raft))
 
     def ask_for_snapshot(self, raft: Raft, index: int) -> None:

@@ -240,7 +240,7 @@ class ReplayVerifier:
     def _write(self, term: int, index: int) -> None:
         state = self._state
         is_tentative = self.is_starting and self.tentative_index
-        if state.unconfirmed or state.unchecked_index or is_tentative or self._server.is_quarantined:
+        if state.unconfirmed or state.unchecked_index or is_tentative or not self._server.may_share_state:
             self._checksums.remember(index)
             return
         record = self._own = self._checksums.export(self._server.identity.cluster_id, term, index)
@@ -266,7 +266,7 @@ class ReplayVerifier:
             self.unproven = self.unproven[0], raft.applied_index
         if self.disputed is not None:
             self._notices.tell(self.disputed, [self.disputed.index, *peers])
-        elif (is_rolling or self.is_starting) and not self._server.is_quarantined and (records := self._known()):
+        elif (is_rolling or self.is_starting) and self._server.may_share_state and (records := self._known()):
             self._notices.tell(max(records, key=lambda each: each.index), [raft.term, *peers])
 
     def agreeing(self, asking: Collection[str]) -> dict[str, int]:

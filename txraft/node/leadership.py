@@ -36,7 +36,6 @@ from txraft.node.local_server import LocalServer, Phase, PlannedTransfer
 from txraft.node.machine.applier import Applier
 from txraft.node.machine.state import State
 from txraft.node.reason import Reason
-from txraft.node.slow_leader import PERIOD_S as PERIOD_S
 from txraft.node.slow_leader import REST_S, SlowLeader
 
 LOOK_S = 0.1

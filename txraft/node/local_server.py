@@ -209,11 +209,6 @@ class LocalServer:
         """Whether a leader's held commands may have to wait for an operator, so that they need a deadline."""
         return self.must_not_append and self.must_not_lead
 
-    @property
-    def holds_commands(self) -> bool:
-        """The former name of `must_not_append`, for `txraft.deploy.replicas`."""
-        return self.must_not_append
-
     def running_raft(self, longest: int, needs_state: bool = False) -> Raft:
         """
         Return the core, for commands and requests of up to `longest` bytes.

@@ -140,7 +140,7 @@ class Checks:
             pause_s = self.pause_s(findings)
         # With active code, check even a cluster of one server. Its digests confirm its replay if it restarts with
         # changed code after a crash.
-        if self._server.holds_commands or (self._table.code is None and self.why_not(raft, findings)):
+        if not self._server.may_append_own_entries or (self._table.code is None and self.why_not(raft, findings)):
             return False
         if pause_s is None or now < self._own.checked_at + pause_s or not self.may_propose(raft):
             return False
@@ -161,7 +161,7 @@ class Checks:
 
         All servers get the state of the last old one. If that is an outlier, acknowledged writes are lost.
         """
-        if not findings.suspicions or not isinstance(raft.role, Leader) or self._server.holds_commands:
+        if not findings.suspicions or not isinstance(raft.role, Leader) or not self._server.may_append_own_entries:
             return {}
         members, confirmed = directories_of(raft), [raft.server_id, *self._own.verified_replicas(raft)]
         outliers = findings.outliers(members) if self.has_standby(raft) else ()

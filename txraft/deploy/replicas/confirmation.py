@@ -133,7 +133,7 @@ def _digests(raft: Raft, first_index: int, last_index: int) -> list[Report]:
 
 def is_up_to_date(raft: Raft) -> bool:
     """Return whether this server has caught up with a leader, and so knows the latest comparison of the replicas."""
-    return raft.log.term(raft.applied_index) == raft.term and raft.leader_id is not None and not any(unapplied(raft))
+    return raft.has_applied_own_term and raft.leader_id is not None and not any(unapplied(raft))
 
 
 def unapplied(raft: Raft) -> Iterator[tuple[int, Entry | None]]:

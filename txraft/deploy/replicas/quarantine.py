@@ -128,7 +128,7 @@ class Quarantine:
             self.rebuilder.advance(raft, index, lambda: True)
         # Only a leader whose state is known to be right may send it. Any other could spread a wrong state.
         is_right = raft.server_id in findings.sources or not findings.has_difference
-        is_source = is_right and not self._server.is_quarantined
+        is_source = is_right and self._server.may_share_state
         self._sender.advance(leader if is_source else None, {**self.shared, **rebuilds_in(findings)})
 
     def stop(self) -> None:

@@ -136,7 +136,7 @@ class TimedChecks:
         if findings is not None and any(each.rebuild_index > self._checked_index for each in findings.alarms.values()):
             # A rebuild ends the suspicion. Only another check shows whether it has worked.
             self._due_at = min(self._due_at, now + DELAY_S)
-        if pause_s is None or not isinstance(raft.role, Leader) or self._server.holds_commands:
+        if pause_s is None or not isinstance(raft.role, Leader) or not self._server.may_append_own_entries:
             return 0
         is_due = now >= max(self._due_at, self._checked_at + pause_s)
         attempt = (findings.next_attempt if findings else 0) or int(is_due)

@@ -18,7 +18,7 @@ from txraft.core.levels import Level
 from txraft.core.membership import Membership
 from txraft.core.messages import Refusal, RefusalReason
 from txraft.core.progress import Progress, ReplicationState
-from txraft.core.quorum import VoteResult, vote_result
+from txraft.core.quorum import VoteResult, majority_size, vote_result
 from txraft.core.raft import Raft
 from txraft.node.local_server import LocalServer
 from txraft.node.reason import USUAL_WAIT_S, Reason
@@ -232,7 +232,7 @@ def _no_leader(raft: Raft, transport: ITransport) -> str:
 
 def _majority(membership: Membership) -> str:
     """Say how many votes a leader needs. While the voters change, these are also votes of the previous ones."""
-    now, *before = (f"{len(half) // 2 + 1} of {len(half)} votes" for half in membership.halves)
+    now, *before = (f"{majority_size(len(half))} of {len(half)} votes" for half in membership.halves)
     return f"{now}, and {before[0]} of the previous voters" if before else now
 
 
@@ -306,7 +306,7 @@ def _link(transport: ITransport, server_id: str) -> str:
 
 def _leading(server: LocalServer, raft: Raft, leader: Leader, old_machines: list[str]) -> Iterator[Reason]:
     transport = server.transport
-    if raft.log.term(raft.commit_index) != raft.term:
+    if not raft.has_committed_own_term:
         sentence = (
             "This leader has committed nothing in its term yet. Until it has, it answers no reads and begins no "
             "membership change."
@@ -343,7 +343,7 @@ def spare_voters(membership: Membership, failed: Iterable[str]) -> int:
     """Return how many more voters may fail, besides `failed`. It is negative if the majority is lost already."""
     failed = {*failed}
     # While the membership changes, both the old and the new voters need a majority.
-    return min(len({*half} - failed) - (len(half) // 2 + 1) for half in membership.halves)
+    return min(len({*half} - failed) - majority_size(len(half)) for half in membership.halves)
 
 
 def outlook(spare: int) -> str:

@@ -203,7 +203,7 @@ class SnapshotKeeper:
         """
         leader = raft.role if isinstance(raft.role, Leader) else None
         # A quarantined leader sends no snapshot. Its wrong state could become the majority's.
-        self._sender.carry_out(leader, () if self._server.is_quarantined else wanted)
+        self._sender.carry_out(leader, wanted if self._server.may_share_state else ())
         kept = self._store.kept()
         newest, newest_index = (kept[0], kept[0].meta.last_index) if kept else (None, 0)
         is_busy = self._waiters or self._sender.is_sending
@@ -434,7 +434,7 @@ class SnapshotKeeper:
         assert snapshot.meta.last_index >= state_index, (snapshot.meta.last_index, state_index)
         if self._server.live is None:
             raise SnapshotRefused("this server is stopping")
-        if self._server.is_quarantined:
+        if not self._server.may_share_state:
             raise SnapshotRefused("the state of this server differs from the others'; back up another server")
         reader = yield self._store.open(snapshot)
         return HeldSnapshot(snapshot, reader)

@@ -88,7 +88,7 @@ class Purger:
         raft = self._server.live
         if raft is None:
             raise SnapshotRefused("this server is not running")
-        if self._server.is_quarantined:
+        if not self._server.may_share_state:
             raise SnapshotRefused("this server is quarantined, since its state differs from the others'")
         if not self._server.extension.uses_leaders_snapshots(raft):
             self._keeper.require_savable()

@@ -20,8 +20,8 @@ from txraft.deploy.replicas.own_digest import PATIENCE_S
 from txraft.errors import CheckRefused, Overloaded
 from txraft.node import RaftNode
 from txraft.node.diagnosis.machine_status import EQUAL
-from txraft.node.leadership import PERIOD_S
 from txraft.node.members.cluster_identity import REDIAL_S
+from txraft.node.slow_leader import PERIOD_S
 from txraft.node.snapshots.taking import RETRY_S as SNAPSHOT_RETRY_S
 from txraft.seams import Snapshot
 from txraft.testing.checks.invariants import broken, require
