@@ -21,7 +21,8 @@ from txraft.admin.http.api import ROUTES
 from txraft.admin.operations.relay import RelayedRequest
 from txraft.admin.problems import NotFound, problem_of
 from txraft.errors import Quarantined
-from txraft.node.requests.tunnels import OPERATOR_FRAME, Tunnel
+from txraft.node.report_kinds import ReportKind
+from txraft.node.requests.tunnels import Tunnel
 from txraft.server.assembly import serve_relay
 from txraft.testing.world.cluster import Cluster
 
@@ -174,7 +175,9 @@ def test_another_cluster_at_the_advertised_addresses_gets_no_change(servers):
     assert [each["server_id"] for each in purged if not each["problem"]] == ["s2"]
     servers.wait(1)
     # A slow attempt teaches raftctl the addresses of all members.
-    servers.cluster.node("s1").operator_tunnels.receive = lambda sender, payload: payload.startswith(OPERATOR_FRAME)
+    servers.cluster.node("s1").operator_tunnels.receive = lambda sender, payload: payload.startswith(
+        ReportKind.OPERATOR_TUNNEL.prefix
+    )
     removing = servers.begin("remove s3")
     servers.wait(8)
     removing.addErrback(lambda failure: failure.trap(CancelledError)).cancel()

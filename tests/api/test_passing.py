@@ -12,6 +12,7 @@ from txraft.api import connection
 from txraft.core.levels import Level
 from txraft.core.messages import Report
 from txraft.frontend.logins import WRONG_S
+from txraft.node.report_kinds import ReportKind
 from txraft.node.requests import tunnels
 from txraft.sessions.users import ChangeKind
 from txraft.util.presence import Presence, presence_of
@@ -55,7 +56,7 @@ class Site(World):
         send = transport.send
 
         def changed(receiver, message):
-            is_frame = isinstance(message, Report) and message.payload.startswith(tunnels.FRAME)
+            is_frame = isinstance(message, Report) and message.payload.startswith(ReportKind.HTTP_TUNNEL.prefix)
             for each in change(message) if is_frame else [message]:
                 send(receiver, each)
 

@@ -10,7 +10,7 @@ from txraft.client.driver import news_of, result_of
 from txraft.core.levels import Level
 from txraft.core.messages import Report
 from txraft.errors import NotAllowed, OutcomeUnknown, Refusal, Unavailable
-from txraft.node.requests.tunnels import TYPED_FRAME
+from txraft.node.report_kinds import ReportKind
 from txraft.sessions.passwords import PasswordHash
 from txraft.sessions.users import ChangeKind, UserChange
 from txraft.typed import port, relay
@@ -63,7 +63,9 @@ class Site(World):
         send = transport.send
 
         def lossy(receiver, message):
-            if not (isinstance(message, Report) and message.payload.startswith(TYPED_FRAME) and is_lost()):
+            if not (
+                isinstance(message, Report) and message.payload.startswith(ReportKind.TYPED_TUNNEL.prefix) and is_lost()
+            ):
                 send(receiver, message)
 
         transport.send = lossy

@@ -37,6 +37,7 @@ from tests.support.processes import DEADLINE_S, RAFTCTL, wait_until
 from txraft.deploy.rules import peer_status
 from txraft.deploy.source_archive import archives
 from txraft.node.members.join_rules import Mark
+from txraft.node.report_kinds import ReportKind
 from txraft.sessions import comparisons
 from txraft.storage.files import FileSystem, Syncs
 from txraft.storage.state_file import StateFile
@@ -93,7 +94,7 @@ def test_the_statuses_of_a_real_deployment_are_read_and_tell_the_old_code_from_t
     matches = []
     for payload in map(bytes.fromhex, DEPLOYMENTS[kind]["statuses"]):
         status = peer_status.decode_status(payload[1:])
-        assert peer_status.PREFIX + peer_status.encode_status(status) == payload
+        assert ReportKind.DEPLOYMENT.prefix + peer_status.encode_status(status) == payload
         assert old.has_libraries(status.code)
         matches.append([code.has_source(status.code) for code in (old, new)])
     assert (matches[0], matches[-1], {*map(sum, matches)}) == ([True, False], [False, True], {1})

@@ -16,13 +16,14 @@ from txraft.admin.operations import relay
 from txraft.api import passing
 from txraft.core.log import LogSlice
 from txraft.core.membership import Membership
-from txraft.deploy import checksums, verifier
+from txraft.deploy import checksums
 from txraft.deploy.replicas.snapshot_hash import SnapshotHasher
 from txraft.deploy.result_codec import decode_result
 from txraft.deploy.rules import peer_status
 from txraft.formats import codec
 from txraft.formats.framing import Splitter, frame
 from txraft.monitoring import reports
+from txraft.node.report_kinds import ReportKind
 from txraft.node.requests import tunnels
 from txraft.sessions import comparisons
 from txraft.typed.calls import wire
@@ -136,22 +137,22 @@ def test_the_report_of_a_server_is_read(release, report):
 )
 def test_what_a_server_says_about_its_code_is_read(release, standing):
     payload = FRAMES[release]["Standing"]
-    assert (payload[:1], peer_status.decode_status(payload[1:])) == (peer_status.PREFIX, standing)
+    assert (payload[:1], peer_status.decode_status(payload[1:])) == (ReportKind.DEPLOYMENT.prefix, standing)
     assert msgspec.msgpack.decode(peer_status.encode_status(standing)) == msgspec.msgpack.decode(payload[1:])
 
 
 def test_result_checksums_are_read_and_written_as_before():
     frozen = FRAMES["0.6"]["checksums"]
-    assert (frozen[:1], checksums.decode(frozen[1:])) == (verifier.PREFIX, frames.CHECKPOINTS)
+    assert (frozen[:1], checksums.decode(frozen[1:])) == (ReportKind.CHECKSUMS.prefix, frames.CHECKPOINTS)
     assert_begins_alike(frozen[1:], msgspec.msgpack.encode(frames.CHECKPOINTS))
 
 
 @pytest.mark.parametrize(
     ("release", "name", "prefix"),
     [
-        ("0.6", "typed", tunnels.TYPED_FRAME),
-        ("0.7", "plugin", tunnels.PLUGIN_FRAME),
-        ("0.7", "operator", tunnels.OPERATOR_FRAME),
+        ("0.6", "typed", ReportKind.TYPED_TUNNEL.prefix),
+        ("0.7", "plugin", ReportKind.PLUGIN_TUNNEL.prefix),
+        ("0.7", "operator", ReportKind.OPERATOR_TUNNEL.prefix),
     ],
     ids=["typed", "plugin", "operator"],
 )
@@ -188,7 +189,7 @@ def test_what_servers_say_and_store_about_joining_is_read(name):
 )
 def test_a_tunnel_and_the_requests_in_it_are_read_and_written_as_before(release, passed):
     frozen = FRAMES[release]
-    assert tunnels._frames.decode(frozen["tunnel"].removeprefix(tunnels.FRAME)) == frames.TUNNEL
+    assert tunnels._frames.decode(frozen["tunnel"].removeprefix(ReportKind.HTTP_TUNNEL.prefix)) == frames.TUNNEL
     assert_begins_alike(frozen["tunnel"][1:], msgspec.msgpack.encode(frames.TUNNEL))
     for name, message in passed.items():
         assert msgspec.msgpack.decode(frozen[name], type=type(message)) == message

@@ -29,9 +29,6 @@ from txraft.node.local_server import LocalServer
 from txraft.node.notices import NoticeKind, Notices
 from txraft.node.report_kinds import ReportKind
 
-PREFIX = ReportKind.CHECKSUMS.prefix
-"""How the payload of a `Report` begins if it is a `Checkpoints`."""
-
 OWN, RECEIVED = 0, 1
 """The slots of a `ChecksumStore`."""
 

@@ -12,12 +12,7 @@ from msgspec import Struct, field, msgpack
 from msgspec.structs import asdict
 
 from txraft.deploy.checksums import Mismatch
-from txraft.node.report_kinds import ReportKind
 from txraft.sessions.active_code import CodeId, Hashes
-
-PREFIX = ReportKind.DEPLOYMENT.prefix
-"""How the payload of a `Report` begins if it is a `DeploymentStatus`."""
-
 
 CHECK, SNAPSHOT = "check", "snapshot"
 

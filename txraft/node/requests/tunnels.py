@@ -26,11 +26,6 @@ from txraft.core.messages import Report
 from txraft.node.local_server import LocalServer
 from txraft.node.report_kinds import ReportKind
 
-FRAME = ReportKind.HTTP_TUNNEL.prefix
-TYPED_FRAME = ReportKind.TYPED_TUNNEL.prefix
-PLUGIN_FRAME = ReportKind.PLUGIN_TUNNEL.prefix
-OPERATOR_FRAME = ReportKind.OPERATOR_TUNNEL.prefix
-
 PIECE_BYTES = 64 << 10
 WINDOW = 4
 """The most frames with messages that may be in flight. Each has at most `PIECE_BYTES` and `max_append_bytes`."""
