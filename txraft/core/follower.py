@@ -53,7 +53,7 @@ class Follower(Role):
         self.leader_commit = 0
         """The leader's commit index, by its last message. This log may not reach that far."""
         self.silent_voters: tuple[str, ...] = ()
-        """The voters that the leader doesn't hear. Only for operators."""
+        """The voters that the leader doesn't hear."""
         self._answered_index = 0
         self._must_answer = False
         self._quiet_ticks = raft.settings.heartbeat_ticks

@@ -108,7 +108,7 @@ class AppendEntries:
     """
     Paper, Figure 2. A heartbeat has no entries. `round` is the newest one of the leader's `ReadQueue`.
 
-    `silent_voters` are those that the leader hasn't heard for an election timeout. This is for operators.
+    `silent_voters` are those that the leader hasn't heard for an election timeout.
     `checksum` is the leader's `Log.checksum` at the end of `entries`, and `term_checksum` the one at the first entry of
     `term`. `elapsed_ms` is the leader's `Raft.elapsed_ms` when it sent the message.
     `unapplied` is how many committed entries the leader had yet to apply. See `txraft.core.liveness`.
