@@ -205,6 +205,17 @@ def test_the_log_stands_in_for_one_that_cannot_be_restored(size):
     assert (world.snapshots_of("s1"), world.node("s1").raft.log.base_index) == ([], 0)
 
 
+def test_the_replay_gets_into_no_snapshot_before_it_has_reached_the_skipped_one():
+    world, outcomes = TimedWorld(size=1), []
+    for _ in range(3):
+        world.sell_and_save(20)
+    world.cluster.servers["s1"].apply_seconds = 0.1
+    restart_without_restore(world)
+    world.wait(lambda: 0 < world.cluster.servers["s1"].machine.total < 60)
+    world.node("s1").take_snapshot().addBoth(outcomes.append)
+    assert "still replaying" in outcomes[0].getErrorMessage()
+
+
 def test_a_server_stops_and_keeps_its_snapshots_if_the_log_cannot_stand_in():
     world = TimedWorld(size=1)
     world.sell(20)

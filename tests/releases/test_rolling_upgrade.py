@@ -209,7 +209,7 @@ def test_a_read_lease_begins_with_the_last_upgrade_and_keeps_the_old_release_out
     stack.callback(writer.stop)
     writer.has_gone_on()
     status = servers.status(new[0])
-    assert status["read_lease_ms"] == 0 and "read_lease stays off" in " ".join(status["waiting_for"])
+    assert status["read_lease_ms"] == 0 and "read_lease stays off" in " ".join(servers.ask(new[0], "why")["notes"])
     terminate(old.process)
     before = shutil.copytree(old.directory / "raft-data", tmp_path / "before")
     servers.start_new(old)
