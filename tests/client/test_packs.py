@@ -242,6 +242,17 @@ def test_an_answer_with_too_few_outcomes_ends_the_connection_and_no_call():
     assert sent(client) == [before] and [*client.outcomes] == [1]
 
 
+def test_a_second_answer_with_too_few_outcomes_makes_the_client_pause():
+    client = allowed()
+    send(client, add(1), add(2))
+    answer(client, b"=1")
+    client.welcome()
+    answer(client, b"=1")
+    assert client.address == ""
+    client.sleep()
+    assert client.address != ""
+
+
 # -- with servers
 
 

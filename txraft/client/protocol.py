@@ -774,14 +774,14 @@ class ClientProtocol:
         if call is None or type(reply) not in _REPLIES[call.kind]:
             raise ProtocolError(f"unexpected {type(reply).__name__} for request {reply.id}")
         if isinstance(reply, Result):
-            self._choice.moves = 0
             if call.members:
                 self._take_outcomes(call, packs.outcomes_in(reply.outcome))
                 connection.remove(call)
-                return ""
-            connection.remove(call)
-            if not (reply.methods and self._send_narrowed(call, reply, now)):
-                self._end(call, reply.outcome)
+            else:
+                connection.remove(call)
+                if not (reply.methods and self._send_narrowed(call, reply, now)):
+                    self._end(call, reply.outcome)
+            self._choice.moves = 0
             return ""
         if isinstance(reply, Refused):
             connection.remove(call)
