@@ -28,8 +28,9 @@ from tests.support.socket_server import MAX_COMMAND_BYTES, answer, listening, se
 from txraft import Machine, command
 from txraft.client import AsyncClient, disconnect
 from txraft.client.blocking import _Client, _Method, connect
+from txraft.client.connection import CONNECT_S
 from txraft.client.driver import result_of
-from txraft.client.protocol import CONNECT_S, Ready
+from txraft.client.protocol import Ready
 from txraft.errors import CommandTooLarge, OutcomeUnknown, Unavailable
 from txraft.typed.calls.methods import encode_result, signature_of
 from txraft.typed.calls.wire import (
@@ -83,12 +84,12 @@ def test_an_interrupted_call_does_not_leave_its_result_to_the_next_one(client: _
 
 def test_a_call_that_is_interrupted_before_its_data_are_sent_does_not_harm_the_next_one(client: _Client) -> None:
     """Without this, the client waited for a session that it had never asked for."""
-    client.protocol._timeout_s = 2.0
+    client.protocol.calls._timeout_s = 2.0
     ready = client.protocol.ready
 
     def interrupted(now: float) -> Ready:
         result = ready(now)
-        if client.protocol._is_opening:
+        if client.protocol.calls._is_opening:
             client.protocol.ready = ready  # type: ignore[method-assign]
             raise KeyboardInterrupt
         return result
@@ -151,7 +152,7 @@ def cluster(monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
             return found if host == "cluster" else look_up(host, *arguments, **options)
 
         monkeypatch.setattr(socket, "getaddrinfo", getaddrinfo)
-        monkeypatch.setattr("txraft.client.protocol.CONNECT_S", 0.1)
+        monkeypatch.setattr("txraft.client.connection.CONNECT_S", 0.1)
         yield "cluster:1"
 
 
@@ -342,15 +343,16 @@ def test_ctrl_c_in_the_thread_that_has_the_connection_leaves_other_calls_in_thei
 def test_a_thread_that_is_interrupted_while_it_handles_another_call_neither_loses_nor_doubles_it(slow, step):
     with connect(Bank, slow.address) as bank:
         protocol = bank.txraft_client.protocol
+        owner = protocol.calls if step == "begin" else protocol
         first = in_thread(bank.deposit, "slow", 1)
         slow.held.get(timeout=10)
 
         def interrupted(*arguments):
-            delattr(protocol, step)
-            getattr(protocol, step)(*arguments)
+            delattr(owner, step)
+            getattr(owner, step)(*arguments)
             raise KeyboardInterrupt
 
-        setattr(protocol, step, interrupted)
+        setattr(owner, step, interrupted)
         assert in_thread(bank.deposit, "ann", 2).result(10) == 2
         assert isinstance(first.exception(10), KeyboardInterrupt)
         assert slow.amounts == [2]
@@ -433,7 +435,7 @@ def test_a_command_moves_to_a_new_session_if_the_server_has_closed_the_idle_conn
 
 @pytest.mark.parametrize("is_background", [False, True])
 def test_calls_go_on_at_a_follower_until_the_leader_answers_and_then_use_that_connection(is_background, monkeypatch):
-    for module in ("protocol", "background"):
+    for module in ("connection", "background"):
         monkeypatch.setattr(f"txraft.client.{module}.CONNECT_S", 60)
     accepted, outcomes = SimpleQueue(), SimpleQueue()
 

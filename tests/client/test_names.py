@@ -33,7 +33,7 @@ def address():
 
 
 def test_a_look_up_that_outlasts_its_attempt_serves_a_later_one(kind, names, address, monkeypatch):
-    monkeypatch.setattr("txraft.client.protocol.CONNECT_S", 0.1)
+    monkeypatch.setattr("txraft.client.connection.CONNECT_S", 0.1)
     attempts, connect = [], ClientProtocol._connect
     monkeypatch.setattr(ClientProtocol, "_connect", lambda *args: attempts.append(None) or connect(*args))
     names.answers.clear()

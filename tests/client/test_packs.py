@@ -132,8 +132,8 @@ def test_a_pack_that_may_have_run_is_repeated_byte_for_byte_although_callers_hav
     first, second, third = send(client, add(1), add(2), add(3))
     [before] = sent(client)
     client.lose()
-    client.protocol.give_up(first)
-    client.protocol.expire(second, "late")
+    client.protocol.calls.give_up(first)
+    client.protocol.calls.expire(second, "late")
     client.welcome()
     assert sent(client) == [before]
     answer(client, b"=1", b"=2", b"=3")
@@ -145,7 +145,7 @@ def test_a_call_that_ended_with_nothing_done_is_not_sent_in_its_refused_pack():
     client = allowed()
     first, *_ = send(client, add(1), add(2), add(3))
     client.refuse(Reason.OVERLOADED)
-    client.protocol.expire(first, "late")
+    client.protocol.calls.expire(first, "late")
     client.sleep()
     assert isinstance(client.outcomes[first], Unavailable)
     assert [calls_in(each.body) for each in sent(client)] == [[add(2), add(3)]]
@@ -157,7 +157,7 @@ def test_the_calls_of_a_broken_up_pack_do_not_wait_in_front_of_the_pack_that_fil
     third, _ = send(client, add(3), add(4))
     first_pack, second_pack = sent(client)
     client.reply(*[Refused(each.id, Reason.OVERLOADED, "why") for each in (second_pack, first_pack)])
-    client.protocol.give_up(third)
+    client.protocol.calls.give_up(third)
     client.sleep()
     assert sent(client) == [first_pack]
     answer(client, b"=1", b"=2")
@@ -193,7 +193,7 @@ def test_a_pack_is_divided_for_a_server_with_a_lower_limit_only_if_it_has_done_n
 def test_a_pack_that_nobody_waits_for_frees_its_place():
     client = allowed(window=2)
     for each in send(client, add(1), add(2)):
-        client.protocol.give_up(each)
+        client.protocol.calls.give_up(each)
     send(client, add(3))
     answer(client, b"=1", b"=2")
     assert client.commands == [("S", 4, 4, add(3))] and [*client.outcomes] == [1]
@@ -315,7 +315,7 @@ def test_a_pack_has_a_limit_of_calls_and_a_follower_forwards_it_in_one_message()
     network.unreachable = {cluster.elect().settings.server_id}
     client = network.client(machine=Ledger)
     together(cluster, client, (Ledger.add, 1), (Ledger.add, 1))
-    client.protocol._connection.costs.by_name["add"] = 1
+    client.protocol.calls.in_flight.costs.by_name["add"] = 1
     for number in range(MAX_PACK_CALLS + 2):
         client.protocol.command(add(number), cluster.clock.now)
     client.run()

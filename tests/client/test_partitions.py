@@ -2,24 +2,33 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 import pytest
 
 from tests.support.client_bank import Bank
 from tests.support.simulated_clients import Site, Watcher
 from txraft.client import stale
+from txraft.client.connection import ServerConnection
 from txraft.client.driver import result_of
 from txraft.typed.calls.wire import VERSION, Hello, encode
 
 
 def make_old(client):
     """Let a client greet like one of release 0.6, and ignore what that release doesn't know."""
-    protocol, welcomed = client.protocol, client.protocol._welcomed
+    protocol, connect = client.protocol, client.protocol._connect
 
-    def without_news(connection, welcome, now):
+    def without_news(connection, welcome, now, home):
         welcome.is_cut_off = False
-        return welcomed(connection, welcome, now)
+        return ServerConnection._welcomed(connection, welcome, now, home)
 
-    protocol._hello, protocol._welcomed = encode(Hello(VERSION, True, packs=True)), without_news
+    def connect_without_news(address, now):
+        server = connect(address, now)
+        protocol._connection._welcomed = partial(without_news, protocol._connection)
+        return server
+
+    protocol._hello = encode(Hello(VERSION, True, packs=True))
+    protocol._connect = connect_without_news
 
 
 @pytest.mark.parametrize("is_old", [False, True])

@@ -14,7 +14,7 @@ from twisted.internet.testing import MemoryReactorClock, StringTransport
 from twisted.logger import capturedLogs, formatEvent
 
 from tests.support.processes import free_ports
-from txraft.client.protocol import SILENCE_S
+from txraft.client.connection import SILENCE_S
 from txraft.errors import (
     AnswerNotKept,
     CommandTooLarge,

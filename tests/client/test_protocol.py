@@ -10,7 +10,8 @@ from math import inf
 import pytest
 
 from tests.support.clients import HELLO, Client
-from txraft.client.protocol import CHECK_S, CONNECT_S, DRAIN_S, MIN_CHECK_S, REFRESH_S, SILENCE_S, ClientProtocol
+from txraft.client.connection import CHECK_S, CONNECT_S, DRAIN_S, MIN_CHECK_S, REFRESH_S, SILENCE_S
+from txraft.client.protocol import ClientProtocol
 from txraft.errors import AnswerNotKept, CommandTooLarge, OutcomeUnknown, Refusal, Unavailable
 from txraft.typed.calls.wire import (
     MAX_PENDING,
@@ -505,7 +506,7 @@ def test_a_call_that_was_given_up_does_not_hold_up_the_session() -> None:
     first = client.command(b"first")
     client.command(b"second")
     client.open()
-    client.protocol.give_up(first)
+    client.protocol.calls.give_up(first)
     client.run()
     assert client.commands[1:] == [("S", 2, 2, b"second")]
     client.answer()
@@ -704,7 +705,7 @@ def test_the_server_learns_of_a_watch_that_was_given_up() -> None:
     client.run()
     client.welcome()
     client.reply(Unchanged(watch))
-    client.protocol.give_up(watch)
+    client.protocol.calls.give_up(watch)
     client.run()
     assert client.requests == [Forget(watch)]
     client.run()
@@ -729,7 +730,7 @@ def test_a_command_is_sent_even_if_there_are_always_more_queries_than_may_be_pen
 
 
 def test_a_long_command_is_sent_even_if_there_is_always_a_query_pending(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("txraft.client.protocol.MAX_PENDING_BYTES", 100)
+    monkeypatch.setattr("txraft.client.call_table.MAX_PENDING_BYTES", 100)
     client = Client()
     client.command()
     client.open()

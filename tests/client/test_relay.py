@@ -222,8 +222,10 @@ def test_calls_are_repeated_if_either_end_of_the_tunnel_is_full(monkeypatch):
     monkeypatch.setattr(relay, "FULL_BYTES", 200)
     site = Site()
     factory, client, texts = site.network.factories[site.leader], site.client(["balancer"]), set()
-    factory.limits, take = attrs.evolve(factory.limits, unread_bytes=1), client.protocol._take_refusal
-    client.protocol._take_refusal = lambda call, refused, now: texts.add(refused.text[:16]) or take(call, refused, now)
+    factory.limits, take = attrs.evolve(factory.limits, unread_bytes=1), client.protocol.calls._take_refusal
+    client.protocol.calls._take_refusal = lambda call, refused, now: (
+        texts.add(refused.text[:16]) or take(call, refused, now)
+    )
     for _ in range(8):
         site.begin_sale(client, 1)
     site.wait(lambda: len(site.told) == 8)

@@ -5,7 +5,8 @@ from __future__ import annotations
 import pytest
 
 from tests.support.clients import HELLO, Client
-from txraft.client.protocol import CHECK_S, MIN_CHECK_S, SILENCE_S, TIMEOUT_S
+from txraft.client.connection import CHECK_S, MIN_CHECK_S, SILENCE_S
+from txraft.client.protocol import TIMEOUT_S
 from txraft.errors import Unavailable
 from txraft.typed.calls.wire import VERSION, Forget, Hello, Reason, Result, Unchanged, Welcome, encode
 
@@ -152,9 +153,9 @@ def test_a_move_keeps_no_note_of_a_query_that_was_given_up():
     client = Tempted()
     gone, query = client.query(), client.query()
     client.wait(seconds=0)
-    client.protocol.give_up(gone)
+    client.protocol.calls.give_up(gone)
     client.reply(Result(client.repeat(query), b"done"))
-    assert not client.protocol._repeats
+    assert not client.protocol.calls._repeats
 
 
 def test_the_client_goes_to_the_leader_once_the_repeated_query_has_its_answer():
@@ -169,7 +170,7 @@ def test_the_client_goes_to_the_leader_once_the_repeated_query_has_its_answer():
 
 def test_a_query_that_was_given_up_holds_no_other_call_back():
     client = Tempted()
-    client.protocol.give_up(client.repeat(client.query()))
+    client.protocol.calls.give_up(client.repeat(client.query()))
     other = client.query()
     assert client.wait(lambda: len(client.sent.get(other, ())) == 2, 1)
 

@@ -8,7 +8,7 @@ from tests.support.client_bank import Bank
 from tests.support.clients import HELLO, Client
 from tests.support.simulated_clients import Site, Watcher
 from txraft.client import stale
-from txraft.client.protocol import CONNECT_S, SILENCE_S
+from txraft.client.connection import CONNECT_S, SILENCE_S
 from txraft.client.silence import MEMORY_S
 from txraft.typed.calls.wire import VERSION, Unchanged, Welcome, encode
 

@@ -2,7 +2,10 @@
 Clients of typed state machines.
 
 - `protocol`: decides what to send where, without I/O. Start here. `txraft.typed.calls.wire` has its messages.
-- `server_choice`: which server `protocol` connects to, and when. `scout`: tries a better one meanwhile.
+  - `call_table`: the calls' queues, deadlines and outcomes, and when a call is sent again.
+  - `calls`: one call, and its session. `packing`: which commands travel as one.
+  - `connection`: the present server: its greeting, its checks, and when to leave it. `silence`: if it may be frozen.
+  - `server_choice`: which server comes next, and when. `scout`: tries it while the calls stay where they are.
 - `blocking`: `connect`, `disconnect` and `watch`, for ordinary programs. Its threads share a `blocking_connection`.
 - `blocking_pool`: further blocking connections, for the helpers of a machine.
 - `aio`: `AsyncClient`, for asyncio. `deferred`: `DeferredClient`, for Twisted. They share `driver`.

@@ -31,8 +31,9 @@ from math import inf
 from time import monotonic
 from typing import Any
 
+from txraft.client.connection import CONNECT_S
 from txraft.client.driver import Driver, Link, OnOutcome, in_turn
-from txraft.client.protocol import CONNECT_S, ClientProtocol
+from txraft.client.protocol import ClientProtocol
 from txraft.net.client_tls import make_context
 from txraft.net.lookups import find_addresses
 from txraft.util.green import original

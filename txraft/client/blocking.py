@@ -180,7 +180,7 @@ class _Client(BlockingConnection):
         return self._helping
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return _unpickled, (self.servers, self.timeout_s, self.tls_dir, self.login, self.protocol.numbering)
+        return _unpickled, (self.servers, self.timeout_s, self.tls_dir, self.login, self.protocol.calls.numbering)
 
 
 _unpickled_clients: dict[tuple[Any, ...], _Client] = {}

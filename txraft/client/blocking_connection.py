@@ -22,8 +22,9 @@ from typing import Any, Self
 import attrs
 
 from txraft.client.background import Bell, open_socket, wait_for_sockets
+from txraft.client.connection import CONNECT_S, SILENCE_S
 from txraft.client.driver import begin
-from txraft.client.protocol import CONNECT_S, SILENCE_S, ClientProtocol, Ready
+from txraft.client.protocol import ClientProtocol, Ready
 from txraft.client.scout import Scout
 from txraft.errors import OutcomeUnknown, Unavailable
 from txraft.net.client_tls import make_context
@@ -120,7 +121,7 @@ class BlockingConnection:
         """Return a client with the same settings, and a connection of its own. It is for one thread."""
         clone = object.__new__(type(self))
         vars(clone).update(vars(self), _locks={}, _socket=None, _unshared_s=inf, is_closed=False)
-        clone._begin(self.protocol.numbering)
+        clone._begin(self.protocol.calls.numbering)
         clone.protocol.learn_from(self.protocol)
         return clone
 
@@ -128,7 +129,8 @@ class BlockingConnection:
         """Begin without a connection, a session and calls."""
         self._disconnect()
         self.protocol = ClientProtocol(self.servers, random.Random(), self.timeout_s, self.login)
-        self.protocol.numbering, self.protocol.max_excuses = numbering, 0
+        self.protocol.calls.numbering = numbering
+        self.protocol.patience.max_excuses = 0
         if self.is_closed:
             self.protocol.close(monotonic())
         self._threads: dict[int, _Call] = {}
@@ -161,7 +163,7 @@ class BlockingConnection:
         if self._pid != os.getpid():
             with self._lock:
                 if self._pid != os.getpid():
-                    self._begin(self.protocol.numbering)
+                    self._begin(self.protocol.calls.numbering)
 
     # -- in any thread
 
@@ -274,11 +276,11 @@ class BlockingConnection:
         news = self._news
         if self._is_starting:
             # The protocol object may have the interrupted call, but hasn't sent it yet.
-            self.protocol.give_up_all_but(self._begun)
+            self.protocol.calls.give_up_all_but(self._begun)
         while news:
             call = news[0]
             if call.is_over:
-                self.protocol.give_up(call.id)
+                self.protocol.calls.give_up(call.id)
                 self._begun.pop(call.id, None)
             elif call.start is not None and not call.id:
                 self._is_starting = True
@@ -293,7 +295,7 @@ class BlockingConnection:
 
     def _apply_limit(self, call: _Call, limit: Limit, now: float) -> None:
         if limit.closed.is_set:
-            self.protocol.expire(call.id, CLOSED)
+            self.protocol.calls.expire(call.id, CLOSED)
             self.protocol.interrupted(now)
         elif now >= limit.deadline:
             self.protocol.end_late(call.id, limit.timeout_s)

@@ -11,7 +11,8 @@ from functools import cache, partial
 from itertools import count
 from typing import Any, Protocol, cast
 
-from txraft.client.protocol import COMMAND, QUERY, WATCH, ClientProtocol, Narrow, Ready
+from txraft.client.calls import COMMAND, QUERY, WATCH, Narrow
+from txraft.client.protocol import ClientProtocol, Ready
 from txraft.client.scout import Scout
 from txraft.client.stale_queries import max_age_ms, require_not_stale, with_bound
 from txraft.typed.calls.methods import decode_outcome, encode_call, signature_of
@@ -160,7 +161,7 @@ class Driver:
         login: tuple[str, str] = ("", ""),
     ) -> None:
         self.protocol = ClientProtocol(servers, rng or random.Random(), timeout_s, login)
-        self.protocol.numbering = Numbering.of(machine)
+        self.protocol.calls.numbering = Numbering.of(machine)
         self.seconds = seconds
         self.link: Link | None = None
         self._scouting = Link(self)
@@ -208,11 +209,11 @@ class Driver:
         request = encode_call(method, args, kwargs)
         kind, narrowing, bound_ms = _way_of(method, seen is not None)
         if bound_ms and (own := self.own_reads) is not None:
-            outcome = own.outcome(marked(request, self.protocol.numbering.mark_of(request)), bound_ms)
+            outcome = own.outcome(marked(request, self.protocol.calls.numbering.mark_of(request)), bound_ms)
             if outcome:
                 return self._answer(on_outcome, outcome, own.must_yield)
         now = self.seconds()
-        call_id = self.protocol.begin(kind, request, now, narrowing, seen or b"", bound_ms)
+        call_id = self.protocol.calls.begin(kind, request, now, narrowing, seen or b"", bound_ms)
         self._waiting[call_id] = on_outcome
         if timeout_s is not None:
             self._limits[call_id] = self._call_later(max(0.0, timeout_s), partial(self._end_late, call_id, timeout_s))
@@ -254,7 +255,7 @@ class Driver:
         if call_id in self._limits:
             self._limits.pop(call_id).cancel()
         if self._waiting.pop(call_id, None) is not None:
-            self.protocol.give_up(call_id)
+            self.protocol.calls.give_up(call_id)
             # The server must learn of it if this was a watch.
             self._run_soon()
 
@@ -369,7 +370,7 @@ def begin(protocol: ClientProtocol, method: Callable[..., Any], request: bytes, 
     :raises TypeError: the method can't be called like this.
     """
     kind, narrowing, bound_ms = _way_of(method, seen is not None)
-    return protocol.begin(kind, request, now, narrowing, seen or b"", bound_ms)
+    return protocol.calls.begin(kind, request, now, narrowing, seen or b"", bound_ms)
 
 
 @cache

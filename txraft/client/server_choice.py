@@ -1,7 +1,7 @@
 """
 Which server a client connects to, and when: the leader if it can be reached, else each known server in turn.
 
-`ClientProtocol` says what has happened to its connections. There is no I/O here.
+`ClientProtocol` and its `ServerConnection` say what has happened. There is no I/O here.
 """
 
 from __future__ import annotations

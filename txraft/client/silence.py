@@ -35,10 +35,18 @@ FOLLOWER_S = 0.5
 
 @attrs.define
 class Patience:
-    """After how many `seconds` an answer is overdue, for one client. Call `reset` at the time `until`."""
+    """
+    How long one client waits for its servers.
+
+    :ivar seconds: after this time, an answer is overdue. Call `reset` at the time `until`.
+    :ivar crowded_until: until then, the client asks no witness about a server that hasn't greeted it yet.
+    :ivar max_excuses: how often it postpones a timeout that it has noticed late. 0 for a driver without an event loop.
+    """
 
     seconds: float = MIN_PATIENCE_S
     until: float = inf
+    crowded_until: float = -inf
+    max_excuses: int = 3
 
     def learn(self, late_s: float, now: float) -> None:
         """A server has answered so long after its answer was overdue."""

@@ -13,7 +13,7 @@ from tests.support.each_client import KINDS, blocking
 from tests.support.processes import DEADLINE_S
 from tests.support.real_servers import last_term_as_leader, three_servers
 from txraft.client import connect, watch
-from txraft.client.protocol import SILENCE_S
+from txraft.client.connection import SILENCE_S
 
 pytestmark = [pytest.mark.process, pytest.mark.slow]
 
@@ -27,7 +27,7 @@ def test_old_and_new_connections_are_served_while_the_leader_is_frozen(tmp_path,
     for server in servers:
         server.start(stack)
     # Only a witness can make a client move now.
-    monkeypatch.setattr("txraft.client.protocol.SILENCE_S", 10 * DEADLINE_S)
+    monkeypatch.setattr("txraft.client.connection.SILENCE_S", 10 * DEADLINE_S)
     stack.enter_context(blocking(addresses(servers), DEADLINE_S))()
     leader = max(servers, key=last_term_as_leader)
     clients = [stack.enter_context(kind(addresses([leader]), DEADLINE_S)) for kind in KINDS]

@@ -1,0 +1,341 @@
+"""
+A client's connection to one server: the greeting, the checks that the server is alive, and when to leave it.
+
+One server gets all calls: the leader, if possible. If that server is a follower, or is cut off from the leader, a
+`Scout` tries another one. The client moves only when that one has answered, so a server that is out of reach delays no
+call. A scout also asks another server if this one falls silent; see `txraft.client.silence`. There is no I/O here.
+"""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Callable
+from math import inf
+
+from txraft.client.call_table import CallTable
+from txraft.client.packing import CallCosts
+from txraft.client.scout import Scout
+from txraft.client.server_choice import MIN_AVOID_S, REFUSED_S, ServerChoice
+from txraft.client.silence import SPREAD_S, Patience, Silence
+from txraft.net.addresses import parse_address
+from txraft.net.client_tls import TlsFault, tls_fault
+from txraft.net.lookups import why_no_address
+from txraft.typed.calls.wire import (
+    MAX_OVERHEAD_BYTES,
+    MAX_RESULT_BYTES,
+    VERSION,
+    Costs,
+    Forget,
+    Reader,
+    Reason,
+    Refused,
+    Reply,
+    Result,
+    Welcome,
+    encode,
+)
+
+CONNECT_S = 2.0
+"""How long an attempt to connect may take."""
+SILENCE_S = 4.0
+"""How long a server may send nothing while an answer to `Hello` is missing. Then the client asks another one."""
+LATE_S = 0.02
+"""A client that notices one of these timeouts so late is overloaded itself. It waits longer; see `Patience`."""
+
+MIN_CHECK_S, CHECK_S = 0.1, 2.0
+"""
+How often the client says `Hello` while requests are pending. A server answers it at once, even without a leader.
+
+The pause doubles each time, up to `CHECK_S`. So a client that connected during an election soon learns of the leader.
+"""
+REFRESH_S = 30.0
+"""How often it does so otherwise, to learn about new servers."""
+
+DRAIN_S = 0.5
+"""How long a client waits for a follower's answers before it repeats the calls at a better server."""
+
+_WRONG_PORT = " (is this its client_port? If the servers encrypt, pass tls_dir. Or has it reached max_clients?)"
+
+_TLS_ADVICE = {
+    TlsFault.UNTRUSTED_SERVER: ". The files in tls_dir are of another cluster, or have expired",
+    TlsFault.REFUSED_CLIENT: ". The server refuses the certificate in tls_dir, and its log says why",
+    TlsFault.EXPLAINED: "",
+}
+
+
+class ServerConnection:
+    """
+    A connection to one server, or the attempt to make one. It sends the calls of a `CallTable`, and passes on replies.
+
+    It only says when it should end: at `leave_at`, if it `has_timed_out`, or if `received` gives a reason. Then
+    `ClientProtocol` replaces it. The arguments other than `address` and `now` belong to the client, and outlive it.
+
+    :ivar hello_at: when to say `Hello` next; infinite while an answer is missing.
+    :ivar check_s: how long after the last `Hello` to say it again, if requests are pending.
+    :ivar dead_at: when to give the server up, unless it sends something.
+    :ivar excuses: how often `dead_at` was postponed since the last `Welcome`.
+    :ivar overdue_at: when the server should have sent something; infinite if it owes nothing.
+    :ivar sent_at: when the last request was sent.
+    :ivar silence: None until an answer is overdue, and again when the server has sent something.
+    :ivar is_made: whether it is more than an attempt.
+    :ivar welcome: the newest answer to `Hello`. Before the first one, no requests are sent.
+    :ivar wants_better: whether another server should be tried.
+    :ivar leave_at: when to go to the scout's server at the latest. While this is finite, no requests are sent.
+    """
+
+    def __init__(
+        self,
+        address: str,
+        now: float,
+        calls: CallTable,
+        choice: ServerChoice,
+        patience: Patience,
+        rng: random.Random,
+        hello: bytes,
+    ) -> None:
+        self.address = address
+        self.is_made = False
+        self.welcome: Welcome | None = None
+        self.hello_at = inf
+        self.check_s = MIN_CHECK_S / 2
+        self.dead_at = now + CONNECT_S
+        self.excuses = 0
+        self.sent_at = now
+        self.overdue_at = now + patience.seconds
+        self.silence: Silence | None = None
+        self.wants_better = False
+        self.scout: Scout | None = None
+        self.leave_at = inf
+        self._calls = calls
+        self._choice = choice
+        self._patience = patience
+        self._rng = rng
+        self._hello = hello
+        self._reader: Reader[Reply] = Reader(Reply, MAX_RESULT_BYTES + MAX_OVERHEAD_BYTES)
+
+    @property
+    def own_address(self) -> str:
+        """The server's address as the other servers know it, if it has said that."""
+        return (self.welcome and self.welcome.address) or self.address
+
+    def made(self, now: float) -> None:
+        """The attempt has succeeded."""
+        self.is_made = True
+        self.hello_at, self.dead_at = now, inf
+
+    # -- sending and receiving
+
+    def fill(self, now: float) -> bytes:
+        """Return what to send now: all calls for which there is room, and `Hello` if it is due."""
+        calls = self._calls
+        frames: list[bytes] = []
+        if now >= self._patience.until:
+            self._patience.reset()
+        if self.welcome is not None and (calls.commands or calls.queries):
+            frames = calls.requests(self.welcome, self.leave_at < inf)
+            if frames:
+                self.sent_at = now
+                if now + self.check_s < self.hello_at < inf:
+                    self.hello_at = now + self.check_s
+        if forgotten := calls.in_flight.forgotten:
+            frames += [encode(Forget(call_id)) for call_id in forgotten]
+            forgotten.clear()
+        if now >= self.hello_at:
+            self.hello_at, self.dead_at = inf, now + SILENCE_S
+            self.check_s = min(2 * self.check_s, CHECK_S)
+            frames.append(self._hello)
+        if frames and now + self._patience.seconds < self.overdue_at:
+            self.overdue_at = now + self._patience.seconds
+        return b"".join(frames)
+
+    def received(self, data: bytes, now: float, home: Callable[[], str]) -> str:
+        """
+        Take bytes from the server. Return why to leave it, or an empty string to stay.
+
+        :param home: see `ClientProtocol.home`.
+        :raises ProtocolError: the bytes are no replies to this client's requests.
+        """
+        if self.dead_at < inf:
+            self.dead_at = now + SILENCE_S
+        if self.silence is not None:
+            self._end_silence(self.silence, now)
+        reason = ""
+        for reply in self._reader.feed(data):
+            # Most replies are results, and `isinstance` is only fast if it finds the exact type.
+            if isinstance(reply, Result):
+                self._calls.take(reply, now)
+                self._choice.moves = 0
+            else:
+                why = self._take(reply, now, home)
+                reason = reason or why
+        if self._calls.in_flight.pending or self.dead_at < inf:
+            # The longer a call waits at a server that answers, the less often the client checks.
+            self.overdue_at = now + max(self._patience.seconds, now - self.sent_at)
+        else:
+            self.overdue_at = inf
+        return reason
+
+    def _take(self, reply: Reply, now: float, home: Callable[[], str]) -> str:
+        """Do what `received` does, for one reply."""
+        if isinstance(reply, Welcome):
+            return self._welcomed(reply, now, home)
+        if isinstance(reply, Costs):
+            self._calls.in_flight.costs = CallCosts(reply.call_us)
+            return ""
+        self._calls.take(reply, now)
+        if not isinstance(reply, Refused):
+            self._choice.moves = 0
+        elif reply.reason is Reason.NOT_LEADER:
+            self._choice.prefer(reply.leader)
+            return reply.text or "not the leader"
+        return ""
+
+    def _welcomed(self, welcome: Welcome, now: float, home: Callable[[], str]) -> str:
+        if why := self._why_unfit(self.address, welcome, now):
+            return why
+        before, self.welcome = self.welcome, welcome
+        self.dead_at, self.excuses = inf, 0
+        in_flight = self._calls.in_flight
+        self.hello_at = now + (self.check_s if in_flight.pending or in_flight.watches else REFRESH_S)
+        has_better = self._choice.find_better(self.address, home(), now) or welcome.is_cut_off
+        if not self._calls.needs_leader:
+            has_better = self._choice.find_deserted(self.address, now)
+        self.wants_better = has_better and not welcome.no_queries
+        if not self.wants_better or (before and before.leader != welcome.leader):
+            self.scout, self.leave_at = None, inf
+        return ""
+
+    def _why_unfit(self, address: str, welcome: Welcome, now: float) -> str:
+        if welcome.version != VERSION:
+            return f"the server speaks version {welcome.version} of the protocol, and this client {VERSION}"
+        if not self._choice.accept(address, welcome, now):
+            return f"this server doesn't belong to the cluster {self._choice.cluster_id}"
+        return ""
+
+    # -- another server
+
+    def look_around(self, now: float, home: Callable[[], str]) -> float:
+        """
+        Try other servers, and set `leave_at` if the client should move. Return when to go on with that.
+
+        Call this only while the client `wants_better`, or during a `silence`.
+        """
+        if self._calls.forbids_early_move:
+            self.leave_at = inf
+            return inf
+        return self._scout(now) if self.wants_better else self._ask_witness(now, home)
+
+    def _scout(self, now: float) -> float:
+        """Look for a better server, and set `leave_at` when one has answered. Return when to go on with that."""
+        assert self.welcome is not None
+        choice, is_cut_off = self._choice, self.welcome.is_cut_off
+        if (scout := self.scout) is not None:
+            if (welcome := scout.welcome) is None or scout.is_lost:
+                dead_at = scout.dead_at + (SILENCE_S if scout.is_made else 0)
+                if now < dead_at and not scout.is_lost:
+                    return dead_at
+                is_refused = now < scout.dead_at and not scout.is_made
+                choice.avoid(scout.address, now, REFUSED_S if is_refused else MIN_AVOID_S)
+            elif not (welcome.is_cut_off or self._why_unfit(scout.address, welcome, now)):
+                drain_s = DRAIN_S if self._calls.in_flight.pending and not is_cut_off else 0
+                self.leave_at = min(self.leave_at, now + drain_s)
+                return self.leave_at
+            self.scout, self.leave_at, self.wants_better = None, inf, is_cut_off
+        if not (self._calls.by_id and self.wants_better):
+            return inf
+        if now >= choice.scout_at and (address := choice.next_scouted(self.address, now)):
+            self.scout = Scout(address, self._hello, now + CONNECT_S)
+        return self.scout.dead_at if self.scout else choice.scout_at
+
+    # -- a silent server
+
+    def begin_silence(self, now: float) -> None:
+        """An answer is overdue. Say `Hello`, unless one is under way."""
+        self.overdue_at = inf
+        may_ask = now >= self._patience.crowded_until if self.welcome is None else self.welcome.term is not None
+        if may_ask and self.silence is None:
+            self.silence = Silence(now, now + self._patience.seconds + self._rng.uniform(0, SPREAD_S))
+            if self.hello_at < inf:
+                self.hello_at = now
+
+    def _end_silence(self, silence: Silence, now: float) -> None:
+        self.silence = None
+        # The first answer has also waited for the look-up, the handshakes and the login.
+        if self.welcome is not None:
+            self._patience.learn(now - silence.since, now)
+        if not self.wants_better:
+            self.scout, self.leave_at = None, inf
+
+    def _ask_witness(self, now: float, home: Callable[[], str]) -> float:
+        """Ask another server about the silent one, and set `leave_at` if it gives a reason. Return when to go on."""
+        silence, scout = self.silence, self.scout
+        assert silence is not None
+        self.leave_at = inf
+        if now < silence.ask_at:
+            return silence.ask_at
+        if scout is not None and scout.welcome is not None and not scout.is_lost:
+            return self._hear_witness(silence, scout, scout.welcome, now)
+        if scout is not None:
+            # A witness may be slow because all clients ask it now, and new attempts would make that worse. But before
+            # a greeting, the witness may be the silent server itself, under another name.
+            dead_at = scout.dead_at + (SILENCE_S if scout.is_made and self.welcome else 0)
+            if self._patience.max_excuses and now > dead_at + LATE_S:
+                dead_at = scout.dead_at = now + silence.witness_s  # This client is overloaded itself.
+            if now < dead_at and not scout.is_lost:
+                return dead_at
+            self._choice.avoid(scout.address, now, REFUSED_S if scout.is_lost else MIN_AVOID_S)
+            silence.witness_s *= 1 if scout.is_lost else 4
+            self.scout = None
+            return silence.pause(self._rng, now)
+        may_desert = self._calls.by_id and self.address != home()
+        if may_desert and (address := self._choice.next_witness(self.own_address, now)):
+            self.scout = Scout(address, self._hello, now + silence.witness_s)
+        return self.scout.dead_at if self.scout else inf
+
+    def _hear_witness(self, silence: Silence, scout: Scout, welcome: Welcome, now: float) -> float:
+        """Do what `_ask_witness` does, when the scout has an answer."""
+        if welcome is silence.heard:
+            scout.ask_again(now + SILENCE_S)
+            return scout.dead_at
+        if welcome.is_cut_off or self._why_unfit(scout.address, welcome, now):
+            self.scout = None
+            return silence.pause(self._rng, now)
+        address = self.own_address if self.is_made else ""
+        self.leave_at = silence.leave_at(self.welcome, welcome, address)
+        if self.leave_at < inf:
+            return self.leave_at
+        silence.heard = welcome
+        return silence.pause(self._rng, now)
+
+    def has_timed_out(self, now: float) -> bool:
+        """`dead_at` has come. Return True to give the server up, or postpone that and return False."""
+        late_s = now - self.dead_at
+        if self._calls.forbids_timeout:
+            # Look again soon, since another call may begin.
+            self.dead_at = now + MIN_CHECK_S
+            return False
+        if late_s >= LATE_S and self.excuses != self._patience.max_excuses:
+            # The answer may wait in this client's own event loop, and a connection takes several turns of that loop.
+            self.dead_at, self.excuses = now + min(10 * late_s, CONNECT_S), self.excuses + 1
+            return False
+        # Perhaps all servers are overloaded. Then early questions would only add to that.
+        self._patience.learn(SILENCE_S, now)
+        return True
+
+    def why_silent(self) -> str:
+        """Return why to give up a server that sends nothing."""
+        if not self.is_made:
+            return why_no_address(*parse_address(self.address, None)) or "no answer in time"
+        return f"no answer in time{_WRONG_PORT if self.welcome is None else ''}"
+
+    def lost(self, now: float, cause: BaseException | None) -> str:
+        """The connection is lost, or couldn't be made. Return advice to append to the error; empty if there is none."""
+        if (fault := tls_fault(cause)) is not None:
+            return _TLS_ADVICE[fault]
+        if self.is_made and self.welcome is None:
+            # Other servers' port, `rpc_port`, closes it without a word. So does a server without room.
+            return _WRONG_PORT
+        if self.welcome is not None:
+            # After a crash, all clients connect at once. Witnesses would double the handshakes that they wait for.
+            self._patience.crowded_until = now + SILENCE_S
+        return ""
