@@ -192,7 +192,7 @@ def restart_without_restore(world, is_restorable=lambda chunks: False):
         Witness.restore(witness, chunks)
 
     witness.restore, witness.snapshot_way = restore, SnapshotWay.INCREMENTAL
-    world.node("s1")._protection.timed_start.build = lambda: witness
+    world.node("s1").timed_start.build = lambda: witness
 
 
 @pytest.mark.parametrize("size", [1, 3])

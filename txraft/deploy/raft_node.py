@@ -45,6 +45,7 @@ class RaftNode(Node):
         # These attributes keep the names that earlier releases gave them.
         self.replicas, self.deployments, self.migrations = made.replicas, made.deployments, made.migrations
         self.evidence, self.rollout = made.verifier, made.reporter
+        self.timed_start = made.timed_start
         self.kept_code: ISourceArchive | None = None  # Set it before the start.
         self.keyed_code: Code | None = None  # Likewise: a plugin's code, with the hashes of this server's keys.
         self.belonging: ClusterIdentity | None = None

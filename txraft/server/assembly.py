@@ -115,9 +115,6 @@ def make_server(plan: Plan, reactor: Any, max_wait_s: float = 0.0, machine: ISta
     def warnings() -> list[str]:
         return [*(tls or plain).warnings(), *renewal.warnings()]
 
-    def advice() -> list[str]:
-        return [*lack_of_files(config), *outdated_list(node.raft, node.settings.bootstrap)]
-
     machine = build_machine(plan) if machine is None else machine
     read_code(plan, machine)
     with _located_errors(config):
@@ -151,11 +148,16 @@ def make_server(plan: Plan, reactor: Any, max_wait_s: float = 0.0, machine: ISta
         (http, "http_server_port"),
         *((manhole, key) for _, manhole, key in manholes),
         (greeting, "data_dir"),
-        (Greeting(report.ports(config, listens_on), advice), "data_dir"),
+        (Greeting(report.ports(config, listens_on), functools.partial(_advice, config, node)), "data_dir"),
     )
     node.checks.append(FullPorts(services).reasons)
     parts = _parts(config, services, front_end, front_end_maker(config, node, reactor, tls, plain))
     return Server(node, transport, http, tls, parts, warnings, renewal.effects, _hosts(config, plugin.name, front_end))
+
+
+def _advice(config: Config, node: RaftNode) -> list[str]:
+    """Return what the log says about a started server's settings."""
+    return [*lack_of_files(config), *outdated_list(node.raft, node.settings.bootstrap)]
 
 
 def _node_services(

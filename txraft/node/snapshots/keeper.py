@@ -390,9 +390,9 @@ class SnapshotKeeper:
 
     def obtain(self, at_least: int | None = None, anew: bool = False) -> Deferred[Snapshot]:
         """
-        Do the same as `take`. But a standby that may write no snapshot uses the one that it has, or the leader's.
+        Do the same as `take`. But a server that may write no snapshot uses the one that it has, or the leader's.
 
-        :param at_least: the entry that a standby's snapshot must include. None: the last one that changed the state.
+        :param at_least: the entry that such a snapshot must include. None: the last one that changed the state.
         """
         return Deferred.fromCoroutine(self._obtain(self._state_index if at_least is None else at_least, anew))
 
@@ -411,8 +411,8 @@ class SnapshotKeeper:
                 give_up_at = self._clock.seconds() + FETCHED_WITHIN_S
             elif self._clock.seconds() >= give_up_at:
                 raise SnapshotRefused(
-                    f"this server is on standby, and hasn't got the leader's snapshot within {FETCHED_WITHIN_S:.0f} s; "
-                    "see `raftctl health`"
+                    "this server may write no snapshot during a deployment, and hasn't got the leader's snapshot "
+                    f"within {FETCHED_WITHIN_S:.0f} s; see `raftctl health`"
                 )
             server.extension.ask_for_snapshot(server.live, at_least)
             await deferLater(self._clock, server.settings.tick_s)

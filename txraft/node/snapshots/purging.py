@@ -2,7 +2,7 @@
 Removes the past from a server, so that deleted data is in none of its files: `raftctl snapshot --purge`.
 
 1. The server applies all writes that were acknowledged before the request. Then it continues the log in a new file.
-2. When all entries of the older files are applied, the server takes a new snapshot. A standby that may write none
+2. When all entries of the older files are applied, the server takes a new snapshot. A server that may write none
    needs one of the leader's that includes these entries.
 3. It forgets these entries in memory, so that it can't send them to another server.
 4. It verifies the snapshot once more, and deletes the older snapshots, and then the older files of the log.
