@@ -65,6 +65,22 @@ def test_a_backup_has_the_results_of_the_active_code(world):
     assert (backup(world), counts(world)) == (5020, (0, 1))
 
 
+def test_a_backup_keeps_the_warning_that_the_new_code_computes_another_state():
+    world = World()
+    world.old_code = first
+    world.deploy("s1", capped)
+    world.sell(5000)
+    world.wait(lambda: "standby_differs" in world.reasons("s1"))
+    before = world.reasons("s1")
+    backup(world)
+    world.wait(lambda: not world.node("s1").replicas.is_unconfirmed)
+    assert world.reasons("s1") == before
+    for name in ("s2", "s3"):
+        world.deploy(name, capped)
+    world.check(capped)
+    assert not world.reasons("s1")
+
+
 def test_an_idle_cluster_sends_no_snapshot(world):
     assert (backup(world), counts(world)[1]) == (20, 0)
 

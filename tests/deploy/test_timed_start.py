@@ -11,6 +11,7 @@ from txraft.deploy.replicas.timed_start import _Untouched
 @attrs.define
 class Shelf:
     count: int = 0
+    index: set = attrs.Factory(set)
 
 
 class Store:
@@ -51,12 +52,20 @@ DAMAGE = {
 
 @pytest.mark.parametrize("kind", [Store, Stamped, Slotted])
 @pytest.mark.parametrize("damage", DAMAGE.values(), ids=DAMAGE)
-def test_what_a_restore_has_changed_is_undone(kind, damage):
+@pytest.mark.parametrize("raised", [KeyError, NotImplementedError])
+def test_what_a_restore_has_changed_is_undone(kind, damage, raised):
     machine = kind()
     untouched = _Untouched(machine)
     damage(machine)
-    assert untouched.bring_back(kind)
+    assert untouched.bring_back(kind, raised())
     assert (machine.total, machine.shelf.count, machine.by_name) == (0, 0, {})
+
+
+def test_an_inner_index_that_no_snapshot_shows_is_emptied():
+    machine = Store()
+    untouched = _Untouched(machine)
+    machine.shelf.index.add("tea")
+    assert untouched.bring_back(Store, KeyError()) and not machine.shelf.index
 
 
 def test_the_setup_of_the_service_stays_and_a_table_of_methods_still_reaches_the_machine():
@@ -65,7 +74,7 @@ def test_the_setup_of_the_service_stays_and_a_table_of_methods_still_reaches_the
     machine.listeners.append(print)
     untouched = _Untouched(machine)
     machine.shelf.count, machine.left_over = 5, True
-    assert untouched.bring_back(Store)
+    assert untouched.bring_back(Store, KeyError())
     machine.commands["add"](2)
     assert (machine.title, machine.on_change, machine.node, machine.listeners) == ("shop", print, "node", [print])
     assert (machine.snapshot(), hasattr(machine, "left_over")) == ([b"2 0"], False)
@@ -74,7 +83,7 @@ def test_the_setup_of_the_service_stays_and_a_table_of_methods_still_reaches_the
 def test_after_a_stub_the_service_can_go_on_using_the_inner_objects():
     machine = Store()
     shelf = machine.shelf
-    assert _Untouched(machine).bring_back(Store) and machine.shelf is shelf
+    assert _Untouched(machine).bring_back(Store, NotImplementedError()) and machine.shelf is shelf
 
 
 def test_a_change_to_what_the_service_has_set_up_cannot_be_undone():
@@ -82,7 +91,7 @@ def test_a_change_to_what_the_service_has_set_up_cannot_be_undone():
     machine.by_name["tea"] = 1
     untouched = _Untouched(machine)
     machine.by_name["rum"] = 5
-    assert not untouched.bring_back(Store)
+    assert not untouched.bring_back(Store, KeyError())
 
 
 def test_a_change_outside_of_the_attributes_cannot_be_undone():
@@ -93,4 +102,4 @@ def test_a_change_outside_of_the_attributes_cannot_be_undone():
     machine = Listed()
     untouched = _Untouched(machine)
     machine.append(b"tea")
-    assert not untouched.bring_back(Listed)
+    assert not untouched.bring_back(Listed, KeyError())

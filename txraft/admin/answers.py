@@ -155,7 +155,7 @@ class Snapshot(TypedDict):
     bytes: Index
     seconds: Seconds
     stall_s: Seconds  # The longest time for which the server did nothing else.
-    set_aside: NotRequired[Annotated[list[str], about("after a purge: directories with a state from before a rebuild")]]
+    set_aside: NotRequired[Annotated[list[str], about("after a purge: directories that still have an earlier state")]]
 
 
 class Moment(TypedDict):

@@ -51,6 +51,7 @@ class Deployments:
     :ivar is_busy: whether this server refuses or delays commands. Then call `evaluate` after each applied batch.
     :ivar is_leaving: whether this server is about to stop.
     :ivar was_compared: whether this standby's state was compared with its peers' since it caught up, and didn't differ.
+    :ivar replaced_difference: how this standby's state differed before an operator's request replaced that state.
     :ivar changed_past: the warning that acknowledged results may have changed; empty if there is none.
     :ivar on_evaluated: called at the end of `tick`, so that the progress can be logged.
     :ivar explain_outage: returns the message for clients if the cluster is down until an operator acts; else "".
@@ -74,6 +75,7 @@ class Deployments:
         self._replicas, self._snapshots, self._upgrades, self._replays = replicas, snapshots, upgrades, replays
         self._table, self.statuses = state.sessions.comparisons, PeerStatuses(server)
         self._served_index = self._accepted_index = self._wanted_index = 0
+        self.replaced_difference: Confirmation | None = None
         self._asked_index = 0
         """The entry that a snapshot must include for an operator's request."""
         self._waited_s = self._leaves_at = self._due_at = 0.0
@@ -234,6 +236,7 @@ class Deployments:
         """
         state = self._state
         is_differing = bool(state.unconfirmed) and self._replicas.own.confirmation.result is Result.DIFFERS
+        is_differing |= self.replaced_difference is not None
         return is_differing and state.has_inactive_code and not self._takes_snapshot
 
     @property
@@ -310,6 +313,8 @@ class Deployments:
     def ask_for_snapshot(self, index: int) -> None:
         """On standby, ask the leader for a snapshot that includes this entry, until one is here."""
         self._asked_index = max(self._asked_index, index)
+        if self.differs and self.replaced_difference is None:
+            self.replaced_difference = self._replicas.own.confirmation
 
     def may_write_snapshot(self, raft: Raft) -> bool:
         """Return whether each server can be expected to read a snapshot that this server's code writes."""

@@ -132,7 +132,7 @@ class Reporter:
             return None
         if (failure := self._state.failure) and (facts.has_inactive_code or not peer_codes.is_served(facts)):
             return texts.failed(facts, texts.changes(self._state.code, facts.active), failure)
-        last = self._replicas.own.confirmation
+        last = self._deployments.replaced_difference or self._replicas.own.confirmation
         found = texts.Found(
             changes=texts.changes(self._state.code, facts.active),
             parts=last.parts if last.result is Result.DIFFERS else (),

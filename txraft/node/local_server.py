@@ -167,7 +167,11 @@ class LocalServer:
 
     @property
     def may_share_state(self) -> bool:
-        """Whether the state may reach the disk and the peers: as a snapshot, a checksum, or an entry of its timers."""
+        """
+        Whether the state may reach the disk and the peers at all: as a snapshot, a checksum, or an entry of its timers.
+
+        A snapshot also depends on which code has computed the state; see `Extension.check_snapshot`.
+        """
         return not self.is_quarantined
 
     @property

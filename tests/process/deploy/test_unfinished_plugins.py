@@ -131,8 +131,12 @@ def test_the_replay_begins_at_an_older_snapshot_that_can_be_restored(running):
 def test_new_code_that_cannot_restore_the_old_snapshot_stops_at_once(running):
     cluster = running(shop(""))
     [host] = cluster.hosts
+    cluster.order()
+    host.post("/v1/snapshot")
+    # It can read the regular snapshot, but not the timed one.
+    release = shop(HALF_A_RESTORE, RESTORABLE=str(len(cluster.told)))
     await_timed_checks(cluster)
     before = snapshots_of(host)
-    crash(cluster, shop(NO_RESTORE))
+    crash(cluster, release)
     assert host.process.wait(DEADLINE_S) == 1 and "cannot be restored from the snapshot" in host.output
     assert snapshots_of(host) == before

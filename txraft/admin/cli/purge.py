@@ -25,5 +25,5 @@ def _line(result: Answer) -> str:
     line = f"{result['server_id']}: purged. Its snapshot has everything up to entry {result['last_index']:,}: "
     line += f"{tables.size(result['bytes'])}."
     if kept := ", ".join(result["set_aside"]):
-        line += f" Its state from before a rebuild is still in {kept}; delete that when you no longer need it."
+        line += f" An earlier state is still in {kept}; delete that when you no longer need it."
     return line

@@ -189,7 +189,8 @@ class TimedChecks:
             self._was_empty = True
             _log.info(
                 "the state machine's `snapshot` has returned no bytes, so the log stands in for this timed snapshot. "
-                "Unless the state really is empty, correct `snapshot`, or the next clean stop loses the state"
+                "If the state isn't empty, `snapshot` needs a correction, and this state will survive neither a clean "
+                "stop nor a change of the code"
             )
         return summary
 

@@ -23,7 +23,7 @@ from txraft.deploy.tracked_state import TrackedState
 from txraft.errors import MachineError
 from txraft.interfaces import IStateMachine
 from txraft.node.local_server import LocalServer
-from txraft.node.machine.state import read_snapshot
+from txraft.node.machine.state import Restoring, read_snapshot
 from txraft.node.snapshots.keeper import SnapshotKeeper
 from txraft.seams import ISnapshotStore, Snapshot
 from txraft.sessions.active_code import Activate
@@ -86,10 +86,10 @@ class TimedStart:
         try:
             self._keeper.become(restoring.finish)
         except MachineError as error:
-            can_skip = await self._can_skip(raft, snapshot) and await self._has_own_code(raft, snapshot)
+            can_skip = await self._can_skip(raft, snapshot) and await self._has_own_code(raft, snapshot, restoring)
             if not self._is_starting(raft):
                 return True
-            if not (can_skip and self.build and self._state.run(untouched.bring_back, self.build)):
+            if not (can_skip and self.build and self._state.run(untouched.bring_back, self.build, error.__cause__)):
                 raise
             self._skipped.append((snapshot, error))
             return False
@@ -111,14 +111,15 @@ class TimedStart:
     async def _can_skip(self, raft: Raft, snapshot: Snapshot) -> bool:
         return self.build is not None and await self._first_index(snapshot) >= raft.log.first_index
 
-    async def _has_own_code(self, raft: Raft, snapshot: Snapshot) -> bool:
+    async def _has_own_code(self, raft: Raft, snapshot: Snapshot, restoring: Restoring) -> bool:
         """
-        Return False if the entries that would replace this snapshot show that other source has written it.
+        Return False if other source has written this snapshot, or has applied an entry that would replace it.
 
         New code that can't read the old format must fail now, on one server. At the switch, it would fail on all.
         """
         entries = checks_from(raft, max(await self._first_index(snapshot), raft.log.first_index))
-        codes = (each for at, each in entries if isinstance(each, Activate) and at <= snapshot.meta.last_index)
+        named = [restoring.sessions.comparisons.code, *(each for at, each in entries if at <= snapshot.meta.last_index)]
+        codes = (each for each in named if isinstance(each, Activate))
         return all(each.fingerprint == id_of(self._state.code, each).fingerprint for each in codes)
 
     async def _withdraw(self, snapshot: Snapshot, error: MachineError | None, first_index: int) -> None:
@@ -156,8 +157,12 @@ class _Untouched:
         self._attributes = _attributes_of(machine)
         self._outlines = _outlines_of(machine)
 
-    def bring_back(self, build: Callable[[], IStateMachine]) -> bool:
-        """Make the machine a newly built one again. Return False if its snapshot shows that this hasn't worked."""
+    def bring_back(self, build: Callable[[], IStateMachine], raised: BaseException | None) -> bool:
+        """
+        Make the machine a newly built one again. Return False if its snapshot shows that this hasn't worked.
+
+        :param raised: what `restore` has raised. After a stub, the machine usually keeps all its objects.
+        """
         machine = self._machine
         try:
             new = build()
@@ -166,7 +171,8 @@ class _Untouched:
                 if built.get(name) != self._outlines[name] or isinstance(value, str | bytes):
                     object.__setattr__(new, name, value)
             _set_attributes(machine, self._attributes)
-            if _outlines_of(machine) == self._outlines and _bytes_of(machine) == _bytes_of(new):
+            is_stub = isinstance(raised, NotImplementedError)
+            if is_stub and _outlines_of(machine) == self._outlines and _bytes_of(machine) == _bytes_of(new):
                 return True
             _set_attributes(machine, _attributes_of(new))
             if hasattr(new, "__dict__"):

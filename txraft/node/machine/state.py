@@ -308,13 +308,14 @@ class Restoring:
     A machine with `IPreparedRestore` gets each chunk as it comes. For another machine the chunks are kept.
 
     :ivar is_empty: whether the snapshot has no bytes of the machine so far.
+    :ivar sessions: the snapshot's table of sessions.
     """
 
     def __init__(self, state: State, snapshot: Snapshot, has_state: HasState | None = None) -> None:
         self.is_empty = True
         self._machine: Any = state.machine
         self._state, self._has_state = state, has_state
-        self._sessions = SessionTable()
+        self.sessions = SessionTable()
         self._snapshot = snapshot
         self._prepared: Any = None
         self._chunks: list[bytes] = []
@@ -330,7 +331,7 @@ class Restoring:
         """Add a chunk of the table of sessions. `finish` raises what is wrong with it."""
         if self._bad_table is None:
             try:
-                self._sessions.add(chunk)
+                self.sessions.add(chunk)
             except ValueError as error:
                 self._bad_table = error
 
@@ -353,7 +354,7 @@ class Restoring:
             raise self._error
         if self._error is not None:
             raise MachineError(f"{RESTORE_FAILED} at entry {index}") from self._error
-        self._state.sessions.become(self._sessions)
+        self._state.sessions.become(self.sessions)
         self._state.restored(self._snapshot)
 
     def _become(self) -> None:

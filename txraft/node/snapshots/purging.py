@@ -33,7 +33,7 @@ FORGOTTEN_WITHIN_S = 30.0
 
 @attrs.frozen
 class Purged:
-    """:ivar set_aside: the directories with the state from before a rebuild. Only an operator deletes these."""
+    """:ivar set_aside: the directories with a state from before a rebuild or a replay. Only operators delete them."""
 
     snapshot: Snapshot
     set_aside: list[str]
