@@ -38,7 +38,7 @@ SEEDS = 200
 """A mutant has survived if so many seeds don't find it."""
 
 LIMIT_S = 1800
-"""Ends the process of a bug that loops within one call. The simulation itself fails for a spin of many calls."""
+"""Ends the process of a bug that loops in a test. A simulation fails by itself then."""
 
 KILLED, SURVIVED = 3, 0
 """Exit statuses of a mutant's process."""
@@ -185,11 +185,8 @@ def kill(mutant: Mutant, seeds: int, quick: bool = False) -> Death | None:
     command += ["--quick"] * quick
     try:
         run = subprocess.run(command, capture_output=True, text=True, check=False, cwd=ROOT, timeout=LIMIT_S)
-    except subprocess.TimeoutExpired as expired:
-        # The simulation's warning of a long call shows the seed and the loop.
-        warning = (expired.stderr or b"").decode(errors="replace")[-2000:]
-        why = f"the run didn't end within {LIMIT_S} s; look for an endless loop"
-        raise RuntimeError(f"{mutant.name}: {why}\n{warning}") from None
+    except subprocess.TimeoutExpired:
+        raise RuntimeError(f"{mutant.name}: the run didn't end within {LIMIT_S} s; look for an endless loop") from None
     if run.returncode == SURVIVED:
         return None
     if run.returncode != KILLED:

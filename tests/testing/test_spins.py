@@ -1,9 +1,8 @@
-"""A server that spins fails the run. A burst of honest work doesn't, and an endless loop only gets a warning."""
+"""A server that spins fails the run. So does an endless loop, but no burst of honest work."""
 
 from __future__ import annotations
 
-import itertools
-import sys
+import signal
 import threading
 import time
 
@@ -16,9 +15,11 @@ from txraft.node.requests.reads import Reads
 from txraft.testing import NetworkFaults, simulation
 from txraft.testing.campaign import run_seeds
 from txraft.testing.checks import spins
+from txraft.testing.checks.machine_truth import Witness
 from txraft.testing.faults.schedule import parse_schedule
+from txraft.testing.running import write_regression
 from txraft.testing.shrinking import failure_of, shrink
-from txraft.testing.simulation import Options, Simulation, run_options
+from txraft.testing.simulation import Options, Simulation
 from txraft.testing.world import cluster as cluster_module
 from txraft.testing.world.cluster import Cluster
 
@@ -173,38 +174,37 @@ def test_calls_at_different_times_are_not_added_up(low_limits):
 # -- one long call
 
 
-def run_with_a_long_call(monkeypatch, call):
-    """Run a simulation that consists of this one call."""
-    monkeypatch.setattr(spins, "LONG_CALL_S", 0.1)
-    monkeypatch.setattr(Simulation, "run", lambda self: call())
-    run_options(Options.expand(7, "calm"))
+def run_with(monkeypatch, call):
+    """Run a simulation whose machine makes this call for each batch of commands."""
+    apply = Witness.apply
+    monkeypatch.setattr(spins, "LONG_CALL_S", 1.0)
+    monkeypatch.setattr(Witness, "apply", lambda *arguments: (call(), apply(*arguments))[1])
+    return run_seeds([Options.expand(7, "short")], jobs=1)[1]
 
 
-def test_a_long_call_gets_one_warning_with_its_seed_and_line_and_goes_on(monkeypatch):
-    printed = []
-    monkeypatch.setattr(sys.stderr, "write", printed.append)
-
+@pytest.mark.skipif(not hasattr(signal, "setitimer"), reason="needs a timer's signal")
+def test_an_endless_loop_fails_the_run_with_its_line_and_is_saved_unshortened(monkeypatch, tmp_path):
     def loop():
         give_up_at = time.process_time() + 10
-        while not printed and time.process_time() < give_up_at:
+        while time.process_time() < give_up_at:
             pass
+        raise SystemError("nothing has ended the loop")
 
-    threads = threading.active_count()
-    run_with_a_long_call(monkeypatch, loop)
-    assert "".join(printed).count("warning: seed 7 of calm: one call has taken 0.1 s so far") == 1
-    assert ", in loop\n" in "".join(printed)
-    assert threading.active_count() == threads
-
-
-def test_a_call_that_waits_as_in_a_debugger_gets_no_warning(monkeypatch, capsys):
-    run_with_a_long_call(monkeypatch, lambda: threading.Event().wait(0.3))
-    assert capsys.readouterr().err == ""
+    [failure] = run_with(monkeypatch, loop)
+    assert failure.why.startswith("InvariantBroken: one call never ends") and ", in loop\n" in failure.why
+    assert (signal.getitimer(signal.ITIMER_VIRTUAL), signal.getsignal(signal.SIGVTALRM)) == ((0, 0), signal.SIG_DFL)
+    script, _ = write_regression(failure.options, failure.why, tmp_path)
+    assert parse_schedule(script.read_text()) == list(Simulation(failure.options).schedule)
 
 
-def test_a_long_run_of_short_events_gets_no_warning(monkeypatch, capsys):
-    monkeypatch.setattr(spins, "LONG_CALL_S", 0.1)
-    end = time.process_time() + 0.3
-    with spins.warning_of_long_calls("a run", itertools.count().__next__):
+def test_neither_a_wait_as_in_a_debugger_nor_many_short_calls_fail_the_run(monkeypatch):
+    waits = [1.2]
+    began = time.process_time()
+
+    def work():
+        threading.Event().wait(waits.pop() if waits else 0)
+        end = min(time.process_time() + 0.05, began + 1.5)
         while time.process_time() < end:
             pass
-    assert capsys.readouterr().err == ""
+
+    assert run_with(monkeypatch, work) == [] and time.process_time() >= began + 1.5

@@ -13,6 +13,7 @@ from collections.abc import Mapping
 import attrs
 
 from txraft.testing.campaign import Totals
+from txraft.testing.checks.spins import ENDLESS_CALL
 from txraft.testing.faults.profiles import ALL, profile_of
 from txraft.testing.shrinking import parse_script, script, shrink
 from txraft.testing.simulation import Options, Report, Simulation, run_options
@@ -99,7 +100,9 @@ def replay(path: str | os.PathLike[str]) -> None:
 def write_regression(options: Options, why: str, directory: pathlib.Path) -> tuple[pathlib.Path, pathlib.Path]:
     """Shorten a failing run, and write it as a script and a test that replays it. Return the paths of both."""
     directory.mkdir(parents=True, exist_ok=True)
-    text = script(options, shrink(options, Simulation(options).schedule), why)
+    schedule = Simulation(options).schedule
+    # Each attempt to shorten the run would wait for the endless call again.
+    text = script(options, schedule if ENDLESS_CALL in why else shrink(options, schedule), why)
     # Part of a function's name, too.
     name = re.sub(r"\W", "_", "_".join(filter(None, (options.machine, options.profile, str(options.seed)))))
     script_path, test_path = directory / f"{name}.txt", directory / f"test_{name}.py"

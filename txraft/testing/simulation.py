@@ -35,7 +35,7 @@ from txraft.testing.checks.invariants import require
 from txraft.testing.checks.joins import Joins
 from txraft.testing.checks.open_requests import OpenRequests
 from txraft.testing.checks.replicas import MachineBroken
-from txraft.testing.checks.spins import CallCounter, warning_of_long_calls
+from txraft.testing.checks.spins import CallCounter, ending_long_calls
 from txraft.testing.checks.time_truth import TrueTime
 from txraft.testing.faults.kinds import PATIENCE, Faults
 from txraft.testing.faults.profiles import ALL, PROFILES, profile_of
@@ -280,7 +280,8 @@ class Simulation:
         """
         self.cluster.on_bootstrap = partial(check_bootstrap, self.cluster)
         try:
-            self._run()
+            with ending_long_calls(self.cluster):
+                self._run()
         except SecondCluster as second:
             self.faults.counts["second cluster"] += 1
             self.faults.counts["second cluster stopped"] += require_noticed(self.cluster, second.membership)
@@ -499,8 +500,7 @@ def run_options(options: Options) -> Report:
     """
     simulation = Simulation(options)
     try:
-        with warning_of_long_calls(f"seed {options.seed} of {options.profile}", lambda: simulation.cluster.events):
-            return simulation.run()
+        return simulation.run()
     except Exception as error:
         error.add_note(f"{simulation.options} at {simulation.cluster.clock.now:.3f} s")
         raise

@@ -2,14 +2,14 @@
 Finds a server that spins: it works on and on while no simulated time passes, so that no deadline could end the run.
 
 Most spins consist of many calls, such as a timer that sets itself again, or messages and writes that cause each other.
-`CallCounter` fails the run for these. An endless loop within one call looks like a slow call, and only the real clock
-could end it, which would make the result depend on the host. So `warning_of_long_calls` only says where the run is.
+`CallCounter` fails the run for these. Only the real clock can end an endless loop within one call, so
+`ending_long_calls` has a limit that no host needs for an honest call.
 """
 
 from __future__ import annotations
 
 import contextlib
-import sys
+import signal
 import threading
 import time
 import traceback
@@ -17,6 +17,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator
 from functools import partial
 from math import inf
+from types import FrameType
 from typing import TYPE_CHECKING
 
 from txraft.core.errors import InvariantBroken
@@ -31,7 +32,9 @@ SAMPLE = 1000
 """Number of calls after the limit that show what a server does."""
 
 LONG_CALL_S = 30.0
-"""One event gets a warning after this much CPU time. A process that waits in a debugger uses none."""
+"""One event may take this much CPU time. A process that waits in a debugger uses none."""
+
+ENDLESS_CALL = "one call never ends"
 
 SHOWN_FRAMES = 8
 
@@ -104,33 +107,32 @@ def _most_common(counts: Counter[str]) -> str:
 
 
 @contextlib.contextmanager
-def warning_of_long_calls(run: str, events: Callable[[], int]) -> Iterator[None]:
+def ending_long_calls(cluster: Cluster) -> Iterator[None]:
     """
-    Print this thread's stack if one event in this block takes `LONG_CALL_S`. The run goes on unchanged.
+    Fail the run if one event in this block takes `LONG_CALL_S`.
 
-    :param run: names the run in the warning.
-    :param events: returns the number of events so far. Another thread calls it.
+    This needs a signal, so it does nothing on Windows, or outside of the main thread.
     """
-    thread_id = threading.get_ident()
-    has_ended = threading.Event()
+    if not hasattr(signal, "setitimer") or threading.current_thread() is not threading.main_thread():
+        yield
+        return
+    seen = cluster.events
+    seen_at = time.thread_time()
 
-    def watch() -> None:
-        seen = events()
-        warn_at = time.process_time() + LONG_CALL_S
-        while not has_ended.wait(LONG_CALL_S / 10):
-            if events() != seen:
-                seen = events()
-                warn_at = time.process_time() + LONG_CALL_S
-            elif time.process_time() >= warn_at:
-                warn_at = inf
-                stack = "".join(traceback.format_stack(sys._current_frames()[thread_id], SHOWN_FRAMES))
-                what = f"one call has taken {LONG_CALL_S:g} s so far. If it is an endless loop, press Ctrl-C"
-                print(f"warning: {run}: {what}. It is here:\n{stack}", end="", file=sys.stderr, flush=True)
+    def look(_: int, frame: FrameType | None) -> None:
+        nonlocal seen, seen_at
+        if cluster.events != seen:
+            seen = cluster.events
+            seen_at = time.thread_time()
+        elif time.thread_time() >= seen_at + LONG_CALL_S:
+            stack = "".join(traceback.format_stack(frame, SHOWN_FRAMES)).rstrip()
+            with cluster.record.judging():
+                raise InvariantBroken(f"{ENDLESS_CALL}: it has taken {LONG_CALL_S:g} s so far, and is here:\n{stack}")
 
-    watcher = threading.Thread(target=watch, name="txraft-simulation-watch", daemon=True)
-    watcher.start()
+    handler = signal.signal(signal.SIGVTALRM, look)
+    timer = signal.setitimer(signal.ITIMER_VIRTUAL, LONG_CALL_S / 10, LONG_CALL_S / 10)
     try:
         yield
     finally:
-        has_ended.set()
-        watcher.join()
+        signal.setitimer(signal.ITIMER_VIRTUAL, *timer)
+        signal.signal(signal.SIGVTALRM, handler)
