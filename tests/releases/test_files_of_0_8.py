@@ -35,6 +35,7 @@ from txraft.core.membership import Membership
 from txraft.deploy.replicas.snapshot_hash import SnapshotHash, SnapshotHasher
 from txraft.deploy.rules import peer_status
 from txraft.deploy.source_archive import archives
+from txraft.node.report_kinds import ReportKind
 from txraft.sessions import comparisons
 from txraft.sessions.table import SessionTable
 from txraft.storage.files import FileSystem
@@ -136,7 +137,7 @@ def test_the_statuses_of_a_real_deployment_have_the_keys_and_the_failure(market)
     old, new = activations_in(market / "n2/data")
     payloads = [*map(bytes.fromhex, json.loads((market / "statuses.json").read_text()))]
     statuses = [peer_status.decode_status(payload[1:]) for payload in payloads]
-    assert [peer_status.PREFIX + peer_status.encode_status(each) for each in statuses] == payloads
+    assert [ReportKind.DEPLOYMENT.prefix + peer_status.encode_status(each) for each in statuses] == payloads
     for code in (old, new):
         prices = {each.code.keys["market_price"] for each in statuses if code.has_source(each.code)}
         assert prices == {code.keys["market_price"]}
