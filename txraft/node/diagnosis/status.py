@@ -220,7 +220,7 @@ class Inspector:
             each: (server.addresses if each == raft.server_id else server.transport.addresses(each)).client
             for each in raft.membership.members
         }
-        leader_id = raft.leader_id
+        leader_id = raft.role.leader_id
         is_following = server.phase not in (Phase.DRAINING, Phase.CLOSED) and leader_id != raft.server_id
         leader = found.get(leader_id or "", "") if is_following else ""
         return server.identity.cluster_id, tuple(filter(None, found.values())), leader
