@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import shutil
 
 import attrs
 import pytest
@@ -10,7 +11,7 @@ import pytest
 from tests.support.plugin_rollouts import PluginCluster, plugin_shop
 from tests.support.processes import DEADLINE_S, wait_until
 from tests.support.releases import check_out
-from tests.support.rollouts import KEPT, Release
+from tests.support.rollouts import KEPT, Outcome, Release
 from tests.support.snapshot_formats import QUICK_CHECKS, await_timed_checks
 
 pytestmark = [pytest.mark.process, pytest.mark.long]
@@ -78,8 +79,25 @@ def test_an_empty_timed_snapshot_is_discarded_and_is_no_failure(running):
         await_a_check(cluster)
     assert cluster.logs().count("has returned no bytes") == 1 and "failed" not in cluster.logs()
     assert not snapshots_of(cluster.hosts[0])
+    why = json.loads(cluster.hosts[0].get("/v1/why")[1])
+    assert why["waiting_for"] == [] and "has returned no bytes" in why["notes"][0]
     crash(cluster)
     assert cluster.outcome() == KEPT
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("size", [1, 3])
+def test_the_manuals_steps_correct_a_stub_without_losing_the_state(running, size):
+    cluster = running(shop(NO_SNAPSHOT), size)
+    cluster.order()
+    wait_until(lambda: cluster.logs().count("has returned no bytes") == size, "a timed check")
+    for host in cluster.hosts:
+        host.kill()
+        [archives] = host.directory.rglob("kept-source")
+        shutil.rmtree(archives)
+    for host in cluster.hosts:
+        host.start(shop(""))
+    assert cluster.outcome() == Outcome({"past_changed"}, [])
 
 
 def test_a_start_skips_the_empty_timed_snapshot_of_0_8(running, tmp_path_factory):

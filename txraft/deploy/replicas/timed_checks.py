@@ -60,6 +60,10 @@ Fields = dict[str, Any]
 _FAILED = "a timed snapshot has failed; see its log"
 _NO_CHILD = "no child process writes its snapshots"
 _LASTING = _FAILED, _NO_CHILD
+_EMPTY = (
+    "The state machine's `snapshot` has returned no bytes. Unless the state really is empty, it will be lost at the "
+    "next clean stop, backup or deployment; see docs/snapshots.md#timed-snapshots."
+)
 _DOCS = "docs/replicas.md#plugins"
 
 _log = Logger()
@@ -187,11 +191,7 @@ class TimedChecks:
     def _note_if_empty(self, summary: bytes | None, index: int) -> bytes | None:
         if self._snapshots.newest_index < index and not self._was_empty:
             self._was_empty = True
-            _log.info(
-                "the state machine's `snapshot` has returned no bytes, so the log stands in for this timed snapshot. "
-                "If the state isn't empty, `snapshot` needs a correction, and this state will survive neither a clean "
-                "stop nor a change of the code"
-            )
+            _log.info(_EMPTY)
         return summary
 
     def _failed(self, failure: Failure) -> Fields:
@@ -207,7 +207,9 @@ class TimedChecks:
     # -- for operators
 
     def reasons(self, findings: Findings, is_pending: bool) -> Iterator[Reason]:
-        """Yield why the last timed check couldn't compare the replicas, if that will last. It's no matter of health."""
+        """Yield notes on empty snapshots, and on why the timed checks can't compare the replicas, if that will last."""
+        if self._was_empty and not self._snapshots.newest_index:
+            yield Reason(reason_codes.UNPROTECTED, _EMPTY, grace_s=math.inf)
         rounds = [findings.previous] if is_pending else [findings.current, findings.previous]
         last = next((each for each in rounds if each is not None and each.check.attempt), None)
         if last is None or len(last.check.members) < 2:

@@ -136,7 +136,7 @@ class TimedStart:
         _log.warn(
             "the state machine's `restore` has raised {why!r} for the snapshot at entry {index}. Nothing is "
             "lost: this server replays the log from entry {first}, and takes no timed snapshots until its restart. "
-            "The snapshot is now in {path}. Correct `restore`, since the server needs it once the log is compacted",
+            "Correct `restore`, since a later start needs it. Then delete {path}, where the snapshot is now",
             why=error.__cause__,
             index=index,
             first=first_index,
