@@ -16,7 +16,7 @@ class PlainNode(Node):
     # The simulator asks whether a server is being rebuilt, since only then may its state go back.
     replicas = SimpleNamespace(
         digester=SimpleNamespace(),
-        timed=SimpleNamespace(),
+        timed=SimpleNamespace(is_found=False),
         rebuild_index=0,
         is_unconfirmed=False,
         status=ComparisonStatus,

@@ -56,6 +56,7 @@ class Status(NodeStatus):
     history: Reach | None
     refused_names: Annotated[list[str], about("The names in refused.txt.")]
     verdict: Verdict
+    notes: Annotated[list[str], about("as in /v1/why")]
     hand_over_to: Annotated[str | None, about("The name of `transfer_to` in release 0.1.")]
 
 

@@ -195,6 +195,7 @@ class Operations:
         uptime_s = self._seconds() - self._began
         return status | {
             "waiting_for": [*status["waiting_for"], *self._warnings()],
+            "notes": self.notes(),
             "members": self.members(),
             "incarnation": self.node.identity.incarnation,
             "uptime_s": uptime_s,
