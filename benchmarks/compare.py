@@ -32,6 +32,7 @@ import psutil
 import servers
 from callers import Callers
 from load import Result, joined
+from servers import checkout_in
 from stores import SAME_TIMEOUTS, Etcd, Load, Txraft, etcd_client
 
 Store = Txraft | Etcd
@@ -410,12 +411,6 @@ def draw(ratios: dict[str, float], path: pathlib.Path) -> None:
             axes.spines[["top", "right"]].set_visible(False)
         panels[-1].set_xlabel("speed of txraft; at the line, both are equally fast")
         figure.savefig(path, metadata={"Date": None, "Creator": None})
-
-
-def checkout_in(text: str) -> pathlib.Path:
-    if not pathlib.Path(text, "txraft").is_dir():
-        raise argparse.ArgumentTypeError(f"{text} has no directory txraft")
-    return pathlib.Path(text).resolve()
 
 
 def _options() -> argparse.Namespace:

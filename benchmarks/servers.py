@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import argparse
 import contextlib
 import itertools
 import os
@@ -137,6 +138,12 @@ def cpu_times(processes: Sequence[subprocess.Popen[Any]]) -> Iterator[list[float
 def scratch_directory() -> tempfile.TemporaryDirectory[str]:
     """Return a directory for data. It is in the current one, because /tmp may be in memory."""
     return tempfile.TemporaryDirectory(prefix="txraft-benchmark-", dir=".")
+
+
+def checkout_in(text: str) -> pathlib.Path:
+    if not pathlib.Path(text, "txraft").is_dir():
+        raise argparse.ArgumentTypeError(f"{text} has no directory txraft")
+    return pathlib.Path(text).resolve()
 
 
 def environment(checkout: pathlib.Path) -> dict[str, str]:
