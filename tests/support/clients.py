@@ -11,6 +11,7 @@ from txraft.formats.framing import Splitter
 from txraft.typed.calls.wire import (
     VERSION,
     Command,
+    Forget,
     Hello,
     Open,
     Opened,
@@ -24,7 +25,7 @@ from txraft.typed.calls.wire import (
     encode,
 )
 
-HELLO = Hello(VERSION, joins=True, packs=True, scouts=True)
+HELLO = Hello(VERSION, joins=True, packs=True, scouts=True, withdraws=True)
 
 
 class Client:
@@ -121,11 +122,15 @@ class Client:
 
     def refuse(self, reason: Reason, leader: str = "") -> None:
         """Refuse all requests."""
-        self.reply(*[Refused(each.id, reason, "why", leader) for each in self.requests if not isinstance(each, Hello)])
+        self.reply(*[Refused(each.id, reason, "why", leader) for each in self._unanswered])
 
     def answer(self) -> None:
         """Answer all commands and queries with what they ask."""
-        self.reply(*[Result(each.id, b"done") for each in self.requests if not isinstance(each, Hello)])
+        self.reply(*[Result(each.id, b"done") for each in self._unanswered])
+
+    @property
+    def _unanswered(self) -> list[Any]:
+        return [each for each in self.requests if not isinstance(each, Hello | Forget)]
 
     def lose(self, why: str = "broken", cause: Exception | None = None) -> None:
         """The connection breaks."""

@@ -22,6 +22,7 @@ from typing import Any, Self
 import attrs
 
 from txraft.client.background import Bell, open_socket, wait_for_sockets
+from txraft.client.calls import Goodbye, margin_s
 from txraft.client.connection import CONNECT_S, SILENCE_S
 from txraft.client.driver import begin
 from txraft.client.protocol import ClientProtocol, Ready
@@ -262,7 +263,7 @@ class BlockingConnection:
                     # Also if this call is over, since the protocol object waits for the attempts.
                     self._dial(ready)
                 if call.outcome is None:
-                    self._exchange(_wait_s(min(ready.wake_at, end), limit), limit)
+                    self._exchange(_wait_s(min(ready.wake_at, end), limit, now), limit)
                 elif self._unsent:
                     self._send()
         except BaseException:
@@ -299,6 +300,10 @@ class BlockingConnection:
             self.protocol.interrupted(now)
         elif now >= limit.deadline:
             self.protocol.end_late(call.id, limit.timeout_s)
+        elif isinstance(limit.timeout_s, Goodbye):
+            self.protocol.calls.make_goodbye(call.id)
+        elif now >= limit.due_at:
+            self.protocol.calls.note_due(call.id)
 
     def _act(self, now: float) -> Ready:
         """Ask the protocol object, and hand out the outcomes."""
@@ -312,9 +317,17 @@ class BlockingConnection:
                 del self._begun[call_id]
         self._outcomes = []
         if ready.disconnect:
+            self._say_last_words(ready.last_words)
             self._disconnect()
         self._unsent += ready.data
         return ready
+
+    def _say_last_words(self, data: bytes) -> None:
+        try:
+            if data and self._socket is not None:
+                self._socket.send(self._unsent + data)
+        except OSError as error:
+            raise_if_from_handler(error)
 
     def _catch_up(self) -> None:
         """
@@ -504,8 +517,10 @@ def _ask(connection: socket.socket, scout: Scout) -> None:
         is_answered = scout.received(data)
 
 
-def _wait_s(wake_at: float, limit: Limit | None) -> float:
-    return max(0.001, (wake_at if limit is None else min(wake_at, limit.deadline)) - monotonic())
+def _wait_s(wake_at: float, limit: Limit | None, acted_at: float) -> float:
+    if limit is not None:
+        wake_at = min(wake_at, limit.due_at if acted_at < limit.due_at else limit.deadline)
+    return max(0.001, wake_at - monotonic())
 
 
 class Flag:
@@ -537,3 +552,8 @@ class Limit:
     closed: Flag
     timeout_s: float
     deadline: float
+
+    @property
+    def due_at(self) -> float:
+        """When to withdraw a command."""
+        return self.deadline - margin_s(self.timeout_s)

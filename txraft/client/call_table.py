@@ -4,6 +4,10 @@ All calls of one client, from their start to their outcome. There is no I/O here
 A call waits in a queue until the server has room for it, and is then in flight. After a lost connection or a refusal
 for now, it returns to its queue. Commands belong to a session, so the cluster executes each of them once; see
 docs/sessions.md. A query runs again each time, so `CallTable.abandon` limits how often moves repeat it.
+
+A busy server lets requests wait in its own queue, see `txraft.frontend.admission`. A command must not stay there after
+its caller has left, so the client *withdraws* it with `Forget`: when it is given up, shortly before its timeout, and
+before a move. Only the server's refusal shows that it did nothing.
 """
 
 from __future__ import annotations
@@ -17,7 +21,7 @@ from math import inf
 
 import attrs
 
-from txraft.client.calls import COMMAND, OPEN, QUERY, WATCH, Call, Narrow, Session, request_of
+from txraft.client.calls import COMMAND, OPEN, QUERY, WATCH, Call, Narrow, Session, margin_s, request_of
 from txraft.client.packing import CallCosts, close_pack, exhaust, make_pack, must_unpack, unpack
 from txraft.client.server_choice import pause_s
 from txraft.errors import (
@@ -37,6 +41,7 @@ from txraft.typed.calls.wire import (
     MAX_PENDING,
     MAX_PENDING_BYTES,
     Command,
+    Forget,
     Opened,
     Query,
     Reason,
@@ -71,22 +76,26 @@ class InFlight:
 
     :ivar pending: the requests without an answer, except for watches.
     :ivar watches: the watches without a result.
-    :ivar forgotten: the watches and queries that the server doesn't know to be over.
+    :ivar forgotten: the calls that are withdrawn, and whose `Forget` has yet to be sent.
     :ivar costs: None until the server allows packs.
     """
 
     pending: dict[int, Call] = attrs.field(factory=dict)
     pending_bytes: int = 0
     watches: dict[int, Call] = attrs.field(factory=dict)
-    forgotten: list[int] = attrs.field(factory=list)
+    forgotten: list[Call] = attrs.field(factory=list)
     costs: CallCosts | None = None
 
     def add(self, call: Call) -> None:
+        # A withdrawal belongs to one attempt. A late attempt runs only if the server has room for it at once.
+        call.is_withdrawn = False
         if call.kind is WATCH:
             self.watches[call.id] = call
         else:
             self.pending[call.id] = call
             self.pending_bytes += len(call.body)
+            if call.is_due:
+                self.withdraw(call)
 
     def remove(self, call: Call) -> None:
         if call.kind is WATCH:
@@ -98,6 +107,26 @@ class InFlight:
     def has_room(self, size: int) -> bool:
         is_full = len(self.pending) >= MAX_PENDING or self.pending_bytes + size > MAX_PENDING_BYTES
         return not (self.pending and is_full)
+
+    def withdraw(self, call: Call) -> None:
+        """Withdraw the present attempt of a call or a pack, if there is one."""
+        if not call.is_withdrawn and (call.id in self.pending or call.id in self.watches):
+            call.is_withdrawn = True
+            self.forgotten.append(call)
+
+    def take_forgets(self, is_leaving: bool) -> bytes:
+        """
+        Return the frames for the calls that were withdrawn since the last time.
+
+        :param is_leaving: withdraw all commands, or the server would admit them at once when the connection ends.
+        """
+        for call in self.pending.values() if is_leaving else ():
+            if call.kind is COMMAND and not call.is_goodbye:
+                self.withdraw(call)
+        forgotten, self.forgotten = self.forgotten, []
+        # A pack may have other callers, who still wait.
+        must_run = [call.is_goodbye or (call.wanted > 0 and not (call.is_due or is_leaving)) for call in forgotten]
+        return b"".join([encode(Forget(call.id, must)) for call, must in zip(forgotten, must_run, strict=True)])
 
 
 class CallTable:
@@ -128,6 +157,8 @@ class CallTable:
         self.numbering = Numbering()
         self._rng = rng
         self._timeout_s = timeout_s
+        self._margin_s = margin_s(timeout_s)
+        self._due_at = -inf
         self._ids = count(1)
         self._session: Session | None = None
         self._is_opening = False
@@ -153,8 +184,25 @@ class CallTable:
             (self.commands if kind is COMMAND else self.queries).append(call)
         return call_id
 
+    def make_goodbye(self, call_id: int) -> None:
+        """Never let a server drop this command, which has just begun."""
+        if (call := self.by_id.get(call_id)) is not None and call.kind is COMMAND:
+            call.is_goodbye = call.is_alone = True
+
+    def note_due(self, call_id: int) -> None:
+        """The timeout of a call is near. If it is a command, withdraw it, so that its caller learns whether it ran."""
+        call = self.by_id.get(call_id)
+        if call is None or call.kind is not COMMAND or call.is_due or call.is_goodbye:
+            return
+        call.is_due = call.is_alone = True
+        sent = call.pack or call
+        # The last call of a pack is usually due last, so this ends early for the others.
+        if all(each.is_due or each.is_over for each in reversed(sent.members)):
+            sent.is_due = True
+            self.in_flight.withdraw(sent)
+
     def give_up(self, call_id: int) -> None:
-        """Forget a call, if it isn't over. If it is a command, it may still be carried out."""
+        """Forget a call, if it isn't over. A command is withdrawn, but may still be executed."""
         if call_id in self.by_id:
             self._forget(self.by_id[call_id])
 
@@ -175,8 +223,10 @@ class CallTable:
         self.expire(call_id, f"no answer within {timeout_s:g} s; last problem: {problem}")
 
     def close(self, why: str) -> None:
-        """End all calls, also later ones, with an error that says `why`."""
+        """End all calls, also later ones, with an error that says `why`. A script may send commands, and exit."""
         self.why_closed = why
+        for call in self.in_flight.pending.values():
+            call.is_withdrawn = True
         for call in list(self.by_id.values()):
             self._stop_waiting(call, why)
 
@@ -360,6 +410,8 @@ class CallTable:
             return  # `send_all_again` follows.
         if refused.reason is Reason.RESULT_LOST and call.kind is not OPEN:
             self._end(call, AnswerNotKept(refused.text))
+        elif refused.reason is Reason.OVERLOADED and call.is_due:
+            self._fail(call, Unavailable(refused.text))
         elif refused.reason is Reason.REFUSED and call.members and not call.may_have_run:
             # Its calls alone may be welcome, for example if the leader has a lower `max_command_bytes`.
             members = unpack(call)
@@ -446,16 +498,28 @@ class CallTable:
     # -- deadlines and outcomes
 
     def end_late_calls(self, now: float, problem: Callable[[], str]) -> float:
-        """End the calls whose deadline has passed, and return the earliest other one. Errors quote `problem`."""
+        """End the calls whose deadline has passed, and return when to call this again. Errors quote `problem`."""
         while self.by_id:
             call = next(iter(self.by_id.values()))
+            if (due_at := call.deadline - self._margin_s) > now:
+                return due_at
             if call.deadline > now:
-                return call.deadline
+                if now >= self._due_at:
+                    self._due_at = self._note_due_calls(now)
+                return min(call.deadline, self._due_at)
             if call.is_unchanged:
                 self._extend(call, now)
             else:
                 self._stop_waiting(call, f"no answer within {self._timeout_s:g} s; last problem: {problem()}")
         return inf
+
+    def _note_due_calls(self, now: float) -> float:
+        """Withdraw the commands whose deadline is near. Return when that of another call may be."""
+        for call in self.by_id.values():
+            if (due_at := call.deadline - self._margin_s) > now:
+                return due_at
+            self.note_due(call.id)
+        return now + self._timeout_s - self._margin_s
 
     def _unconfirm(self, call: Call, now: float) -> None:
         """The server doesn't watch this call any more. Its deadline counts from now on."""
@@ -493,12 +557,12 @@ class CallTable:
         del self.by_id[call.id]
         call.is_over = True
         self._repeats.discard(call.id)
+        sent = call.pack or call
+        if sent.id in self.in_flight.pending or call.kind is WATCH:
+            self.in_flight.withdraw(sent)
         if call.session is not None:
             call.session.unanswered.pop(call.sequence, None)
         elif call.pack is not None:
             call.pack.wanted -= 1
             if not call.pack.wanted:
                 close_pack(call.pack)
-        in_flight = self.in_flight
-        if call.id in in_flight.watches or (call.kind is QUERY and call.id in in_flight.pending):
-            in_flight.forgotten.append(call.id)

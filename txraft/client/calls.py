@@ -15,6 +15,18 @@ COMMAND, QUERY, WATCH, OPEN = range(4)
 Narrow = Callable[[bytes, bytes], bytes]
 """Gets a call and `Result.methods`. Returns the call as the active version has it, or empty bytes."""
 
+MARGIN, MAX_MARGIN_S = 0.1, 0.4
+"""A command is withdrawn so early: by this share of its time limit, and by these seconds at most."""
+
+
+def margin_s(timeout_s: float) -> float:
+    """Return how long before its timeout a command is withdrawn, so that the server can confirm that in time."""
+    return min(MARGIN * timeout_s, MAX_MARGIN_S)
+
+
+class Goodbye(float):
+    """The time limit of a command that ends a lease. It should run even if its caller can't wait any longer."""
+
 
 class Call(msgspec.Struct, eq=False):
     """
@@ -28,6 +40,9 @@ class Call(msgspec.Struct, eq=False):
     :ivar is_unchanged: whether the server has said so, and will tell when it changes. Then no deadline counts.
     :ivar refusals: how often a server has refused it for now.
     :ivar may_have_run: whether an attempt may have been applied, although it has no answer.
+    :ivar is_due: whether the timeout of a command is so near that no attempt may wait in a server's queue any more.
+    :ivar is_withdrawn: whether the present attempt has its `Forget`, or must get none.
+    :ivar is_goodbye: whether it had a `Goodbye` as its limit.
     :ivar is_alone: whether it must not travel in a pack.
     :ivar pack: the pack in which it travels.
     :ivar members: the calls of a pack.
@@ -52,6 +67,9 @@ class Call(msgspec.Struct, eq=False):
     pack: Call | None = None
     members: Sequence[Call] = ()
     wanted: int = 0
+    is_due: bool = False
+    is_withdrawn: bool = False
+    is_goodbye: bool = False
 
 
 @attrs.define(eq=False)

@@ -25,14 +25,12 @@ from txraft.typed.calls.wire import (
     MAX_RESULT_BYTES,
     VERSION,
     Costs,
-    Forget,
     Reader,
     Reason,
     Refused,
     Reply,
     Result,
     Welcome,
-    encode,
 )
 
 CONNECT_S = 2.0
@@ -137,9 +135,9 @@ class ServerConnection:
                 self.sent_at = now
                 if now + self.check_s < self.hello_at < inf:
                     self.hello_at = now + self.check_s
-        if forgotten := calls.in_flight.forgotten:
-            frames += [encode(Forget(call_id)) for call_id in forgotten]
-            forgotten.clear()
+        is_leaving = self.wants_better and self.leave_at < inf
+        if (calls.in_flight.forgotten or is_leaving) and (forgets := calls.in_flight.take_forgets(is_leaving)):
+            frames.append(forgets)
         if now >= self.hello_at:
             self.hello_at, self.dead_at = inf, now + SILENCE_S
             self.check_s = min(2 * self.check_s, CHECK_S)

@@ -11,7 +11,7 @@ from functools import cache, partial
 from itertools import count
 from typing import Any, Protocol, cast
 
-from txraft.client.calls import COMMAND, QUERY, WATCH, Narrow
+from txraft.client.calls import COMMAND, QUERY, WATCH, Goodbye, Narrow, margin_s
 from txraft.client.protocol import ClientProtocol, Ready
 from txraft.client.scout import Scout
 from txraft.client.stale_queries import max_age_ms, require_not_stale, with_bound
@@ -31,6 +31,9 @@ Start = Callable[[ClientProtocol, float], int]
 
 GROUP_CALLS = 128
 """After so many calls in one turn, they are sent. So the servers work on them while the client prepares the others."""
+
+LAST_WORDS_S = 0.01
+"""A connection stays open for this long after `Ready.last_words`, since a transport may only send in a later turn."""
 
 
 class Timer(Protocol):
@@ -216,7 +219,7 @@ class Driver:
         call_id = self.protocol.calls.begin(kind, request, now, narrowing, seen or b"", bound_ms)
         self._waiting[call_id] = on_outcome
         if timeout_s is not None:
-            self._limits[call_id] = self._call_later(max(0.0, timeout_s), partial(self._end_late, call_id, timeout_s))
+            self._limit(call_id, timeout_s)
         if self._is_sequential and len(self._waiting) == 1:
             # Probably no other call follows in this turn, so this one doesn't wait for its end.
             self._act(now)
@@ -246,7 +249,7 @@ class Driver:
         """Do the same as `call`, for a call that `start` begins as bytes."""
         call_id = start(self.protocol, self.seconds())
         self._waiting[call_id] = on_outcome
-        self._limits[call_id] = self._call_later(timeout_s, partial(self._end_late, call_id, timeout_s))
+        self._limit(call_id, timeout_s)
         self._run_soon()
         return call_id
 
@@ -256,8 +259,21 @@ class Driver:
             self._limits.pop(call_id).cancel()
         if self._waiting.pop(call_id, None) is not None:
             self.protocol.calls.give_up(call_id)
-            # The server must learn of it if this was a watch.
+            # The server must learn of it.
             self._run_soon()
+
+    def _limit(self, call_id: int, timeout_s: float) -> None:
+        """Give a call a timeout of its own."""
+        if isinstance(timeout_s, Goodbye):
+            self.protocol.calls.make_goodbye(call_id)
+        due = partial(self._note_due, call_id, timeout_s, self.seconds() + timeout_s)
+        self._limits[call_id] = self._call_later(max(0.0, timeout_s - margin_s(timeout_s)), due)
+
+    def _note_due(self, call_id: int, timeout_s: float, deadline: float) -> None:
+        end = partial(self._end_late, call_id, timeout_s)
+        self._limits[call_id] = self._call_later(max(0.0, deadline - self.seconds()), end)
+        self.protocol.calls.note_due(call_id)
+        self.run()
 
     def _end_late(self, call_id: int, timeout_s: float) -> None:
         del self._limits[call_id]
@@ -291,8 +307,7 @@ class Driver:
         self._new_calls = 0
         ready = self.protocol.ready(now)
         if ready.disconnect and self.link is not None:
-            link, self.link = self.link, None
-            link.abort()
+            self._disconnect(self.link, ready.last_words)
         if ready.scout is not self._scouting.scout:
             self._change_scout(ready, now)
         elif ready.scout is not None and ready.scout.must_ask:
@@ -307,6 +322,15 @@ class Driver:
         if self._timer is None or ready.wake_at < self._timer_at:
             self._wake_at(ready.wake_at)
         self._outcomes += ready.outcomes
+
+    def _disconnect(self, link: Link, last_words: bytes) -> None:
+        self.link = None
+        if last_words:
+            link.write(last_words)
+        if last_words and not self.protocol.is_closed:
+            self._call_later(LAST_WORDS_S, link.abort)
+        else:
+            link.abort()
 
     def _change_scout(self, ready: Ready, now: float) -> None:
         link, self._scouting = self._scouting, Link(self, ready.scout)

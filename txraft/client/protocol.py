@@ -38,6 +38,7 @@ class Ready(msgspec.Struct):
     What the driver does next, in this order.
 
     :ivar disconnect: close the connection, or end the attempt to connect. Report nothing about it any more.
+    :ivar last_words: try to send these bytes before that, without waiting for the server.
     :ivar connect: the host and port to connect to, or None.
     :ivar data: send it on the current connection.
     :ivar outcomes: the result or the error of each call that is over, by the call's id.
@@ -51,6 +52,7 @@ class Ready(msgspec.Struct):
     outcomes: Sequence[tuple[int, bytes | Exception]]
     wake_at: float
     scout: Scout | None
+    last_words: bytes = b""
 
 
 class ClientProtocol:
@@ -75,9 +77,10 @@ class ClientProtocol:
         """Returns the address of the server in this process while that is ready. It is preferred to the leader."""
         self._choice = ServerChoice(servers, rng)
         self._rng = rng
-        self._hello = encode(Hello(VERSION, True, *login, packs=True, scouts=True))
+        self._hello = encode(Hello(VERSION, True, *login, packs=True, scouts=True, withdraws=True))
         self._connection: ServerConnection | None = None
         self._must_disconnect = False
+        self._last_words = b""
 
     # -- what the driver reports
 
@@ -156,6 +159,7 @@ class ClientProtocol:
         connection = self._connection
         assert connection is not None
         self._lose(why + connection.lost(now, cause), now, MIN_AVOID_S if connection.is_made else REFUSED_S)
+        self._last_words = b""
 
     def interrupted(self, now: float) -> None:
         """An exception has interrupted the driver, so data may be lost. Connect to the same server again."""
@@ -210,9 +214,9 @@ class ClientProtocol:
         else:
             data, wake_at = b"", min(calls.retry_at, deadline, self._choice.connect_at if calls.by_id else inf)
         scout = connection.scout if connection else None
-        ready = Ready(self._must_disconnect, connect, data, calls.outcomes, wake_at, scout)
+        ready = Ready(self._must_disconnect, connect, data, calls.outcomes, wake_at, scout, self._last_words)
         # Last, so that Ctrl-C loses no outcome.
-        self._must_disconnect, calls.outcomes = False, []
+        self._must_disconnect, self._last_words, calls.outcomes = False, b"", []
         return ready
 
     # -- from one connection to the next
@@ -248,6 +252,7 @@ class ClientProtocol:
         """End the connection. The next server gets all calls that have no outcome."""
         connection = self._connection
         assert connection is not None
+        self._last_words = self.calls.in_flight.take_forgets(is_leaving=not self.is_closed)
         # First, so that `interrupted` still finds the connection after Ctrl-C, and repeats this.
         self.calls.send_all_again(now)
         self.calls.problem = f"{connection.address}: {why}"

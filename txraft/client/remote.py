@@ -13,6 +13,7 @@ from typing import Any, ParamSpec, Protocol, TypeVar, cast
 
 import attrs
 
+from txraft.client.calls import Goodbye
 from txraft.client.driver import method_named, news_of, result_of
 from txraft.typed.calls.methods import probe_of
 from txraft.typed.model.machine import PartName, is_machine
@@ -180,6 +181,10 @@ class Remote:
         A late call raises `Unavailable` or `OutcomeUnknown`. The client's own timeout counts, too.
         """
         return Remote(self._caller, seconds)
+
+    def _for_goodbye(self, seconds: float) -> Remote:
+        """Like `within`, for a command that ends a lease. A busy server runs it even if the caller can't wait."""
+        return self.within(Goodbye(seconds))
 
     async def sleep(self, seconds: float) -> None:
         """Wait for some time. :raises Unavailable: this remote blocks, and is closed."""

@@ -256,7 +256,7 @@ class Outage:
 async def say_goodbye(remote: Remote, command: Callable[..., object], *arguments: object) -> None:
     """Try for a short time to send a command that ends a lease. Ignore a refusal, since the lease expires anyway."""
     with contextlib.suppress(Refusal):
-        await remote.within(GOODBYE_S).call(command, *arguments)
+        await remote._for_goodbye(GOODBYE_S).call(command, *arguments)
 
 
 def with_blocking_client(remote: Remote, work: Callable[[Remote], Coroutine[Any, Any, R]]) -> R:

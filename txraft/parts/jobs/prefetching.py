@@ -173,7 +173,7 @@ class Batch(Generic[T]):
             elif isinstance(error, PASSING) and not self._is_closed and leases.clock() < until:
                 self._keeper.call_later(RETRY_S, partial(self._send, call, done, until, True))
 
-        self._keeper.remote.within(GOODBYE_S)._send(call[0], call[1:], answered)
+        self._keeper.remote._for_goodbye(GOODBYE_S)._send(call[0], call[1:], answered)
 
 
 def warn_of(ids: Iterable[int]) -> None:

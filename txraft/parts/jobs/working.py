@@ -597,7 +597,7 @@ class _Loop(Generic[T]):
         with contextlib.suppress(Refusal):
             while self._goodbyes and not self._is_inherited:
                 goodbye = self._goodbyes[0]
-                await remote.within(GOODBYE_S).call(*goodbye)
+                await remote._for_goodbye(GOODBYE_S).call(*goodbye)
                 self._goodbyes = [each for each in self._goodbyes if each is not goodbye]
 
     async def _leave_before_stop(self) -> None:

@@ -219,7 +219,7 @@ class Hold:
         # Without a thread, as at the end of the program, the lease expires by itself.
         with contextlib.suppress(RuntimeError):
             if not self._lease.is_inherited:
-                remote = Keeper.of(self._remote).remote.within(leases.GOODBYE_S)
+                remote = Keeper.of(self._remote).remote._for_goodbye(leases.GOODBYE_S)
                 remote._send(self._locks.release, (self._name, self._claim), lambda *_: None)
 
     def _loss(self) -> LockLost:

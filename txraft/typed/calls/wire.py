@@ -55,7 +55,8 @@ class Hello(_Message, tag=0):
     The client speaks this version of the protocol. `joins`: it also understands `Replies`.
 
     `user` is empty if the client doesn't log in. `packs`: it also understands `Costs`. `scouts`: it looks for another
-    server by itself after `Welcome.is_cut_off`.
+    server by itself after `Welcome.is_cut_off`. `withdraws`: it sends `Forget` for each command that it gives up, so
+    its requests may wait in the server's queue.
     """
 
     version: int
@@ -64,6 +65,7 @@ class Hello(_Message, tag=0):
     password: str = ""
     packs: bool = False
     scouts: bool = False
+    withdraws: bool = False
 
 
 class Open(_Message, tag=1):
@@ -126,9 +128,13 @@ class Forget(_Message, tag=5):
     End a `Watch`. The server refuses it, unless its result is already on the way.
 
     From release 0.6 on, it also ends a slow query. The query still gets a reply, which may be an error.
+
+    From release 0.9 on, it also withdraws a request that waits in the server's queue, and the reply is `OVERLOADED`.
+    Any other command goes on. `must_run`: a command that waits is admitted at once instead.
     """
 
     id: int
+    must_run: bool = False
 
 
 class Requests(_Message, tag=6):
