@@ -81,7 +81,11 @@ class _Renewing(ssl.SSLContext):
     watched: Watched[ssl.SSLContext]
 
     def wrap_socket(self, *args: Any, **kwargs: Any) -> ssl.SSLSocket:
-        return self.watched.current().wrap_socket(*args, **kwargs)
+        context = self.watched.current()
+        if context.sslsocket_class is not ssl.SSLSocket:
+            # gevent has patched `ssl` since, as in a worker of gunicorn, whose user may be unable to read the files.
+            context.__class__ = ssl.SSLContext
+        return context.wrap_socket(*args, **kwargs)
 
     def wrap_bio(self, *args: Any, **kwargs: Any) -> ssl.SSLObject:
         return self.watched.current().wrap_bio(*args, **kwargs)

@@ -14,6 +14,7 @@ import httpx
 import pytest
 
 from tests.support.processes import ROOT, environment, free_ports, run, wait_until
+from txraft.admin.cli.certs import write_certificates
 
 pytestmark = pytest.mark.process
 long = pytest.mark.long
@@ -34,7 +35,7 @@ import os
 from bank import Bank
 from txraft.client import connect
 
-bank = connect(Bank, os.environ["SERVERS"], timeout=60)
+bank = connect(Bank, os.environ["SERVERS"], timeout=60, tls_dir=os.environ.get("TLS_DIR"))
 bank.deposit("import", 1)
 
 def application(request, start):
@@ -95,6 +96,7 @@ class Site:
     def __init__(self, directory, stack):
         self.directory, self._stack = directory, stack
         rpc_port, client_port, self.port = free_ports(3)
+        self._server_id = f"127.0.0.1:{rpc_port}"
         self.environment = environment() | {"SERVERS": f"127.0.0.1:{client_port}"}
         shutil.copy(ROOT / "examples" / "bank" / "bank.py", directory)
         settings = (
@@ -102,6 +104,13 @@ class Site:
         )
         for name, text in {"raft.conf": settings, "server.py": SERVER, "wsgi.py": WSGI, "asgi.py": ASGI}.items():
             (directory / name).write_text(text)
+
+    def encrypt(self):
+        """Let the server and the client of wsgi.py use TLS."""
+        write_certificates(str(self.directory / "certs"), [self._server_id], ["alice"])
+        with (self.directory / "raft.conf").open("a") as file:
+            file.write(f"tls_dir=certs/{self._server_id}\n")
+        self.environment["TLS_DIR"] = "certs/alice"
 
     def start(self, *line):
         """Start a program. Its whole process group ends with the test."""
@@ -173,6 +182,8 @@ def test_the_workers_of_gunicorn_lose_no_deposit(site, worker, preload):
     gunicorn = module("gunicorn")
     if worker == "gevent":
         module("gevent")
+        # With --preload, gevent patches `ssl` after the client has read its certificate.
+        site.encrypt()
     site.start(sys.executable, "server.py")
     site.start(*gunicorn, *f"-w 2 -t 120 -b 127.0.0.1:{site.port} -k {worker} wsgi".split(), *preload)
     site.deposit_everywhere(workers=2)
