@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
+import ssl
 import subprocess
 import sys
 
@@ -10,6 +12,8 @@ import pytest
 
 from tests.support.processes import DEADLINE_S, ROOT, environment
 from tests.support.socket_server import answer, listening
+from txraft.admin.cli.certs import write_certificates
+from txraft.net.client_tls import own_files
 
 pytestmark = pytest.mark.process
 
@@ -40,8 +44,8 @@ sys.modules["late"].last = Last()
 """
 
 
-def output_of(program: str, host: str) -> str:
-    with listening(answer) as address:
+def output_of(program: str, host: str, handle=answer) -> str:
+    with listening(handle) as address:
         command = [sys.executable, "-c", program, address.replace("127.0.0.1", host)]
         return subprocess.check_output(command, cwd=ROOT, env=environment(), text=True, timeout=DEADLINE_S)
 
@@ -56,3 +60,103 @@ def test_clients_connect_under_gevent_and_leave_no_files_open(options):
 
 def test_a_finalizer_connects_to_a_host_name_while_python_ends():
     assert output_of(CLIENT + AT_THE_END, "localhost") == "1"
+
+
+def output_with_gevent(patch: str, program: str) -> list[str]:
+    pytest.importorskip("gevent")
+    return output_of(f"import gevent, gevent.monkey\n{patch}{CLIENT}{program}", "127.0.0.1").splitlines()
+
+
+GREENLETS_AND_THREADS = """
+import threading
+bank, results = connect(Bank, sys.argv[1], timeout=10), []
+
+def deposit():
+    results.extend([bank.deposit("ann", 1) for _ in range(10)])
+
+def with_greenlets():
+    others = [gevent.spawn(deposit) for _ in range(3)]
+    gevent.sleep(0)
+    deposit()
+    gevent.joinall(others, raise_error=True)
+
+threads = [threading.Thread(target=work, daemon=True) for work in (deposit, with_greenlets)]
+for thread in threads:
+    thread.start()
+with_greenlets()
+for thread in threads:
+    thread.join()
+print(sorted(results) == [*range(1, 91)])
+"""
+
+
+@pytest.mark.parametrize("options", ["thread=False", "thread=False, select=False", "thread=False, time=False"])
+def test_greenlets_and_real_threads_share_a_client(options):
+    assert output_with_gevent(f"gevent.monkey.patch_all({options})", GREENLETS_AND_THREADS) == ["True"]
+
+
+HANDLER = """
+import signal
+silent = socket.create_server(("127.0.0.1", 0))
+bank = connect(Bank, "127.0.0.1:%d" % silent.getsockname()[1], timeout=60)
+
+def handler(*_):
+    for use in (lambda: bank.deposit("bob", 1), bank.close):
+        try:
+            use()
+        except RuntimeError as error:
+            print(gevent.getcurrent() is gevent.get_hub(), str(error).partition("; ")[2])
+
+signal.signal(signal.SIGUSR1, handler)
+caller = gevent.spawn(bank.deposit, "ann", 1)
+connection, _ = silent.accept()
+connection.recv(1)
+gevent.get_hub().loop.run_callback(signal.raise_signal, signal.SIGUSR1)
+gevent.sleep(0)
+caller.kill()
+"""
+
+
+@pytest.mark.parametrize("options", ["", "thread=False"])
+def test_a_signal_handler_gets_its_error_while_a_greenlet_waits_for_an_answer(options):
+    """The handler then runs in gevent's hub, and not in the greenlet that it interrupts."""
+    lines = output_with_gevent(f"gevent.monkey.patch_all({options})", HANDLER)
+    assert lines == ["True a signal handler needs a client of its own"] * 2
+
+
+PAUSE = """
+from txraft.client.blocking_connection import Flag
+flag = Flag()
+gevent.monkey.patch_all({})
+gevent.spawn(flag.set)
+print(flag.wait(10), Flag().wait(0.01))
+"""
+
+
+@pytest.mark.parametrize("options", ["", "thread=False"])
+def test_other_greenlets_run_while_a_helper_pauses_even_if_it_is_older_than_the_patch(options):
+    assert output_with_gevent("", PAUSE.format(options)) == ["True False"]
+
+
+PATCHED_LATER = """
+import shutil
+bank = connect(Bank, sys.argv[1], timeout=10, tls_dir={0!r})
+# A worker of gunicorn may have another user, who can't read the key.
+shutil.rmtree({0!r})
+from gevent import monkey
+monkey.patch_all()
+print(bank.deposit("ann", 1))
+"""
+
+
+def test_a_client_encrypts_although_gevent_patches_ssl_after_it_was_made(tmp_path):
+    pytest.importorskip("gevent")
+    write_certificates(str(tmp_path), ["127.0.0.1:1"], ["alice"])
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.load_cert_chain(*own_files(str(tmp_path / "127.0.0.1:1"))[:2])
+
+    def answer_encrypted(connection):
+        with contextlib.suppress(ssl.SSLError), context.wrap_socket(connection, server_side=True) as encrypted:
+            answer(encrypted)
+
+    assert output_of(CLIENT + PATCHED_LATER.format(str(tmp_path / "alice")), "127.0.0.1", answer_encrypted) == "1\n"

@@ -41,6 +41,7 @@ DOCUMENTED = {
 UNDOCUMENTED = {
     "_thread:RLock": "a lock that gevent doesn't replace",
     "_socket:socket": "a socket that gevent doesn't replace",
+    "gevent.hub:_get_hub": "whether a thread has greenlets; the public `get_hub` would make a hub",
     "_io:open": "the import system opens files with it, and a replay redirects that",
     "importlib._bootstrap_external:_os": "Python's finders must see the archived files",
     "importlib._bootstrap:_handle_fromlist": "a frame of this name means `from x import y`",
@@ -119,6 +120,8 @@ def test_a_private_name_still_exists(name):
     if name == "glob:_StringGlobber" and sys.version_info[:2] != (3, 13):
         pytest.skip("only Python 3.13 needs it")
     home, path, parameter = re.fullmatch(r"(.*):([\w.]*)\(?(\w*)\)?", name).groups()
+    if home.startswith("gevent"):
+        pytest.importorskip("gevent")
     owner = samples()[home] if home in samples() else importlib.import_module(home)
     found = functools.reduce(getattr, path.split("."), owner)
     assert not parameter or parameter in inspect.signature(found).parameters

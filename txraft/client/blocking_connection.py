@@ -31,7 +31,7 @@ from txraft.errors import OutcomeUnknown, Unavailable
 from txraft.net.client_tls import make_context
 from txraft.typed.calls.methods import encode_call, signature_of
 from txraft.typed.model.numbering import Numbering
-from txraft.util.green import is_partly_eventlet, is_partly_gevent
+from txraft.util.green import acquire, current_task, is_in_hub, is_partly_eventlet, is_partly_gevent
 from txraft.util.signals import raise_if_from_handler
 
 RECEIVE_BYTES = 64 << 10
@@ -86,7 +86,7 @@ class _Call:
 
 class BlockingConnection:
     """
-    Does what the protocol object says, on one socket, for any number of threads.
+    Does what the protocol object says, on one socket, for any number of threads or greenlets.
 
     The thread with the oldest call serves all: only it touches the protocol object and the socket. The others hand it
     their calls, which it sends at once, and sleep until they have an outcome or are the oldest. So there is no extra
@@ -134,7 +134,7 @@ class BlockingConnection:
         self.protocol.patience.max_excuses = 0
         if self.is_closed:
             self.protocol.close(monotonic())
-        self._threads: dict[int, _Call] = {}
+        self._tasks: dict[tuple[int, int], _Call] = {}
         self._calls: deque[_Call] = deque()  # The oldest first.
         self._news: deque[_Call] = deque()  # Calls that have come or left, and the protocol object doesn't know it.
         self._begun: dict[int, _Call] = {}
@@ -206,31 +206,38 @@ class BlockingConnection:
             self._is_polling = False
             bell.ring()
 
-    def _require_no_call(self) -> None:
-        """:raises RuntimeError: this thread is in the middle of a call. To wait for its end would take for ever."""
-        if threading.get_ident() in self._threads:
+    def _require_no_call(self) -> tuple[int, int]:
+        """
+        Return the `current_task`.
+
+        :raises RuntimeError: it is in the middle of a call. To wait for its end would take for ever.
+        """
+        task = current_task()
+        # While gevent's hub runs a handler, all greenlets of its thread stand still.
+        if self._tasks and (task in self._tasks or (is_in_hub() and task[0] in dict([*self._tasks]))):
             raise RuntimeError(
                 "this interrupts another call of the same client; a signal handler needs a client of its own"
             )
+        return task
 
     def _take_part(self, call: _Call, limit: Limit | None, end: float) -> None:
         """Wait until the call has an outcome. While it is the oldest, serve all calls, until `end` at most."""
-        self._require_no_call()
-        thread, threads, calls = threading.get_ident(), self._threads, self._calls
+        task = self._require_no_call()
+        tasks, calls = self._tasks, self._calls
         # Python handles signals only in calls and loops. So Ctrl-C can't come between these lines and their undoing.
-        threads[thread] = call
+        tasks[task] = call
         try:
             calls.append(call)
             self._news.append(call)
             if calls[0] is not call:
                 self.wake()
                 while calls[0] is not call and call.outcome is None:
-                    call.gate.acquire(timeout=LOST_S)
+                    acquire(call.gate, LOST_S)
             if call.outcome is None:
                 self._serve(call, limit, end)
         finally:
             call.is_over = True
-            del threads[thread]
+            del tasks[task]
             try:
                 calls.remove(call)
             finally:
@@ -539,7 +546,7 @@ class Flag:
 
     def wait(self, seconds: float) -> bool:
         """Wait for the flag, for `seconds` at most. Return whether it is set."""
-        if not self.is_set and self._gate.acquire(timeout=min(max(0.0, seconds), threading.TIMEOUT_MAX)):
+        if not self.is_set and acquire(self._gate, min(max(0.0, seconds), threading.TIMEOUT_MAX)):
             # For the next thread that waits.
             self.set()
         return self.is_set

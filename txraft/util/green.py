@@ -2,9 +2,15 @@
 
 from __future__ import annotations
 
+import _thread
 import sys
+import threading
+from time import monotonic
 from types import ModuleType
 from typing import Any
+
+MIN_POLL_S, MAX_POLL_S = 0.001, 0.02
+"""How often a greenlet tries a lock that isn't gevent's. The pause grows with the time that it has waited."""
 
 
 def original(module: ModuleType, name: str) -> Any:
@@ -29,3 +35,33 @@ def is_partly_eventlet() -> bool:
     """Like `is_partly_gevent`."""
     patcher = sys.modules.get("eventlet.patcher")
     return patcher is not None and len({*map(patcher.is_monkey_patched, ("socket", "thread", "time"))}) > 1
+
+
+def current_task() -> tuple[int, int]:
+    """Return numbers for the running thread and its greenlet. After `patch_all(thread=False)`, a thread has several."""
+    if (gevent := _gevent()) is None:
+        return threading.get_ident(), 0
+    return original(_thread, "get_ident")(), id(gevent.getcurrent())
+
+
+def is_in_hub() -> bool:
+    """Return whether gevent's event loop runs this. It runs the handler of a signal if all greenlets are waiting."""
+    return (gevent := _gevent()) is not None and gevent.getcurrent() is gevent.hub._get_hub()
+
+
+def acquire(lock: threading.Lock, timeout_s: float) -> bool:
+    """Wait for a lock, and return whether it was acquired. Other greenlets run meanwhile, since one may release it."""
+    gevent = _gevent()
+    # A thread without a hub has no other greenlets. A new hub would leave its files open when the thread ends.
+    if gevent is None or type(lock).__module__ != "_thread" or gevent.hub._get_hub() is None or is_in_hub():
+        return lock.acquire(timeout=timeout_s)
+    began_at = monotonic()
+    while not (is_acquired := lock.acquire(False)) and (waited_s := monotonic() - began_at) < timeout_s:
+        gevent.sleep(min(max(MIN_POLL_S, waited_s / 4), MAX_POLL_S))
+    return is_acquired
+
+
+def _gevent() -> Any:
+    """Return the module `gevent` if it has patched anything, and None otherwise."""
+    monkey = sys.modules.get("gevent.monkey")
+    return sys.modules["gevent"] if monkey and monkey.is_anything_patched() and not sys.is_finalizing() else None

@@ -78,6 +78,43 @@ def test_under_gevent_leases_outlast_a_computation_and_a_loss_reaches_a_greenlet
     assert output_of(GEVENT, tmp_path, stack) == ["1 True True True", "1", "in the program's thread: True", "lost"]
 
 
+REAL_THREADS = f"""
+from gevent import monkey
+monkey.patch_all(thread=False)
+import gevent
+from txraft.client import watch
+{HEAD}
+inside, done = [], []
+
+def produce(number):
+    with locks.hold("a", lease=timedelta(seconds=5)):
+        inside.append(number)
+        jobs.put(str(number))
+        print(inside == [number])
+        inside.clear()
+
+def work():
+    for job in worker:
+        with job:
+            done.append(job.payload)
+
+def stop_when_done():
+    next(totals for totals in watch(jobs.totals) if totals.finished == 3)
+    worker.stop()
+
+worker = jobs.work()
+greenlets = [gevent.spawn(work), gevent.spawn(stop_when_done), *(gevent.spawn(produce, each) for each in range(3))]
+greenlets += [gevent.spawn(locks.owner, "b") for _ in range(3)]
+gevent.joinall(greenlets, raise_error=True)
+print(*sorted(done), locks.size())
+"""
+
+
+def test_greenlets_share_locks_jobs_and_watches_if_gevent_leaves_threads_alone(tmp_path, stack) -> None:
+    pytest.importorskip("gevent")
+    assert output_of(REAL_THREADS, tmp_path, stack) == ["True", "True", "True", "0 1 2 0"]
+
+
 MANY = f"""
 {HEAD}
 with contextlib.ExitStack() as stack:
