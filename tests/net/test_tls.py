@@ -223,6 +223,17 @@ class ConnectionTests(TestCase):
             await self.assertFailure(asked, Exception)
             await server.lost
 
+    async def test_a_running_raftctl_uses_the_files_of_a_new_authority(self) -> None:
+        http = http_maker(str(self.home / "certs" / US))(reactor)
+        shutil.rmtree(self.home / "certs")
+        write_certificates(str(self.home / "certs"), [US])
+        server = Peer()
+        endpoint = await self.endpoint_of(tls_of(self.home).listener(Factory.forProtocol(lambda: server)))
+        server.heard.addCallback(lambda _: server.transport.write(b"HTTP/1.1 204 No Content\r\n\r\n"))
+        response = await http.request("GET", f"http://127.0.0.1:{endpoint(US)._port}/")
+        self.assertEqual(response.code, 204)
+        await server.lost
+
     async def test_with_accept_no_tls_both_kinds_are_accepted(self) -> None:
         server, _ = await self.connect("accept_no_tls=yes")
         self.assertTrue(hasattr(server.transport, "getPeerCertificate"))

@@ -32,10 +32,11 @@ from txraft.config.sources import DEFAULT_FILE, FILE_VARIABLE, default_file, fro
 from txraft.config_values import expand, parse_path
 from txraft.errors import ConfigError, TxraftError
 from txraft.net.addresses import format_address, is_wildcard, parse_address
-from txraft.net.client_tls import has_only_authority
+from txraft.net.client_tls import has_only_authority, own_files
 from txraft.net.lookups import lookups_within
 from txraft.util.clock import use_monotonic_clock
 from txraft.util.durations import parse_duration
+from txraft.util.watched import Watched
 
 DEV_DIR = "raft-dev"
 """Where `raftctl dev` keeps its cluster by default."""
@@ -284,7 +285,7 @@ def http_maker(tls_dir: str | None, accept_no_tls: bool = False) -> Callable[[An
             "`raftctl init` or `raftctl certs --operator NAME` has made"
         )
     try:
-        credentials = client_credentials(tls_dir)
+        credentials = Watched(functools.partial(own_files, tls_dir), functools.partial(client_credentials, tls_dir))
     except ValueError as error:
         raise ConfigError(str(error)) from None
     return lambda reactor: EncryptedHttp(credentials, reactor, plain(reactor) if accept_no_tls else None)

@@ -6,10 +6,12 @@ from typing import Any
 
 from OpenSSL import SSL
 from treq.client import HTTPClient
+from twisted.internet.interfaces import IStreamClientEndpoint
 from twisted.web.client import Agent, ResponseNeverReceived
 
 from txraft.admin.client.asking import Endpoints
 from txraft.net.tls import Credentials, Tls
+from txraft.util.watched import Watched
 
 
 class EncryptedHttp:
@@ -19,13 +21,22 @@ class EncryptedHttp:
     Their URLs begin with http, because Twisted would compare the address in an https URL with the certificate. But each
     server of the cluster may answer, whatever its address is.
 
+    :param credentials: each connection uses the newest ones, since a command such as `raftctl lock` may run for days.
     :param plain: for servers that don't encrypt yet; None if all of them do.
     """
 
-    def __init__(self, credentials: Credentials, reactor: Any, plain: HTTPClient | None) -> None:
-        tls = Tls(credentials, reactor, accept_plain=plain is not None)
+    def __init__(self, credentials: Watched[Credentials], reactor: Any, plain: HTTPClient | None) -> None:
+        self._credentials = credentials
+        self._used = credentials.current()
+        self._tls = Tls(self._used, reactor, accept_plain=plain is not None)
         self._plain = plain
-        self._encrypted = HTTPClient(Agent.usingEndpointFactory(reactor, Endpoints(reactor, tls.endpoint)))
+        self._encrypted = HTTPClient(Agent.usingEndpointFactory(reactor, Endpoints(reactor, self._secure)))
+
+    def _secure(self, endpoint: IStreamClientEndpoint) -> IStreamClientEndpoint:
+        if (newest := self._credentials.current()) is not self._used:
+            self._tls.use(newest)
+            self._used = newest
+        return self._tls.endpoint(endpoint)
 
     async def request(self, *args: Any, **kwargs: Any) -> Any:
         """Send a request. See `treq.client.HTTPClient`."""
