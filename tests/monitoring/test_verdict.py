@@ -304,6 +304,29 @@ def test_leaders_that_change_again_and_again_are_a_problem_for_a_minute():
     assert cluster.agreed().state == "healthy"
 
 
+def call_in_loops(cluster, clients, command_s):
+    """Let each client send its next command when it has an answer. Return a list that gets the answers."""
+    answers = []
+
+    def call():
+        cluster.node(cluster.leader_id).propose(b"x").addCallback(answers.append).addCallback(lambda _: call())
+
+    for server in cluster.servers.values():
+        server.apply_seconds = command_s
+    for number in range(clients):
+        cluster.clock.callLater(number * command_s, call)
+    return answers
+
+
+@pytest.mark.parametrize(("clients", "expected"), [(8, set()), (100, {"slow_machine"})])
+def test_a_machine_that_is_always_busy_is_behind_only_if_its_entries_wait_long(clients, expected):
+    cluster = Watched()
+    answers = call_in_loops(cluster, clients, 0.02)
+    cluster.run(10)
+    assert 400 < len(answers) <= 500
+    assert {*codes(cluster.verdict(cluster.leader_id))} == expected
+
+
 def test_a_follower_has_the_load_and_the_events_of_the_whole_cluster():
     cluster = Watched(passive=1)
     watcher, other = cluster.followers[:2]

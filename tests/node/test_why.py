@@ -310,15 +310,19 @@ def test_a_voter_that_can_not_campaign_says_why_and_names_the_servers_that_it_as
     assert sentence in why(cluster.node(waiting))
 
 
-def test_a_slow_state_machine_is_named():
-    cluster, leader, _ = started()
-    leader.raft.applied_index -= 1
-    assert (
-        f"The state machine is behind: entry {leader.status().commit_index} is committed but not applied yet."
-        in why(leader)
+def test_a_slow_state_machine_is_named_once_an_entry_has_waited_for_a_second():
+    cluster, leader, _ = started(size=1)
+    cluster.servers[leader.settings.server_id].apply_seconds = 0.05
+    raft, began = leader.raft, cluster.clock.now
+    leader.propose_many([b"x"] * 100)
+    assert cluster.run_until(lambda: why(leader))
+    assert 0.9 < cluster.clock.now - began < 1.3
+    assert why(leader) == (
+        "The state machine is behind: committed entries wait over 1 s to be applied. "
+        f"It has applied {raft.applied_index} of {raft.commit_index}."
     )
-    leader.raft.applied_index += 1
-    assert cluster.leader() is leader
+    assert cluster.run_until(lambda: raft.applied_index == raft.commit_index)
+    assert why(leader) == ""
 
 
 def test_every_server_names_voters_that_are_down_and_what_one_more_failure_does():

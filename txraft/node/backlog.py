@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Iterator
 
+from txraft import reason_codes
 from txraft.core.follower import Follower
 from txraft.core.raft import Raft
 from txraft.node.local_server import LocalServer
 from txraft.node.machine.state import State
+from txraft.node.reason import USUAL_WAIT_S, Reason
 
 BEHIND_S = 1.0
 """A server is behind if it needs longer than this to apply what is committed, or three election timeouts if more."""
@@ -60,6 +63,17 @@ class Backlog:
             if not self.is_behind or round_s >= self._last_round_s:
                 server.is_replaying, self._has_caught_up = False, True
             self._goal_index, self._began_at, self._last_round_s = known_commit_index(raft), now, round_s
+
+    def reasons(self, raft: Raft) -> Iterator[Reason]:
+        """Report a state machine whose entries wait too long. A busy one always has some entries that wait briefly."""
+        # A replay and a slow disk have reasons of their own, and are no sign of slow commands.
+        count = min(raft.commit_index, raft.log.durable_index) - raft.applied_index
+        if self.is_behind and count > 0 and not self._server.is_replaying:
+            sentence = (
+                f"The state machine is behind: committed entries wait over {self._limit_s:g} s to be applied. "
+                f"It has applied {raft.applied_index} of {raft.commit_index}."
+            )
+            yield Reason(reason_codes.SLOW_MACHINE, sentence, grace_s=USUAL_WAIT_S)
 
 
 def known_commit_index(raft: Raft) -> int:

@@ -218,7 +218,7 @@ class Succession:
         return [f"A server with a higher leader_priority ({names}) takes over again in {REST_S / 60:g} minutes."]
 
     def reasons(self) -> Iterator[Reason]:
-        """Report servers that replay, and a recent transfer away from a slow leader. See `RaftNode.checks`."""
+        """Report a replay, a backlog, and a recent transfer away from a slow leader. See `RaftNode.checks`."""
         raft = self._server.live
         if raft is None:
             return
@@ -232,6 +232,7 @@ class Succession:
                 if peer.readiness == Readiness.REPLAYING and not self._server.is_down(leader, server_id):
                     sentence = f"{server_id} restores its state or replays the log, and can't serve until that is done."
                     yield Reason(reason_codes.REPLAYING, sentence, server_id, is_out=True)
+        yield from self._backlog.reasons(raft)
         last = self.speed.last_transfer
         if last is not None and self._clock.seconds() < last.decided_at + SHOWN_S:
             sentence = f"This server has asked {last.successor} to lead, because {last.why}. Check its disk and CPU."

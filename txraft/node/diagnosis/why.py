@@ -67,13 +67,9 @@ def cluster_problems(server: LocalServer, raft: Raft, old_machines: list[str]) -
 
 
 def delays(server: LocalServer, raft: Raft) -> Iterator[Reason]:
-    """Yield late heartbeats, and a state machine that is behind."""
+    """Yield late heartbeats."""
     for server_id, sentence in late_heartbeats(raft, server).items():
         yield Reason(reason_codes.LATE_HEARTBEATS, sentence, server_id)
-    # A replay has a reason of its own, and is no sign of slow commands.
-    if raft.applied_index < min(raft.commit_index, raft.log.durable_index) and not server.is_replaying:
-        what = _entries(raft.applied_index + 1, raft.commit_index)
-        yield _waits(reason_codes.SLOW_MACHINE, f"The state machine is behind: {what} committed but not applied yet.")
 
 
 def read_lease(server: LocalServer, raft: Raft, upgrades: Upgrades) -> Iterator[Reason]:
