@@ -10,10 +10,9 @@ from functools import partial
 from types import SimpleNamespace
 
 import pytest
-from prometheus_client.parser import text_string_to_metric_families
 
 from tests.support.http import Admin
-from tests.support.watched import Watched
+from tests.support.watched import Watched, scrape
 from txraft.admin.http.service import AdminSite, MetricsResource
 from txraft.admin.operations.coordination import Coordination
 from txraft.admin.operations.method_counts import MethodCounts
@@ -25,16 +24,6 @@ from txraft.util.histogram import Histogram
 ROOT = pathlib.Path(__file__).parents[2]
 
 needs_promtool = pytest.mark.skipif(not shutil.which("promtool"), reason="needs promtool; on Debian, from prometheus")
-
-
-def scrape(cluster, server_id):
-    """Return the values by names such as `txraft_role{leader}`."""
-    families = text_string_to_metric_families(cluster.operations[server_id].metrics.render().decode())
-    return {
-        sample.name + (f"{{{','.join(sample.labels.values())}}}" if sample.labels else ""): sample.value
-        for family in families
-        for sample in family.samples
-    }
 
 
 def ignore(deferred):

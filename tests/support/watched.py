@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+from prometheus_client.parser import text_string_to_metric_families
 from twisted.logger import formatEvent
 
 from txraft.admin.operations.operations import Operations
@@ -56,6 +57,16 @@ class Watched(Cluster):
         done: list[Any] = []
         self.node(server_id or self.leader_id).propose_many([bytes(100)] * count).addBoth(done.append)
         assert self.run_until(lambda: bool(done))
+
+
+def scrape(cluster: Watched, server_id: str) -> dict[str, float]:
+    """Return the values by names such as `txraft_role{leader}`."""
+    families = text_string_to_metric_families(cluster.operations[server_id].metrics.render().decode())
+    return {
+        sample.name + (f"{{{','.join(sample.labels.values())}}}" if sample.labels else ""): sample.value
+        for family in families
+        for sample in family.samples
+    }
 
 
 def verdicts_in(logged: list[Any]) -> list[tuple[str, str]]:

@@ -186,6 +186,8 @@ def status(found: Answer) -> list[str]:
         pairs.insert(-1, ("replicas", comparison(found["comparison"])))
     if found.get("read_lease_ms"):
         pairs.insert(5, ("read lease", f"{found['read_lease_ms']} ms"))
+    if "busy_share" in found:
+        pairs.insert(-1, ("load", f"busy {100 * found['busy_share']:.0f} % of the last 10 s"))
     if found.get("history"):
         pairs.insert(-1, ("history", _reach(found["history"])))
     if found.get("machine", {}).get("name"):

@@ -60,6 +60,7 @@ class Metrics:
         yield from self._of_verdict(status)
         yield from _of_raft(status, node.meters)
         yield from _of_requests(status, node.meters)
+        yield _counter("busy_seconds_total", "The time for commands and queries.", node.inspector.busy_s())
         by_lease = node.raft.lease_reads if node.raft else 0
         kinds = {"lease": by_lease, "majority": node.meters.reads_confirmed - by_lease}
         text = "How this server has confirmed reads as the leader. Reads that arrive together count once."

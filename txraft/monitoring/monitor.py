@@ -26,6 +26,9 @@ SAMPLE_S = 1.0
 KEPT_SAMPLES = 300
 KEPT_EVENTS = 100
 
+BUSY_SAMPLES = 10
+"""`Meters.busy_share` covers this many samples."""
+
 SETTLE_S = 0.5
 """A verdict is logged when the logged one has been wrong for this long. An election is usually over sooner."""
 
@@ -109,6 +112,8 @@ class Monitor(Periodic):
         node.on_failing = self._send_failure
         self._began = self._clock.seconds()
         self._sampled = self._began, 0, 0.0
+        self._busy = deque([(self._began, node.inspector.busy_s())], maxlen=BUSY_SAMPLES)
+        """The time of each of the last samples, and for how long the state machine had run by then."""
         self._record_event("start", f"{node.settings.server_id} started.")
 
     def stopService(self) -> None:
@@ -137,6 +142,7 @@ class Monitor(Periodic):
         is_due = now - self._sampled[0] >= SAMPLE_S - LOOK_S / 2
         if is_due:
             self._measure_load(now)
+            self._measure_busy_share(now)
         elif self._is_settled and self._health.stays_calm():
             return
         health = self._health.look()
@@ -159,6 +165,13 @@ class Monitor(Periodic):
         self._sampled = now, applied.count, applied.sum_s
         writes = applied.count - count
         self._health.load = writes / (now - then), (applied.sum_s - sum_s) / writes if writes else None
+
+    def _measure_busy_share(self, now: float) -> None:
+        node = self._health.node
+        then, earlier_s = self._busy[0]
+        busy_s = node.inspector.busy_s()
+        node.meters.busy_share = round((busy_s - earlier_s) / (now - then), 3)
+        self._busy.append((now, busy_s))
 
     def _send(self) -> None:
         """Send this server's report with each sample, and at once if it has news."""

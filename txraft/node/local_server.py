@@ -105,6 +105,7 @@ class LocalServer:
     :ivar lease_clock: returns seconds for `Raft.lease_clock_ms`.
     :ivar was_busy_at: when the last slow command has ended here, or with a lease the last slow query.
     :ivar patient_until: until then, other servers may be busy with a command that was slow here.
+    :ivar query_s: how long this server has evaluated queries and watches since its start, not counting its children.
     """
 
     def __init__(
@@ -137,6 +138,7 @@ class LocalServer:
         self.planned_transfer: PlannedTransfer | None = None
         self.found_level = Level.V0_1
         self.was_busy_at = self.patient_until = self._slow_began = -inf
+        self.query_s = 0.0
         self._time_holds: dict[object, bool] = {}
 
     # -- what this server may do
@@ -294,7 +296,9 @@ class LocalServer:
         A reactor turn has at most one tick. With a query of 40 ms in each turn, the ticks alone would send a heartbeat
         only every 320 ms.
         """
-        if (now := self.clock.seconds()) - began > self._tick_s / 2:
+        now = self.clock.seconds()
+        self.query_s += now - began
+        if now - began > self._tick_s / 2:
             raft = self.live
             if raft is not None and raft.membership.read_lease_ms:
                 # No round shows this load, so a ping that has waited for it would pass for distance.

@@ -21,6 +21,7 @@ class Meters:
     :ivar reads: answered reads, by the time since the end of the turn in which they arrived.
     :ivar reads_confirmed: how often this server has confirmed reads as the leader, by a round or by its lease.
     :ivar applying: the time that the state machine took for each batch.
+    :ivar busy_share: the share of the last seconds, from 0 to 1, in which the state machine ran. `Monitor` sets it.
     :ivar campaigns: elections in which this server was a candidate. Pre-votes don't count.
     :ivar leader_changes: terms in which this server has known a leader.
     :ivar count_clients: returns how many clients are connected. The service for clients sets it.
@@ -37,6 +38,7 @@ class Meters:
         self.reads_refused = 0
         self.reads_confirmed = 0
         self.applying = Histogram()
+        self.busy_share = 0.0
         self.campaigns = 0
         self.leader_changes = 0
         self.count_clients: Callable[[], int] | None = None

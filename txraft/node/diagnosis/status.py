@@ -17,6 +17,7 @@ from txraft.node.diagnosis.machine_status import ComparisonStatus, MachineStatus
 from txraft.node.local_server import LocalServer, Phase
 from txraft.node.members.cluster_identity import ClusterIdentity
 from txraft.node.members.joining import Joining
+from txraft.node.meters import Meters
 from txraft.node.reason import Check, Reason, hide, private_in_failure
 from txraft.node.snapshots.keeper import SnapshotKeeper, SnapshotsStatus
 from txraft.node.upgrades import Upgrades
@@ -108,6 +109,7 @@ class NodeStatus:
     :ivar comparison: the last comparison of the members' states.
     :ivar machine: the state machine, with its active version and code.
     :ivar read_lease_ms: the cluster's `read_lease`; 0 if it is off.
+    :ivar busy_share: the share of the last 10 s, from 0 to 1, in which this server ran commands and queries.
     """
 
     server_id: str
@@ -132,6 +134,7 @@ class NodeStatus:
     comparison: ComparisonStatus = attrs.field(factory=ComparisonStatus)
     machine: MachineStatus = attrs.field(factory=MachineStatus)
     read_lease_ms: int = 0
+    busy_share: float = 0.0
 
     @property
     def hand_over_to(self) -> str | None:
@@ -148,6 +151,7 @@ class Inspector:
     sessions: SessionTable
     snapshots: SnapshotKeeper
     upgrades: Upgrades
+    meters: Meters
     cluster_identity: ClusterIdentity | None = None
     joining: Joining | None = None
     checks: list[Check] = attrs.field(factory=list)
@@ -190,7 +194,12 @@ class Inspector:
             comparison=comparison,
             machine=machine,
             read_lease_ms=raft.membership.read_lease_ms,
+            busy_share=self.meters.busy_share,
         ), reasons
+
+    def busy_s(self) -> float:
+        """Return how long this server has run commands and queries since its start."""
+        return self.meters.applying.sum_s + self.server.query_s
 
     def public_status(self) -> NodeStatus:
         """Return the status without the texts that may contain users' data. See `Reason.private`."""

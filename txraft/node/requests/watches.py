@@ -224,6 +224,7 @@ class Watches:
         while self._is_outdated(raft.applied_index) and now - began < SLICE_S:
             self._evaluate_first(raft.applied_index)
             now = self._clock.seconds()
+        self._server.query_s += now - began
         self._rest_until = now + REST * (now - began)
         self.update(raft.applied_index)
 
