@@ -64,7 +64,7 @@ SESSION = "7-0000abcd"
 class Node:
     """Has what the port needs of a RaftNode. `asked` has each request with its Deferred."""
 
-    submit = propose = propose_many = propose_in_session = query = tunnels = None
+    submit = propose = propose_many = propose_in_session = query = tunnels = admission = pace = None
 
     def __init__(self) -> None:
         self.meters = Meters()
@@ -116,7 +116,7 @@ class Node:
     def read_many(self, requests: Sequence[bytes]) -> Deferred[Any]:
         return self._ask_together(requests)
 
-    def read_each(self, requests: Sequence[bytes], deliver: Any, presence: Any) -> None:
+    def read_each(self, requests: Sequence[bytes], deliver: Any, presence: Any, release: Any) -> None:
         self._ask_together(requests).addCallback(lambda answers: deliver(slice(None), answers))
 
     def propose_in_sessions(self, entries: Sequence[SessionCommand]) -> Deferred[Any]:

@@ -13,6 +13,7 @@ from twisted.python.failure import Failure
 from txraft.api.exchange import BaseExchange
 from txraft.api.problems import Kind, Problem
 from txraft.frontend import User
+from txraft.frontend.admission import Charge
 from txraft.typed.calls.methods import decode_outcome
 from txraft.typed.json.description import MethodInfo
 from txraft.typed.json.json_calls import result_as_json
@@ -30,20 +31,29 @@ Later = Callable[..., None]
 
 
 class Answer:
-    """Waits for the outcome of one call, and responds with it."""
+    """Waits for the outcome of one call, and responds with it. A watch has no `charge`."""
 
-    __slots__ = ("_exchange", "_later", "_method", "_user")
+    __slots__ = ("_charge", "_exchange", "_later", "_method", "_user")
 
-    def __init__(self, exchange: BaseExchange, method: MethodInfo, user: User, later: Later) -> None:
+    def __init__(
+        self, exchange: BaseExchange, method: MethodInfo, user: User, later: Later, charge: Charge | None = None
+    ) -> None:
         self._exchange, self._method, self._user, self._later = exchange, method, user, later
+        self._charge = charge
+
+    def txraft_release(self) -> None:
+        if self._charge is not None:
+            self._charge.release()
 
     def callback(self, outcome: Any) -> None:
+        self.txraft_release()
         if isinstance(outcome, Failure):
             self._exchange.fail(outcome.value)
         else:
             self._exchange.attempt(self._convert, outcome)
 
     def errback(self, error: Exception) -> None:
+        self.txraft_release()
         self._exchange.fail(error)
 
     def txraft_presence(self) -> Presence:

@@ -23,6 +23,7 @@ from txraft.api.parsing import MAX_HEAD_BYTES, Request, take_head
 from txraft.api.problems import MEDIA_TYPE, Kind, Problem
 from txraft.errors import Quarantined, Stopped
 from txraft.frontend import Connection, ConnectionFactory, User
+from txraft.frontend.admission import admission_of
 from txraft.util.presence import Presence
 
 TICK_S = 5
@@ -33,6 +34,9 @@ REQUEST_S = 30
 
 ANSWER_S = 30
 """How long a request may wait for its answer, unless `query_timeout` lets a slow query take longer."""
+
+STAYED_S = 1.0
+"""A client that closes its side sooner after its request hasn't given up. It may still read, or need no answer."""
 
 IDLE_S = 75
 """How long a client may take to read a response and begin its next request. Load balancers often allow 60 s."""
@@ -76,6 +80,7 @@ class Exchange(BaseExchange):
     """
 
     is_streaming = is_passed = may_have_run = False
+    may_wait = True
     waiting: tuple[float, float] | None = None
     _last_result = b""
 
@@ -208,6 +213,7 @@ class HttpConnection(Connection):
         self.has_sent_all = True
         if self._exchange is not None and self._exchange.is_streaming:
             self._exchange.end_stream()
+        self._leave_queue(is_gone=False)
         self._parse()
 
     def writeConnectionLost(self) -> None:
@@ -228,6 +234,7 @@ class HttpConnection(Connection):
     def connectionLost(self, reason: Failure = connectionDone) -> None:
         """A command that the node has is still executed."""
         self.is_connected = False
+        self._leave_queue(is_gone=True)
         self._uploading.discard(self)
         self._buffer.clear()
         if self._arriving is not None:
@@ -235,6 +242,18 @@ class HttpConnection(Connection):
         if self._exchange is not None:
             self.end(self._exchange, b"")
         super().connectionLost(reason)
+
+    def _leave_queue(self, is_gone: bool) -> None:
+        """The client has closed its side, or `is_gone`. Its request must not run long after that."""
+        exchange = self._exchange
+        if exchange is None or exchange.is_over or exchange.queued is None:
+            return
+        line, since = exchange.queued
+        if self.host.reactor.seconds() - since >= STAYED_S:
+            exchange.queued = None
+            admission_of(self.host).give_up(line, [exchange])
+        elif is_gone:
+            admission_of(self.host).admit_now(line, [exchange])
 
     # -- one exchange
 
@@ -370,6 +389,8 @@ class HttpConnection(Connection):
         exchange, self.is_last = self._exchange, True
         if exchange is not None and exchange.is_streaming:
             exchange.fail(Problem(Kind.NOT_DONE, "this server is stopping"))
+        elif exchange is not None and exchange.queued is not None:
+            admission_of(self.host).refuse(exchange.queued[0], [exchange], Stopped("this server is stopping"))
         if exchange is None or exchange.is_over:
             super().finish()
 
@@ -390,5 +411,6 @@ class HttpConnection(Connection):
             if waited_s >= KEEP_ALIVE_S:
                 exchange.send_event(b":\n\n")
         elif waited_s >= (limit_s := max(ANSWER_S, self.host.settings.query_timeout // 1000 + 5)):
+            self._leave_queue(is_gone=True)
             kind = Kind.OUTCOME_UNKNOWN if exchange.is_submitted else Kind.NOT_DONE
             exchange.fail(Problem(kind, f"the cluster gave no answer in {limit_s} s; see `raftctl why`"))

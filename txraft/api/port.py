@@ -12,7 +12,7 @@ import base64
 from collections import deque
 from collections.abc import Callable, Collection
 from functools import partial
-from typing import Any, TypeGuard
+from typing import Any, NamedTuple, TypeGuard
 from urllib.parse import unquote
 
 from txraft.api.answers import SLICE_S, Answer, Watch
@@ -22,8 +22,9 @@ from txraft.api.exchange import BaseExchange
 from txraft.api.openapi import document
 from txraft.api.passing import Passer, Receiver
 from txraft.api.problems import Kind, Problem
-from txraft.errors import ConfigError, NotLeader
+from txraft.errors import ConfigError, NotLeader, Refusal
 from txraft.frontend import ANYBODY, ConnectionFactory, ConnectionLimits, Host, User
+from txraft.frontend.admission import COMMANDS, QUERIES, UNQUEUED, Charge, Line, admission_of
 from txraft.net.origins import is_our_name, is_same_origin
 from txraft.typed.json.description import MachineInfo, MethodInfo, UnknownMethod, describe_machine, quoted, suggestion
 from txraft.typed.json.identities import identity_of_values
@@ -97,12 +98,24 @@ class Turns:
             self._reactor.callLater(0, self._next)
 
 
+class _Call(NamedTuple):
+    """A checked request. If it has an idempotency key, `keyed` has that, and its arguments as written and as values."""
+
+    exchange: BaseExchange
+    method: MethodInfo
+    user: User
+    call: bytes
+    keyed: tuple[bytes, bytes, bytes] | None
+
+
 class Api:
     """Answers the requests of all connections. See `listen`."""
 
     def __init__(self, host: Host, machine: TypedStateMachine, parts: frozenset[str], names: frozenset[str]) -> None:
         self._host, self._machine, self._parts, self._names = host, machine, parts, names
         self._later = Turns(host).add
+        self._admission = admission_of(host)
+        self._line = Line(self._admit, _refuse, is_ordered=False)  # All requests together are one caller.
         self._about: MachineInfo | None = None
         self._served: dict[frozenset[str], dict[str, MethodInfo]] = {}
         self._documents: dict[tuple[frozenset[str], bool], bytes] = {}
@@ -217,16 +230,49 @@ class Api:
         if _wants_events(exchange, method):
             Watch(exchange, method, user, self._later).start(call)
             return
-        answer = Answer(exchange, method, user, self._later)
-        if not method.is_command:
-            self._host.submit_read(call, answer)
-            return
-        if (key := key_of(exchange)) is None:
-            # It isn't repeated after a change of the leader, so it runs at most once.
-            self._host.submit(call, answer)
+        keyed = None
+        if method.is_command and (key := key_of(exchange)) is not None:
+            keyed = key, identity_of(method, arguments), identity_of_values(method, values)
+        admission, kind = self._admission, COMMANDS if method.is_command else QUERIES
+        if charge := admission.enter(kind if exchange.may_wait else UNQUEUED, admission.times.estimate_us(call)):
+            self._submit(exchange, method, user, call, keyed, charge)
         else:
-            written, meant = identity_of(method, arguments), identity_of_values(method, values)
-            self._host.submit_with_key(user.name, key, written, call, answer, meant)
+            exchange.queued = self._line, self._host.reactor.seconds()
+            admission.add(self._line, kind, [(exchange, _Call(exchange, method, user, call, keyed), call)])
+
+    def _admit(self, calls: list[_Call], charge: Charge) -> None:
+        """Go on with requests that have waited in the queue. The users may have changed meanwhile."""
+        for each in calls:
+            user = self._host.logins.present(each.user)
+            if each.exchange.is_over or user is None or not user.has_rights_of(each.user):
+                charge.release()
+                each.exchange.fail(Problem(Kind.LOGIN_NEEDED, "the users have changed; log in again"))
+            else:
+                each.exchange.attempt(self._submit, *each, charge.take_one())
+
+    def _submit(
+        self,
+        exchange: BaseExchange,
+        method: MethodInfo,
+        user: User,
+        call: bytes,
+        keyed: tuple[bytes, bytes, bytes] | None,
+        charge: Charge,
+    ) -> None:
+        answer = Answer(exchange, method, user, self._later, charge)
+        try:
+            if not method.is_command:
+                self._host.submit_read(call, answer)
+                return
+            if keyed is None:
+                # It isn't repeated after a change of the leader, so it runs at most once.
+                self._host.submit(call, answer)
+            else:
+                key, written, meant = keyed
+                self._host.submit_with_key(user.name, key, written, call, answer, meant)
+        except Exception:
+            charge.release()
+            raise
         exchange.is_submitted = True
 
     def _require_no_repetition(self, exchange: BaseExchange, user: User, misfit: Exception) -> None:
@@ -240,6 +286,11 @@ class Api:
             if key is not None and self._host.has_key(user.name, key):
                 why = "a command with this key was executed, but this request doesn't fit the class since its migration"
                 raise Problem(Kind.ANSWER_NOT_KEPT, f"{why}: {misfit}")
+
+
+def _refuse(calls: list[_Call], refusal: Refusal) -> None:
+    for each in calls:
+        each.exchange.fail(refusal)
 
 
 def _user_and_password(credentials: bytes) -> tuple[str, bytes]:

@@ -157,7 +157,7 @@ class Driver:
         servers: str,
         timeout_s: float,
         seconds: Callable[[], float],
-        call_later: Callable[[float, Callable[[], None]], Timer],
+        call_later: Callable[[float, Callable[[], Any]], Timer],
         call_soon: Callable[[Callable[[], None]], Timer],
         connect: Callable[[Link, str, int], None],
         rng: random.Random | None = None,

@@ -4,6 +4,7 @@ The only way from a port for clients to the server. The key-value store and type
 - `plugin`: the base class of plugins. `options` has what they need to declare their keys in raft.conf.
 - `host`: what the server offers to a plugin: proposals, reads, watches, status, users, metrics and ports.
 - `connection`: the base protocol, with back-pressure, slow and dead clients, and the login gate.
+- `admission`: the queue in which the requests of typed clients wait while the state machine is busy.
 - `lines`: a connection for requests and replies of one line each.
 - `logins`: checks passwords, and changes the cluster's users.
 """

@@ -73,6 +73,7 @@ from txraft.node.requests.intake import Intake
 from txraft.node.requests.isolation import Isolation
 from txraft.node.requests.keyed_commands import KeyedCommands
 from txraft.node.requests.lone_reads import LoneReads
+from txraft.node.requests.pace import Pace
 from txraft.node.requests.proposals import Proposals
 from txraft.node.requests.reads import Reads
 from txraft.node.requests.session import Repeating, Session
@@ -134,6 +135,7 @@ class Node(Service):
     _closed: Deferred[None] | None = None
 
     logins: Any = None
+    admission: Any = None  # The queue of a typed class's ports; see `txraft.frontend.admission`. Plugins have none.
     on_failing: Callable[[FatalError], None] | None = None
 
     def __init__(
@@ -167,6 +169,7 @@ class Node(Service):
         self.meters = Meters(clock.seconds, getattr(log_store, "sync_times", None))
         self._proposals, self._reads = Proposals(self.meters), Reads(self.meters)
         self._forwarder = Forwarder(server, self._proposals, self._reads, self.reserve, rng)
+        self.pace = Pace(server, self._proposals, self._reads, self._forwarder.outbox)
         self._changes = PendingChanges(transport.link_status)
         self._state = state = self._make_state()
         self.query = partial(state.run, machine.query)  # type: ignore[call-arg]
@@ -883,6 +886,8 @@ class Node(Service):
         if ready.messages or forwarder.has_news:
             forwarder.has_news = False
             self._transport.flush()
+        if self.pace.is_measuring:
+            self.pace.measure(raft, self._apply_index, ready.apply_index)
         self._apply_index = max(self._apply_index, ready.apply_index)
         return ready
 

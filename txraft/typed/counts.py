@@ -6,7 +6,12 @@ None of it is replicated state. It begins anew at each start, and no outcome of 
 
 from __future__ import annotations
 
+from collections.abc import Callable, Mapping
 from time import perf_counter
+
+from txraft.typed.calls.methods import name_of_call
+from txraft.typed.calls.packs import MAX_PACK_US, calls_in
+from txraft.typed.calls.prefixes import PACK
 
 TIMED_PER_SECOND = 1000
 """Up to this many calls of a method are timed in each second. Further calls are sampled."""
@@ -14,6 +19,9 @@ SAMPLE_EVERY = 61
 """Then one call in this many is timed. It is a prime, so that a periodic workload doesn't always show the same call."""
 RECENT_WEIGHT = 1 / 8
 """How much the last timed call counts in `Count.recent_s`."""
+UNKNOWN_US = 5000
+"""The estimate for a method that hasn't run yet."""
+MAX_STARTS = 4096
 
 
 class Count:
@@ -31,7 +39,8 @@ class Count:
     """
 
     __slots__ = (
-        "_in_window", "_stride", "_up_to_timed", "_window_s", "errors", "kind", "left", "name", "recent_s", "seconds"
+        "_in_window", "_marks", "_stride", "_up_to_timed", "_window_s",
+        "errors", "kind", "left", "name", "recent_s", "seconds",
     )  # fmt: skip
 
     def __init__(self, name: str, kind: str) -> None:
@@ -39,10 +48,17 @@ class Count:
         self.left = self._stride = 1
         self.errors = self._up_to_timed = self._in_window = 0
         self.seconds = self.recent_s = self._window_s = 0.0
+        self._marks = (0.0, 0.0), (0.0, 0.0)  # The start of the last two windows, and `seconds` then.
 
     @property
     def calls(self) -> int:
         return self._up_to_timed + self._stride - self.left
+
+    @property
+    def share(self) -> float:
+        """The share of the last second or two that this method has taken. It fades when the calls end."""
+        began_s, seconds = self._marks[0] if self._marks[0][0] else self._marks[1]
+        return (self.seconds - seconds) / max(perf_counter() - began_s, 1)
 
     def timed(self, began_s: float) -> None:
         """Record the end of a call that began at this `perf_counter`."""
@@ -52,5 +68,53 @@ class Count:
         self._up_to_timed += self._stride
         if began_s - self._window_s >= 1:
             self._window_s, self._in_window = began_s, 0
+            self._marks = self._marks[1], (began_s, self.seconds - seconds)
         self._in_window += 1
         self.left = self._stride = 1 if self._in_window < TIMED_PER_SECOND else SAMPLE_EVERY
+
+
+class RecentTimes:
+    """
+    The `CallTimes` of a replica, for `txraft.frontend.admission`.
+
+    :param counts: returns the counts of the active version, by name.
+    """
+
+    def __init__(self, counts: Callable[[], Mapping[str, Count]]) -> None:
+        self._counts = counts
+        # By the bytes of a call up to the end of its name, which are much quicker to get than the name. A later version
+        # goes on with the same counts.
+        self._by_start: dict[bytes, Count] = {}
+
+    def estimate_us(self, call: bytes) -> int:
+        """See `CallTimes`. A call that no method fits costs next to nothing."""
+        # Not in the headers of the array and the name, where a length can look like a slash.
+        start = call[: call.find(b"/", 3, 300) + 1]
+        if (count := self._by_start.get(start)) is None:
+            if calls := calls_in(call):
+                is_nested = calls[0].startswith(PACK)
+                return MAX_PACK_US if is_nested else min(MAX_PACK_US, len(calls) * self.estimate_us(calls[0]))
+            if (count := self._count_of(call)) is None:
+                return 1
+            if start and len(self._by_start) < MAX_STARTS:
+                self._by_start[start] = count
+        return int(count.recent_s * 1e6) + 1 if count.seconds else UNKNOWN_US
+
+    def average_us(self, calls: list[bytes]) -> int:
+        """See `CallTimes`."""
+        # Most groups call one method. The lowest and the highest call show that, in a fraction of the time of a loop.
+        first = min(calls)
+        if max(calls).startswith(first[: first.find(b"/", 3, 300) + 1] or first):
+            return self.estimate_us(first)
+        return sum(map(self.estimate_us, calls)) // len(calls)
+
+    def _count_of(self, call: bytes) -> Count | None:
+        try:
+            return self._counts().get(name_of_call(call))
+        except (ValueError, RecursionError):
+            return None
+
+    def busiest(self) -> str:
+        """See `CallTimes`."""
+        called = [each for each in self._counts().values() if each.seconds]
+        return max(called, key=lambda each: each.share).name if called else ""

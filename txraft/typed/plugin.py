@@ -11,9 +11,11 @@ from zope.interface import implementer
 
 from txraft.errors import ConfigError, MachineError
 from txraft.frontend import Host, Plugin
+from txraft.frontend.admission import admission_of
 from txraft.interfaces import ISimulatedPlugin, IStateMachine
 from txraft.machine_extras import ClassPlugin
 from txraft.typed.calls.methods import is_command
+from txraft.typed.counts import RecentTimes
 from txraft.typed.lint.declarations import odd_declarations
 from txraft.typed.lint.determinism import warnings_about
 from txraft.typed.lint.type_warnings import surprises
@@ -80,6 +82,7 @@ class TypedPlugin(Plugin, ClassPlugin):
             return [f"the source of {self.machine.__name__} can't be checked: {type(error).__name__}: {error}"]
 
     def front_end(self, host: Host, machine: Any, options: dict[str, str]) -> None:
+        admission_of(host).times = RecentTimes(lambda: machine.counts)
         listen(host, machine)
 
     def command(self, rng: random.Random) -> bytes:

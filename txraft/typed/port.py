@@ -1,8 +1,8 @@
 """
 The port for clients of typed state machines: one protocol per connection.
 
-`txraft.typed.calls.wire` has the messages. Requests go to the node as they arrive, and each is answered as soon as its
-result is there. So a slow request delays no other one.
+`txraft.typed.calls.wire` has the messages. Requests go to the node as they arrive, unless the state machine has too
+much work; see `txraft.frontend.admission`. Each is answered as soon as its result is there.
 
 A client repeats each request that has no answer, in its session. So a connection can be closed at any time, and nothing
 is lost.
@@ -34,6 +34,7 @@ from txraft.errors import (
     Stopped,
 )
 from txraft.frontend import ANYBODY, Connection, ConnectionFactory, ConnectionLimits, Host, Session
+from txraft.frontend.admission import COMMANDS, QUERIES, UNQUEUED, Charge, Line, admission_of
 from txraft.frontend.tunnels import Tunnel
 from txraft.sessions.table import SessionCommand, SessionPack
 from txraft.typed.calls.packs import MAX_PACK_CALLS, calls_in
@@ -147,12 +148,24 @@ class ClientConnection(Connection):
         self._forgotten: dict[int, None] = {}
         # A `Hello` that must wait until this server knows the users.
         self._early: Hello | None = None
+        self._admission = admission_of(self.host)
+        self._may_wait = False
+        self._line: Line | None = None  # None until a request has to wait.
 
     def connectionLost(self, reason: Failure = connectionDone) -> None:
-        """End the client's watches, and the queries that the leader runs for it."""
+        """End the client's watches and queries. Its commands still run, since a script may send them and exit."""
         super().connectionLost(reason)
+        if (line := self._line) is not None:
+            self._admission.admit_now(line, [key for key, each in line.tickets.items() if each.kind == COMMANDS])
+            self._refuse_queue("the client has left")
+            self._line = None
         for outcome in [*self._watches.values(), *self._passed.values()]:
             outcome.cancel()
+
+    def finish(self) -> None:
+        """See `Connection`. The client repeats the requests that have waited in the queue."""
+        self._refuse_queue("this server is stopping" if self.factory.is_finishing else "the users have changed")
+        super().finish()
 
     def presence(self, request_id: int) -> Presence:
         """Return whether the client still waits for the answer to a query."""
@@ -205,6 +218,7 @@ class ClientConnection(Connection):
     def _take_all(self, requests: Sequence[Request]) -> None:
         commands: list[Command | Query] = []
         queries: list[Command | Query] = []
+        forgets: list[Forget] = []
         for request in requests:
             if type(request) is Pack and not self._takes_packs():
                 # Another server has told the client that it may send packs. This one hasn't yet applied the entry that
@@ -214,12 +228,17 @@ class ClientConnection(Connection):
                 commands.append(request)
             elif isinstance(request, Query):
                 queries.append(request)
+            elif isinstance(request, Forget):
+                forgets.append(request)
             else:
                 self._take(request)
         is_limited = self.user is None or self.user.is_limited
         for together in (commands, queries):
             for group in self._groups(self._allowed(together) if is_limited else together):
                 self._ask(group)
+        # Last, since they may be for these very requests.
+        if forgets:
+            self._forget(forgets)
 
     def _takes_packs(self) -> bool:
         return self._has_packs and self.host.takes_packs
@@ -230,6 +249,7 @@ class ClientConnection(Connection):
             self._client_joins, self._client_scouts = request.joins, request.scouts
             self._costs_at = -inf if request.packs else inf
             self._serves = self.host.why_not_serving() is None
+            self._may_wait = request.withdraws and self._serves
             self._greet(request)
             return
         if refusal := self._refusal_for(request):
@@ -246,19 +266,45 @@ class ClientConnection(Connection):
                 self.host.submit_stale_read(request.body, request.max_age_ms, _Lone(self, request.id, size))
             case Watch():
                 self._begin_watch(request)
-            case Forget():
-                self._forget(request.id)
             case Open():
                 self.pending += 1
                 self.host.open_session().addBoth(self.answer, request.id)
 
-    def _forget(self, request_id: int) -> None:
-        if outcome := self._watches.get(request_id) or self._passed.get(request_id):
-            outcome.cancel()
-            return
-        self._forgotten[request_id] = None
-        if len(self._forgotten) > self.pending + GROUP_REQUESTS:
-            del self._forgotten[next(iter(self._forgotten))]
+    def _forget(self, forgets: list[Forget]) -> None:
+        if (line := self._line) is not None and line.tickets:
+            calls = [each for each in forgets if each.id not in self._watches]
+            self._admission.admit_now(line, [each.id for each in calls if each.must_run])
+            self._admission.give_up(line, [each.id for each in calls if not each.must_run])
+        for forget in forgets:
+            if outcome := self._watches.get(forget.id) or self._passed.get(forget.id):
+                outcome.cancel()
+                continue
+            self._forgotten[forget.id] = None
+            if len(self._forgotten) > self.pending + GROUP_REQUESTS:
+                del self._forgotten[next(iter(self._forgotten))]
+
+    # -- the queue
+
+    def _queue(self, group: list[Any], kind: int) -> None:
+        """Let commands, or queries, wait for their turn."""
+        self.pending += len(group)
+        self.pending_bytes += sum([len(request.body) for request in group])
+        self._line = self._line or Line(self._admit, self._refuse)
+        self._admission.add(self._line, kind, [(request.id, request, request.body) for request in group])
+
+    def _admit(self, requests: list[Any], charge: Charge) -> None:
+        self.pending -= len(requests)
+        self.pending_bytes -= sum([len(request.body) for request in requests])
+        for group in self._groups(requests):
+            self._submit(group, charge)
+
+    def _refuse(self, requests: list[Any], refusal: Refusal) -> None:
+        size = sum([len(request.body) for request in requests])
+        self._answer_all(Failure(refusal), [request.id for request in requests], len(requests), size)
+
+    def _refuse_queue(self, why: str) -> None:
+        if (line := self._line) is not None:
+            self._admission.refuse(line, [*line.tickets], Stopped(why))
 
     # -- on standby
 
@@ -303,7 +349,7 @@ class ClientConnection(Connection):
 
     def _refusal_for(self, request: Any) -> Refused | None:
         """Return the answer to a request that the client's user may not send, or None."""
-        if self.user is ANYBODY or isinstance(request, Forget):
+        if self.user is ANYBODY:
             return None
         if not self.knows_users:
             return Refused(request.id, Reason.NOT_LEADER, str(self.host.without_leader() or "this server is starting"))
@@ -336,28 +382,37 @@ class ClientConnection(Connection):
             yield group
 
     def _ask(self, group: list[Any]) -> None:
-        """
-        Give the node a group of commands, or of queries. A group takes much less time than its requests one by one.
-        """
-        size = sum([len(request.body) for request in group])
-        upstream = None if self._serves else self._upstream()
-        if upstream is not None and isinstance(group[0], Query):
-            for query in group:
-                self._pass_on(upstream, query)
-            return
-        if isinstance(group[0], Query):
-            self.pending += len(group)
-            self.pending_bytes += size
-            bodies, deliver = [query.body for query in group], partial(self._answer_queries, group)
-            self.host.read_each(bodies, deliver, lambda number: self.presence(group[number].id))
-            return
+        """Take a group of commands, or of queries. A group takes much less time than its requests one by one."""
+        kind = QUERIES if isinstance(group[0], Query) else COMMANDS
         # A standby checks the commands, too. At the leader, a wrong one would close the tunnel of all clients.
-        entries = _entries(group)
-        outcome: Deferred[Any]
-        if upstream is None:
-            outcome = self.host.propose_in_sessions(entries).addCallback(self._tell_costs)
+        entries = _entries(group) if kind == COMMANDS else None
+        if not self._serves and (upstream := self._upstream()):
+            if kind == QUERIES:
+                for query in group:
+                    self._pass_on(upstream, query)
+            else:
+                self._await(group, gatherResults([upstream.ask(self._user_name, command) for command in group]))
+            return
+        each_us = self._admission.times.average_us([request.body for request in group])
+        if charge := self._admission.enter(kind if self._may_wait else UNQUEUED, each_us, len(group)):
+            self._submit(group, charge, entries)
         else:
-            outcome = gatherResults([upstream.ask(self._user_name, command) for command in group])
+            self._queue(group, kind)
+
+    def _submit(self, group: list[Any], charge: Charge, entries: list[SessionCommand] | None = None) -> None:
+        """Give the node a group that is admitted."""
+        if isinstance(group[0], Query):
+            bodies, deliver = [query.body for query in group], partial(self._answer_queries, group)
+            self.pending += len(group)
+            self.pending_bytes += sum(map(len, bodies))
+            self.host.read_each(bodies, deliver, lambda number: self.presence(group[number].id), charge.release)
+            return
+        outcome = self.host.propose_in_sessions(entries or _entries(group))
+        self._await(group, outcome.addBoth(self._applied, charge, len(group)))
+
+    def _await(self, group: list[Command], outcome: Deferred[Any]) -> None:
+        """Answer commands when they have their outcomes."""
+        size = sum([len(request.body) for request in group])
         # Each call of a pack may have a long result.
         calls = len(group) + sum([len(calls_in(each.body)) - 1 for each in group if type(each) is Pack])
         self.pending += calls
@@ -366,15 +421,21 @@ class ClientConnection(Connection):
 
     def _ask_alone(self, request: Command | Query) -> None:
         """Do what `_ask` does for a client that waits for each reply. This needs no list and no Deferred."""
+        entry = b"" if isinstance(request, Query) else _entries((request,))[0].encode()
+        admission, kind = self._admission, COMMANDS if entry else QUERIES
+        charge = admission.enter(kind if self._may_wait else UNQUEUED, admission.times.estimate_us(request.body))
+        if charge is None:
+            self._queue([request], kind)
+            return
         size = len(request.body)
-        waiter = _Lone(self, request.id, size)
+        waiter = _Lone(self, request.id, size, charge)
         self.pending += 1
         self.pending_bytes += size
         try:
-            if isinstance(request, Query):
-                self.host.submit_read(request.body, waiter)
+            if entry:
+                self.host.submit_in_session(entry, size, waiter)
             else:
-                self.host.submit_in_session(_entries((request,))[0].encode(), size, waiter)
+                self.host.submit_read(request.body, waiter)
         except Refusal as refusal:
             waiter.errback(refusal)
 
@@ -420,14 +481,17 @@ class ClientConnection(Connection):
 
     # -- replies
 
-    def _tell_costs(self, outcomes: object) -> object:
+    def _applied(self, outcomes: object, charge: Charge, count: int) -> object:
         """
-        Send `Costs` if they are due. They go out before the outcomes, so that the client has them for its next calls.
+        Release the charge of commands, and send `Costs` if they are due.
+
+        They go out before the outcomes, so that the client has them for its next calls.
         """
+        charge.release(count)
         now = self.host.reactor.seconds()
         # The second case is a clock that was set back.
         is_due = now >= self._costs_at or now + 2 * COSTS_S < self._costs_at < inf
-        if is_due and self.is_connected and self._takes_packs():
+        if is_due and self.is_connected and self._takes_packs() and not isinstance(outcomes, Failure):
             self._costs_at = now + COSTS_S
             self.send(encode(Costs(self._machine.call_costs())))
         return outcomes
@@ -561,8 +625,15 @@ class _Lone(msgspec.Struct):
     connection: ClientConnection
     request_id: int
     size: int
+    charge: Charge | None = None
+
+    def txraft_release(self) -> None:
+        if self.charge is not None:
+            self.charge.release()
 
     def callback(self, outcome: object) -> None:
+        if self.charge is not None:
+            self.charge.release()
         self.connection.answer(outcome, self.request_id, self.size)
 
     errback = callback

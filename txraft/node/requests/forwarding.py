@@ -91,6 +91,11 @@ class Outbox:
         """Whether a leader has yet to say what became of some commands."""
         return bool(self._sent)
 
+    @property
+    def began(self) -> float:
+        """When the oldest command has arrived; infinity if there is none."""
+        return self._sent[0][1].began if self._sent else self._waiting[0].began if self._waiting else inf
+
     def reserve(self, size: int, limit: int) -> bool:
         """Reserve space for commands that `add` brings next. Return False if that would exceed `limit`."""
         taken = self.size + self._reserved

@@ -204,9 +204,10 @@ class Intake:
         requests: Sequence[bytes],
         deliver: Callable[[slice, list[object]], None],
         presence: Callable[[int], Presence],
+        release: Callable[[int], None] | None = None,
     ) -> None:
         """Do what `RaftNode.read` does for each request, in much less time. See `Separate` for the functions."""
-        waiter = Separate(deliver, 0, len(requests), presence)
+        waiter = Separate(deliver, 0, len(requests), presence, release)
         try:
             self.submit_read(requests, max(map(len, requests)), True, waiter)
         except Refusal as refusal:

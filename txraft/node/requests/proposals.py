@@ -120,7 +120,7 @@ class _Appended(msgspec.Struct, eq=False):
     next_index: int
     term: int
     waiters: deque[_Waiter]
-    _began: float
+    began: float
     _meters: Meters
     deadline: float = inf
 
@@ -132,7 +132,7 @@ class _Appended(msgspec.Struct, eq=False):
         """
         waiters, first_index = self.waiters, run.first_index
         at, stop = self.next_index - first_index, len(results)
-        start, waited_s = at, self._meters.seconds() - self._began
+        start, waited_s = at, self._meters.seconds() - self.began
         while waiters and at < stop:
             waiter = waiters[0]
             if isinstance(waiter, Many):
@@ -289,6 +289,14 @@ class Proposals:
     def answered_index(self) -> int:
         """The last entry of the proposal that is getting its result. Only its waiter's callback may ask."""
         return self._appended[0].next_index - 1
+
+    def newest_committed(self, commit_index: int) -> float | None:
+        """Return when the newest pending batch with a committed entry has arrived, or None if there is none."""
+        return next((each.began for each in reversed(self._appended) if each.next_index <= commit_index), None)
+
+    def oldest_uncommitted(self, commit_index: int) -> float:
+        """Return when the oldest appended batch without a committed entry has arrived, or infinity."""
+        return next((each.began for each in self._appended if each.next_index > commit_index), inf)
 
     def is_awaited(self, index: int) -> bool:
         """Return whether a client of this server waits for the entry at `index`, which is being applied."""

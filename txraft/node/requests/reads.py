@@ -50,12 +50,19 @@ class Separate:
 
     :ivar deliver: gets the range of some queries and their answers. An error takes the place of an answer.
     :ivar presence: gets the number of a query, and returns whether its caller still waits.
+    :ivar release: gets the count of some queries that need no more time of this process.
     """
 
     deliver: Callable[[slice, list[object]], None]
     first: int
     stop: int
     presence: Callable[[int], Presence] = lambda number: Presence.WAITING
+    release: Callable[[int], None] | None = None
+
+    def txraft_release(self) -> None:
+        release, self.release = self.release, None
+        if release is not None:
+            release(self.stop - self.first)
 
     def txraft_presence(self) -> Presence:
         return self.presence(self.first)
@@ -63,9 +70,10 @@ class Separate:
     def take(self, count: int) -> Separate:
         """Return a waiter for the first queries. This one keeps the others."""
         self.first += count
-        return Separate(self.deliver, self.first - count, self.first, self.presence)
+        return Separate(self.deliver, self.first - count, self.first, self.presence, self.release)
 
     def callback(self, answers: list[object]) -> None:
+        self.txraft_release()
         self.deliver(slice(self.first, self.stop), answers)
 
     def errback(self, error: Exception) -> None:

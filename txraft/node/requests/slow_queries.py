@@ -97,6 +97,9 @@ class SlowQueries:
         `Unfinished` answer of the query that was interrupted.
         """
         machine = first.machine
+        # A port may admit other requests meanwhile.
+        if release := getattr(waiter, "txraft_release", None):
+            release()
 
         def work(limit_s: float) -> bytes:
             return msgspec.msgpack.encode([machine.finish_query(each, limit_s) for each in requests])

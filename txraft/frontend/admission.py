@@ -1,0 +1,357 @@
+"""
+The queue before the log, which keeps a busy server useful. The typed port and the HTTP port share it. It has no I/O.
+
+Raft commits much faster than Python applies, and a committed entry can't be dropped or overtaken. So:
+
+1. A server admits only a little work at a time, by the estimated time of the requests that it hasn't answered yet.
+2. Callers take turns, by the time that they have used (weighted fair queueing). A cheap call of a quiet caller, such as
+   the renewal of a lease, therefore goes first.
+3. A request that its caller gives up is dropped from the queue.
+4. For each request that is given up, one turn goes to the caller's newest request instead of its oldest. Otherwise,
+   each request would be admitted just before its caller leaves.
+
+Times with `_us` are whole microseconds, so that their sums don't drift.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Callable, Hashable, Iterable
+from heapq import heappop, heappush
+from itertools import count
+from math import inf
+from typing import Any, Protocol
+
+import msgspec
+from twisted.internet.interfaces import IDelayedCall, IReactorTime
+
+from txraft.errors import Overloaded, Refusal
+from txraft.frontend.host import Host
+from txraft.node.requests.pace import Pace
+
+BUDGET_US = 50_000
+"""How much work may be admitted, in addition to twice the time to commit."""
+MIN_ADMITTED = 2
+"""So many requests are admitted however slow they are, so that one commits while the other runs."""
+GROUPS = 3
+"""A group is answered as a whole. So the budget is admitted in at least so many groups, or the machine would pause."""
+TURN_US = 1000
+"""A turn admits cheap requests until they take this long together."""
+
+REORDER_S = 1.0
+"""An ordered line keeps its order until its caller gives up a request that has waited for this long."""
+OLDEST_EVERY = 10
+"""At least one turn in so many goes to the oldest request."""
+GIVEN_UP_S = 0.2
+"""A request that is given up sooner doesn't show that the server is too busy."""
+
+TICK_S = 0.02
+"""While requests wait, the queue looks this often whether there is a leader, and whether commands are held."""
+
+QUERIES, COMMANDS, UNQUEUED = range(3)
+"""The kinds of admitted work. The last one is that of callers which can't withdraw, and therefore never wait."""
+
+
+class Busy(Overloaded):
+    """A request was given up in the queue. Nothing was done."""
+
+    def __init__(self, waited_s: float) -> None:
+        why = f"the server has too much work, and this call has waited in its queue for {waited_s:.1f} s"
+        Refusal.__init__(self, f"{why}; make fewer calls, or allow more time. `raftctl status` shows the load")
+
+
+class CallTimes(Protocol):
+    """How long the calls of a machine take."""
+
+    def estimate_us(self, call: bytes) -> int:
+        """Return the time of a command, a pack or a query."""
+
+    def average_us(self, calls: list[bytes]) -> int:
+        """Return the same for each of several calls, on average."""
+
+    def busiest(self) -> str:
+        """Return the name of the method that has lately taken most of the time, or an empty string."""
+
+
+class _NoTimes:
+    """Calls take no time, so none waits."""
+
+    def estimate_us(self, call: bytes) -> int:
+        return 0
+
+    def average_us(self, calls: list[bytes]) -> int:
+        return 0
+
+    def busiest(self) -> str:
+        return ""
+
+
+class Charge(msgspec.Struct, eq=False):
+    """The part of the budget that `count` admitted requests use."""
+
+    admission: Admission
+    kind: int
+    each_us: int
+    count: int
+
+    def take_one(self) -> Charge:
+        """Return a charge of its own for one of the requests."""
+        self.count -= 1
+        return Charge(self.admission, self.kind, self.each_us, 1)
+
+    def release(self, count: int = 1) -> None:
+        """So many of the requests are answered, or have moved to a child process. Further releases do nothing."""
+        if self.count:
+            self.count -= count
+            admission = self.admission
+            admission.load_us[self.kind] -= count * self.each_us
+            admission.counts[self.kind] -= count
+            if admission.lines:
+                admission.go_on()
+
+
+class Ticket(msgspec.Struct, eq=False):
+    """
+    A request in the queue. `request` is the port's own object for it.
+
+    :ivar kind: `QUERIES` or `COMMANDS`.
+    """
+
+    request: Any
+    call: bytes
+    kind: int
+    arrived_at: float
+
+
+class Line:
+    """
+    The requests of one caller that wait, by the caller's own keys.
+
+    :param admit: gives the node requests of one kind, and must release their charge.
+    :param refuse: answers requests that were dropped.
+    :param is_ordered: False if the requests don't come from one program.
+    :ivar used_us: the virtual time at which its next turn begins.
+    :ivar turn: its entry in the heap of turns; None if it has none.
+    :ivar newest_turns: how many turns are due to its newest requests.
+    """
+
+    def __init__(
+        self,
+        admit: Callable[[list[Any], Charge], None],
+        refuse: Callable[[list[Any], Refusal], None],
+        is_ordered: bool = True,
+    ) -> None:
+        self.admit, self.refuse, self.is_ordered = admit, refuse, is_ordered
+        self.tickets: OrderedDict[Hashable, Ticket] = OrderedDict()
+        self.used_us = 0.0
+        self.turn: tuple[float, int, Line] | None = None
+        self.may_reorder = False
+        self.newest_turns = 0
+        self.turns = 0
+
+    @property
+    def is_newest_next(self) -> bool:
+        return self.newest_turns > 0 and self.turns % OLDEST_EVERY != 0
+
+    def next_key(self, only_queries: bool) -> Any:
+        """Return the key of the request whose turn it is, or None."""
+        for key in reversed(self.tickets) if self.is_newest_next else self.tickets:
+            if not only_queries or self.tickets[key].kind == QUERIES:
+                return key
+        return None
+
+
+class Admission:
+    """
+    Decides when the requests of one server's callers reach the node. A port tries `enter`, and else calls `add`.
+
+    :ivar times: a real server of a typed class sets this. A simulation may set times that repeat with its seed.
+    :ivar load_us: the admitted work, by kind, like `counts`.
+    :ivar lines: those with a request.
+    :ivar given_up: how many requests were given up after they had waited, and `given_up_at` when the last one was.
+    """
+
+    def __init__(self, clock: IReactorTime, pace: Pace) -> None:
+        self.times: CallTimes = _NoTimes()
+        self.load_us = [0, 0, 0]
+        self.counts = [0, 0, 0]
+        self.lines: dict[Line, None] = {}
+        self.given_up = 0
+        self.given_up_at = -inf
+        self._clock, self._pace = clock, pace
+        self._budget_us = BUDGET_US
+        self._virtual_us = 0.0
+        self._turns: list[tuple[float, int, Line]] = []  # A heap, by when the turn would end. Some entries are stale.
+        self._arrivals = count()
+        self._is_held = False
+        self._hopeless_since = inf
+        self._timer: IDelayedCall | None = None
+        self._is_due = False
+
+    @property
+    def waiting(self) -> int:
+        """How many requests are in the queue. A pack counts as one."""
+        return sum(len(line.tickets) for line in self.lines)
+
+    def busiest(self) -> str:
+        """See `CallTimes`."""
+        return self.times.busiest()
+
+    # -- what the ports do
+
+    def enter(self, kind: int, each_us: int, count: int = 1) -> Charge | None:
+        """Admit requests at once, and return their charge. Return None if they must wait, which `UNQUEUED` never do."""
+        load_us, counts = self.load_us, self.counts
+        is_full = sum(load_us) + count * each_us > self._budget_us
+        if kind != UNQUEUED and (self.lines or (is_full and counts[QUERIES] + counts[COMMANDS] + count > MIN_ADMITTED)):
+            return None
+        load_us[kind] += count * each_us
+        counts[kind] += count
+        return Charge(self, kind, each_us, count)
+
+    def add(self, line: Line, kind: int, requests: Iterable[tuple[Hashable, Any, bytes]]) -> None:
+        """Let requests wait. Each comes as its key in the line, the port's object, and the encoded call."""
+        now = self._clock.seconds()
+        for key, request, call in requests:
+            line.tickets[key] = Ticket(request, call, kind, now)
+        if line not in self.lines:
+            self.lines[line] = None
+            line.may_reorder, line.newest_turns = not line.is_ordered, 0
+        if line.turn is None:
+            line.used_us = max(line.used_us, self._virtual_us)
+            self._plan(line)
+        self.go_on()
+
+    def give_up(self, line: Line, keys: Iterable[Hashable]) -> None:
+        """Drop and refuse the requests that still wait. Call this also for those that were admitted."""
+        now, dropped, longest_s = self._clock.seconds(), [], 0.0
+        for key in keys:
+            if (ticket := line.tickets.pop(key, None)) is not None:
+                dropped.append(ticket.request)
+                longest_s = max(longest_s, waited_s := now - ticket.arrived_at)
+                line.may_reorder |= waited_s >= REORDER_S
+                if waited_s >= GIVEN_UP_S:
+                    self.given_up, self.given_up_at = self.given_up + 1, now
+            line.newest_turns += line.may_reorder
+        self._plan(line)
+        if dropped:
+            line.refuse(dropped, Busy(longest_s))
+
+    def admit_now(self, line: Line, keys: Iterable[Hashable]) -> None:
+        """Admit these commands in this order, whatever the load. Their callers have left, and expect them to run."""
+        tickets = [line.tickets.pop(key) for key in keys if key in line.tickets]
+        self._plan(line)
+        self._admit(line, [self._charged(ticket) for ticket in tickets])
+
+    def refuse(self, line: Line, keys: Iterable[Hashable], refusal: Refusal) -> None:
+        """Drop and refuse the requests that still wait, although their callers haven't given up."""
+        dropped = [line.tickets.pop(key).request for key in keys if key in line.tickets]
+        self._plan(line)
+        if dropped:
+            line.refuse(dropped, refusal)
+
+    # -- turns
+
+    def _plan(self, line: Line) -> None:
+        """Give a line its place among the turns, after a change of its requests."""
+        line.turn = None
+        if not line.tickets:
+            self.lines.pop(line, None)
+            if not self.lines:
+                self._rest()
+        elif (key := line.next_key(self._is_held)) is not None:
+            line.turn = line.used_us + self.times.estimate_us(line.tickets[key].call), next(self._arrivals), line
+            heappush(self._turns, line.turn)
+
+    def _rest(self) -> None:
+        """The queue is empty."""
+        self._turns.clear()
+        self._hopeless_since = inf
+        if self._timer is not None:
+            self._timer.cancel()
+        self._timer, self._is_due = None, False
+
+    def go_on(self) -> None:
+        """Admit further requests after this reactor turn, so that those for which it makes room travel together."""
+        if not self._is_due:
+            if self._timer is not None:
+                self._timer.cancel()
+            self._timer, self._is_due = self._clock.callLater(0, self._fill), True
+
+    def _fill(self) -> None:
+        """Admit requests until the budget is used."""
+        self._timer, self._is_due = self._clock.callLater(TICK_S, self._fill), False
+        self._expire()
+        self._budget_us = BUDGET_US + int(2e6 * self._pace.commit_s())
+        is_held = self._pace.are_commands_held()
+        if is_held != self._is_held or len(self._turns) > 2 * len(self.lines) + 100:
+            self._is_held = is_held
+            self._turns.clear()
+            for line in self.lines:
+                self._plan(line)
+        if self._pace.lacks_leader():
+            return
+        admitted: dict[Line, list[tuple[Ticket, int]]] = {}
+        while self._turns and self._has_room():
+            turn = heappop(self._turns)
+            if (line := turn[2]).turn is turn:
+                self._take_turn(line, admitted.setdefault(line, []))
+        for line, tickets in admitted.items():
+            self._admit(line, tickets)
+
+    def _has_room(self) -> bool:
+        if self._is_held:
+            return self.load_us[QUERIES] < self._budget_us or self.counts[QUERIES] < MIN_ADMITTED
+        return sum(self.load_us) < self._budget_us or self.counts[QUERIES] + self.counts[COMMANDS] < MIN_ADMITTED
+
+    def _take_turn(self, line: Line, admitted: list[tuple[Ticket, int]]) -> None:
+        end_us = line.used_us + TURN_US
+        while line.used_us < end_us and (key := line.next_key(self._is_held)) is not None:
+            line.newest_turns -= line.is_newest_next
+            line.turns += 1
+            admitted.append(self._charged(line.tickets.pop(key)))
+            line.used_us += admitted[-1][1]
+        # The virtual time follows the lines without passing them. So a caller that begins to wait now neither starves
+        # the others, nor waits for a whole round of them.
+        self._virtual_us += max(0.0, line.used_us - self._virtual_us) / len(self.lines)
+        self._plan(line)
+
+    def _charged(self, ticket: Ticket) -> tuple[Ticket, int]:
+        """Count a request as admitted, and return it with its time. A method may have run since the request came."""
+        cost_us = self.times.estimate_us(ticket.call)
+        self.load_us[ticket.kind] += cost_us
+        self.counts[ticket.kind] += 1
+        return ticket, cost_us
+
+    def _admit(self, line: Line, charged: list[tuple[Ticket, int]]) -> None:
+        """Pass requests to their port, in groups."""
+        first = group_us = 0
+        for stop, (ticket, cost_us) in enumerate(charged, 1):
+            group_us += cost_us
+            is_last = stop == len(charged) or charged[stop][0].kind != ticket.kind
+            if is_last or group_us >= self._budget_us / GROUPS:
+                each_us, rest_us = divmod(group_us, stop - first)
+                self.load_us[ticket.kind] -= rest_us
+                charge = Charge(self, ticket.kind, each_us, stop - first)
+                line.admit([each.request for each, _ in charged[first:stop]], charge)
+                first, group_us = stop, 0
+
+    def _expire(self) -> None:
+        """Refuse the requests that have waited too long for a leader."""
+        if (refusal := self._pace.refusal()) is None:
+            self._hopeless_since = inf
+            return
+        now = self._clock.seconds()
+        self._hopeless_since = min(self._hopeless_since, now)
+        if self._hopeless_since <= (late_at := now - self._pace.patience_s):
+            for line in [*self.lines]:
+                if late := [key for key, ticket in line.tickets.items() if ticket.arrived_at <= late_at]:
+                    self.refuse(line, late, refusal)
+
+
+def admission_of(host: Host) -> Admission:
+    """Return the queue of a server. Its first port makes it."""
+    node = host._node
+    admission: Admission = node.admission or Admission(host.reactor, node.pace)
+    node.admission = admission
+    return admission

@@ -1,0 +1,84 @@
+"""
+How quickly this server's requests get through Raft, apart from the time of the state machine.
+
+`txraft.frontend.admission` needs that to admit enough work for a distant cluster or a slow disk, and no more.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+
+from txraft.core.raft import Raft
+from txraft.errors import Refusal
+from txraft.node.local_server import LocalServer
+from txraft.node.requests.forwarding import Outbox
+from txraft.node.requests.proposals import Proposals
+from txraft.node.requests.reads import Reads
+
+SAMPLES = 5
+"""A time only counts as longer after so many commits in a row."""
+
+LATE_S = 0.25
+"""Commands count as held if their commit takes this much longer than usual."""
+
+
+class Pace:
+    """
+    The lowest recent time to commit, and what stops requests altogether.
+
+    :ivar is_measuring: False until the first question, so that a server without a queue pays nothing.
+    :ivar patience_s: how long a request waits for a leader.
+    """
+
+    def __init__(self, server: LocalServer, proposals: Proposals, reads: Reads, outbox: Outbox) -> None:
+        self._server, self._proposals, self._reads, self._outbox = server, proposals, reads, outbox
+        self.is_measuring = False
+        self.patience_s = server.settings.forward_timeout / 1000
+        self._commits_s = deque([0.0], SAMPLES)
+        self._confirmations_s = deque([0.0], SAMPLES)
+        self._last_confirmed: object = None
+
+    def commit_s(self) -> float:
+        """Return the lowest recent time to commit a command, or to confirm a read if that is longer."""
+        self.is_measuring = True
+        return max(min(self._commits_s), min(self._confirmations_s))
+
+    def measure(self, raft: Raft, before: int, committed: int) -> None:
+        """Time what the core has just committed or confirmed. Its `Ready.apply_index` was `before` until now."""
+        confirmed = self._reads.confirmed
+        newest = confirmed[-1][1] if confirmed else None
+        has_new_reads, self._last_confirmed = newest not in (None, self._last_confirmed), newest
+        # A busy server reads its peers' answers late. So its times only count if they are shorter.
+        is_idle = raft.applied_index >= before and len(confirmed) == has_new_reads
+        if committed > before and (began := self._proposals.newest_committed(committed)) is not None:
+            self._add(self._commits_s, began, is_idle)
+        if newest is not None and has_new_reads:
+            self._add(self._confirmations_s, newest.began, is_idle)
+
+    def _add(self, times_s: deque[float], began: float, is_idle: bool) -> None:
+        seconds = self._server.clock.seconds() - began
+        if is_idle or seconds < min(times_s):
+            times_s.append(seconds)
+
+    def are_commands_held(self) -> bool:
+        """Return whether commands make no progress. Only their age tells a follower that its leader holds them."""
+        server, raft = self._server, self._server.live
+        if raft is None:
+            return False
+        if server.are_commands_held:
+            return True
+        now = server.clock.seconds()
+        began = min(self._outbox.began, self._proposals.oldest_uncommitted(raft.commit_index))
+        return now >= max(server.patient_until, began + LATE_S + 2 * self.commit_s())
+
+    def lacks_leader(self) -> bool:
+        """Return whether all requests would have to wait for a leader."""
+        raft = self._server.live
+        return raft is not None and raft.leader_id is None and not raft.is_outside and self._server.may_answer
+
+    def refusal(self) -> Refusal | None:
+        """Return the error for a request that has waited for `patience_s`. None: requests may wait for any time."""
+        raft = self._server.live
+        if raft is not None and (self.lacks_leader() or self._server.are_commands_stuck):
+            return self._server.not_leader(raft)
+        return None
