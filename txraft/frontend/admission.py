@@ -267,20 +267,23 @@ class Admission:
         """The queue is empty."""
         self._turns.clear()
         self._hopeless_since = inf
-        if self._timer is not None:
-            self._timer.cancel()
-        self._timer, self._is_due = None, False
+        self._fill_after(TICK_S)
 
     def go_on(self) -> None:
         """Admit further requests after this reactor turn, so that those for which it makes room travel together."""
         if not self._is_due:
-            if self._timer is not None:
-                self._timer.cancel()
-            self._timer, self._is_due = self._clock.callLater(0, self._fill), True
+            self._fill_after(0)
+
+    def _fill_after(self, seconds: float) -> None:
+        """Replace the timer. An empty queue needs none."""
+        if self._timer is not None and self._timer.active():
+            self._timer.cancel()
+        self._timer = self._clock.callLater(seconds, self._fill) if self.lines else None
+        self._is_due = not seconds
 
     def _fill(self) -> None:
         """Admit requests until the budget is used."""
-        self._timer, self._is_due = self._clock.callLater(TICK_S, self._fill), False
+        self._fill_after(TICK_S)
         self._expire()
         self._budget_us = BUDGET_US + int(2e6 * self._pace.commit_s())
         is_held = self._pace.are_commands_held()
