@@ -98,6 +98,7 @@ REPLAYING = _code("replaying", follows_from_down=True, still_votes=True, is_pass
 
 SLOW_DISK = _code("slow_disk", "Look for what else uses that disk, and for its errors in the system's log.")
 SLOW_MACHINE = _code("slow_machine", "Look for slow commands, and for what else uses that server's processor.")
+OVERLOADED = _code("overloaded")
 LAGGING = _code("lagging", "Look at the disk, the processor and the network of that server.")
 UNCOMMITTED = _code("uncommitted", follows_from_down=True)
 READS_WAIT = _code("reads_wait", follows_from_down=True)

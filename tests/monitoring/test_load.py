@@ -2,10 +2,15 @@
 
 from __future__ import annotations
 
+import itertools
+import re
+from types import SimpleNamespace
+
 import pytest
 
-from tests.support.watched import Watched, scrape
+from tests.support.watched import Watched, scrape, verdicts_in
 from txraft.admin import tables
+from txraft.frontend.admission import COMMANDS, Admission, Line
 from txraft.testing.workloads.recording import RecordingMachine
 
 
@@ -47,3 +52,89 @@ def test_the_status_of_an_earlier_release_has_no_load():
     with_load = tables.status(answer)
     del answer["busy_share"]
     assert [line.split()[0] for line in with_load if line not in tables.status(answer)] == ["load"]
+
+
+class Callers:
+    """Callers in the queue of one server. Instead of a port, a timer answers each admitted command."""
+
+    def __init__(self, cluster, server_id):
+        self.cluster = cluster
+        self.node = cluster.node(server_id)
+        self.admission = self.node.admission = Admission(cluster.servers[server_id].clock, self.node.pace)
+        self.admission.times = SimpleNamespace(estimate_us=lambda call: 100_000, busiest=lambda: "grind")
+        self.admitted = 0
+        self._line = Line(self._admit, lambda calls, refusal: None)
+        self._keys = itertools.count()
+
+    def _admit(self, calls, charge):
+        self.admitted += len(calls)
+        self.node.meters.applying.add(0.1, len(calls))
+        self.cluster.clock.callLater(0.25, charge.release, len(calls))
+
+    def gather(self, count, timeout_s):
+        keys = [*itertools.islice(self._keys, count)]
+        self.admission.add(self._line, COMMANDS, [(key, b"x", b"x") for key in keys])
+        self.cluster.clock.callLater(timeout_s, self.admission.give_up, self._line, keys)
+
+    def keep_calling(self, seconds):
+        for _ in range(2 * seconds):
+            self.gather(20, timeout_s=1)
+            self.cluster.run(0.5)
+
+
+def codes_in_why(node):
+    return [reason.code for reason in node.inspector.inspect()[1]]
+
+
+def test_one_batch_that_is_given_up_shows_in_the_queue_but_never_in_the_verdict(logged):
+    cluster = Watched()
+    callers = Callers(cluster, cluster.leader_id)
+    callers.gather(1000, timeout_s=7)
+    cluster.run(6)
+    waiting = callers.admission.waiting
+    assert 500 < waiting < 1000
+    assert any(line.endswith(f"; {waiting} in this server's queue") for line in status_of(cluster, cluster.leader_id))
+    assert scrape(cluster, cluster.leader_id)["txraft_requests_queued"] == waiting
+
+    cluster.run(1.5)
+    assert codes_in_why(callers.node) == ["overloaded"]
+    cluster.run(7)
+    found = scrape(cluster, cluster.leader_id)
+    assert found["txraft_requests_queued"] == 0
+    assert found["txraft_requests_given_up_total"] == 1000 - callers.admitted > 0
+    assert [text for _, text in verdicts_in(logged) if not text.startswith("Healthy")] == []
+
+
+@pytest.mark.parametrize("place", ["leader", "follower"])
+def test_the_cluster_is_degraded_while_callers_keep_giving_up(place):
+    cluster = Watched()
+    server_id = cluster.leader_id if place == "leader" else cluster.followers[0]
+    callers = Callers(cluster, server_id)
+    callers.keep_calling(8)
+    verdict = cluster.agreed()
+    [problem] = verdict.problems
+    assert (verdict.state, problem.code, problem.server_ids) == ("degraded", "overloaded", (server_id,))
+    assert re.search(r"busy [1-9]\d % of the time, mostly with `grind`\. Make fewer calls", problem.sentence)
+    assert cluster.why_not_ready(server_id) == ""
+    cluster.run(9)
+    assert cluster.agreed().state == "healthy"
+
+
+@pytest.mark.parametrize("cause", ["no leader", "commands are held"])
+def test_callers_that_give_up_for_another_cause_are_no_overload(cause):
+    cluster = Watched()
+    callers = Callers(cluster, cluster.leader_id)
+    if cause == "no leader":
+        for server_id in cluster.followers:
+            cluster.crash(server_id)
+    else:
+        callers.node.inspector.server.must_not_append = True
+    callers.keep_calling(2)
+    assert callers.admission.given_up > 0
+    assert "overloaded" not in codes_in_why(callers.node)
+
+
+def test_a_plugin_shows_no_queue():
+    cluster = Watched(size=1)
+    assert "txraft_requests_queued" not in scrape(cluster, "s1")
+    assert [line for line in status_of(cluster, "s1") if "queue" in line] == []

@@ -187,7 +187,7 @@ def status(found: Answer) -> list[str]:
     if found.get("read_lease_ms"):
         pairs.insert(5, ("read lease", f"{found['read_lease_ms']} ms"))
     if "busy_share" in found:
-        pairs.insert(-1, ("load", f"busy {100 * found['busy_share']:.0f} % of the last 10 s"))
+        pairs.insert(-1, ("load", _load(found)))
     if found.get("history"):
         pairs.insert(-1, ("history", _reach(found["history"])))
     if found.get("machine", {}).get("name"):
@@ -201,6 +201,11 @@ def status(found: Answer) -> list[str]:
     # A server of an earlier release has no verdict.
     health = verdict(found["verdict"]) if "verdict" in found else why(found["waiting_for"])
     return [*health, "", *facts(pairs), "", *members(found["members"], found.get("machine"))]
+
+
+def _load(found: Answer) -> str:
+    queue = "" if found["queued"] is None else f"; {found['queued']:,} in this server's queue"
+    return f"busy {100 * found['busy_share']:.0f} % of the last 10 s{queue}"
 
 
 def _reach(reach: Answer) -> str:

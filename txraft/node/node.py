@@ -216,7 +216,9 @@ class Node(Service):
         slice_s = self.settings.apply_slice_ms / 1000
         self.applier = Applier(state, self._proposals, self._clock, slice_s, extension.on_applied)
         self.succession = Succession(server, state, self.applier, extension.excluded_leaders, self._transfer)
-        self.inspector = Inspector(server, store, self.sessions, snapshots, upgrades, self.meters)
+        self.inspector = Inspector(
+            server, store, self.sessions, snapshots, upgrades, self.meters, lambda: self.admission
+        )
         self.checks: list[Check] = self.inspector.checks
 
     def _make_state(self) -> State:

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from typing import Any
+
 import attrs
 
 from txraft import __version__, reason_codes
@@ -110,6 +113,7 @@ class NodeStatus:
     :ivar machine: the state machine, with its active version and code.
     :ivar read_lease_ms: the cluster's `read_lease`; 0 if it is off.
     :ivar busy_share: the share of the last 10 s, from 0 to 1, in which this server ran commands and queries.
+    :ivar queued: how many requests of this server's clients wait before the log. None for a plugin, which has no queue.
     """
 
     server_id: str
@@ -135,6 +139,7 @@ class NodeStatus:
     machine: MachineStatus = attrs.field(factory=MachineStatus)
     read_lease_ms: int = 0
     busy_share: float = 0.0
+    queued: int | None = None
 
     @property
     def hand_over_to(self) -> str | None:
@@ -152,6 +157,7 @@ class Inspector:
     snapshots: SnapshotKeeper
     upgrades: Upgrades
     meters: Meters
+    admission: Callable[[], Any]
     cluster_identity: ClusterIdentity | None = None
     joining: Joining | None = None
     checks: list[Check] = attrs.field(factory=list)
@@ -195,6 +201,7 @@ class Inspector:
             machine=machine,
             read_lease_ms=raft.membership.read_lease_ms,
             busy_share=self.meters.busy_share,
+            queued=admission.waiting if (admission := self.admission()) else None,
         ), reasons
 
     def busy_s(self) -> float:
@@ -268,6 +275,8 @@ class Inspector:
             found.append(self.cluster_identity.reason())
         else:
             found += why.cluster_problems(server, raft, self.upgrades.missing(raft))
+        if admission := self.admission():
+            found += why.overload(server, raft, admission, self.meters.busy_share)
         if server.settings.auto_join and self.joining is not None:
             found = self.joining.explain(raft, found)
         return [*found, *why.delays(server, raft), *why.read_lease(server, raft, self.upgrades), *self._checked()]

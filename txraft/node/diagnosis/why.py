@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable, Iterator
+from typing import Any
 
 from txraft import reason_codes
 from txraft.core.candidate import Candidate, PreCandidate, pre_vote_receivers, reported_leaders
@@ -32,6 +33,12 @@ NOTABLE_S = 0.1
 
 STALLED_S = 2.0
 """A server whose disk write takes this long counts as failed."""
+
+GIVING_UP_S = 2.0
+"""
+A server is overloaded for this long after a caller has given up in its queue. That is well below `USUAL_WAIT_S`, so one
+cancelled call or batch never reaches the verdict.
+"""
 
 
 def storage_problems(raft: Raft, storage: StorageStatus, snapshots: SnapshotsStatus, private: str) -> Iterator[Reason]:
@@ -70,6 +77,21 @@ def delays(server: LocalServer, raft: Raft) -> Iterator[Reason]:
     """Yield late heartbeats."""
     for server_id, sentence in late_heartbeats(raft, server).items():
         yield Reason(reason_codes.LATE_HEARTBEATS, sentence, server_id)
+
+
+def overload(server: LocalServer, raft: Raft, admission: Any, busy_share: float) -> Iterator[Reason]:
+    """Say that callers give up in this server's queue. For `admission`, see `txraft.frontend.admission`."""
+    # Without a leader, or while commands are held, callers give up however little work there is.
+    if raft.leader_id is None or server.are_commands_held:
+        return
+    if server.clock.seconds() - admission.given_up_at < GIVING_UP_S:
+        mostly = f", mostly with `{method}`" if (method := admission.busiest()) else ""
+        # The advice is in the sentence, because a peer of release 0.8 has none for this code.
+        sentence = (
+            f"There is too much work, and callers give up in the queue. The state machine is busy "
+            f"{100 * busy_share:.0f} % of the time{mostly}. Make fewer calls, or make them quicker."
+        )
+        yield _waits(reason_codes.OVERLOADED, sentence)
 
 
 def read_lease(server: LocalServer, raft: Raft, upgrades: Upgrades) -> Iterator[Reason]:
