@@ -254,6 +254,9 @@ class HttpConnection(Connection):
             admission_of(self.host).give_up(line, [exchange])
         elif is_gone:
             admission_of(self.host).admit_now(line, [exchange])
+        else:
+            # It may have had a short timeout. Then newer requests should pass those of such clients.
+            line.newest_turns += 1
 
     # -- one exchange
 

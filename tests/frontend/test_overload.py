@@ -1,0 +1,350 @@
+"""Too much work for a simulated cluster: real clients and ports, and a command that takes 20 ms."""
+
+from __future__ import annotations
+
+from collections import Counter
+
+import msgspec
+import pytest
+from twisted.internet.defer import Deferred, succeed
+
+from tests.support.busy_site import SECONDS, BusySite, Mill, lose
+from tests.support.nodes import Outcome
+from txraft.client.calls import Goodbye
+from txraft.errors import OutcomeUnknown, Unavailable
+from txraft.frontend.admission import BUDGET_US
+from txraft.machine_extras import Unfinished
+from txraft.server.embedded.direct import OwnPort
+from txraft.typed.calls.methods import encode_call
+from txraft.typed.calls.wire import VERSION, Hello, encode
+
+CAPACITY = 1 / SECONDS["grind"]
+
+
+@pytest.fixture
+def site():
+    """After the test, each command must have run at most once, and none whose caller was told otherwise."""
+    site = BusySite()
+    yield site
+    site.check()
+
+
+def batch(site, client, count, method=Mill.grind, **options):
+    return [site.call(client, method, **options) for _ in range(count)]
+
+
+def numbers(calls):
+    return [each.number for each in calls]
+
+
+def as_of_0_8(client):
+    """Let a client that has no connection yet greet its servers without `withdraws`."""
+    client.protocol._hello = encode(Hello(VERSION, True, packs=True, scouts=True))
+    return client
+
+
+# -- what the queue is for
+
+
+@pytest.mark.parametrize(("method", "count"), [(Mill.grind, 150), (Mill.weigh, 600)])
+def test_a_batch_stalls_no_other_client_and_keeps_its_rate(site, method, count):
+    busy, quiet = site.client(), site.client()
+    calls = batch(site, busy, count, method)
+    others = site.offer(lambda: site.call(quiet, site.rng.choice([Mill.count, Mill.note])), 5, 2.5)
+    site.finish(calls + others)
+    assert max(each.seconds for each in others) < 0.5
+    assert max(each.seconds for each in calls) < count * SECONDS[method.__name__] / 0.9
+    assert all(each.is_answered for each in calls)
+
+
+@pytest.mark.parametrize("way", ["timeout", "wait_for", "http"])
+def test_a_spike_leaves_the_cluster_useful_and_ends_when_it_ends(site, way):
+    clients = [site.client(timeout_s=2 if way == "timeout" else 30) for _ in range(2)]
+
+    def begin():
+        if way == "http":
+            return site.post(close_after_s=2)[0]
+        return site.call(site.rng.choice(clients), cancel_after_s=2 if way == "wait_for" else None)
+
+    site.offer(begin, 2 * CAPACITY, 4)
+    during = site.offer(begin, 2 * CAPACITY, 3)
+    afterwards = site.finish(site.offer(begin, CAPACITY / 2, 2))
+    assert sum(each.is_answered for each in during) > 0.7 * 3 * CAPACITY
+    assert sum(each.is_answered for each in afterwards) > 0.8 * len(afterwards)
+    if way == "timeout":
+        failures = Counter(type(each.outcome) for each in site.finish(during) if not each.is_answered)
+        assert failures[Unavailable] > 0.9 * failures.total()
+
+
+def test_after_the_leaders_death_a_batch_stalls_nobody_and_runs_once(site):
+    busy, quiet = site.client(), site.client()
+    calls = batch(site, busy, 200)
+    site.cluster.run(0.5)
+    site.network.crash(site.leader)
+    others = site.finish(site.offer(lambda: site.call(quiet, Mill.count), 5, 2))
+    assert max(each.seconds for each in others) < 1.5
+    assert all(each.is_answered for each in site.finish(calls))
+
+
+def test_a_client_that_moves_to_the_leader_withdraws_its_batch_first(site):
+    quiet = site.client()
+    calls = batch(site, site.network.client(machine=Mill, servers=f"{site.follower}:1"), 150)
+    others = site.finish(site.offer(lambda: site.call(quiet, Mill.count), 5, 2))
+    assert max(each.seconds for each in others) < 0.6
+    assert all(each.is_answered for each in site.finish(calls))
+    assert site.network.wires and {wire.server_id for wire in site.network.wires} == {site.leader}
+
+
+def test_a_client_that_leaves_a_frozen_server_withdraws_its_batch_there(site):
+    client = site.client()
+    calls = batch(site, client, 100)
+    site.cluster.run(0.2)
+    old, frozen = site.admission(), site.leader
+    site.cluster.pause(frozen)
+    assert site.cluster.run_until(lambda: client.protocol._connection.address != f"{frozen}:1", 5)
+    site.cluster.run(0.1)
+    site.cluster.resume(frozen)
+    assert site.cluster.run_until(lambda: not old.lines, 1)
+    assert sum(old.counts) < 20
+    assert all(each.is_answered for each in site.finish(calls))
+
+
+@pytest.mark.parametrize(
+    ("method", "delay_s", "disk_s"), [(Mill.grind, 0.05, 0), (Mill.weigh, 0.05, 0), (Mill.grind, 0, 0.08)]
+)
+def test_a_distant_cluster_or_a_slow_disk_stays_busy(method, delay_s, disk_s):
+    site = BusySite(seconds={"grind": 0.005, "weigh": 0.005}, min_election_timeout=1000, max_election_timeout=2000)
+    client = site.client()
+    site.cluster.network.faults.min_delay_s += delay_s
+    site.cluster.network.faults.max_delay_s += delay_s
+    for server in site.cluster.servers.values() if disk_s else ():
+        server.disk_seconds = lambda: disk_s
+    calls = site.finish(batch(site, client, 800, method))
+    assert calls[-1].ended - calls[300].ended < 500 * 0.005 / 0.9
+
+
+def test_load_does_not_raise_the_budget_without_end(site):
+    site.finish(batch(site, site.client(), 300))
+    assert site.admission()._budget_us < 6 * BUDGET_US
+
+
+# -- what a program of 0.8 must still see
+
+
+def test_the_commands_and_queries_of_one_connection_stay_in_one_line(site):
+    client = site.client()
+    watch = client.call(Mill.count, (0,), {}, list, seen=b"")
+    calls = batch(site, client, 100)
+    site.cluster.run(0.3)
+    query = site.call(client, Mill.count)
+    site.cancel(client, cancelled := calls.pop(50))
+    site.cluster.run(1)
+    client.give_up(watch)
+    site.finish([*calls, query])
+    assert site.done()[1:] == numbers(calls)
+    assert cancelled.number not in site.done()
+    assert query.outcome > 90
+
+
+def test_the_commands_of_a_client_that_closes_run_in_order(site):
+    client = site.client()
+    calls = batch(site, client, 40)
+    site.cluster.run(0.1)
+    client.close()
+    site.cluster.run(2)
+    assert site.done()[1:] == numbers(calls)
+    assert isinstance(calls[-1].outcome, OutcomeUnknown)
+
+
+def test_a_client_of_0_8_never_waits_and_cannot_starve_the_others(site):
+    old, new = as_of_0_8(site.network.client(machine=Mill, servers=f"{site.leader}:1")), site.client()
+    site.finish([site.call(old)])
+    calls = batch(site, old, 50)
+    site.cluster.run(0.1)
+    assert site.admission().waiting == 0
+    assert sum(site.admission().load_us) > 10 * BUDGET_US
+    later = site.offer(lambda: site.call(old), 1.2 * CAPACITY, 0.2) + batch(site, new, 2)
+    site.cluster.run(0.1)
+    assert site.admission().waiting == 0
+    assert all(each.is_answered for each in site.finish(calls + later))
+
+
+@pytest.mark.parametrize("own_limit", [False, True])
+def test_a_command_that_times_out_in_the_queue_did_nothing(site, own_limit):
+    client = site.client(timeout_s=30 if own_limit else 1)
+    calls = site.finish(batch(site, client, 100, timeout_s=1 if own_limit else None))
+    assert isinstance(calls[-1].outcome, Unavailable)
+    assert "too much work" in str(calls[-1].outcome)
+    assert 0.9 <= calls[-1].seconds < 1
+
+
+def test_a_withdrawal_says_nothing_about_an_earlier_attempt(site):
+    client = site.client(timeout_s=1)
+    calls = batch(site, client, 100)
+    site.cluster.run(0.1)
+    site.network.reset(lambda wire: True)
+    site.finish(calls)
+    assert {type(each.outcome) for each in calls} <= {int, OutcomeUnknown}
+
+
+def test_a_goodbye_runs_although_its_caller_has_left(site):
+    client = site.client()
+    batch(site, client, 100)
+    site.cluster.run(0.01)
+    [goodbye] = site.finish([site.call(client, Mill.note, timeout_s=Goodbye(0.5))])
+    assert isinstance(goodbye.outcome, OutcomeUnknown)
+    assert site.cluster.run_until(lambda: goodbye.number in site.done(), 0.5)
+
+
+@pytest.mark.parametrize("cancelled", [1, 20])
+def test_a_pack_is_dropped_if_all_its_callers_have_left_and_admitted_if_some_have(site, cancelled):
+    client = site.client()
+    site.finish(batch(site, client, 3, Mill.note))
+    batch(site, client, 100)
+    site.cluster.run(0.01)
+    packed = batch(site, client, 20, Mill.note)
+    site.cluster.run(0.1)
+    assert client.protocol.calls.by_id[packed[0].id].pack is not None
+    for call in packed[:cancelled]:
+        site.cancel(client, call)
+    site.cluster.run(0.5)
+    early = [number for number in numbers(packed) if number in site.done()]
+    site.finish(site.calls)
+    assert early == [number for number in numbers(packed) if number in site.done()]
+    assert early == (numbers(packed) if cancelled == 1 else [])
+
+
+def test_the_calls_of_a_pack_that_times_out_did_nothing(site):
+    client = site.client(timeout_s=1)
+    site.finish(batch(site, client, 3, Mill.note))
+    batch(site, client, 100)
+    packed = site.finish(batch(site, client, 20, Mill.note))
+    assert {type(each.outcome) for each in packed} == {Unavailable}
+
+
+def test_at_a_stop_the_programs_own_commands_run_and_the_others_are_refused(site):
+    node, factory = site.cluster.servers[site.leader].node, site.network.factories[site.leader]
+    own = site.network.client(machine=Mill, servers=f"{site.leader}:1")
+    OwnPort(node, factory, f"{site.leader}:1", succeed(None)).attach(own)
+    other = site.client()
+    site.network.unreachable = {*site.cluster.servers}
+    own_calls, other_calls = batch(site, own, 30), batch(site, other, 30)
+    posts = [site.post()[0] for _ in range(30)]
+    site.cluster.run(0.3)
+    own.close()
+    factory.finish()
+    site.network.http[site.leader].finish()
+    site.cluster.run(2)
+    assert {*numbers(own_calls)} <= {*site.done()}
+    assert other_calls[-1].number not in site.done()
+    assert posts[-1].outcome.args == (503,)
+    other.close()
+
+
+def test_queries_pass_the_commands_that_a_leader_holds_also_at_a_follower(site):
+    clients = site.client(), site.client(at=site.follower)
+    server = site.cluster.servers[site.leader].node._server
+    server.must_not_append = True
+    for client in clients:
+        batch(site, client, 20)
+    site.cluster.run(0.5)
+    queries = site.finish([site.call(client, Mill.count) for client in clients], within_s=0.5)
+    assert [each.outcome for each in queries] == [2, 2]
+    server.must_not_append = False
+
+
+def test_a_query_leaves_the_budget_when_it_moves_to_a_child(site, monkeypatch):
+    server, waiters = site.cluster.servers[site.leader], []
+    unfinished = Unfinished(b"")
+    unfinished.machine, unfinished.statement = server.machine, "SELECT 1"
+    query = server.machine.query
+    monkeypatch.setattr(server.machine, "query", lambda call: unfinished if b"weigh" in call else query(call))
+    monkeypatch.setattr(server.node.slow_queries, "run", lambda *_: waiters.append(Deferred()) or waiters[-1])
+    clients = site.client(), site.client()
+    batch(site, clients[0], 30, Mill.weigh)
+    site.call(clients[1], Mill.weigh)
+    site.post("weigh")
+    site.cluster.run(0.5)
+    assert (len(waiters), site.admission().load_us) == (32, [0, 0, 0])
+    for waiter in waiters:
+        waiter.callback(msgspec.msgpack.encode([query(encode_call(Mill.count, (0,), {}))]))
+
+
+# -- HTTP
+
+
+@pytest.mark.parametrize(("close_after_s", "has_run"), [(0.5, True), (1.2, False)])
+def test_an_http_client_that_closes_its_side_at_once_still_waits(site, close_after_s, has_run):
+    for _ in range(100):
+        site.post()
+    call, client = site.post(close_after_s=close_after_s)
+    site.cluster.run(3)
+    assert (call.number in site.done(), client.response.status) == (has_run, 200 if has_run else 503)
+
+
+@pytest.mark.parametrize(("lost_after_s", "has_run"), [(0.1, True), (1.2, False)])
+def test_the_command_of_a_lost_http_connection_runs_at_once_or_never(site, lost_after_s, has_run):
+    for _ in range(100):
+        site.post()
+    call, client = site.post()
+    site.cluster.run(lost_after_s)
+    lose(client)
+    call.ended = site.clock.now
+    site.cluster.run(0.5)
+    assert (call.number in site.done()) is has_run
+    site.cluster.run(2)
+    assert (call.number in site.done()) is has_run
+
+
+def test_an_http_request_that_has_waited_too_long_gets_503(monkeypatch):
+    monkeypatch.setattr("txraft.api.connection.ANSWER_S", 5)
+    site = BusySite(query_timeout=999, seconds={"grind": 0.1})
+    posts = site.finish([site.post()[0] for _ in range(150)])
+    assert posts[130].outcome.args == (503,)
+    site.check()
+
+
+def test_without_a_leader_each_request_fails_after_forward_timeout(site):
+    site.network.crash(site.leader)
+    site.network.crash(site.third)
+    site.cluster.run(1)
+    posts = site.finish(site.offer(lambda: site.post(site.rng.choice(["grind", "weigh"]), at=site.follower)[0], 20, 2))
+    assert {each.outcome.args for each in posts} == {(503,)}
+    assert all(5 <= each.seconds < 5.1 for each in posts)
+
+
+# -- all of it, with faults
+
+
+@pytest.mark.parametrize("seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(2, 40))])
+def test_nothing_was_done_is_true_while_callers_give_up_and_servers_fail(seed):
+    site = BusySite(seed)
+    rng, network = site.rng, site.network
+    clients = [network.client(rng.choice([0.7, 1.5, 3]), Mill) for _ in range(4)]
+
+    def begin():
+        running = [name for name, server in site.cluster.servers.items() if server.node is not None]
+        if rng.random() < 0.15:
+            site.post(close_after_s=rng.uniform(0.2, 3), at=rng.choice(running))
+            return
+        client, method = rng.choice(clients), rng.choice([Mill.grind, Mill.grind, Mill.note, Mill.weigh])
+        for _ in range(rng.choice([1, 1, 1, 12])):
+            site.call(client, method, rng.choice([None, None, rng.uniform(0, 2)]), rng.choice([None, None, 1.2]))
+
+    for _ in range(4):
+        site.offer(begin, 40, rng.uniform(0.5, 2))
+        victim, fault = rng.choice(sorted(site.cluster.servers)), rng.choice(["crash", "pause", "reset", "transfer"])
+        if fault == "crash":
+            network.crash(victim)
+            site.offer(begin, 40, rng.uniform(0, 1))
+            site.cluster.start(victim)
+        elif fault == "pause":
+            site.cluster.pause(victim)
+            site.offer(begin, 40, rng.uniform(0, 1))
+            site.cluster.resume(victim)
+        elif fault == "reset":
+            network.reset(lambda wire: rng.random() < 0.5)
+        elif (leader := site.cluster.leader()) is not None:
+            Outcome(leader.transfer_leadership(victim))
+    site.check()
+    assert {int, Unavailable} <= {type(each.outcome) for each in site.calls}
