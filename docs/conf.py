@@ -25,8 +25,9 @@ root_doc = "README"
 myst_heading_anchors = 3
 suppress_warnings = ["myst.header"]
 
-# Pygments has no colours for logrotate's recipes.
+# Pygments has no colours for logrotate's recipes and HAProxy's configuration.
 lexers["logrotate"] = TextLexer()
+lexers["haproxy"] = TextLexer()
 
 html_theme = "furo"
 html_title = "txraft"

@@ -268,12 +268,12 @@ def test_a_connection_that_was_made_at_the_end_of_a_blocking_call_serves_a_much_
     assert client.protocol.ready(10).data == encode(HELLO)
 
 
-def test_a_load_balancer_gets_every_other_attempt_if_no_member_can_be_reached() -> None:
+def test_a_gateway_gets_four_of_five_attempts_if_no_member_can_be_reached() -> None:
     """It leads to a standby each time. All members are still tried, since the address may be a single server's."""
     client, members, attempts = Client("balancer:1"), ("a:1", "b:1", "c:1"), []
     client.query()
     client.run()
-    while len(attempts) < 8:
+    while len(attempts) < 15:
         if not client.address:
             client.sleep()
             continue
@@ -283,7 +283,7 @@ def test_a_load_balancer_gets_every_other_attempt_if_no_member_can_be_reached() 
         else:
             client.welcome(members)
             client.refuse(Reason.NOT_LEADER)
-    assert (attempts[::2], attempts[1:6:2]) == (["balancer:1"] * 4, [*members])
+    assert (attempts.count("balancer:1"), attempts[4::5]) == (12, [*members])
 
 
 def test_servers_that_send_the_client_to_each_other_are_asked_ever_less_often() -> None:
@@ -332,8 +332,10 @@ def test_an_idle_client_keeps_learning_the_members() -> None:
     client.lose()
     assert client.address == ""  # Nothing to do, so no connection.
     assert client.wake_at == inf
+    client.down.add("a:1")
     client.query()
     client.run()
+    client.sleep()
     assert client.address == "b:1"
 
 
@@ -376,6 +378,7 @@ def test_an_attempt_to_connect_has_a_limit() -> None:
 
 def test_an_overloaded_client_gives_an_attempt_more_time_but_not_for_ever() -> None:
     client = Client("10.0.0.1:1")
+    client.protocol.patience.crowded_until = inf  # No witness wakes it.
     client.query()
     client.protocol.ready(0)
     client.protocol.ready(0.5)

@@ -16,7 +16,7 @@ from txraft.client.call_table import CallTable
 from txraft.client.packing import CallCosts
 from txraft.client.scout import Scout
 from txraft.client.server_choice import MIN_AVOID_S, REFUSED_S, ServerChoice
-from txraft.client.silence import SPREAD_S, Patience, Silence
+from txraft.client.silence import SPREAD_S, WITNESS_S, Patience, Silence
 from txraft.net.addresses import parse_address
 from txraft.net.client_tls import TlsFault, tls_fault
 from txraft.net.lookups import why_no_address
@@ -221,7 +221,8 @@ class ServerConnection:
         if self._calls.forbids_early_move:
             self.leave_at = inf
             return inf
-        return self._scout(now) if self.wants_better else self._ask_witness(now, home)
+        wake_at = self._scout(now) if self.wants_better else inf
+        return wake_at if self.wants_better or self.silence is None else self._ask_witness(now, home)
 
     def _scout(self, now: float) -> float:
         """Look for a better server, and set `leave_at` when one has answered. Return when to go on with that."""
@@ -250,8 +251,15 @@ class ServerConnection:
     def begin_silence(self, now: float) -> None:
         """An answer is overdue. Say `Hello`, unless one is under way."""
         self.overdue_at = inf
-        may_ask = now >= self._patience.crowded_until if self.welcome is None else self.welcome.term is not None
+        # A load balancer may have chosen a frozen server, and a member's address may be out of reach.
+        is_remote = self._choice.has_only_gateways
+        may_ask = is_remote or now >= self._patience.crowded_until
+        if self.welcome is not None:
+            may_ask = self.welcome.term is not None
         if may_ask and self.silence is None:
+            if is_remote and self.scout is not None:
+                # A scout to a leader that is out of reach must not keep the witness waiting.
+                self.scout.dead_at = min(self.scout.dead_at, now + WITNESS_S)
             self.silence = Silence(now, now + self._patience.seconds + self._rng.uniform(0, SPREAD_S))
             if self.hello_at < inf:
                 self.hello_at = now
@@ -275,20 +283,29 @@ class ServerConnection:
             return self._hear_witness(silence, scout, scout.welcome, now)
         if scout is not None:
             # A witness may be slow because all clients ask it now, and new attempts would make that worse. But before
-            # a greeting, the witness may be the silent server itself, under another name.
-            dead_at = scout.dead_at + (SILENCE_S if scout.is_made and self.welcome else 0)
+            # a greeting, or through a gateway, the witness may be the silent server itself.
+            is_gateway = self._is_gateway(scout.address)
+            dead_at = scout.dead_at + (SILENCE_S if scout.is_made and self.welcome and not is_gateway else 0)
             if self._patience.max_excuses and now > dead_at + LATE_S:
                 dead_at = scout.dead_at = now + silence.witness_s  # This client is overloaded itself.
             if now < dead_at and not scout.is_lost:
                 return dead_at
-            self._choice.avoid(scout.address, now, REFUSED_S if scout.is_lost else MIN_AVOID_S)
-            silence.witness_s *= 1 if scout.is_lost else 4
             self.scout = None
-            return silence.pause(self._rng, now)
+            if not is_gateway:
+                self._choice.avoid(scout.address, now, REFUSED_S if scout.is_lost else MIN_AVOID_S)
+                silence.witness_s *= 1 if scout.is_lost else 4
+            if scout.is_lost or not is_gateway:
+                return silence.pause(self._rng, now)
         may_desert = self._calls.by_id and self.address != home()
-        if may_desert and (address := self._choice.next_witness(self.own_address, now)):
-            self.scout = Scout(address, self._hello, now + silence.witness_s)
+        if may_desert and (address := self._choice.next_witness(self.address, self.own_address, now)):
+            is_brief = self._is_gateway(address) or self._choice.has_only_gateways
+            limit_s = silence.brief_s(now) if is_brief else silence.witness_s
+            self.scout = Scout(address, self._hello, now + limit_s)
         return self.scout.dead_at if self.scout else inf
+
+    def _is_gateway(self, witness: str) -> bool:
+        """Return whether a connection to this address may reach the silent server this time, and another one next."""
+        return witness == self.address or witness in self._choice.gateways
 
     def _hear_witness(self, silence: Silence, scout: Scout, welcome: Welcome, now: float) -> float:
         """Do what `_ask_witness` does, when the scout has an answer."""

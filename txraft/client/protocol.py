@@ -142,6 +142,7 @@ class ClientProtocol:
             is_embedded = other.home is not str
             may_follow = is_embedded or ((scout := connection.scout) and scout.welcome)
             self._choice.prefer(welcome.leader if welcome.leader and may_follow else connection.address)
+            self._choice.moves = 0
 
     def close(self, now: float, why: str = "the client was closed") -> None:
         """End the connection and all calls, also later ones. `ready` returns their errors, which say `why`."""
@@ -158,7 +159,12 @@ class ClientProtocol:
         """The connection is lost, or couldn't be made. `why` is for people, and the type of `cause` adds advice."""
         connection = self._connection
         assert connection is not None
-        self._lose(why + connection.lost(now, cause), now, MIN_AVOID_S if connection.is_made else REFUSED_S)
+        why += connection.lost(now, cause)
+        if connection.is_made and connection.address in self._choice.gateways:
+            # The gateway itself works, and its next connection may reach another server.
+            self._leave(why, now)
+        else:
+            self._lose(why, now, MIN_AVOID_S if connection.is_made else REFUSED_S)
         self._last_words = b""
 
     def interrupted(self, now: float) -> None:

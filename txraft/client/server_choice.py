@@ -1,6 +1,10 @@
 """
 Which server a client connects to, and when: the leader if it can be reached, else each known server in turn.
 
+A *gateway* is a configured address that is no member's: a load balancer, a tunnel, a mapped port or a second name. It
+may be the only way to the servers, and may lead to another one each time. So once a gateway has worked, the gateways
+come before the members' addresses that never have. Scouts try those, while the calls stay at a gateway.
+
 `ClientProtocol` and its `ServerConnection` say what has happened. There is no I/O here.
 """
 
@@ -8,10 +12,11 @@ from __future__ import annotations
 
 import random
 from collections import Counter
+from collections.abc import Iterable
 from functools import lru_cache
 from math import inf
 
-from txraft.net.addresses import format_address, is_ip_address, parse_address
+from txraft.net.addresses import format_address, parse_address
 from txraft.typed.calls.wire import DEFAULT_PORT, Welcome
 
 MIN_PAUSE_S, MAX_PAUSE_S = 0.02, 1.0
@@ -22,6 +27,9 @@ MIN_AVOID_S, MAX_AVOID_S = 2.0, 600.0
 """How long a client stays at a follower if it can't reach the leader. This doubles each time, too."""
 REFUSED_S = 0.1
 """It begins with this if the connection was refused. The server may be starting, and another attempt costs little."""
+
+GATEWAY_ATTEMPTS = 4
+"""After so many attempts without a result, the members get one. A tunnel still accepts when its server is gone."""
 
 
 class ServerChoice:
@@ -47,30 +55,53 @@ class ServerChoice:
         self.connect_at = self.scout_at = -inf
         self._scouted: Counter[str] = Counter()  # The scouts that have followed each other closely, by address.
         self._tried: dict[str, int] = {}  # The number of the last attempt, by address.
+        self._worked: set[str] = set()  # The addresses at which a server has greeted this client.
         # By address, how long not to go back to a server, and until when.
         self._avoided: dict[str, tuple[float, float]] = {}
 
     def learn_from(self, other: ServerChoice) -> None:
         """Know the cluster that another client knows."""
         self.cluster_id, self.members = other.cluster_id, [*other.members]
+        self._worked |= other._worked
 
-    def next_address(self, now: float, but: str = "") -> str:
-        """Return the server for the attempt that begins now. Return an empty string if `but` is the only one."""
-        address, self.leader = self.leader, ""
-        if not self._may_follow(address, now):
-            return self._next_of([each for each in self._candidates(now) if each != but])
-        return self._next_of([address])
+    @property
+    def gateways(self) -> list[str]:
+        """The gateways that have worked. If there is one, and no member's address has worked, the others count, too."""
+        others = [each for each in self._configured if self.members and each not in self.members]
+        worked = [each for each in others if each in self._worked]
+        return others if worked and self._worked.isdisjoint(self.members) else worked
 
-    def next_witness(self, silent: str, now: float) -> str:
-        """Return the server to ask about a silent one, or an empty string."""
+    @property
+    def has_only_gateways(self) -> bool:
+        """Whether a gateway has worked, and no member's address has."""
+        return bool(self.gateways) and self._worked.isdisjoint(self.members)
+
+    def next_address(self, now: float) -> str:
+        """Return the server for the attempt that begins now."""
+        leader = self._take_leader(now)
+        addresses = self._known()
+        is_members_turn = self.moves % (GATEWAY_ATTEMPTS + 1) == GATEWAY_ATTEMPTS
+        if not is_members_turn and (self._reachable(self.gateways, now) or self._needs_gateway(self._avoided)):
+            addresses = [each for each in addresses if each in self._worked or each in self.gateways]
+            # Before the first move, another client has chosen the server. See `ClientProtocol.learn_from`.
+            leader = leader if leader in addresses or not self.moves else ""
+        return self._next_of([leader] if leader else addresses)
+
+    def next_witness(self, connected: str, silent: str, now: float) -> str:
+        """Return the server to ask about a silent one, or an empty string. `silent` is its own name for `connected`."""
         members = [each for each in self.members if each != silent]
         if self.members and not members:
             return ""
-        # A configured address may be another name of the silent server, so the members come first.
-        others = [each for each in members if self._may_follow(each, now)]
-        # A name may have the addresses of several servers.
-        is_name = not self.members and not is_ip_address(parse_address(silent, None)[0])
-        return self._next_of(others or [each for each in [*self._configured, *members] if each != silent or is_name])
+        # A gateway may be a second name of the silent server, so the members come first if they may be within reach.
+        if self._needs_gateway([connected, *(each for each in self._avoided if not self._may_follow(each, now))]):
+            return self._next_of(self.gateways)
+        others = self._reachable(members, now) or [each for each in [*self._configured, *members] if each != silent]
+        # The only address may turn out to be a gateway.
+        return self._next_of(others or [silent])
+
+    def _needs_gateway(self, failed: Iterable[str]) -> bool:
+        """Return whether there are gateways, and one of these addresses is no gateway and has never worked."""
+        return bool(self.gateways and {*failed} - self._worked - {*self.gateways})
 
     def _next_of(self, addresses: list[str]) -> str:
         """Return the address whose last attempt is longest ago, and count an attempt."""
@@ -82,29 +113,28 @@ class ServerChoice:
         """Return the server for the scout that begins now, or an empty string."""
         if now >= self.scout_at + MAX_PAUSE_S:
             self._scouted.clear()
-        is_member, is_search = connected in self.members, not self.leader
-        if is_search and not is_member and self._scouted[connected] < len(self.members):
-            # A load balancer may lead to another server this time, and may be the only way there.
-            self.leader = connected
-        address = self.next_address(now, but=connected if is_member else "")
+        is_search = not self.leader
+        # Each gateway gets as many scouts as it may need to reach all members.
+        gateways = [each for each in self.gateways if self._scouted[each] < len(self.members)]
+        others = [each for each in self._known() if each != connected or each not in self.members]
+        leader = self._take_leader(now)
+        address = self._next_of([leader] if leader else self._reachable(gateways, now) or others)
         has_tried_all = is_search and {*self.members} <= {connected, address, *self._scouted}
         self.scout_at = now + pause_s(self._rng, _MAX_DOUBLINGS if has_tried_all else self._scouted.total())
         self._scouted[address] += 1
         return address
 
-    def _candidates(self, now: float) -> list[str]:
-        """
-        Return the addresses to choose from if no leader is known.
-
-        A configured address that is no member's may be a load balancer, and the only way to the servers. It may reach
-        another server each time. So it comes next whenever a member couldn't be reached.
-        """
-        last = max(self._tried, key=self._tried.__getitem__, default="")
-        if last in self.members and not self._may_follow(last, now):
-            others = [each for each in self._configured if each not in self.members and self._may_follow(each, now)]
-            if others:
-                return others
+    def _known(self) -> list[str]:
         return [*dict.fromkeys([*self.members, *self._configured])]
+
+    def _take_leader(self, now: float) -> str:
+        """Forget `leader`. Return it if it can be reached, else an empty string."""
+        leader = self.leader
+        self.leader = ""
+        return leader if self._may_follow(leader, now) else ""
+
+    def _reachable(self, addresses: list[str], now: float) -> list[str]:
+        return [each for each in addresses if self._may_follow(each, now)]
 
     def _may_follow(self, leader: str, now: float) -> bool:
         """Whether this is the address of a leader that can be reached, as far as known."""
@@ -141,6 +171,10 @@ class ServerChoice:
             return False
         self.cluster_id = welcome.cluster_id or self.cluster_id
         self._avoided.pop(address, None)
+        self._worked.add(address)
+        if welcome.address != address:
+            # If this connection fails, the server's own address is the least promising one.
+            self._next_of([welcome.address])
         self.members = list(filter(None, map(_valid_address, welcome.servers)))
         self.leader = _valid_address(welcome.leader)
         return True
@@ -151,7 +185,8 @@ class ServerChoice:
         if home and home != address and not self.moves:
             self.leader = home
         # If the leader can't be reached from here, the connected server may still forward requests to it.
-        return self._may_follow(self.leader, now) and home != address
+        # A tunnel to a follower may have the very address that the leader advertises.
+        return self._may_follow(self.leader, now) and address not in (home, self.leader)
 
     def find_deserted(self, address: str, now: float) -> bool:
         """Return whether to try `deserted` now. The user may have named it because it is the nearest server."""

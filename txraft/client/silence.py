@@ -81,6 +81,10 @@ class Silence:
         self.ask_at = now + pause_s(rng, self.questions)
         return self.ask_at
 
+    def brief_s(self, now: float) -> float:
+        """Return how long a witness may take if the next attempt may well succeed. This grows for far clients."""
+        return max(WITNESS_S, (now - self.since) / 3)
+
     def leave_at(self, own: Welcome | None, witness: Welcome, address: str) -> float:
         """
         Return when to move to the witness, or infinity if it gives no reason.
