@@ -149,6 +149,11 @@ class LeaderTests(ClientTestCase):
         self.assertIsInstance(error, Unreachable)
         self.assertIn("cannot connect to b:29998: Connection refused", str(error))
 
+    def test_a_missing_leader_is_reported_although_the_last_attempt_has_met_a_server_that_is_down(self) -> None:
+        self.servers.handlers = {A: follower_of(None)}
+        self.assertEqual(self.result(self.client(A, B).add(["d"])).code, "not_leader")
+        self.assertIn(B, self.servers.seen[-1])
+
     def test_after_a_dead_leader_the_others_name_the_new_one(self) -> None:
         replies = [refusal(NotLeader("b:29922", admin_address=B)), refusal(NotLeader("c:29922", admin_address=C))]
         self.servers.handlers = {A: lambda path, body: replies.pop(0), C: leader}

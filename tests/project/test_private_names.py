@@ -23,7 +23,9 @@ from importlib.machinery import ModuleSpec
 import attrs
 import pytest
 from sortedcontainers import SortedList
+from treq.client import HTTPClient
 from twisted.conch.manhole import ManholeInterpreter
+from twisted.web.client import Agent
 
 ROOT = pathlib.Path(__file__).parents[2]
 
@@ -63,6 +65,8 @@ UNDOCUMENTED = {
     "twisted.logger:globalLogBeginner._temporaryObserver": "whether the log is open",
     "twisted.logger:globalLogPublisher._observers": "lists and replaces the log's observers",
     "twisted.conch.manhole:ManholeInterpreter._ebDisplayDeferred": "shows a failure in one line",
+    "treq_client:_agent": "`AdminClient` sends two requests on one connection, with a copy of the caller's client",
+    "agent:_pool": "that copy needs a pool of its own",
     "interpreter:_pendingDeferreds": "that method must forget the Deferred",
     **{
         f"twisted.conch.ssh.{owner}._log": "keeps conch's lines below WARNING out of the log"
@@ -111,6 +115,8 @@ def samples() -> dict[str, object]:
         "sorted_list": SortedList(),
         "asyncio_reactor": reactor,
         "descriptor": FileDescriptor(reactor),
+        "treq_client": HTTPClient(Agent(reactor)),
+        "agent": Agent(reactor),
         "interpreter": ManholeInterpreter(None),
     }
 

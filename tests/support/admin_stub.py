@@ -106,7 +106,7 @@ class SimulatedServers:
         if self.cluster.servers[server.partition(":")[0]].node is None:
             return fail(ConnectionRefusedError(111))
         answer: Deferred[Any] = self._stubs[server].request(method, url, **options)
-        if f"/{path}" == self.lose_answer_of:
+        if f"/{path}".partition("?cluster_id")[0] == self.lose_answer_of:
             self.lose_answer_of = ""
             return answer.addCallback(lambda _: fail(ResponseNeverReceived([Failure(ConnectionLost())])))
         return answer

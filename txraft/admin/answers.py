@@ -157,6 +157,7 @@ class Snapshot(TypedDict):
     seconds: Seconds
     stall_s: Seconds  # The longest time for which the server did nothing else.
     set_aside: NotRequired[Annotated[list[str], about("after a purge: directories that still have an earlier state")]]
+    server_id: NotRequired[Annotated[str, about("after a purge: the server that was purged")]]
 
 
 class Moment(TypedDict):

@@ -83,6 +83,10 @@ class NotFound(TxraftError):
     """There is no such path."""
 
 
+class WrongServer(TxraftError):
+    """The request names another server or cluster than the one that has got it."""
+
+
 class MethodNotAllowed(TxraftError):
     """The path doesn't support this HTTP method. `allowed` lists those that it supports."""
 
@@ -231,6 +235,7 @@ KINDS: dict[type[BaseException], Kind] = {
     ),
     Forbidden: Kind("forbidden", 403, "ERROR", _NOTHING_DONE),
     NotFound: Kind("not_found", 404, "ERROR", _NOTHING_DONE),
+    WrongServer: Kind("wrong_server", 421, "ERROR", "Nothing was done. Try another connection or address."),
     MethodNotAllowed: Kind("method_not_allowed", 405, "ERROR", _NOTHING_DONE, ("allowed",)),
     TooLarge: Kind("too_large", 413, "ERROR", _NOTHING_DONE),
     # Any other exception is a bug of ours. The answer has only its name, since the message may hold private data.

@@ -15,7 +15,7 @@ import io
 import os
 import secrets
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 from txraft.admin import tables
@@ -105,6 +105,18 @@ def _add_member(parser: argparse.ArgumentParser) -> None:
         metavar="SERVER",
         help="the member that takes the snapshot, as `raftctl members` names it (default: the leader)",
     )
+
+
+def parse_words(parser: argparse.ArgumentParser, words: Sequence[str]) -> argparse.Namespace:
+    """Parse raftctl's command line. argparse alone would refuse SERVER after an option."""
+    options, rest = parser.parse_known_args(words)
+    if options.run is not backup or options.member or len(rest) != 1 or rest[0].startswith("-"):
+        return parser.parse_args(words)
+    try:
+        options.member = server_id(rest[0])
+    except argparse.ArgumentTypeError as error:
+        parser.error(f"argument SERVER: {error}")
+    return options
 
 
 def add_restore_arguments(parser: argparse.ArgumentParser) -> None:

@@ -333,7 +333,7 @@ def carry_out(work: Work, target: Target, screen: Screen, http: Any, clock: Any,
             return await work(client, screen)
         except TxraftError as error:
             screen.failed(error)
-            if isinstance(error, NoAnswer) and error.why is Silence.CLOSED:
+            if isinstance(error, NoAnswer) and error.why is Silence.CLOSED and error.server not in asker._cluster_ids:
                 _explain_closed(error.server, target, screen)
             return 1
 

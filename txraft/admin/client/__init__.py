@@ -2,7 +2,7 @@
 The client's side of the admin port, for `raftctl` and for programs.
 
 Start at `admin_client`, which has a method for each route. `admin_ports` chooses the server by the rules in `failover`,
-`roll_call` passes over those that are silent, and `asking` sends a single request.
+`roll_call` passes over those that are silent, `recipients` makes sure of the receiver, and `asking` sends a request.
 """
 
 from typing import TYPE_CHECKING

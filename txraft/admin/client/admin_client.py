@@ -16,7 +16,7 @@ from urllib.parse import urlencode
 from twisted.internet.defer import Deferred
 from twisted.internet.task import deferLater
 
-from txraft.admin.client.admin_ports import PAUSE_S, RELAY, AdminPorts
+from txraft.admin.client.admin_ports import PAUSE_S, PROBE_S, RELAY, AdminPorts
 from txraft.admin.client.asking import Answer, Asker, Download, ErrorResponse, problem_in, read_address
 from txraft.admin.client.failover import (
     ATTEMPTS,
@@ -25,6 +25,7 @@ from txraft.admin.client.failover import (
     is_of_one_server,
     may_pass,
 )
+from txraft.admin.client.recipients import Recipient
 from txraft.admin.client.roll_call import LINKS_UP
 from txraft.admin.problems import BadRequest, NoAnswer, Unreachable
 from txraft.compat.moved import also_has_names_of
@@ -140,28 +141,31 @@ class AdminClient:
         def is_old(error: TxraftError) -> bool:
             return problem_in(error).code == "not_found"
 
-        async def send(server: str, **changes: int) -> Answer:
+        async def send(server: str | Recipient, **changes: int) -> Answer:
             await self._ports.learn_members(server)
             return await self._ports.held_open(server, "/v1/log/search", request | changes, show=lambda progress: None)
 
         await deferLater(self._asker.clock, pause_s)
         failover = AnyServer(self._ports.last_first, lambda error: is_of_one_server(error) or is_old(error))
         try:
-            best = await self._ports.ask(failover, send)
+            best = await self._ports.ask(
+                failover, lambda to: self._ports.or_relayed(to, "", lambda _: send(to), may_relay=False)
+            )
         except ErrorResponse as error:
             if is_old(error):
                 raise BadRequest("a running server shows its log from txraft 0.6 on; upgrade one, or stop it") from None
             raise
         chosen = self.last_asked
-        for server in [each for each in self._ports.members_seen if each != chosen]:
+        for member, asked in self._ports.listed:
             if not (stop := best["lacks_before"]):
                 break
+            if (server := await self._ports.port_of(member, asked)) is None:
+                continue
             with contextlib.suppress(TxraftError):
-                await self._ports.verify(server)
                 page = await send(server, last=stop - 1)
                 # A member that is far behind hasn't come to the gap.
                 if page["lacks_before"] < stop <= page["commit_index"] + 1:
-                    best, chosen = await send(server), server
+                    best, chosen = await send(server), server.address
         self.last_asked = chosen
         return best
 
@@ -346,7 +350,8 @@ class AdminClient:
         async def send(server: str) -> Answer:
             # Other clusters refuse a request that names ours. The second one to the same server accepts any cluster.
             cluster = {} if server in failover.failures else before
-            post = functools.partial(self._asker.ask, server, "POST", body=body | cluster, timeout_s=attempt_s)
+            ask = self._ports.recipients.ask
+            post = functools.partial(ask, Recipient(server), "POST", body=body | cluster, timeout_s=attempt_s)
             try:
                 return await self._ports.or_relayed(server, path, post, attempt_s=attempt_s)
             except ErrorResponse as error:
@@ -396,11 +401,12 @@ class AdminClient:
             return
         first = self.last_asked
         index = (await self._ports.at_leader("/v1/read_index", {}))["index"]
-        leader, self.last_asked = self.last_asked, await self._admin_port_of(await self._find(server))
-        if leader not in (first, self.last_asked):
+        leader = self.last_asked
+        to = await self._admin_port_of(await self._find(server))
+        if leader not in (first, to.address):
             # The last note said that the leader is asked. Correct that.
-            self._note(f"{self.last_asked} makes the backup, with everything up to entry {index:,}.")
-        await self._ports.held_open(self.last_asked, "/v1/backup", {"at_least": index}, download)
+            self._note(f"{to.address} makes the backup, with everything up to entry {index:,}.")
+        await self._ports.held_open(to, "/v1/backup", {"at_least": index}, download)
 
     def backup_before(
         self, download: Download, wanted: Answer, server: str | None, show: Callable[[Answer], None]
@@ -431,11 +437,11 @@ class AdminClient:
                 break
         return answers
 
-    async def _prepare_backup(self, address: str | None, body: Answer) -> Answer:
+    async def _prepare_backup(self, address: Recipient | None, body: Answer) -> Answer:
         if address is None:
             return {"state": "refused", "problem": "it is down, or its admin port is closed to this host"}
         try:
-            return await self._asker.ask(address, "POST", "/v1/backup/prepare", body, self._timeout_s)
+            return await self._ports.recipients.ask(address, "POST", "/v1/backup/prepare", body, self._timeout_s)
         except TxraftError as error:
             problem = problem_in(error)
             if problem.code in ("forbidden", "unauthorized", "bad_request"):
@@ -445,9 +451,12 @@ class AdminClient:
 
     async def _snapshot(self, server: str | None) -> Answer:
         member = await self._find(server)
-        if await self._ports.needs_relay(member, self.last_asked):
-            return await self._ports.held_open(self.last_asked, f"/v1/snapshot?{RELAY}", {})
-        return await self._ports.held_open(await self._admin_port_of(member), "/v1/snapshot", {})
+        if not await self._ports.needs_relay(member, self.last_asked):
+            return await self._ports.held_open(await self._admin_port_of(member), "/v1/snapshot", {})
+        # A relayed request goes to any server that leads by then, so a named member is asked itself if possible.
+        if server is not None and (to := await self._ports.port_of(member, self.last_asked, PROBE_S)):
+            return await self._ports.held_open(to, "/v1/snapshot", {})
+        return await self._ports.held_open(self.last_asked, f"/v1/snapshot?{RELAY}", {})
 
     def purge(self, server: str | None = None) -> Deferred[list[Answer]]:
         """
@@ -459,6 +468,8 @@ class AdminClient:
 
     async def _purge(self, server: str | None) -> list[Answer]:
         results, cluster = {}, await self._members()
+        if not cluster["members"]:
+            raise BadRequest(f"{self.last_asked} isn't a member of any cluster; ask a member")
         while True:
             asked, before = self.last_asked, _membership_of(cluster)
             # One at a time, so that the others serve at full speed. The leader keeps its log until they have it.
@@ -480,15 +491,25 @@ class AdminClient:
             return result | {"problem": "its admin port is closed to this host; purge it there, or set http_bind_ip"}
         try:
             answer = await self._ports.held_open(address, "/v1/snapshot", {"purge": True})
+            if answer.get("server_id") != address.server_id and address.address != member["admin_address"]:
+                await self._confirm_purge(address, answer)
         except TxraftError as error:
             is_old = isinstance(error, ErrorResponse) and error.code == "bad_request"
             problem = "it runs a release before 0.5; upgrade it" if is_old else problem_in(error).message
             return result | {"problem": problem}
         return result | {name: answer[name] for name in ("last_index", "bytes", "set_aside")}
 
+    async def _confirm_purge(self, to: Recipient, answer: Answer) -> None:
+        """Before release 0.9, the answer doesn't say who has purged. The snapshot's exact duration identifies it."""
+        status = await self._ports.get(to, "/v1/status")
+        taken = status["snapshots"]["taking"]
+        is_same = (taken["index"], taken["seconds"]) == (answer["last_index"], answer["seconds"])
+        if not (to.has_sent(status) and is_same):
+            raise BadRequest(f"it hasn't confirmed that it was the server at {to.address}; purge it at its own address")
+
     # -- find a member
 
-    async def _admin_port_of(self, member: Answer) -> str:
+    async def _admin_port_of(self, member: Answer) -> Recipient:
         address = await self._ports.port_of(member, self.last_asked)
         if address is None:
             why = f"is out of reach at {member['admin_address']}" if member["admin_address"] else "is not known"
@@ -521,7 +542,9 @@ class AdminClient:
             except TxraftError as error:
                 self._note(f"The leader does not answer ({error}). Showing what {self.last_asked} knows.")
                 return answer
-        address = read_address(leader["admin_address"]) if leader else None
+        # The leader may have answered through a tunnel. Its own address may then lead anywhere.
+        is_other = leader is not None and leader.get("link") != "this server"
+        address = read_address(leader["admin_address"]) if leader and is_other else None
         if address is None or address == self.last_asked:
             return answer
         try:

@@ -2,7 +2,7 @@
 Which admin port gets a request of `AdminClient`, and how the request travels there.
 
 `AdminPorts` finds the leader, goes through a follower if the leader's port is out of reach, and repeats requests where
-that is safe. `failover` has the rules for repeating, and `asking` sends each single request.
+that is safe. `failover` has the rules for repeating, and `recipients` gets each request to its server.
 """
 
 from __future__ import annotations
@@ -12,19 +12,22 @@ import functools
 import math
 from collections.abc import Awaitable, Callable, Sequence
 
+import attrs
 from twisted.internet.defer import CancelledError, Deferred
 from twisted.internet.task import deferLater
 
 from txraft.admin.client.asking import Answer, Asker, Download, ErrorResponse, read_address
 from txraft.admin.client.failover import (
+    ATTEMPTS,
     AnyServer,
     TheLeader,
     is_of_one_server,
     knows_no_leader,
 )
+from txraft.admin.client.recipients import NotThere, Recipient, Recipients
 from txraft.admin.client.roll_call import RollCall
 from txraft.admin.http import RELAYED
-from txraft.admin.problems import BadAnswer, CallUnknown, Interrupted, NoAnswer, Silence, Unreachable
+from txraft.admin.problems import BadAnswer, CallUnknown, Interrupted, NoAnswer, NotSent, Silence, Unreachable
 from txraft.errors import TxraftError
 
 PAUSE_S = 0.25
@@ -76,6 +79,11 @@ class AdminPorts:
         self._watch_moved_at = -math.inf
         self._unverified: dict[str, tuple[Answer, str]] = {}
         """For each of `members_seen` that has yet to be used: its member, and the admin port that has listed it."""
+        self._cluster_ids: dict[str, str] = {}
+        """For each advertised port that has answered: the cluster that requests to it name."""
+        self.listed: list[tuple[Answer, str]] = []
+        """Each member that `learn_members` has heard of, and the admin port that has listed it."""
+        self.recipients = Recipients(asker, servers)
         self._asker = asker
         self._timeout_s = timeout_s
         self._show_progress = show_progress
@@ -131,7 +139,7 @@ class AdminPorts:
                 return await self.or_relayed(server, path, lambda to: self.held_open(server, to, body, download, show))
             except TxraftError as error:
                 if is_once and isinstance(error, NoAnswer | BadAnswer):
-                    raise CallUnknown(error) from None
+                    raise (error if isinstance(error, NotSent) else CallUnknown(error)) from None
                 # Not from the beginning, because a watch or a download may have run for long before it failed.
                 give_up_at = min(give_up_at, seconds() + self._timeout_s)
                 raise
@@ -163,10 +171,14 @@ class AdminPorts:
         :param roll_call_s: how long to wait for a first sign of life. None means `timeout_s`, and 0 sends at once.
         """
         timeout_s = self._timeout_s if roll_call_s is None else roll_call_s
-        with contextlib.closing(RollCall(self._asker, timeout_s, failover.needs_leader)) as roll_call:
+        roll_call = RollCall(self.recipients, timeout_s or self._timeout_s, failover.needs_leader)
+        returns = 0
+        with contextlib.closing(roll_call):
             while True:
                 try:
-                    if timeout_s:
+                    if returns < ATTEMPTS and await self._prefer_gateway(failover, roll_call):
+                        returns += 1
+                    elif timeout_s:
                         await self._pass_over_silent(failover, roll_call)
                     await self.verify(failover.server)
                     answer = await send(failover.server)
@@ -177,6 +189,28 @@ class AdminPorts:
                     return answer
                 if must_pause:
                     await deferLater(self._asker.clock, PAUSE_S)
+
+    async def _prefer_gateway(self, failover: AnyServer | TheLeader, roll_call: RollCall) -> bool:
+        """
+        Replace an advertised port that has never answered, if a gateway has. Return whether that was the case.
+
+        The members' own addresses may be out of reach, so they only get the pause before the gateway's next attempt.
+        """
+        gateways = self.recipients.gateways
+        if not gateways or failover.server in (*self.given, *self._asker._cluster_ids):
+            return False
+        others = [each for each in failover.stand_ins(()) if each not in gateways]
+        scouted = await roll_call.with_leader(others, self._asker.clock.seconds() + PAUSE_S)
+        if scouted != failover.server:
+            failover.move_to(scouted or self._next_gateway())
+        return True
+
+    def _next_gateway(self) -> str:
+        """Return each gateway in turn."""
+        gateways = self.recipients.gateways
+        first = next(iter(gateways))
+        gateways[first] = gateways.pop(first)
+        return first
 
     async def _pass_over_silent(self, failover: AnyServer | TheLeader, roll_call: RollCall) -> None:
         """Move on to another server if that one answers, while the chosen one doesn't."""
@@ -191,24 +225,32 @@ class AdminPorts:
         if self._asker.clock.seconds() >= now + PROBE_S:
             self._silent_at[chosen, PROBE_S] = self._asker.clock.seconds()
 
-    def get(self, server: str, path: str) -> Deferred[Answer]:
+    def _recipient(self, server: str | Recipient) -> Recipient:
+        """A configured address may lead to any cluster, as after a restore. An advertised one must lead to ours."""
+        return server if isinstance(server, Recipient) else Recipient(server, self._cluster_ids.get(server, ""))
+
+    async def get(self, server: str | Recipient, path: str) -> Answer:
         """Send a GET request to this server only."""
-        return self._asker.ask(server, "GET", path, timeout_s=self._timeout_s)
+        return await self.recipients.ask(self._recipient(server), "GET", path, None, self._timeout_s)
 
     async def held_open(
         self,
-        server: str,
+        to: str | Recipient,
         path: str,
         body: Answer,
         download: Download | None = None,
         show: Callable[[Answer], None] | None = None,
     ) -> Answer:
         """Send a request that is answered when its outcome is decided. Give up when the server is silent."""
-        self.last_asked = server
-        answer = self._asker.ask(server, "POST", path, body, download=download)
+        to = self._recipient(to)
+        self.last_asked = server = to.address
+        channel = await self.recipients.open(to, self._timeout_s)
+        # Only the server that holds the request can tell that it is still working on it.
+        holder = attrs.evolve(to, server_id=channel.status.get("server_id", to.server_id))
+        answer = Deferred.fromCoroutine(channel.ask("POST", path, body, None, download))
         # A download has its own progress bar.
         show = show or (self._show_progress if download is None else lambda progress: None)
-        watching = Deferred.fromCoroutine(self._watch(server, path, show, download))
+        watching = Deferred.fromCoroutine(self._watch(holder, path, show, download))
         is_silent = False
 
         def give_up(_: object) -> None:
@@ -229,10 +271,14 @@ class AdminPorts:
             raise
         finally:
             watching.cancel()
+            channel.close()
 
-    async def _watch(self, server: str, path: str, show: Callable[[Answer], None], download: Download | None) -> None:
+    async def _watch(
+        self, server: Recipient, path: str, show: Callable[[Answer], None], download: Download | None
+    ) -> None:
         """Show the progress of a change on `server`. Return when the server stops answering."""
         is_relayed = path.endswith(RELAY) and not download
+        heard_at = self._asker.clock.seconds()
         while True:
             await deferLater(self._asker.clock, POLL_S)
             received = download and download.received
@@ -241,20 +287,31 @@ class AdminPorts:
                     return
                 await self.learn_members(server)
                 show(await self.get(server, f"/v1/progress?{RELAY}" if is_relayed else "/v1/progress"))
+                heard_at = self._asker.clock.seconds()
             except ErrorResponse:
                 continue
+            except NotThere:
+                # A balancer may pass over a server that still works.
+                if download and download.received != received:
+                    heard_at = self._asker.clock.seconds()
+                if self._asker.clock.seconds() >= heard_at + self._timeout_s:
+                    return
             except TxraftError:
                 # A download into a slow pipe may have kept this process from reading the answer in time.
                 if download is None or download.received == received:
                     return
 
-    async def _should_watch_elsewhere(self, server: str) -> bool:
-        """Return whether another member answers while `server` is silent."""
-        seconds = self._asker.clock.seconds
+    async def _should_watch_elsewhere(self, holder: Recipient) -> bool:
+        """Return whether another member answers while `holder` is silent."""
+        server, seconds = holder.address, self._asker.clock.seconds
         # The query itself may keep its server busy. It must not do that to one after the other, and never finish.
         if seconds() < self._watch_moved_at + REMEMBER_S:
             return False
-        with contextlib.closing(RollCall(self._asker, self._timeout_s, needs_leader=False)) as roll_call:
+        if self.recipients.is_balancer(server):
+            if is_silent := not await self._answers(holder, 2 * PROBE_S):
+                self._watch_moved_at = seconds()
+            return is_silent
+        with contextlib.closing(RollCall(self.recipients, self._timeout_s, needs_leader=False)) as roll_call:
             other = await roll_call.first_to_answer(server, lambda more: [*self._known(), *more], PROBE_S)
         if other != server:
             self._watch_moved_at = seconds()
@@ -283,7 +340,10 @@ class AdminPorts:
             return await send(path)
         except ErrorResponse as refusal:
             may_relay &= path.partition("?")[0] in {*RELAYED, "/v1/backup"}
-            if await self._may_follow(server, refusal, PROBE_S if may_relay else self._timeout_s) or not may_relay:
+            if (
+                await self._may_follow(server, refusal, self._probe_s(server) if may_relay else self._timeout_s)
+                or not may_relay
+            ):
                 raise
         try:
             return await send(f"{path}{'&' if '?' in path else '?'}{RELAY}")
@@ -296,6 +356,8 @@ class AdminPorts:
         """Return False if a refusal names a leader that is out of reach. Delete its address then, so none uses it."""
         facts = refusal.problem.facts
         leader_id, address = facts.get("leader_id"), facts.get("leader_admin_address")
+        # The next attempt at a balancer may reach the leader.
+        timeout_s = PAUSE_S if self.recipients.is_balancer(server) else timeout_s
         if leader_id is None or await self._leads_to(leader_id, address, server, timeout_s):
             return True
         facts["leader_admin_address"] = None
@@ -305,8 +367,12 @@ class AdminPorts:
         """Return whether a member that `asked` has listed is the leader, and out of reach."""
         is_other_leader = member["is_leader"] and member.get("link") != "this server"
         return is_other_leader and not await self._leads_to(
-            member["server_id"], member["admin_address"], asked, PROBE_S
+            member["server_id"], member["admin_address"], asked, self._probe_s(asked)
         )
+
+    def _probe_s(self, asked: str) -> float:
+        """Return how long to wait for a port that `asked` has named. Behind a gateway, it is probably out of reach."""
+        return PAUSE_S if asked in self.recipients.gateways else PROBE_S
 
     # -- know the ports
 
@@ -318,20 +384,44 @@ class AdminPorts:
         """Return all known admin ports, beginning with `last_asked`."""
         return [self.last_asked, *self._known()]
 
-    async def learn_members(self, server: str) -> None:
+    async def learn_members(self, to: str | Recipient) -> None:
         """Ask while the server still answers. If it dies, the others know what became of a change."""
         if not self.members_seen:
-            answer = await self.get(server, "/v1/members")
+            answer = await self.get(to, "/v1/members")
+            server = self._recipient(to).address
+            self.listed = [(each, server) for each in answer["members"]]
             members = {address: each for each in answer["members"] if (address := read_address(each["admin_address"]))}
             self.members_seen = [*members]
             self._unverified = {each: (members[each], server) for each in members.keys() - {server, *self.given}}
 
-    async def port_of(self, member: Answer, asked: str) -> str | None:
-        """Return the admin port of a member that `asked` has listed, or None if that is out of reach."""
+    async def port_of(self, member: Answer, asked: str, timeout_s: float = 0) -> Recipient | None:
+        """
+        Return the way to a member that `asked` has listed, or None if it is out of reach.
+
+        :param timeout_s: how long to wait for its own address, if not for the client's timeout.
+        """
+        named = Recipient(asked, self._asker._cluster_ids.get(asked, ""), member["server_id"])
         if member["link"] == "this server":
-            return asked
-        is_reached = await self._leads_to(member["server_id"], member["admin_address"], asked, self._timeout_s)
-        return read_address(member["admin_address"]) if is_reached else None
+            return named
+        address = read_address(member["admin_address"])
+        own = attrs.evolve(named, address=address or "")
+        if self.recipients.gateways:
+            if address and await self._leads_to(named.server_id, address, asked, PAUSE_S):
+                return own
+            for server in self.given:
+                if await self._answers(to := attrs.evolve(named, address=server), self._timeout_s):
+                    return to
+        return (
+            own
+            if address and await self._leads_to(named.server_id, address, asked, timeout_s or self._timeout_s)
+            else None
+        )
+
+    async def _answers(self, to: Recipient, timeout_s: float) -> bool:
+        try:
+            return to.has_sent(await self.recipients.ask(to, "GET", "/v1/status", None, timeout_s))
+        except TxraftError:
+            return False
 
     async def verify(self, server: str) -> None:
         """:raises Unreachable: a member has advertised this admin port, but doesn't answer there."""
@@ -356,10 +446,13 @@ class AdminPorts:
         try:
             status = await self._asker.ask(address, "GET", "/v1/status", timeout_s=timeout_s)
         except TxraftError:
-            if self._asker.clock.seconds() >= began + PROBE_S:
+            if self._asker.clock.seconds() >= began + min(PROBE_S, timeout_s):
                 self._silent_at[address, timeout_s] = self._asker.clock.seconds()
             return False
-        return (status.get("cluster_id"), status.get("server_id")) == (cluster_id, server_id)
+        is_there = (status.get("cluster_id"), status.get("server_id")) == (cluster_id, server_id)
+        if is_there and address not in self.given:
+            self._cluster_ids[address] = cluster_id
+        return is_there
 
     def _was_silent(self, server: str, timeout_s: float) -> bool:
         return self._asker.clock.seconds() < self._silent_at.get((server, timeout_s), -math.inf) + REMEMBER_S

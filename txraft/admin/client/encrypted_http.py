@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
+import copy
 from typing import Any
 
 from OpenSSL import SSL
 from treq.client import HTTPClient
 from twisted.internet.interfaces import IStreamClientEndpoint
-from twisted.web.client import Agent, ResponseNeverReceived
+from twisted.web.client import Agent, HTTPConnectionPool, ResponseNeverReceived
 
 from txraft.admin.client.asking import Endpoints
+from txraft.admin.client.recipients import with_pool
 from txraft.net.tls import Credentials, Tls
 from txraft.util.watched import Watched
 
@@ -37,6 +39,13 @@ class EncryptedHttp:
             self._tls.use(newest)
             self._used = newest
         return self._tls.endpoint(endpoint)
+
+    def with_pool(self, pool: HTTPConnectionPool) -> EncryptedHttp:
+        """Return a copy that keeps its connections in this pool, with or without TLS."""
+        http = copy.copy(self)
+        http._plain = with_pool(self._plain, pool)
+        http._encrypted = with_pool(self._encrypted, pool)
+        return http
 
     async def request(self, *args: Any, **kwargs: Any) -> Any:
         """Send a request. See `treq.client.HTTPClient`."""

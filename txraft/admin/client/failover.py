@@ -140,6 +140,8 @@ class TheLeader:
         """The servers that haven't answered since any server did."""
         self._unknown: TxraftError | None = None
         """The last failure after which the change may have taken effect."""
+        self._refusal: TxraftError | None = None
+        """The last refusal, such as for lack of a leader. It tells more than a server that is down."""
 
     @property
     def is_nothing_done(self) -> bool:
@@ -169,9 +171,10 @@ class TheLeader:
             self._unknown = error
         self._asked.append(self.server)
         self._silent = set() if isinstance(error, ErrorResponse) else self._silent | {self.server}
-        if self._silent >= {*self._known()} or len(self._asked) >= ATTEMPTS:
+        self._refusal = error if isinstance(error, ErrorResponse) else self._refusal
+        if (is_all_silent := self._silent >= {*self._known()}) or len(self._asked) >= ATTEMPTS:
             # The last attempt may say that nothing was done, although an earlier one took effect.
-            raise self._unknown or error
+            raise self._unknown or (error if is_all_silent else self._refusal or error)
         self.server, self._is_named = self._after(self.server, error), _leader_in(error) is not None
         # To be sent back to a server means that an election or another change is under way.
         return self.server in self._asked

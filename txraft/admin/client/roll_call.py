@@ -14,7 +14,8 @@ from collections.abc import Callable, Sequence
 from twisted.internet.defer import Deferred
 from twisted.python.failure import Failure
 
-from txraft.admin.client.asking import Answer, Asker
+from txraft.admin.client.asking import Answer
+from txraft.admin.client.recipients import Recipient, Recipients
 from txraft.admin.problems import NotSent, Silence, Unreachable, has_timed_out
 from txraft.errors import TxraftError
 from txraft.net.addresses import format_address, is_ip_address, parse_address
@@ -35,7 +36,7 @@ class RollCall:
     :param needs_leader: prefer a server that reaches the leader.
     """
 
-    def __init__(self, asker: Asker, timeout_s: float, needs_leader: bool) -> None:
+    def __init__(self, asker: Recipients, timeout_s: float, needs_leader: bool) -> None:
         self._asker, self._timeout_s, self._needs_leader = asker, timeout_s, needs_leader
         self._questions: dict[str, Deferred[None]] = {}
         self._outcomes: dict[str, Answer | Failure] = {}
@@ -68,10 +69,10 @@ class RollCall:
         if self._needs_leader and isinstance(status := self._outcomes[server], dict) and not _has_leader(status):
             # Only once, so that each server still gets its turn.
             self._needs_leader = False
-            server = await self._with_leader(stand_ins(self._addresses()), late_at) or server
+            server = await self.with_leader(stand_ins(self._addresses()), late_at) or server
         return self._take(server)
 
-    async def _with_leader(self, servers: list[str], late_at: float) -> str | None:
+    async def with_leader(self, servers: list[str], late_at: float) -> str | None:
         """Return a server that reaches a leader. A server that is cut off would keep a request for seconds."""
         seconds = self._asker.clock.seconds
         while not (found := [each for each, status in self._answers_of(servers).items() if _has_leader(status)]):
@@ -117,8 +118,8 @@ class RollCall:
                 self._nap.callback(None)
 
         if server not in self._questions:
-            question = self._asker.ask(server, "GET", "/v1/status", timeout_s=self._timeout_s)
-            self._questions[server] = question.addBoth(ended)
+            question = self._asker.ask(Recipient(server), "GET", "/v1/status", None, self._timeout_s)
+            self._questions[server] = Deferred.fromCoroutine(question).addBoth(ended)
 
     async def _sleep(self, seconds: float) -> None:
         """Wait for this long, or until a question has its outcome."""

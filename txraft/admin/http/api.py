@@ -37,10 +37,11 @@ from txraft.admin.http.endpoints import (
     read_json,
     read_query,
     take_flag,
+    take_text,
 )
 from txraft.admin.operations.operations import Operations, as_answer
 from txraft.admin.operations.relay import RelayedRequest
-from txraft.admin.problems import KINDS_BY_CODE, CallUnknown, Forbidden, NotFound
+from txraft.admin.problems import KINDS_BY_CODE, CallUnknown, Forbidden, NotFound, WrongServer
 from txraft.errors import Refusal, Stopped
 from txraft.monitoring.health import ClusterHealth
 from txraft.node.reason import hide, private_in_failure
@@ -518,7 +519,11 @@ def _endpoint(route: Route, operations: Operations) -> Endpoint:
     max_bytes = MAX_BODY_BYTES + rows_bytes
 
     def handle(request: Request) -> Deferred[AnyResponse]:
-        request.setHeader(CLUSTER_HEADER, operations.node.identity.cluster_id)
+        cluster_id = operations.node.identity.cluster_id
+        request.setHeader(CLUSTER_HEADER, cluster_id)
+        for name, own in (("cluster_id", cluster_id), ("server_id", operations.node.settings.server_id)):
+            if (wanted := take_text(request, name, own)) != own:
+                raise WrongServer(f"the request is for the {name} {wanted[:80]!r}, but this server has {own!r}")
         may_relay = route.path in RELAYED or route.name == "backup"
         is_relayed = may_relay and take_flag(request, "relay")
         values = read_query(request, route.parameters)
@@ -595,6 +600,9 @@ An error has a `code` for programs, a `message` that says what went wrong, and a
 
 Only the leader can change the cluster. Another server does nothing and answers 421 `not_leader`. Send the request again
 to `leader_admin_address`, unless that is null. Or add `?relay=true`, and the server passes the request to the leader.
+
+Behind a balancer, each connection may reach another server. Add `?server_id=ID` or `?cluster_id=ID` to any request, and
+any other server or cluster does nothing and answers 421 `wrong_server`.
 
 If the server has an `admin_token_file`, every request needs the header `Authorization: Bearer TOKEN`, or an operator's
 certificate. In a browser, type any user name, and the token as the password. The token in `monitor_token_file` is

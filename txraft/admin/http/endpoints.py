@@ -128,10 +128,15 @@ def read_query(request: Request, fields: type[msgspec.Struct]) -> dict[str, Any]
     return values
 
 
+def take_text(request: Request, name: str, default: str) -> str:
+    """Return a query parameter, and hide it from `read_query`."""
+    values = (request.args or {}).pop(name.encode(), [default.encode()])
+    return _decode({name.encode(): values})[name]
+
+
 def take_flag(request: Request, name: str) -> bool:
     """Return a query parameter that is true or false, and hide it from `read_query`."""
-    values = (request.args or {}).pop(name.encode(), [b"false"])
-    flag = _convert(_decode({name.encode(): values})[name], "boolean")
+    flag = _convert(take_text(request, name, "false"), "boolean")
     if not isinstance(flag, bool):
         raise BadRequest(_mismatch(name, flag, {"type": "boolean"}))
     return flag

@@ -375,7 +375,8 @@ class Operations:
                 purged = await self.node.purger.purge()
             except StorageError as error:
                 raise SnapshotRefused(f"the purge is incomplete: {error}") from error
-            return self._snapshot(purged.snapshot, before) | {"set_aside": purged.set_aside}
+            facts = {"set_aside": purged.set_aside, "server_id": self.node.settings.server_id}
+            return self._snapshot(purged.snapshot, before) | facts
 
         return Deferred.fromCoroutine(purge())
 
