@@ -13,6 +13,8 @@ from txraft import Machine, command, query
 from txraft.parts import Jobs
 from txraft.typed import counts, state_machine
 from txraft.typed.calls.methods import encode_call
+from txraft.typed.calls.packs import MAX_PACK_US, encode_pack
+from txraft.typed.calls.prefixes import PACK
 
 
 class Bank(Machine):
@@ -148,3 +150,45 @@ class Odd(Machine):
 def test_an_exception_without_a_usable_text_is_logged_and_stops_no_server(kind):
     [text] = warnings_of(Log(Odd), (Odd.look_up, kind) if kind else (Odd.with_notes,))
     assert " raised KeyError" in text and text.isprintable()
+
+
+@pytest.fixture
+def timed(monkeypatch):
+    """Return a replica's times, and a function that runs a call for some seconds."""
+    log, clock = Log(Bank), [100.0]
+
+    def run(method, seconds):
+        monkeypatch.setattr(state_machine, "perf_counter", lambda: clock[0])
+        monkeypatch.setattr(counts, "perf_counter", lambda: clock[0] + seconds)
+        log.call(method, "ann")
+        clock[0] += seconds
+
+    return counts.RecentTimes(lambda: log.replica.counts), run
+
+
+def test_a_call_is_estimated_by_the_recent_time_of_its_method(timed):
+    times, run = timed
+    deposit, close = (encode_call(method, ("ann",), {}) for method in (Bank.deposit, Bank.close))
+    assert times.estimate_us(deposit) == counts.UNKNOWN_US
+    run(Bank.deposit, 0.0001)
+    assert times.estimate_us(deposit) == pytest.approx(100, abs=1)
+    assert times.average_us([deposit, close, deposit]) == pytest.approx((200 + counts.UNKNOWN_US) / 3, abs=2)
+    assert times.estimate_us(encode_pack([deposit] * 3)) == pytest.approx(300, abs=3)
+    assert times.estimate_us(encode_pack([deposit] * 128)) == MAX_PACK_US
+
+
+@pytest.mark.parametrize(
+    "call", [b"", b"/" * 500, b"\x91" * 100_000, b"\x91\xa3a/b", encode_pack([b""]), PACK * 9], ids=range(6)
+)
+def test_bytes_that_are_no_call_cost_next_to_nothing(timed, call):
+    assert timed[0].average_us([call, call]) == 1
+
+
+def test_the_busiest_method_is_that_of_the_last_seconds(timed):
+    times, run = timed
+    assert times.busiest() == ""
+    for _ in range(1000):
+        run(Bank.deposit, 0.1)
+    for _ in range(30):
+        run(Bank.refuse, 0.1)
+    assert times.busiest() == "refuse"
