@@ -104,8 +104,9 @@ def test_callers_share_the_time_and_not_the_count(server):
 
 def test_new_connections_do_not_starve_an_old_one(server):
     server.ask(server.line(), range(10), 20_000)
-    for number in range(100):
-        server.ask(server.line(), [f"new {number}"], 5000)
+    for number in range(600):
+        while server.admission.waiting < 12:
+            server.ask(server.line(), [f"new {number}"], 5000)
         server.answer()
     assert {*range(10)} <= {*server.admitted}
 

@@ -73,10 +73,21 @@ class TimedReplica(TypedStateMachine):
 class _Wire(Wire):
     """A busy server reads nothing, and what it writes leaves when it is written."""
 
+    def __init__(self, network, server_id, link):
+        self._process = network.cluster.servers[server_id].clock
+        super().__init__(network, server_id, link)
+        if self._is_open:
+            link.abort = self._close
+
+    def _close(self):
+        """What a client has written still arrives."""
+        clock = self._network.cluster.clock
+        clock.callLater(max(0, self._arrivals[True] - clock.now) + 1e-6, self.abortConnection)
+
     def _later(self, to_server, data):
         clock = self._network.cluster.clock
         if not to_server:
-            written_at = clock.now + self._network.cluster.servers[self.server_id].clock.busy_seconds
+            written_at = clock.now + self._process.busy_seconds
             self._arrivals[False] = max(self._arrivals[False], written_at)
         super()._later(to_server, data)
 
@@ -108,9 +119,7 @@ class _Network(Network):
         if self.cluster.servers[host].node is None:
             link.lost("Connection refused")
         else:
-            wire = _Wire.__new__(_Wire)
-            wire._process = self.cluster.servers[host].clock
-            wire.__init__(self, host, link)
+            _Wire(self, host, link)
 
 
 @attrs.define(eq=False)
