@@ -92,14 +92,15 @@ def test_a_frozen_server_costs_a_second_and_a_little_more_each_time_that_the_gat
     assert site.has_deposits(2, 1 + 0.7 * offers)
 
 
-def test_a_client_whose_connection_has_timed_out_returns_to_its_gateway():
+@pytest.mark.parametrize("offers", [0, 1])
+def test_a_client_whose_connection_has_timed_out_returns_to_its_gateway(offers):
     site = Gateway()
     site.begin_at(site.leader)
     site.freeze(site.leader)
     site.deposit(site.client)
     site.cluster.run(SILENCE_S)
-    site.picks = [site.third]
-    assert site.has_deposits(2, 0.5)
+    site.picks = [*[site.leader] * offers, site.third]
+    assert site.has_deposits(2, 0.5 + 1.5 * offers)
 
 
 def test_a_scout_to_the_leader_does_not_keep_a_client_at_a_frozen_follower():

@@ -333,8 +333,9 @@ class ServerConnection:
             # The answer may wait in this client's own event loop, and a connection takes several turns of that loop.
             self.dead_at, self.excuses = now + min(10 * late_s, CONNECT_S), self.excuses + 1
             return False
-        # Perhaps all servers are overloaded. Then early questions would only add to that.
-        self._patience.learn(SILENCE_S, now)
+        # Perhaps all servers are overloaded. Then early questions would only add to that. But a gateway may just have
+        # chosen the same frozen server for each witness, and may do so again.
+        self._patience.learn(WITNESS_S if self._choice.has_only_gateways else SILENCE_S, now)
         return True
 
     def why_silent(self) -> str:
