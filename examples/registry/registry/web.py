@@ -2,20 +2,25 @@
 
 import json
 
-from twisted.internet.defer import Deferred
+from twisted.internet.defer import CancelledError, Deferred, DeferredSemaphore, TimeoutError
 from twisted.web.resource import Resource
 from twisted.web.server import NOT_DONE_YET
 
 from registry.leases_pb2 import Claim
 from txraft.errors import CommandTooLarge, NotLeader, OutcomeUnknown, Overloaded, Stopped
 
+MAX_PROPOSALS = 8
+MAX_WAIT_S = 1
+
 
 class Leases(Resource):
     isLeaf = True
 
-    def __init__(self, node):
+    def __init__(self, node, clock):
         super().__init__()
         self.node = node
+        self.clock = clock
+        self.slots = DeferredSemaphore(MAX_PROPOSALS)
 
     def render_GET(self, request):
         return respond(request, self.look_up(request))
@@ -30,8 +35,19 @@ class Leases(Resource):
     async def claim(self, request):
         [owner], [seconds] = request.args[b"owner"], request.args[b"seconds"]
         claim = Claim(name=b"/".join(request.postpath), owner=owner, seconds=int(seconds))
-        lease = await self.node.propose(claim.SerializeToString())
+        lease = await self.propose(request, claim.SerializeToString())
         return 200 if lease.owner == claim.owner else 409, as_json(lease)
+
+    async def propose(self, request, command):
+        """Propose a command when a slot is free. Drop it if it waits too long, or if its client leaves meanwhile."""
+        slot = self.slots.acquire().addTimeout(MAX_WAIT_S, self.clock)
+        request.notifyFinish().addErrback(lambda _: slot.cancel())
+        await slot
+        try:
+            return await self.node.propose(command)
+        finally:
+            # Release it later, because a run of proposals that fail at once would overflow the stack.
+            self.clock.callLater(0, self.slots.release)
 
 
 def as_json(lease):
@@ -50,6 +66,8 @@ def respond(request, answer):
             status, body = 400, {"error": "expected GET /NAME, or POST /NAME with owner=TEXT&seconds=NUMBER"}
         except (NotLeader, Overloaded, Stopped) as error:
             status, body = 503, {"error": str(error)}
+        except (CancelledError, TimeoutError):
+            status, body = 503, {"error": "the registry is busy, and nothing was done; try again later"}
         except OutcomeUnknown as error:
             # The client may repeat its claim, since that only renews the lease.
             status, body = 504, {"error": str(error)}

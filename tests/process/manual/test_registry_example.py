@@ -1,10 +1,13 @@
 """`examples/registry` on real servers, as docs/state-machine.md, undo.md and encrypt.md describe it."""
 
+import asyncio
 import contextlib
 import http.client
+import itertools
 import json
 import shutil
 import ssl
+import statistics
 import sys
 import time
 
@@ -139,6 +142,49 @@ def test_a_rollout_and_a_crash_keep_the_leases(start, edits):
     wait_for_health(servers)
     assert [{name: ask(server, name) for name in told} for server in servers] == [told] * 3
     assert is_long(ask(servers[0], "long", 600))
+
+
+SLOW = "machine.py", "        held = self", "        __import__('time').sleep(0.02)\n        held = self"
+PATIENCE_S = 3
+
+
+async def is_answered_in_time(server, after_s=0):
+    await asyncio.sleep(after_s)
+    with contextlib.suppress(TimeoutError):
+        async with asyncio.timeout(PATIENCE_S):
+            reader, writer = await asyncio.open_connection("127.0.0.1", server.client_port)
+            with contextlib.closing(writer):
+                writer.write(b"POST /printer?owner=ann&seconds=60 HTTP/1.1\r\nHost: registry\r\n\r\n")
+                return b" 200 " in await reader.readline()
+    return False
+
+
+async def capacity_of(servers):
+    """Return how many claims per second 16 clients get answered. That is below 50 on a busy host."""
+
+    async def claim_in_a_loop(server):
+        return sum([await is_answered_in_time(server) for _ in range(12)])
+
+    began = time.monotonic()
+    answered = await asyncio.gather(*map(claim_in_a_loop, itertools.islice(itertools.cycle(servers), 16)))
+    return sum(answered) / (time.monotonic() - began)
+
+
+async def spike(servers, capacity):
+    """Return the share of the capacity that is answered in time during a spike, and the share of calls afterwards."""
+    during = [at / (2 * capacity) for at in range(round(40 * capacity))]
+    afterwards = [20 + 2 * at / capacity for at in range(round(5 * capacity))]
+    answered = await asyncio.gather(*map(is_answered_in_time, itertools.cycle(servers), during + afterwards))
+    return 2 * statistics.mean(answered[: len(during)]), statistics.mean(answered[len(during) :])
+
+
+@pytest.mark.soak
+def test_it_stays_useful_during_a_spike_and_afterwards(start):
+    wait_for_health(servers := start(3, SLOW))
+    capacity = asyncio.run(capacity_of(servers))
+    during, afterwards = asyncio.run(spike(servers, capacity))
+    print(f"capacity: {capacity:.0f} per second; in time: {during:.0%} of it, and {afterwards:.0%} afterwards")
+    assert during > 0.7 and afterwards > 0.8
 
 
 @pytest.mark.long
