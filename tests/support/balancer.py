@@ -43,7 +43,7 @@ class Balanced:
         self._directory = directory
         members = ",".join(f"{self.hosts.address(number)}:29922" for number in SERVERS)
         for number in SERVERS:
-            lines = [f"servers={members}", f"interface={self.hosts.address(number)}", "metrics_port=29997"]
+            lines = [f"servers={members}", f"interface={self.hosts.address(number)}", "metrics_port=29923"]
             (directory / str(number)).mkdir()
             (directory / str(number) / "raft.conf").write_text("\n".join([*lines, "accept_no_tls=yes", *settings, ""]))
             assert not self.hosts.run(number, ["ip", "route", "add", "blackhole", self.hosts.address(CLIENT)])
@@ -73,7 +73,7 @@ class Balanced:
     def is_ready(self, number: int) -> bool:
         opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
         with self.hosts.inside(BALANCER), contextlib.suppress(OSError):
-            opener.open(f"http://{self.hosts.address(number)}:29997/readyz", timeout=1).close()
+            opener.open(f"http://{self.hosts.address(number)}:29923/readyz", timeout=1).close()
             return True
         return False
 

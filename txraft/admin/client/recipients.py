@@ -98,9 +98,9 @@ class Channel:
     def __init__(self, asker: Asker, to: Recipient) -> None:
         self.to = to
         self.status: Answer = {}
-        self._pool = _Pool(asker.clock)
+        self._connections = _Pool(asker.clock)
         self._asker = copy.copy(asker)
-        http = with_pool(asker._http, self._pool)
+        http = with_pool(asker._http, self._connections)
         self.keeps_connection = http is not None
         self._asker._http = http or asker._http
         if to.server_id:
@@ -128,14 +128,14 @@ class Channel:
                     raise
             # Before release 0.9, a server can't check the names. The second question exposes such a proxy.
             if is_old and await self.ask_status(timeout_s):
-                self._pool.is_sealed = True
+                self._connections.is_sealed = True
                 if not await self.ask_status(timeout_s):
                     break
                 return await self._asker.ask(address, method, path, body, timeout_s, download)
         raise NotThere(self.to)
 
     def close(self) -> None:
-        self._pool.closeCachedConnections()
+        self._connections.closeCachedConnections()
 
 
 class Recipients:
