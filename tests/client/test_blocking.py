@@ -35,6 +35,7 @@ from txraft.errors import CommandTooLarge, OutcomeUnknown, Unavailable
 from txraft.typed.calls.methods import encode_result, signature_of
 from txraft.typed.calls.wire import (
     Command,
+    Forget,
     Hello,
     Open,
     Opened,
@@ -252,6 +253,7 @@ class Slow:
     def __init__(self, listener: socket.socket) -> None:
         self.address = f"127.0.0.1:{listener.getsockname()[1]}"
         self.held: SimpleQueue[tuple[socket.socket, Command]] = SimpleQueue()
+        self.forgotten: SimpleQueue[int] = SimpleQueue()
         self.sessions = 0
         self.amounts: list[int] = []
         threading.Thread(target=serve, args=(listener, self._answer), daemon=True).start()
@@ -266,6 +268,8 @@ class Slow:
                     elif isinstance(request, Open):
                         self.sessions += 1
                         connection.sendall(encode(Opened(request.id, "1-00000000", 10_000)))
+                    elif isinstance(request, Forget):
+                        self.forgotten.put(request.id)
                     elif b"slow" in request.body:
                         self.held.put((connection, request))
                     else:
@@ -316,13 +320,16 @@ def test_each_of_many_threads_gets_its_own_results(slow):
         assert [each.result(20) for each in threads] == [{n} for n in range(16)]
 
 
-def test_ctrl_c_in_the_thread_that_has_the_connection_leaves_other_calls_in_their_session(slow):
+def test_ctrl_c_in_the_thread_that_has_the_connection_withdraws_only_its_own_call(slow, monkeypatch):
+    # The thread with the connection stays in its wait until the signal comes.
+    monkeypatch.setattr("txraft.client.blocking_connection._wait_s", lambda *_: 15)
     others = []
 
     def interrupt() -> None:
-        slow.held.get(timeout=10)
-        others.append(in_thread(bank.deposit, "slow", 2))
         others.append(slow.held.get(timeout=10)[1])
+        others.append(in_thread(bank.deposit, "slow", 2))
+        others.append(slow.held.get(timeout=10))
+        wait_until(lambda: bank.txraft_client._is_waiting, "the client waits for the server")
         signal.pthread_kill(threading.main_thread().ident, signal.SIGUSR1)
 
     before = signal.signal(signal.SIGUSR1, signal.default_int_handler)
@@ -331,12 +338,11 @@ def test_ctrl_c_in_the_thread_that_has_the_connection_leaves_other_calls_in_thei
             in_thread(interrupt)
             bank.deposit("slow", 1)
         signal.signal(signal.SIGUSR1, before)
-        other, sent = others
-        connection, repeated = slow.held.get(timeout=10)
-        assert (repeated.session, repeated.sequence, repeated.body) == (sent.session, sent.sequence, sent.body)
-        slow.go(connection, repeated)
+        interrupted, other, held = others
+        assert slow.forgotten.get(timeout=10) == interrupted.id
+        slow.go(*held)
         assert other.result(10) == 2
-        assert slow.held.empty(), "the interrupted call isn't repeated"
+        assert slow.held.empty() and slow.forgotten.empty(), "no call is repeated"
 
 
 @pytest.mark.parametrize("step", ["begin", "received"])

@@ -9,7 +9,7 @@ import pytest
 from twisted.internet.task import Clock
 
 from txraft.errors import NotLeader
-from txraft.frontend.admission import COMMANDS, QUERIES, TICK_S, UNQUEUED, Admission, Busy, Line
+from txraft.frontend.admission import COMMANDS, QUERIES, TICK_S, Admission, Busy, Line
 
 
 class Server:
@@ -20,6 +20,7 @@ class Server:
         pace = SimpleNamespace(
             patience_s=5,
             commit_s=lambda: self.commit_s,
+            share_of_backlog_s=float,
             are_commands_held=lambda: self.is_held,
             lacks_leader=lambda: not self.has_leader,
             refusal=lambda: None if self.has_leader else NotLeader(None),
@@ -82,7 +83,7 @@ def test_each_request_returns_what_it_took_and_an_empty_queue_has_no_timer(serve
     server.admission.add(server.line(), COMMANDS, [(number, number, b"%d" % (7 * number)) for number in range(300)])
     server.clock.advance(0)
     server.answer(300)
-    assert (server.admission.load_us, server.admission.counts) == ([0, 0, 0], [0, 0, 0])
+    assert (server.admission.load_us, server.admission.counts) == ([0, 0], [0, 0])
     assert server.clock.getDelayedCalls() == []
 
 
@@ -111,11 +112,13 @@ def test_new_connections_do_not_starve_an_old_one(server):
     assert {*range(10)} <= {*server.admitted}
 
 
-def test_callers_that_never_wait_count_but_cannot_starve_the_others(server):
-    assert server.admission.enter(UNQUEUED, 20_000, 600)
-    server.ask(server.line(), range(10), 1000)
-    assert server.admitted == [0, 1]
-    assert server.answer() == [2]
+@pytest.mark.parametrize(("others", "count"), [(1, 50), (40, 100)])
+def test_a_slow_call_waits_for_its_fair_turn_but_not_much_longer_than_two_seconds(server, others, count):
+    for number in range(others):
+        server.ask(server.line(), [(number, each) for each in range(100)])
+    server.ask(server.line(), ["slow"], 10**6)
+    assert "slow" not in server.answer(count // 2)
+    assert "slow" in server.answer(count)
 
 
 def test_only_a_request_that_still_waits_is_refused(server):
@@ -163,12 +166,18 @@ def test_a_line_that_was_empty_is_in_order_again(server):
     assert server.answer(3) == [30, 32, 33]
 
 
-def test_only_requests_that_have_waited_count_as_given_up(server):
+def test_only_requests_that_have_waited_for_the_machine_count_as_given_up(server):
     line = server.line()
     server.ask(line, range(9))
     server.admission.give_up(line, [3])
     server.clock.advance(0.5)
     server.admission.give_up(line, [0, 4, 5])
+    server.is_held = True
+    server.clock.advance(TICK_S)
+    server.admission.give_up(line, [6])
+    server.is_held, server.has_leader = False, False
+    server.clock.advance(TICK_S)
+    server.admission.give_up(line, [7])
     assert (server.admission.given_up, server.admission.given_up_at) == (2, 0.5)
 
 

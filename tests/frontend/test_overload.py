@@ -88,10 +88,12 @@ def test_after_the_leaders_death_a_batch_stalls_nobody_and_runs_once(site):
 
 def test_a_client_that_moves_to_the_leader_withdraws_its_batch_first(site):
     quiet = site.client()
+    site.network.delay_s = 0.06
     calls = batch(site, site.network.client(machine=Mill, servers=f"{site.follower}:1"), 150)
     others = site.finish(site.offer(lambda: site.call(quiet, Mill.count), 5, 2))
-    assert max(each.seconds for each in others) < 0.6
+    assert max(each.seconds for each in others) < 0.8
     assert all(each.is_answered for each in site.finish(calls))
+    assert site.admission(site.follower).given_up == 0
     assert site.network.wires and {wire.server_id for wire in site.network.wires} == {site.leader}
 
 
@@ -156,17 +158,26 @@ def test_the_commands_of_a_client_that_closes_run_in_order(site):
     assert isinstance(calls[-1].outcome, OutcomeUnknown)
 
 
-def test_a_client_of_0_8_never_waits_and_cannot_starve_the_others(site):
-    old, new = as_of_0_8(site.network.client(machine=Mill, servers=f"{site.leader}:1")), site.client()
+@pytest.mark.parametrize("is_at_leader", [True, False])
+def test_a_client_of_0_8_never_waits_and_leaves_the_others_a_share(site, is_at_leader):
+    old = as_of_0_8(site.network.client(machine=Mill, servers=f"{site.leader}:1"))
     site.finish([site.call(old)])
-    calls = batch(site, old, 50)
+    site.offer(lambda: site.call(old), 5 * CAPACITY, 0.3)
     site.cluster.run(0.1)
     assert site.admission().waiting == 0
-    assert sum(site.admission().load_us) > 10 * BUDGET_US
-    later = site.offer(lambda: site.call(old), 1.2 * CAPACITY, 0.2) + batch(site, new, 2)
-    site.cluster.run(0.1)
-    assert site.admission().waiting == 0
-    assert all(each.is_answered for each in site.finish(calls + later))
+    posts = [site.post(at=site.leader if is_at_leader else site.follower)[0] for _ in range(100)]
+    for _ in range(60):
+        for _ in range(80 - len(old.protocol.calls.by_id)):
+            site.call(old)
+            site.cluster.run(0.003)
+        site.cluster.run(0.085)
+    assert sum(each.is_answered for each in posts) > 0.1 * 6 * CAPACITY
+
+
+def test_three_servers_do_not_raise_each_others_budgets(site):
+    posts = [site.post(at=name)[0] for name in site.cluster.servers for _ in range(150)]
+    site.finish(posts[:100])
+    assert site.admission().backlog_s < 1
 
 
 @pytest.mark.parametrize("own_limit", [False, True])
@@ -212,6 +223,17 @@ def test_a_pack_is_dropped_if_all_its_callers_have_left_and_admitted_if_some_hav
     site.finish(site.calls)
     assert early == [number for number in numbers(packed) if number in site.done()]
     assert early == (numbers(packed) if cancelled == 1 else [])
+
+
+def test_a_repeated_pack_is_admitted_at_once_if_one_of_its_callers_has_left(site):
+    client = site.client()
+    site.finish(batch(site, client, 3, Mill.note))
+    batch(site, client, 150)
+    packed = batch(site, client, 20, Mill.note)
+    site.cluster.run(0.2)
+    site.network.crash(site.leader)
+    site.cancel(client, packed[0])
+    assert site.cluster.run_until(lambda: packed[0].number in site.done(site.follower), 1.5)
 
 
 def test_the_calls_of_a_pack_that_times_out_did_nothing(site):
@@ -265,7 +287,7 @@ def test_a_query_leaves_the_budget_when_it_moves_to_a_child(site, monkeypatch):
     site.call(clients[1], Mill.weigh)
     site.post("weigh")
     site.cluster.run(0.5)
-    assert (len(waiters), site.admission().load_us) == (32, [0, 0, 0])
+    assert (len(waiters), site.admission().load_us) == (32, [0, 0])
     for waiter in waiters:
         waiter.callback(msgspec.msgpack.encode([query(encode_call(Mill.count, (0,), {}))]))
 
@@ -273,27 +295,35 @@ def test_a_query_leaves_the_budget_when_it_moves_to_a_child(site, monkeypatch):
 # -- HTTP
 
 
-@pytest.mark.parametrize(("close_after_s", "has_run"), [(0.5, True), (1.2, False)])
-def test_an_http_client_that_closes_its_side_at_once_still_waits(site, close_after_s, has_run):
-    for _ in range(100):
+@pytest.mark.parametrize("is_lost", [False, True])
+@pytest.mark.parametrize(("after_s", "has_run"), [(0.5, True), (1.2, False)])
+def test_the_command_of_an_http_client_that_closes_runs_at_once_or_never(site, after_s, has_run, is_lost):
+    for _ in range(120):
         site.post()
-    call, client = site.post(close_after_s=close_after_s)
-    site.cluster.run(3)
-    assert (call.number in site.done(), client.response.status) == (has_run, 200 if has_run else 503)
-
-
-@pytest.mark.parametrize(("lost_after_s", "has_run"), [(0.1, True), (1.2, False)])
-def test_the_command_of_a_lost_http_connection_runs_at_once_or_never(site, lost_after_s, has_run):
-    for _ in range(100):
-        site.post()
-    call, client = site.post()
-    site.cluster.run(lost_after_s)
-    lose(client)
-    call.ended = site.clock.now
+    call, client = site.post(close_after_s=after_s + 0.01 * is_lost)
+    site.cluster.run(after_s)
+    if is_lost:
+        call.ended = site.clock.now
+        lose(client)
     site.cluster.run(0.5)
     assert (call.number in site.done()) is has_run
     site.cluster.run(2)
     assert (call.number in site.done()) is has_run
+    assert is_lost or client.response.status == (200 if has_run else 503)
+
+
+def test_an_http_client_that_closes_its_side_at_once_gets_its_answer_whatever_the_load(site):
+    clients = [site.post(method, close_after_s=0.001)[1] for method in ["grind"] * 100 + ["weigh"] * 30]
+    site.cluster.run(1.5)
+    clients.append(site.post(close_after_s=0.001)[1])
+    site.cluster.run(2)
+    assert {client.response.status for client in clients} == {200}
+
+
+def test_http_clients_with_a_short_timeout_do_not_flood_the_log(site):
+    site.offer(lambda: site.post(close_after_s=0.5)[0], 2 * CAPACITY, 6)
+    assert site.admission().backlog_s < 2.5
+    assert site.admission().given_up > 100
 
 
 def test_an_http_request_that_has_waited_too_long_gets_503(monkeypatch):

@@ -130,7 +130,7 @@ def test_callers_that_give_up_for_another_cause_are_no_overload(cause):
     else:
         callers.node.inspector.server.must_not_append = True
     callers.keep_calling(2)
-    assert callers.admission.given_up > 0
+    assert callers.admission.waiting > 0
     assert "overloaded" not in codes_in_why(callers.node)
 
 

@@ -23,7 +23,7 @@ from txraft.api.parsing import MAX_HEAD_BYTES, Request, take_head
 from txraft.api.problems import MEDIA_TYPE, Kind, Problem
 from txraft.errors import Quarantined, Stopped
 from txraft.frontend import Connection, ConnectionFactory, User
-from txraft.frontend.admission import admission_of
+from txraft.frontend.admission import COMMANDS, admission_of
 from txraft.util.presence import Presence
 
 TICK_S = 5
@@ -37,6 +37,8 @@ ANSWER_S = 30
 
 STAYED_S = 1.0
 """A client that closes its side sooner after its request hasn't given up. It may still read, or need no answer."""
+AT_ONCE_S = 0.1
+"""The same, once admitted work waits for `STAYED_S`. Otherwise, clients with a short timeout would flood the log."""
 
 IDLE_S = 75
 """How long a client may take to read a response and begin its next request. Load balancers often allow 60 s."""
@@ -244,19 +246,18 @@ class HttpConnection(Connection):
         super().connectionLost(reason)
 
     def _leave_queue(self, is_gone: bool) -> None:
-        """The client has closed its side, or `is_gone`. Its request must not run long after that."""
+        """The client has closed its side, or `is_gone`. It may repeat a command next, so that must not stay queued."""
         exchange = self._exchange
-        if exchange is None or exchange.is_over or exchange.queued is None:
+        if exchange is None or exchange.is_over or exchange.queued_in is None:
             return
-        line, since = exchange.queued
-        if self.host.reactor.seconds() - since >= STAYED_S:
-            exchange.queued = None
-            admission_of(self.host).give_up(line, [exchange])
-        elif is_gone:
-            admission_of(self.host).admit_now(line, [exchange])
-        else:
-            # It may have had a short timeout. Then newer requests should pass those of such clients.
-            line.newest_turns += 1
+        (line, since), admission = exchange.queued_in, admission_of(self.host)
+        stayed_s = self.host.reactor.seconds() - since
+        has_given_up = stayed_s >= (STAYED_S if admission.backlog_s < STAYED_S else AT_ONCE_S)
+        if not has_given_up and exchange in line.tickets and line.tickets[exchange].kind == COMMANDS:
+            admission.admit_now(line, [exchange])
+        elif has_given_up or is_gone:
+            exchange.queued_in = None
+            admission.give_up(line, [exchange])
 
     # -- one exchange
 
@@ -392,8 +393,8 @@ class HttpConnection(Connection):
         exchange, self.is_last = self._exchange, True
         if exchange is not None and exchange.is_streaming:
             exchange.fail(Problem(Kind.NOT_DONE, "this server is stopping"))
-        elif exchange is not None and exchange.queued is not None:
-            admission_of(self.host).refuse(exchange.queued[0], [exchange], Stopped("this server is stopping"))
+        elif exchange is not None and exchange.queued_in is not None:
+            admission_of(self.host).refuse(exchange.queued_in[0], [exchange], Stopped("this server is stopping"))
         if exchange is None or exchange.is_over:
             super().finish()
 

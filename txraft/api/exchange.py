@@ -24,7 +24,8 @@ class BaseExchange:
     :ivar needs_login: whether the request must not get the rights of a cluster without users.
     :ivar is_over: whether it has its response, or the client has left.
     :ivar is_submitted: whether a node may have a command for it. Then no timeout may say that nothing was done.
-    :ivar may_wait: whether it may wait in the server's queue. `queued` is then its line, and when it began to wait.
+    :ivar may_wait: whether it may wait in the server's queue.
+    :ivar queued_in: the line in which it waits or has waited, and when it began to; else None.
     :ivar on_over: called when it is over.
     :ivar on_caught_up: called when the client of a stream has read what was sent.
     :ivar on_users: called when the users may have changed.
@@ -37,7 +38,7 @@ class BaseExchange:
     body = b""
     parts: frozenset[str] = frozenset()
     is_over = is_submitted = needs_login = may_wait = False
-    queued: tuple[Line, float] | None = None
+    queued_in: tuple[Line, float] | None = None
     on_over: Callable[[], object] | None = None
     on_caught_up: Callable[[], object] | None = None
     on_users: Callable[[], object] | None = None

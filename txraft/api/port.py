@@ -24,7 +24,7 @@ from txraft.api.passing import Passer, Receiver
 from txraft.api.problems import Kind, Problem
 from txraft.errors import ConfigError, NotLeader, Refusal
 from txraft.frontend import ANYBODY, ConnectionFactory, ConnectionLimits, Host, User
-from txraft.frontend.admission import COMMANDS, QUERIES, UNQUEUED, Charge, Line, admission_of
+from txraft.frontend.admission import COMMANDS, QUERIES, Charge, Line, admission_of
 from txraft.net.origins import is_our_name, is_same_origin
 from txraft.typed.json.description import MachineInfo, MethodInfo, UnknownMethod, describe_machine, quoted, suggestion
 from txraft.typed.json.identities import identity_of_values
@@ -234,21 +234,21 @@ class Api:
         if method.is_command and (key := key_of(exchange)) is not None:
             keyed = key, identity_of(method, arguments), identity_of_values(method, values)
         admission, kind = self._admission, COMMANDS if method.is_command else QUERIES
-        if charge := admission.enter(kind if exchange.may_wait else UNQUEUED, admission.times.estimate_us(call)):
+        if charge := admission.enter(kind, admission.times.estimate_us(call)) if exchange.may_wait else admission.free:
             self._submit(exchange, method, user, call, keyed, charge)
         else:
-            exchange.queued = self._line, self._host.reactor.seconds()
+            exchange.queued_in = self._line, self._host.reactor.seconds()
             admission.add(self._line, kind, [(exchange, _Call(exchange, method, user, call, keyed), call)])
 
     def _admit(self, calls: list[_Call], charge: Charge) -> None:
         """Go on with requests that have waited in the queue. The users may have changed meanwhile."""
         for each in calls:
-            user = self._host.logins.present(each.user)
-            if each.exchange.is_over or user is None or not user.has_rights_of(each.user):
-                charge.release()
+            own = charge.take_one()
+            if (user := self._host.logins.present(each.user)) is None or not user.has_rights_of(each.user):
                 each.exchange.fail(Problem(Kind.LOGIN_NEEDED, "the users have changed; log in again"))
-            else:
-                each.exchange.attempt(self._submit, *each, charge.take_one())
+            each.exchange.attempt(self._submit, *each, own)
+            if each.exchange.is_over:
+                own.release()
 
     def _submit(
         self,

@@ -140,7 +140,7 @@ class BlockingConnection:
         self._begun: dict[int, _Call] = {}
         self._bell: Bell | None = None
         self._outcomes: list[tuple[int, bytes | Exception]] = []
-        self._is_polling = self._is_starting = False
+        self._is_polling = self._is_waiting = self._is_starting = False
         self._scouting: _Dialling | None = None
         self._turns = count(random.Random().getrandbits(16))
         self._read_at = -inf
@@ -246,6 +246,8 @@ class BlockingConnection:
                 try:
                     if calls:
                         calls[0].wake()
+                        if call.outcome is None:
+                            self.wake()  # The thread that serves must withdraw this call.
                 except IndexError:
                     pass  # That thread has just left.
 
@@ -256,6 +258,7 @@ class BlockingConnection:
         if call.start is None:
             self._close()
             return
+        is_intact = self._is_waiting = False
         try:
             if monotonic() > self._read_at + IDLE_S:
                 self._catch_up()
@@ -266,18 +269,25 @@ class BlockingConnection:
                 if limit is not None:
                     self._apply_limit(call, limit, now)
                 ready = self._act(now)
-                if ready.connect or ready.scout or self._scouting:
-                    # Also if this call is over, since the protocol object waits for the attempts.
-                    self._dial(ready)
                 if call.outcome is None:
                     self._exchange(_wait_s(min(ready.wake_at, end), limit, now), limit)
                 elif self._unsent:
                     self._send()
+            is_intact = True
         except BaseException:
-            # Such as Ctrl-C. It may have come between any two steps. The next thread sends all calls again.
-            self.protocol.interrupted(monotonic())
-            self._disconnect()
+            # Such as Ctrl-C or `gevent.Timeout`. It mostly comes during a wait, and then concerns only this call.
+            if self._is_waiting:
+                self.protocol.calls.give_up(call.id)
+                self._act(monotonic())
+                if self._unsent:
+                    self._send()
+                is_intact = True
             raise
+        finally:
+            if not is_intact:
+                # It may have come between any two steps. The next thread sends all calls again.
+                self.protocol.interrupted(monotonic())
+                self._disconnect()
 
     def _take_news(self) -> None:
         """Tell the protocol object of calls that have come or left. The next thread goes on if this is interrupted."""
@@ -313,7 +323,7 @@ class BlockingConnection:
             self.protocol.calls.note_due(call.id)
 
     def _act(self, now: float) -> Ready:
-        """Ask the protocol object, and hand out the outcomes."""
+        """Ask the protocol object, hand out the outcomes, and begin the attempts to connect."""
         ready = self.protocol.ready(now)
         # They stay here until all are handed out, in case this thread is interrupted.
         self._outcomes += ready.outcomes
@@ -327,6 +337,9 @@ class BlockingConnection:
             self._say_last_words(ready.last_words)
             self._disconnect()
         self._unsent += ready.data
+        if ready.connect or ready.scout or self._scouting:
+            # Also if this call is over, since the protocol object waits for the attempts.
+            self._dial(ready)
         return ready
 
     def _say_last_words(self, data: bytes) -> None:
@@ -396,10 +409,10 @@ class BlockingConnection:
         if (bell := self._bell) is None:
             wait_s = min(wait_s, self._unshared_s)
         # First this, then the look at the news. So each of them is either seen, or rings the bell.
-        self._is_polling = True
+        self._is_polling = self._is_waiting = True
         has_news = self._news or (limit is not None and limit.closed.is_set)
         ready = wait_for_sockets({connection.fileno(): bool(self._unsent)}, bell, 0 if has_news else wait_s)
-        self._is_polling = False
+        self._is_polling = self._is_waiting = False
         if connection.fileno() in ready:
             self._receive(connection)
 

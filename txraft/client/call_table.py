@@ -40,6 +40,7 @@ from txraft.typed.calls.wire import (
     MAX_JOINED_BYTES,
     MAX_PENDING,
     MAX_PENDING_BYTES,
+    Cause,
     Command,
     Forget,
     Opened,
@@ -94,7 +95,7 @@ class InFlight:
         else:
             self.pending[call.id] = call
             self.pending_bytes += len(call.body)
-            if call.is_due:
+            if call.is_due or call.wanted < len(call.members):
                 self.withdraw(call)
 
     def remove(self, call: Call) -> None:
@@ -124,9 +125,16 @@ class InFlight:
             if call.kind is COMMAND and not call.is_goodbye:
                 self.withdraw(call)
         forgotten, self.forgotten = self.forgotten, []
-        # A pack may have other callers, who still wait.
-        must_run = [call.is_goodbye or (call.wanted > 0 and not (call.is_due or is_leaving)) for call in forgotten]
-        return b"".join([encode(Forget(call.id, must)) for call, must in zip(forgotten, must_run, strict=True)])
+        return b"".join([encode(Forget(call.id, _cause_of(call, is_leaving))) for call in forgotten])
+
+
+def _cause_of(call: Call, is_leaving: bool) -> Cause:
+    if call.is_goodbye:
+        return Cause.MUST_RUN
+    if call.is_over or call.is_due:
+        return Cause.GIVEN_UP
+    # Otherwise this is a pack, and only some of its callers have left.
+    return Cause.MOVES if is_leaving else Cause.MUST_RUN
 
 
 class CallTable:

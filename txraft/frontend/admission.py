@@ -35,6 +35,8 @@ MIN_ADMITTED = 2
 """So many requests are admitted however slow they are, so that one commits while the other runs."""
 GROUPS = 3
 """A group is answered as a whole. So the budget is admitted in at least so many groups, or the machine would pause."""
+ROUND_US = 2_000_000
+"""A slow request waits for about this much work of other callers at most, although its fair turn would come later."""
 TURN_US = 1000
 """A turn admits cheap requests until they take this long together."""
 
@@ -48,8 +50,7 @@ GIVEN_UP_S = 0.2
 TICK_S = 0.02
 """While requests wait, the queue looks this often whether there is a leader, and whether commands are held."""
 
-QUERIES, COMMANDS, UNQUEUED = range(3)
-"""The kinds of admitted work. The last one is that of callers which can't withdraw, and therefore never wait."""
+QUERIES, COMMANDS = range(2)
 
 
 class Busy(Overloaded):
@@ -96,6 +97,8 @@ class Charge(msgspec.Struct, eq=False):
 
     def take_one(self) -> Charge:
         """Return a charge of its own for one of the requests."""
+        if not self.count:
+            return self
         self.count -= 1
         return Charge(self.admission, self.kind, self.each_us, 1)
 
@@ -167,14 +170,16 @@ class Admission:
 
     :ivar times: a real server of a typed class sets this. A simulation may set times that repeat with its seed.
     :ivar load_us: the admitted work, by kind, like `counts`.
+    :ivar free: the charge of requests that pass the queue, because their callers can't withdraw them or have left.
     :ivar lines: those with a request.
     :ivar given_up: how many requests were given up after they had waited, and `given_up_at` when the last one was.
     """
 
     def __init__(self, clock: IReactorTime, pace: Pace) -> None:
         self.times: CallTimes = _NoTimes()
-        self.load_us = [0, 0, 0]
-        self.counts = [0, 0, 0]
+        self.load_us = [0, 0]
+        self.counts = [0, 0]
+        self.free = Charge(self, COMMANDS, 0, 0)
         self.lines: dict[Line, None] = {}
         self.given_up = 0
         self.given_up_at = -inf
@@ -193,6 +198,11 @@ class Admission:
         """How many requests are in the queue. A pack counts as one."""
         return sum(len(line.tickets) for line in self.lines)
 
+    @property
+    def backlog_s(self) -> float:
+        """For how long the oldest admitted request has waited for the state machine."""
+        return self._pace.backlog_s()
+
     def busiest(self) -> str:
         """See `CallTimes`."""
         return self.times.busiest()
@@ -200,10 +210,9 @@ class Admission:
     # -- what the ports do
 
     def enter(self, kind: int, each_us: int, count: int = 1) -> Charge | None:
-        """Admit requests at once, and return their charge. Return None if they must wait, which `UNQUEUED` never do."""
+        """Admit requests at once, and return their charge. Return None if they must wait."""
         load_us, counts = self.load_us, self.counts
-        is_full = sum(load_us) + count * each_us > self._budget_us
-        if kind != UNQUEUED and (self.lines or (is_full and counts[QUERIES] + counts[COMMANDS] + count > MIN_ADMITTED)):
+        if self.lines or (sum(load_us) + count * each_us > self._budget_us and sum(counts) + count > MIN_ADMITTED):
             return None
         load_us[kind] += count * each_us
         counts[kind] += count
@@ -230,7 +239,8 @@ class Admission:
                 dropped.append(ticket.request)
                 longest_s = max(longest_s, waited_s := now - ticket.arrived_at)
                 line.may_reorder |= waited_s >= REORDER_S
-                if waited_s >= GIVEN_UP_S:
+                # Without a leader, or while commands are held, callers give up however little work there is.
+                if waited_s >= GIVEN_UP_S and not (self._is_held or self._pace.lacks_leader()):
                     self.given_up, self.given_up_at = self.given_up + 1, now
             line.newest_turns += line.may_reorder
         self._plan(line)
@@ -239,16 +249,18 @@ class Admission:
 
     def admit_now(self, line: Line, keys: Iterable[Hashable]) -> None:
         """Admit these commands in this order, whatever the load. Their callers have left, and expect them to run."""
-        tickets = [line.tickets.pop(key) for key in keys if key in line.tickets]
-        self._plan(line)
-        self._admit(line, [self._charged(ticket) for ticket in tickets])
+        if requests := self._take_out(line, keys):
+            line.admit(requests, self.free)
 
     def refuse(self, line: Line, keys: Iterable[Hashable], refusal: Refusal) -> None:
         """Drop and refuse the requests that still wait, although their callers haven't given up."""
-        dropped = [line.tickets.pop(key).request for key in keys if key in line.tickets]
+        if requests := self._take_out(line, keys):
+            line.refuse(requests, refusal)
+
+    def _take_out(self, line: Line, keys: Iterable[Hashable]) -> list[Any]:
+        requests = [line.tickets.pop(key).request for key in keys if key in line.tickets]
         self._plan(line)
-        if dropped:
-            line.refuse(dropped, refusal)
+        return requests
 
     # -- turns
 
@@ -260,13 +272,19 @@ class Admission:
             if not self.lines:
                 self._rest()
         elif (key := line.next_key(self._is_held)) is not None:
-            line.turn = line.used_us + self.times.estimate_us(line.tickets[key].call), next(self._arrivals), line
+            end_us = line.used_us + self._weight(self.times.estimate_us(line.tickets[key].call))
+            line.turn = end_us, next(self._arrivals), line
             heappush(self._turns, line.turn)
+
+    def _weight(self, cost_us: int) -> float:
+        """Return the virtual time that a request uses. Each other line may use as much before its turn."""
+        return cost_us if cost_us <= BUDGET_US else min(cost_us, max(BUDGET_US, ROUND_US / len(self.lines)))
 
     def _rest(self) -> None:
         """The queue is empty."""
         self._turns.clear()
         self._hopeless_since = inf
+        self._budget_us = self._usual_budget_us()
         self._fill_after(TICK_S)
 
     def go_on(self) -> None:
@@ -285,7 +303,8 @@ class Admission:
         """Admit requests until the budget is used."""
         self._fill_after(TICK_S)
         self._expire()
-        self._budget_us = BUDGET_US + int(2e6 * self._pace.commit_s())
+        # Work that passes the queue, here or at another server, would otherwise leave these callers almost no time.
+        self._budget_us = max(self._usual_budget_us(), int(1e6 * self._pace.share_of_backlog_s()))
         is_held = self._pace.are_commands_held()
         if is_held != self._is_held or len(self._turns) > 2 * len(self.lines) + 100:
             self._is_held = is_held
@@ -302,29 +321,30 @@ class Admission:
         for line, tickets in admitted.items():
             self._admit(line, tickets)
 
+    def _usual_budget_us(self) -> int:
+        return BUDGET_US + int(2e6 * self._pace.commit_s())
+
     def _has_room(self) -> bool:
         if self._is_held:
             return self.load_us[QUERIES] < self._budget_us or self.counts[QUERIES] < MIN_ADMITTED
-        return sum(self.load_us) < self._budget_us or self.counts[QUERIES] + self.counts[COMMANDS] < MIN_ADMITTED
+        return sum(self.load_us) < self._budget_us or sum(self.counts) < MIN_ADMITTED
 
     def _take_turn(self, line: Line, admitted: list[tuple[Ticket, int]]) -> None:
         end_us = line.used_us + TURN_US
         while line.used_us < end_us and (key := line.next_key(self._is_held)) is not None:
             line.newest_turns -= line.is_newest_next
             line.turns += 1
-            admitted.append(self._charged(line.tickets.pop(key)))
-            line.used_us += admitted[-1][1]
+            ticket = line.tickets.pop(key)
+            # Only now, since its method may have run for the first time while it waited.
+            cost_us = self.times.estimate_us(ticket.call)
+            admitted.append((ticket, cost_us))
+            self.load_us[ticket.kind] += cost_us
+            self.counts[ticket.kind] += 1
+            line.used_us += self._weight(cost_us)
         # The virtual time follows the lines without passing them. So a caller that begins to wait now neither starves
         # the others, nor waits for a whole round of them.
         self._virtual_us += max(0.0, line.used_us - self._virtual_us) / len(self.lines)
         self._plan(line)
-
-    def _charged(self, ticket: Ticket) -> tuple[Ticket, int]:
-        """Count a request as admitted, and return it with its time. A method may have run since the request came."""
-        cost_us = self.times.estimate_us(ticket.call)
-        self.load_us[ticket.kind] += cost_us
-        self.counts[ticket.kind] += 1
-        return ticket, cost_us
 
     def _admit(self, line: Line, charged: list[tuple[Ticket, int]]) -> None:
         """Pass requests to their port, in groups."""

@@ -34,7 +34,7 @@ from txraft.errors import (
     Stopped,
 )
 from txraft.frontend import ANYBODY, Connection, ConnectionFactory, ConnectionLimits, Host, Session
-from txraft.frontend.admission import COMMANDS, QUERIES, UNQUEUED, Charge, Line, admission_of
+from txraft.frontend.admission import COMMANDS, QUERIES, Busy, Charge, Line, admission_of
 from txraft.frontend.tunnels import Tunnel
 from txraft.sessions.table import SessionCommand, SessionPack
 from txraft.typed.calls.packs import MAX_PACK_CALLS, calls_in
@@ -48,6 +48,7 @@ from txraft.typed.calls.wire import (
     MAX_WATCH_BYTES,
     MAX_WATCHES,
     VERSION,
+    Cause,
     Command,
     Costs,
     Forget,
@@ -273,8 +274,10 @@ class ClientConnection(Connection):
     def _forget(self, forgets: list[Forget]) -> None:
         if (line := self._line) is not None and line.tickets:
             calls = [each for each in forgets if each.id not in self._watches]
-            self._admission.admit_now(line, [each.id for each in calls if each.must_run])
-            self._admission.give_up(line, [each.id for each in calls if not each.must_run])
+            ids = {cause: [each.id for each in calls if each.cause is cause] for cause in Cause}
+            self._admission.admit_now(line, ids[Cause.MUST_RUN])
+            self._admission.refuse(line, ids[Cause.MOVES], Busy(0))
+            self._admission.give_up(line, ids[Cause.GIVEN_UP])
         for forget in forgets:
             if outcome := self._watches.get(forget.id) or self._passed.get(forget.id):
                 outcome.cancel()
@@ -393,8 +396,10 @@ class ClientConnection(Connection):
             else:
                 self._await(group, gatherResults([upstream.ask(self._user_name, command) for command in group]))
             return
-        each_us = self._admission.times.average_us([request.body for request in group])
-        if charge := self._admission.enter(kind if self._may_wait else UNQUEUED, each_us, len(group)):
+        admission, bodies = self._admission, [request.body for request in group]
+        if not self._may_wait:
+            self._submit(group, admission.free, entries)
+        elif charge := admission.enter(kind, admission.times.average_us(bodies), len(group)):
             self._submit(group, charge, entries)
         else:
             self._queue(group, kind)
@@ -423,7 +428,7 @@ class ClientConnection(Connection):
         """Do what `_ask` does for a client that waits for each reply. This needs no list and no Deferred."""
         entry = b"" if isinstance(request, Query) else _entries((request,))[0].encode()
         admission, kind = self._admission, COMMANDS if entry else QUERIES
-        charge = admission.enter(kind if self._may_wait else UNQUEUED, admission.times.estimate_us(request.body))
+        charge = admission.enter(kind, admission.times.estimate_us(request.body)) if self._may_wait else admission.free
         if charge is None:
             self._queue([request], kind)
             return

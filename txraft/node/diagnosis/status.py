@@ -276,7 +276,7 @@ class Inspector:
         else:
             found += why.cluster_problems(server, raft, self.upgrades.missing(raft))
         if admission := self.admission():
-            found += why.overload(server, raft, admission, self.meters.busy_share)
+            found += why.overload(server, admission, self.meters.busy_share)
         if server.settings.auto_join and self.joining is not None:
             found = self.joining.explain(raft, found)
         return [*found, *why.delays(server, raft), *why.read_lease(server, raft, self.upgrades), *self._checked()]

@@ -79,11 +79,8 @@ def delays(server: LocalServer, raft: Raft) -> Iterator[Reason]:
         yield Reason(reason_codes.LATE_HEARTBEATS, sentence, server_id)
 
 
-def overload(server: LocalServer, raft: Raft, admission: Any, busy_share: float) -> Iterator[Reason]:
+def overload(server: LocalServer, admission: Any, busy_share: float) -> Iterator[Reason]:
     """Say that callers give up in this server's queue. For `admission`, see `txraft.frontend.admission`."""
-    # Without a leader, or while commands are held, callers give up however little work there is.
-    if raft.leader_id is None or server.are_commands_held:
-        return
     if server.clock.seconds() - admission.given_up_at < GIVING_UP_S:
         mostly = f", mostly with `{method}`" if (method := admission.busiest()) else ""
         # The advice is in the sentence, because a peer of release 0.8 has none for this code.

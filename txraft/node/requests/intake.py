@@ -1,5 +1,5 @@
 """
-Admission of requests: whether this server accepts a request, and when the core gets it.
+Whether this server accepts a request, and when the core gets it.
 
 Each proposal goes through `Intake.submit`, and each read through `Intake.submit_read`. These only check the limits and
 queue ("gather") the request. The next flush gives the core all gathered requests, so that they share one message and

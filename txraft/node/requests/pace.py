@@ -7,6 +7,7 @@ How quickly this server's requests get through Raft, apart from the time of the 
 from __future__ import annotations
 
 from collections import deque
+from math import inf
 
 from txraft.core.raft import Raft
 from txraft.errors import Refusal
@@ -15,7 +16,7 @@ from txraft.node.requests.forwarding import Outbox
 from txraft.node.requests.proposals import Proposals
 from txraft.node.requests.reads import Reads
 
-SAMPLES = 5
+SAMPLES = 3
 """A time only counts as longer after so many commits in a row."""
 
 LATE_S = 0.25
@@ -59,6 +60,17 @@ class Pace:
         seconds = self._server.clock.seconds() - began
         if is_idle or seconds < min(times_s):
             times_s.append(seconds)
+
+    def backlog_s(self) -> float:
+        """Return the age of the oldest request that is committed or confirmed, and only waits for the state machine."""
+        raft, confirmed = self._server.live, self._reads.confirmed
+        began = self._proposals.oldest_committed(raft.commit_index if raft else 0)
+        return max(0.0, self._server.clock.seconds() - min(began, confirmed[0][1].began if confirmed else inf))
+
+    def share_of_backlog_s(self) -> float:
+        """Return this server's share of `backlog_s`. All shares add up to less, so they can't keep a backlog alive."""
+        raft = self._server.live
+        return self.backlog_s() / (len(raft.membership.members) + 1) if raft else 0.0
 
     def are_commands_held(self) -> bool:
         """Return whether commands make no progress. Only their age tells a follower that its leader holds them."""

@@ -294,6 +294,10 @@ class Proposals:
         """Return when the newest pending batch with a committed entry has arrived, or None if there is none."""
         return next((each.began for each in reversed(self._appended) if each.next_index <= commit_index), None)
 
+    def oldest_committed(self, commit_index: int) -> float:
+        """Like `newest_committed` for the oldest such batch, with infinity instead of None."""
+        return self._appended[0].began if self._appended and self._appended[0].next_index <= commit_index else inf
+
     def oldest_uncommitted(self, commit_index: int) -> float:
         """Return when the oldest appended batch without a committed entry has arrived, or infinity."""
         return next((each.began for each in self._appended if each.next_index > commit_index), inf)

@@ -123,6 +123,17 @@ class Watch(_Message, tag=4):
     seen: bytes
 
 
+class Cause(IntEnum):
+    """Why a client sends `Forget`."""
+
+    GIVEN_UP = 0
+    """The call is cancelled, or its timeout is near."""
+    MUST_RUN = 1
+    """A caller has left, but the command is still wanted. If it waits, the server admits it at once."""
+    MOVES = 2
+    """The client will send the command to another server."""
+
+
 class Forget(_Message, tag=5):
     """
     End a `Watch`. The server refuses it, unless its result is already on the way.
@@ -130,11 +141,11 @@ class Forget(_Message, tag=5):
     From release 0.6 on, it also ends a slow query. The query still gets a reply, which may be an error.
 
     From release 0.9 on, it also withdraws a request that waits in the server's queue, and the reply is `OVERLOADED`.
-    Any other command goes on. `must_run`: a command that waits is admitted at once instead.
+    Any other command goes on.
     """
 
     id: int
-    must_run: bool = False
+    cause: Cause = Cause.GIVEN_UP
 
 
 class Requests(_Message, tag=6):
