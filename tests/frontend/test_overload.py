@@ -107,8 +107,8 @@ def test_a_client_that_leaves_a_frozen_server_withdraws_its_batch_there(site):
     site.cluster.run(0.1)
     site.cluster.resume(frozen)
     assert site.cluster.run_until(lambda: not old.lines, 1)
-    assert sum(old.counts) < 20
     assert all(each.is_answered for each in site.finish(calls))
+    assert site.cluster.elect().raft.log.last_index < 140, "the frozen server has sent the batch to the log, too"
 
 
 @pytest.mark.parametrize(
