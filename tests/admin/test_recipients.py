@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import itertools
+import json
 from collections.abc import Iterable
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from treq.client import HTTPClient
@@ -13,7 +15,7 @@ from twisted.internet.error import ConnectingCancelledError, ConnectionRefusedEr
 from twisted.internet.protocol import Factory, Protocol
 from twisted.internet.task import Cooperator, deferLater
 from twisted.test import iosim
-from twisted.web.client import Agent
+from twisted.web.client import Agent, HTTPConnectionPool
 from twisted.web.iweb import IBodyProducer
 
 from tests.support.admin_stub import SimulatedServers
@@ -38,6 +40,8 @@ class Network:
 
     :ivar targets: the admin ports that the balancer chooses in turn. See `balance`.
     :ivar direct: the ports that answer at the members' own addresses, by host. Other packets are dropped.
+    :ivar refusing: the hosts that refuse connections instead.
+    :ivar connect_s: how long it takes to connect.
     :ivar frozen: the servers whose connections stand still.
     :ivar done: "SERVER OPERATION" for each operation that `record` has seen.
     """
@@ -50,6 +54,8 @@ class Network:
         cluster.run(1)
         self.clock = cluster.clock
         self.direct: dict[str, Any] = {}
+        self.refusing: set[str] = set()
+        self.connect_s = 0.0
         self.frozen: set[str] = set()
         self.done: list[str] = []
         self.connections: list[tuple[str, iosim.IOPump]] = []
@@ -57,14 +63,14 @@ class Network:
         self.record("purge", "snapshot", "check")
         self.client = self.client_of(BALANCER)
 
-    def client_of(self, *servers: str) -> AdminClient:
+    def client_of(self, *servers: str, pool: HTTPConnectionPool | None = None) -> AdminClient:
         def producer(data: Any) -> Any:
             # The default would wait for the global reactor.
             made = IBodyProducer(data)
             made._cooperate = Cooperator(scheduler=lambda work: self.clock.callLater(0, work)).cooperate
             return made
 
-        http = HTTPClient(Agent.usingEndpointFactory(self.clock, self), data_to_body_producer=producer)
+        http = HTTPClient(Agent.usingEndpointFactory(self.clock, self, pool), data_to_body_producer=producer)
         return AdminClient(Asker(http, self.clock), servers)
 
     def balance(self, *targets: str) -> None:
@@ -85,14 +91,18 @@ class Network:
     def connect(self, factory: Factory) -> Deferred[Any]:
         target = next(self.targets) if self._host == "127.0.0.1" else self._host
         admin = (self.admins if self._host == "127.0.0.1" else self.direct).get(target)
-        if target == "refused":
+        if target == "refused" or self._host in self.refusing:
             return fail(ConnectionRefusedError(111))
         if admin is None and target != "closed":
             return Deferred(lambda waiting: waiting.errback(ConnectingCancelledError(None)))
         server, client = admin.site.buildProtocol(None) if admin else Closing(), factory.buildProtocol(None)
         pump = iosim.connect(server, iosim.makeFakeServer(server), client, iosim.makeFakeClient(client), greet=False)
         self.connections.append((target, pump))
-        return succeed(client)
+        if not self.connect_s:
+            return succeed(client)
+        connected = Deferred(lambda waiting: waiting.errback(ConnectingCancelledError(None)))
+        self.clock.callLater(self.connect_s, lambda: connected.called or connected.callback(client))
+        return connected
 
     def result(self, pending: Deferred[Any], seconds: float = 3) -> Any:
         """Return the result or the exception, after at most `seconds` of simulated time."""
@@ -336,3 +346,70 @@ def test_the_server_of_a_backup_may_follow_an_option():
     assert raftctl.parse(["backup", "file", "--config", "raft.conf", "s2"]).member == "s2"
     with pytest.raises(SystemExit):
         raftctl.parse(["backup", "file", "s1", "--config", "raft.conf", "s2"])
+
+
+# -- what worked in 0.8 is no slower
+
+
+def test_a_renewal_finds_the_balancer_soon_after_a_long_outage(holding):
+    holding.balance("closed")
+    renewal = holding.renew()
+    holding.wait(6)
+    holding.balance("s2")
+    assert holding.result(renewal, 1.2)["cluster_id"] == "c"
+
+
+def test_a_renewal_finds_a_member_that_refused_at_first(holding):
+    holding.balance("refused")
+    holding.refusing = {*IDS}
+    renewal = holding.renew()
+    holding.wait(6)
+    holding.refusing = {"s1", "s2"}
+    holding.direct = {"s3": holding.admins["s3"]}
+    assert holding.result(renewal, 0.5)["cluster_id"] == "c"
+
+
+def test_far_members_are_purged_at_their_own_addresses_without_a_search_at_a_host_name(network):
+    network.balance("s1")
+    network.direct = {**network.admins}
+    network.connect_s = 0.3
+    assert network.purged(seconds=2.5) == ["s2", "s3", "s1"]
+
+
+def test_a_tunnel_is_searched_for_other_members_only_once(network):
+    network.balance("s1")
+    network.refusing = {*IDS}
+    assert network.purged() == ["s1"]
+    network.connections.clear()
+    assert network.purged() == ["s1"]
+    assert len(network.connections) == 4  # The members, and one for each of them.
+
+
+def test_a_member_at_its_own_address_is_asked_with_the_callers_pool(network):
+    network.direct = {**network.admins}
+    client = network.client_of("s1:29998", pool=HTTPConnectionPool(network.clock))
+    for _ in range(4):
+        network.result(client.check())
+    assert len(network.connections) == 2  # The first one has shown that the address is the member's own.
+
+
+@pytest.mark.parametrize("spec", [None, HTTPClient])
+def test_a_mock_may_stand_in_for_the_http_client(network, spec):
+    http = Mock(spec, request=network.client._asker._http.request)
+    assert network.result(AdminClient(Asker(http, network.clock), [BALANCER]).status())["server_id"] == "s1"
+
+
+def test_a_search_of_the_log_asks_the_other_members_also_after_a_lock(holding):
+    for server_id, admin in holding.admins.items():
+        page = json.dumps({"lacks_before": 0 if server_id == "s3" else 5, "commit_index": 9}).encode()
+        admin.operations.log_search.page = lambda archive, page=page, **_: page
+    holding.balance("s1")
+    holding.direct = {**holding.admins}
+    assert holding.result(holding.client.search_log({}))["lacks_before"] == 0
+
+
+def test_a_balancer_without_servers_is_not_called_frozen(network):
+    network.balance("closed")
+    sentence = problem_of(network.result(network.client.status())).sentence
+    assert "Nothing was done. A load balancer" in sentence
+    assert "frozen" not in sentence

@@ -179,6 +179,8 @@ _MAJORITY_MOVED = (
     'new addresses, use `raftctl recover`: see "Most servers have new addresses" in docs/lost-servers.md.'
 )
 
+_FROZEN = "Nothing was done. The server took the connection, but is busy or frozen."
+_NO_SERVER = "Nothing was done. A load balancer closes connections if it has no server to offer."
 _MAY_HAVE_RUN = "The command may have run, or may still run, but only once. Look at the state before you repeat it."
 
 KINDS: dict[type[BaseException], Kind] = {
@@ -334,7 +336,7 @@ def problem_of(error: BaseException) -> Problem:
     elif isinstance(error, CallUnknown):
         kind = attrs.evolve(kind, advice=_MAY_HAVE_RUN)
     elif isinstance(error, NotSent):
-        kind = attrs.evolve(kind, advice="Nothing was done. The server took the connection, but is busy or frozen.")
+        kind = attrs.evolve(kind, advice=_FROZEN if has_timed_out(error) else _NO_SERVER)
     return Problem(kind, message, facts)
 
 

@@ -13,7 +13,7 @@ import math
 from collections.abc import Awaitable, Callable, Sequence
 
 import attrs
-from twisted.internet.defer import CancelledError, Deferred
+from twisted.internet.defer import CancelledError, Deferred, DeferredQueue
 from twisted.internet.task import deferLater
 
 from txraft.admin.client.asking import Answer, Asker, Download, ErrorResponse, read_address
@@ -176,7 +176,7 @@ class AdminPorts:
         with contextlib.closing(roll_call):
             while True:
                 try:
-                    if returns < ATTEMPTS and await self._prefer_gateway(failover, roll_call):
+                    if await self._prefer_gateway(failover, roll_call, may_return=returns < ATTEMPTS):
                         returns += 1
                     elif timeout_s:
                         await self._pass_over_silent(failover, roll_call)
@@ -190,27 +190,27 @@ class AdminPorts:
                 if must_pause:
                     await deferLater(self._asker.clock, PAUSE_S)
 
-    async def _prefer_gateway(self, failover: AnyServer | TheLeader, roll_call: RollCall) -> bool:
+    async def _prefer_gateway(self, failover: AnyServer | TheLeader, roll_call: RollCall, may_return: bool) -> bool:
         """
         Replace an advertised port that has never answered, if a gateway has. Return whether that was the case.
 
         The members' own addresses may be out of reach, so they only get the pause before the gateway's next attempt.
+
+        :param may_return: False to raise `Unreachable` instead of choosing a gateway, so that `failover` can give up.
         """
         gateways = self.recipients.gateways
         if not gateways or failover.server in (*self.given, *self._asker._cluster_ids):
             return False
         others = [each for each in failover.stand_ins(()) if each not in gateways]
-        scouted = await roll_call.with_leader(others, self._asker.clock.seconds() + PAUSE_S)
-        if scouted != failover.server:
-            failover.move_to(scouted or self._next_gateway())
+        server = await roll_call.with_leader(others, self._asker.clock.seconds() + PAUSE_S)
+        if server is None:
+            if not may_return:
+                raise Unreachable(failover.server, "no answer in time")
+            server = next(iter(gateways))
+            gateways[server] = gateways.pop(server)  # Each in turn.
+        if server != failover.server:
+            failover.move_to(server)
         return True
-
-    def _next_gateway(self) -> str:
-        """Return each gateway in turn."""
-        gateways = self.recipients.gateways
-        first = next(iter(gateways))
-        gateways[first] = gateways.pop(first)
-        return first
 
     async def _pass_over_silent(self, failover: AnyServer | TheLeader, roll_call: RollCall) -> None:
         """Move on to another server if that one answers, while the chosen one doesn't."""
@@ -386,7 +386,7 @@ class AdminPorts:
 
     async def learn_members(self, to: str | Recipient) -> None:
         """Ask while the server still answers. If it dies, the others know what became of a change."""
-        if not self.members_seen:
+        if not (self.members_seen and self.listed):
             answer = await self.get(to, "/v1/members")
             server = self._recipient(to).address
             self.listed = [(each, server) for each in answer["members"]]
@@ -403,19 +403,28 @@ class AdminPorts:
         named = Recipient(asked, self._asker._cluster_ids.get(asked, ""), member["server_id"])
         if member["link"] == "this server":
             return named
-        address = read_address(member["admin_address"])
-        own = attrs.evolve(named, address=address or "")
-        if self.recipients.gateways:
-            if address and await self._leads_to(named.server_id, address, asked, PAUSE_S):
-                return own
-            for server in self.given:
-                if await self._answers(to := attrs.evolve(named, address=server), self._timeout_s):
-                    return to
-        return (
-            own
-            if address and await self._leads_to(named.server_id, address, asked, timeout_s or self._timeout_s)
-            else None
-        )
+
+        async def at_own_address() -> Recipient | None:
+            address = read_address(member["admin_address"])
+            if address and await self._leads_to(named.server_id, address, asked, timeout_s or self._timeout_s):
+                return attrs.evolve(named, address=address)
+            return None
+
+        async def through(server: str) -> Recipient | None:
+            await deferLater(self._asker.clock, PAUSE_S)
+            to = attrs.evolve(named, address=server)
+            return to if await self._answers(to, self._timeout_s) else None
+
+        # All at once, because the member's own address may be far away, or may drop all packets.
+        ways = [at_own_address(), *map(through, self.given if self.recipients.gateways else ())]
+        ended: DeferredQueue[Recipient | None] = DeferredQueue()
+        with contextlib.ExitStack() as searches:
+            for way in ways:
+                searches.callback(Deferred.fromCoroutine(way).addBoth(ended.put).cancel)
+            for _ in ways:
+                if found := await ended.get():
+                    return found
+        return None
 
     async def _answers(self, to: Recipient, timeout_s: float) -> bool:
         try:

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import contextlib
 import copy
+from collections import Counter
 from collections.abc import Collection
 from typing import Any
 from urllib.parse import urlencode
@@ -78,9 +79,9 @@ class _Pool(HTTPConnectionPool):
 
 def with_pool(http: Any, pool: HTTPConnectionPool) -> Any:
     """Return a copy of an `Asker`'s HTTP client that uses this pool, or None if its kind doesn't allow that."""
-    if not isinstance(http, HTTPClient):
-        return http.with_pool(pool) if hasattr(http, "with_pool") else None
-    if not isinstance(http._agent, Agent):
+    if hasattr(type(http), "with_pool"):
+        return http.with_pool(pool)
+    if not (isinstance(http, HTTPClient) and isinstance(getattr(http, "_agent", None), Agent)):
         return None
     http = copy.copy(http)
     http._agent = copy.copy(http._agent)
@@ -90,7 +91,7 @@ def with_pool(http: Any, pool: HTTPConnectionPool) -> Any:
 
 class Channel:
     """
-    Requests to one recipient, on one connection as long as that lasts. Always call `close`.
+    Requests to one recipient. From `ask_status` on, they use one connection while that lasts. Always call `close`.
 
     :ivar status: the answer to `ask_status`. Empty if there was none.
     """
@@ -100,15 +101,14 @@ class Channel:
         self.status: Answer = {}
         self._connections = _Pool(asker.clock)
         self._asker = copy.copy(asker)
-        http = with_pool(asker._http, self._connections)
-        self.keeps_connection = http is not None
-        self._asker._http = http or asker._http
+        self.pooled_http = with_pool(asker._http, self._connections)
         if to.server_id:
             # The next member of a purge must not be looked for in another cluster that has answered here.
             self._asker._cluster_ids = {}
 
     async def ask_status(self, timeout_s: float | None) -> bool:
         """Return whether the recipient is at the other end."""
+        self._asker._http = self.pooled_http or self._asker._http
         self.status = await self._asker.ask(self.to.address, "GET", "/v1/status", timeout_s=timeout_s)
         return self.to.has_sent(self.status)
 
@@ -143,12 +143,12 @@ class Recipients:
     Opens channels to the admin ports of one cluster.
 
     :ivar gateways: the configured addresses that have answered and are no member's own, such as a balancer or a tunnel.
-        Each has the ids of the servers that it has led to.
+        Each counts its connections by the id of the server that has answered.
     """
 
     def __init__(self, asker: Asker, given: Collection[str]) -> None:
         self.clock = asker.clock
-        self.gateways: dict[str, set[str]] = {}
+        self.gateways: dict[str, Counter[str]] = {}
         self._asker = asker
         self._indirect = {*given}
         """The configured addresses, except those that a member has turned out to advertise."""
@@ -166,7 +166,7 @@ class Recipients:
     async def open(self, to: Recipient, timeout_s: float) -> Channel:
         """:raises TxraftError: no connection has led to the recipient. It hasn't got a request."""
         channel = Channel(self._asker, to)
-        if to.address not in self._indirect or not channel.keeps_connection:
+        if to.address not in self._indirect or channel.pooled_http is None:
             return channel
         questions: dict[Channel, Deferred[Any]] = {}
         found = None
@@ -185,8 +185,12 @@ class Recipients:
         """Return the first channel on which the recipient answers. Add each one that is opened to `questions`."""
         ended: DeferredQueue[tuple[Channel, Any]] = DeferredQueue()
         pending = broken = 0
+        outcome = None
         while True:
-            if len(questions) < TRIES * max(1, len(self.gateways.get(to.address, ()))):
+            seen = self.gateways.get(to.address, Counter())
+            # So many connections have led to the same server that the next one will, too.
+            is_tunnel = len(seen) == 1 and seen.total() >= TRIES and outcome is False
+            if len(questions) < TRIES * max(1, len(seen)) and not is_tunnel:
                 channel = Channel(self._asker, to)
                 question = Deferred.fromCoroutine(channel.ask_status(timeout_s))
                 questions[channel] = question.addBoth(lambda outcome, of: ended.put((of, outcome)), channel)
@@ -213,4 +217,4 @@ class Recipients:
         if address in map(read_address, own) and address not in self.gateways:
             self._indirect.discard(address)
         else:
-            self.gateways.setdefault(address, set()).add(status.get("server_id", ""))
+            self.gateways.setdefault(address, Counter())[status.get("server_id", "")] += 1

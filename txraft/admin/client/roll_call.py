@@ -75,6 +75,10 @@ class RollCall:
     async def with_leader(self, servers: list[str], late_at: float) -> str | None:
         """Return a server that reaches a leader. A server that is cut off would keep a request for seconds."""
         seconds = self._asker.clock.seconds
+        for server in servers:
+            # It may have started since its last question failed.
+            if isinstance(self._outcomes.get(server), Failure):
+                del self._questions[server], self._outcomes[server]
         while not (found := [each for each, status in self._answers_of(servers).items() if _has_leader(status)]):
             if seconds() >= late_at or self._outcomes.keys() >= {*servers}:
                 return None
