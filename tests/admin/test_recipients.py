@@ -413,3 +413,12 @@ def test_a_balancer_without_servers_is_not_called_frozen(network):
     sentence = problem_of(network.result(network.client.status())).sentence
     assert "Nothing was done. A load balancer" in sentence
     assert "frozen" not in sentence
+
+
+def test_a_proxy_may_refuse_the_path_of_the_status(network, monkeypatch):
+    def write(request, response):
+        is_status = request.path == b"/v1/status"
+        endpoints.write(request, endpoints.Response(403, "text/html", b"Forbidden") if is_status else response)
+
+    monkeypatch.setattr("txraft.admin.http.service.write", write)
+    assert network.result(network.client.health())["verdict"]["state"] == "healthy"

@@ -27,7 +27,7 @@ from twisted.web.client import Agent, HTTPConnectionPool
 from zope.interface import implementer
 
 from txraft.admin.client.asking import Answer, Asker, Download, ErrorResponse, read_address
-from txraft.admin.problems import NoAnswer, NotSent, Unreachable, has_timed_out
+from txraft.admin.problems import BadAnswer, NoAnswer, NotSent, Unreachable, has_timed_out
 
 NEXT_CONNECTION_S = 0.5
 """For each connection that is silent, the client waits this long before it opens another one."""
@@ -205,10 +205,11 @@ class Recipients:
             if channel.status:
                 self._classify(to.address, channel.status)
             error: Any = getattr(outcome, "value", None)
-            # After a refusal, such as of the token, the request itself gets the server's reason.
-            if outcome is True or isinstance(error, ErrorResponse):
-                return channel
             broken = broken + 1 if error else 0
+            # A server may refuse the token, and a proxy this path. The request itself then gets its own answer.
+            is_refused = isinstance(error, ErrorResponse) or (isinstance(error, BadAnswer) and broken == BROKEN_TRIES)
+            if outcome is True or is_refused:
+                return channel
             if isinstance(error, Unreachable) or broken == BROKEN_TRIES or (error and has_timed_out(error)):
                 raise error
 
