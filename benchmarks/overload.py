@@ -410,7 +410,7 @@ def main() -> None:
         return
     checkouts = {"txraft": options.checkout}
     if options.against:
-        checkouts[f"txraft in {options.against.name}"] = options.against
+        checkouts[f"txraft {options.against.name}"] = options.against
     results: dict[tuple[str, str], Figures] = {}
     for name in options.scenario:
         print(f"{name}: {SCENARIOS[name][0]}", flush=True)
