@@ -212,9 +212,11 @@ class Admission:
     def enter(self, kind: int, each_us: int, count: int = 1) -> Charge | None:
         """Admit requests at once, and return their charge. Return None if they must wait."""
         load_us, counts = self.load_us, self.counts
-        if self.lines or (sum(load_us) + count * each_us > self._budget_us and sum(counts) + count > MIN_ADMITTED):
+        cost_us = count * each_us
+        is_full = load_us[QUERIES] + load_us[COMMANDS] + cost_us > self._budget_us
+        if self.lines or (is_full and sum(counts) + count > MIN_ADMITTED):
             return None
-        load_us[kind] += count * each_us
+        load_us[kind] += cost_us
         counts[kind] += count
         return Charge(self, kind, each_us, count)
 

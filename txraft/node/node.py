@@ -888,7 +888,7 @@ class Node(Service):
         if ready.messages or forwarder.has_news:
             forwarder.has_news = False
             self._transport.flush()
-        if self.pace.is_measuring:
+        if self.pace.flushes_left:
             self.pace.measure(raft, self._apply_index, ready.apply_index)
         self._apply_index = max(self._apply_index, ready.apply_index)
         return ready

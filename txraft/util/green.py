@@ -39,7 +39,7 @@ def is_partly_eventlet() -> bool:
 
 def current_task() -> tuple[int, int]:
     """Return numbers for the running thread and its greenlet. After `patch_all(thread=False)`, a thread has several."""
-    if (gevent := _gevent()) is None:
+    if "gevent.monkey" not in sys.modules or (gevent := _gevent()) is None:
         return threading.get_ident(), 0
     return original(_thread, "get_ident")(), id(gevent.getcurrent())
 

@@ -19,6 +19,8 @@ from txraft.node.requests.reads import Reads
 SAMPLES = 3
 """A time only counts as longer after so many commits in a row."""
 
+MEASURED_FLUSHES = 100
+
 LATE_S = 0.25
 """Commands count as held if their commit takes this much longer than usual."""
 
@@ -27,13 +29,13 @@ class Pace:
     """
     The lowest recent time to commit, and what stops requests altogether.
 
-    :ivar is_measuring: False until the first question, so that a server without a queue pays nothing.
+    :ivar flushes_left: for how many more flushes to `measure`. Only a server whose queue asks pays for that.
     :ivar patience_s: how long a request waits for a leader.
     """
 
     def __init__(self, server: LocalServer, proposals: Proposals, reads: Reads, outbox: Outbox) -> None:
         self._server, self._proposals, self._reads, self._outbox = server, proposals, reads, outbox
-        self.is_measuring = False
+        self.flushes_left = 0
         self.patience_s = server.settings.forward_timeout / 1000
         self._commits_s = deque([0.0], SAMPLES)
         self._confirmations_s = deque([0.0], SAMPLES)
@@ -41,11 +43,12 @@ class Pace:
 
     def commit_s(self) -> float:
         """Return the lowest recent time to commit a command, or to confirm a read if that is longer."""
-        self.is_measuring = True
+        self.flushes_left = MEASURED_FLUSHES
         return max(min(self._commits_s), min(self._confirmations_s))
 
     def measure(self, raft: Raft, before: int, committed: int) -> None:
         """Time what the core has just committed or confirmed. Its `Ready.apply_index` was `before` until now."""
+        self.flushes_left -= 1
         confirmed = self._reads.confirmed
         newest = confirmed[-1][1] if confirmed else None
         has_new_reads, self._last_confirmed = newest not in (None, self._last_confirmed), newest
