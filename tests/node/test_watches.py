@@ -14,12 +14,13 @@ from txraft.node.requests.watches import CONFIRM_S, REST, SLICE_S, Watches
 
 
 class Server:
-    """A server whose state is a number. Each query takes `query_s`. `asked` has all of them."""
+    """A server whose state is a number. Each query takes `each_s`. `asked` has all of them."""
 
-    def __init__(self, query_s: float = 0.0) -> None:
+    def __init__(self, each_s: float = 0.0) -> None:
         self.clock = Clock()
         self.state, self.diversion, self.phase = 0, None, Phase.RUNNING
-        self.query_s = query_s
+        self.each_s = each_s
+        self.query_s = 0.0
         self.asked: list[bytes] = []
         self.raft = self.live = SimpleNamespace(applied_index=0)
         self.confirmations: list[Deferred[Any]] = []
@@ -31,7 +32,7 @@ class Server:
 
     def query(self, request: bytes) -> object:
         self.asked.append(request)
-        self.clock.rightNow += self.query_s
+        self.clock.rightNow += self.each_s
         if request == b"broken":
             raise SystemExit
         return self.state
@@ -70,14 +71,14 @@ def test_entries_of_one_turn_cost_one_evaluation() -> None:
 
 
 def test_watches_take_a_bounded_part_of_the_time_and_all_get_their_turn() -> None:
-    server = Server(query_s=SLICE_S / 4)
+    server = Server(each_s=SLICE_S / 4)
     requests = [b"%d" % number for number in range(100)]
     for request in requests:
         server.watch(request=request)
     for _ in range(5000):
         server.apply(0)
         server.clock.advance(SLICE_S / 10)
-    share = len(server.asked) * server.query_s / server.clock.seconds()
+    share = len(server.asked) * server.each_s / server.clock.seconds()
     assert 0.8 / (1 + REST) < share <= 1 / (1 + REST) + 0.01
     assert server.asked[-100:] == (requests * 2)[requests.index(server.asked[-100]) :][:100]
 
