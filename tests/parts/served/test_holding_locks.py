@@ -143,8 +143,8 @@ def test_one_thread_renews_many_locks_while_a_callback_hangs(server: Server, sho
     with contextlib.ExitStack() as stack:
         stack.callback(is_over.set)
         stack.enter_context(pytest.raises(LockLost, match="the cluster has ended its lease"))
-        stack.enter_context(shop.locks.hold(name, lease=SHORT, on_lost=hang))
         held = [stack.enter_context(shop.locks.hold(f"{name} {each}", lease=2 * SHORT)) for each in range(50)]
+        stack.enter_context(shop.locks.hold(name, lease=SHORT, on_lost=hang))
         shop.rob(name)
         assert is_called.wait(DEADLINE_S)
         since = leases.clock()

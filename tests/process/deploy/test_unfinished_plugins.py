@@ -134,7 +134,8 @@ def test_the_replay_begins_at_an_older_snapshot_that_can_be_restored(running):
     cluster.order()
     assert host.raftctl("snapshot", "--purge").returncode == 0
     release = shop(HALF_A_RESTORE, RESTORABLE=str(len(cluster.told)))
-    [regular] = snapshots_of(host)
+    # A timed snapshot may already have followed.
+    regular = snapshots_of(host)[0]
     await_timed_checks(cluster)
     before = snapshots_of(host)
 
