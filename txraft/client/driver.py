@@ -15,6 +15,7 @@ from txraft.client.calls import COMMAND, QUERY, WATCH, Goodbye, Narrow, margin_s
 from txraft.client.protocol import ClientProtocol, Ready
 from txraft.client.scout import Scout
 from txraft.client.stale_queries import max_age_ms, require_not_stale, with_bound
+from txraft.errors import Unavailable
 from txraft.typed.calls.methods import decode_outcome, encode_call, signature_of
 from txraft.typed.calls.narrowing import narrow
 from txraft.typed.calls.wire import digest
@@ -149,6 +150,7 @@ class Driver:
     :ivar pid: the process that may use this client. None: the first one that connects.
     :ivar methods: `result_of` needs the function that this has for a method.
     :ivar own_reads: set by a server in this process. It may answer a stale query before `call` returns.
+    :ivar outsiders: see `tell_when_closed`. Whoever takes a callback out of this decides whether to call it.
     """
 
     def __init__(
@@ -172,6 +174,7 @@ class Driver:
         self.methods = Methods(machine)
         self.login = login
         self.own_reads: OwnReads | None = None
+        self.outsiders: dict[object, OnOutcome] = {}
         self._call_later = call_later
         self.call_soon = call_soon
         self.connect = connect
@@ -370,8 +373,20 @@ class Driver:
             if timer is not None:
                 timer.cancel()
         self._timer = self._soon = None
+        self._tell_outsiders()
         # Last, because callers may make other calls now. Those need a timer to fail.
         self.run()
+
+    def tell_when_closed(self, key: object, on_outcome: OnOutcome) -> None:
+        """Pass an error to `on_outcome` once the driver is closed, unless the key has left `outsiders`. Thread-safe."""
+        self.outsiders[key] = on_outcome
+        if self.protocol.is_closed:
+            self._tell_outsiders()
+
+    def _tell_outsiders(self) -> None:
+        for key in self.outsiders.copy():
+            if on_outcome := self.outsiders.pop(key, None):
+                on_outcome(Unavailable(self.protocol.calls.why_closed))
 
 
 def in_turn(addresses: Sequence[tuple[str, int]], turn: int) -> list[tuple[str, int]]:

@@ -312,18 +312,15 @@ class _Named:
 
 
 def part_for(machine: Any, part: object, caller: Caller) -> Any:
-    """
-    Return the stand-in for `client.part(part)`.
+    """Return the stand-in for `client.part(part)`."""
+    return StandIn(machine, path_of(machine, part), _Named, lambda: caller)
 
-    :raises TypeError: `part` is neither a part of the machine nor its class.
-    """
+
+def path_of(machine: Any, part: object) -> str:
+    """:raises TypeError: `part` is neither a part of the machine nor its class, whose path is empty."""
     if isinstance(part, PartName) and issubclass(class_of(machine), part.txraft_owner):
-        path = part.txraft_path
-    elif is_machine(part) and issubclass(class_of(machine), class_of(part)):
-        path = ""
-    else:
-        example = next((f"{machine.__name__}.{path}" for path in layout_of(machine).parts if path), machine.__name__)
-        raise TypeError(
-            f"{part!r} isn't a part of {machine.__name__}; pass an attribute of the class, such as {example}"
-        )
-    return StandIn(machine, path, _Named, lambda: caller)
+        return part.txraft_path
+    if is_machine(part) and issubclass(class_of(machine), class_of(part)):
+        return ""
+    example = next((f"{machine.__name__}.{path}" for path in layout_of(machine).parts if path), machine.__name__)
+    raise TypeError(f"{part!r} isn't a part of {machine.__name__}; pass an attribute of the class, such as {example}")

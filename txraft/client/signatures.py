@@ -7,7 +7,7 @@ take `Deferred` or `Coroutine` as a parameter, so `call` stands here once for ea
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Callable
+from collections.abc import AsyncGenerator, Callable, Iterator
 from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, Protocol, TypeVar, cast, overload
 
 from txraft.typed.model.machine import Machine
@@ -60,6 +60,18 @@ class AsyncioClient(Protocol):
 
     @overload
     async def call(self: Any, method: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> R: ...
+
+
+class ThreadClient(Protocol):
+    """An embedded server in a plain `with`."""
+
+    @overload
+    def watch(
+        self: Any, method: Callable[Concatenate[Own, P], R], /, *args: P.args, **kwargs: P.kwargs
+    ) -> Iterator[R]: ...
+
+    @overload
+    def watch(self: Any, method: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> Iterator[R]: ...
 
 
 class TwistedClient(Protocol):

@@ -1,8 +1,9 @@
-"""Lets other threads, and their event loops, use what belongs to one loop of asyncio."""
+"""Lets other threads, and their event loops, make calls with a driver that belongs to one event loop."""
 
 from __future__ import annotations
 
 import asyncio
+import concurrent.futures
 import os
 from collections.abc import Callable, Coroutine
 from queue import SimpleQueue
@@ -12,6 +13,69 @@ from txraft.client.driver import FORKED, Driver, OnOutcome
 from txraft.errors import Stopped
 
 R = TypeVar("R")
+
+CallFromThread = Callable[[Callable[[], None]], object]
+Outcomes = SimpleQueue[bytes | Exception]
+
+
+class ThreadCall:
+    """
+    A call from another thread than the driver's. It gets an outcome even if the event loop ends before it has begun.
+
+    :param call_from_thread: calls a function in the driver's thread.
+    :param call: the arguments of `Driver.call`, without `on_outcome`.
+    """
+
+    def __init__(self, driver: Driver, call_from_thread: CallFromThread, *call: Any) -> None:
+        self._driver, self._call_from_thread, self._call = driver, call_from_thread, call
+        self._id: int | None = None
+
+    def block(self, outcomes: Outcomes | None = None) -> bytes | Exception:
+        """Make the call, and wait for it. If the caller puts an error into `outcomes`, that ends the call."""
+        outcomes, outcome = outcomes or SimpleQueue(), None
+        try:
+            self._send(outcomes.put)
+            outcome = outcomes.get()
+            return outcome
+        finally:
+            if not isinstance(outcome, bytes):
+                self._in_driver(self._give_up)
+
+    async def outcome(self) -> bytes | Exception:
+        """Make the call, and wait for it on the loop that runs now."""
+        future: concurrent.futures.Future[bytes | Exception] = concurrent.futures.Future()
+        future.set_running_or_notify_cancel()
+        self._send(future.set_result)
+        try:
+            return await asyncio.wrap_future(future)
+        except BaseException:
+            self._in_driver(self._give_up)
+            raise
+
+    def _send(self, on_outcome: OnOutcome) -> None:
+        self._driver.tell_when_closed(self, on_outcome)
+        self._in_driver(self._begin)
+
+    def _in_driver(self, step: Callable[[], None]) -> None:
+        try:
+            self._call_from_thread(step)
+        except RuntimeError:
+            # The loop is closed. If its driver was closed before, that has ended the call.
+            if not self._driver.protocol.is_closed:
+                raise
+
+    def _begin(self) -> None:
+        if on_outcome := self._driver.outsiders.pop(self, None):
+            method, args, kwargs, *limits = self._call
+            try:
+                self._id = self._driver.call(method, args, kwargs, on_outcome, *limits)
+            except Exception as error:
+                on_outcome(error)
+
+    def _give_up(self) -> None:
+        self._driver.outsiders.pop(self, None)
+        if self._id is not None:
+            self._driver.give_up(self._id)
 
 
 class HomeLoop:
@@ -30,7 +94,7 @@ class HomeLoop:
         """Do something on the home loop, and wait for it on the loop that runs now."""
         if asyncio.get_running_loop() is self.loop:
             return await work(*arguments)
-        self._require_running()
+        self.require_running()
         return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(work(*arguments), self.loop))
 
     async def outcome(
@@ -44,7 +108,9 @@ class HomeLoop:
     ) -> bytes | Exception:
         """Make a call with a driver of the home loop, and wait for it on the loop that runs now. See `Driver.call`."""
         if asyncio.get_running_loop() is not self.loop:
-            return await self.run(self.outcome, driver, method, args, kwargs, seen, timeout_s)
+            self.require_running()
+            call = ThreadCall(driver, self.loop.call_soon_threadsafe, method, args, kwargs, seen, timeout_s)
+            return await call.outcome()
         future: asyncio.Future[bytes | Exception] = asyncio.Future(loop=self.loop)
         call_id = driver.call(method, args, kwargs, future.set_result, seen, timeout_s)
         try:
@@ -54,30 +120,17 @@ class HomeLoop:
             driver.give_up(call_id)
             raise
 
-    def block(self, start: Callable[[OnOutcome], object]) -> bytes | Exception:
-        """
-        Let `start` begin a call on the home loop, and block this thread until the call has its outcome.
-
-        :raises RuntimeError: this is the thread of the home loop.
-        """
+    def require_may_block(self) -> None:
+        """:raises RuntimeError: this is the thread of the home loop. See also `require_running`."""
         require_other_thread(self.loop)
-        self._require_running()
-        outcomes: SimpleQueue[bytes | Exception] = SimpleQueue()
+        self.require_running()
 
-        def begin() -> None:
-            try:
-                start(outcomes.put)
-            except Exception as error:
-                outcomes.put(error)
-
-        self.loop.call_soon_threadsafe(begin)
-        return outcomes.get()
-
-    def _require_running(self) -> None:
+    def require_running(self) -> None:
+        """:raises Stopped: the home loop has ended. In a forked child, this raises `RuntimeError`."""
         if self.is_forked:
             raise RuntimeError(FORKED)
         if not self.loop.is_running():
-            raise Stopped("the event loop of this client or server has ended; call it inside of its `async with`")
+            raise Stopped("this client or server has ended; call it inside of its `with` or `async with`")
 
 
 def require_other_thread(loop: asyncio.AbstractEventLoop | None) -> None:

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from typing import Any, Literal
 
 from twisted.application.service import MultiService
-from twisted.internet.defer import Deferred
+from twisted.internet.defer import Deferred, execute
 from twisted.internet.threads import deferToThreadPool
 
 import txraft.node
@@ -21,6 +21,7 @@ from txraft.net.addresses import format_address, is_wildcard, parse_address
 from txraft.node.diagnosis.memory import peak_bytes, resident_bytes
 from txraft.node.reason import Check, Reason
 from txraft.node.requests.waiters import Waiter
+from txraft.util.exiting import refuses_threads
 from txraft.util.presence import presence_of, with_presence
 
 _DEFAULT_LIMITS = ConnectionLimits()
@@ -284,4 +285,6 @@ class Host(MultiService):
 
     def run_in_thread(self, function: Callable[..., Any], *arguments: Any) -> Deferred[Any]:
         """Call a function in another thread. Fires with its result."""
+        if refuses_threads():
+            return execute(function, *arguments)
         return deferToThreadPool(self.reactor, self.reactor.getThreadPool(), function, *arguments)

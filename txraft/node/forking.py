@@ -171,7 +171,11 @@ def _fork() -> int:
     with warnings.catch_warnings():
         # Python 3.12 warns that this process has threads. The rules above make the fork safe.
         warnings.simplefilter("ignore", DeprecationWarning)
-        return os.fork()
+        try:
+            return os.fork()
+        except RuntimeError as error:
+            # Python 3.12 may refuse a fork while the program ends.
+            raise OSError(0, str(error)) from None
 
 
 def _be_child(

@@ -66,6 +66,7 @@ from txraft.storage.history import History
 from txraft.storage.writer import WriterThread
 from txraft.user_code.fingerprint import code_of
 from txraft.util import development
+from txraft.util.exiting import can_fork
 
 if TYPE_CHECKING:
     from txraft.admin.http.service import AdminService
@@ -170,7 +171,7 @@ def _node_services(
     service: Any = node
     if files:
         service = MachineFiles(files, plan.config.data_dir, node, reactor)
-        forker = HoldingForker(reactor, CHILD_SILENCE_S, files) if hasattr(os, "fork") else None
+        forker = HoldingForker(reactor, CHILD_SILENCE_S, files) if can_fork() else None
         (check := IndexCheck(reactor, files, forker)).setServiceParent(service)
         node.checks.append(check.reasons)
     if not (extras_of(machine).code or code_of(type(machine))):
@@ -235,7 +236,7 @@ def with_collector(server: Server, config: Config, reactor: Any, by_default: boo
     """Return the parts of a server, with a `Collector` if the key `gc_freeze` or this default asks for one."""
     if not (by_default if config.gc_freeze is None else config.gc_freeze):
         return server.parts
-    forker = Forker(reactor, COUNTING_S) if hasattr(os, "fork") else None
+    forker = Forker(reactor, COUNTING_S) if can_fork() else None
     part = Part("gc_freeze")
     Collector(reactor, server.node, forker).setServiceParent(part)
     # It starts before the node reads its log and its snapshot, and stops after the node.
@@ -296,7 +297,7 @@ def make_operations(
         warnings=warnings,
         refused_names=lambda: tls.refused if tls is not None else (),
         certificate_end_s=None if tls is None else lambda: tls.valid_until.timestamp() if tls.valid_until else 0.0,
-        forker=Forker(reactor, CHILD_SILENCE_S) if hasattr(os, "fork") else None,
+        forker=Forker(reactor, CHILD_SILENCE_S) if can_fork() else None,
         plugin=plan.plugin,
     )
 
@@ -581,7 +582,7 @@ def make_node(
         clock=reactor,
         rng=random.Random(),
         wall_ms=lambda: time.time_ns() // 1_000_000,
-        forker=forker if hasattr(os, "fork") else None,
+        forker=forker if can_fork() else None,
     )
     # Report this only in `why`. The cluster must still count as healthy, since a rolling upgrade waits for that.
     node.checks.append(

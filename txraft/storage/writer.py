@@ -87,10 +87,22 @@ class WriterThread:
         self._pending += 1
         self._jobs.put((job, args, afterwards, done, monotonic()))
         if self._thread is None:
-            # A daemon thread: a disk that never answers must not keep the process alive.
-            self._thread = Thread(target=self._work, name=self._name, daemon=True)
-            self._thread.start()
+            self._start()
         return done
+
+    def _start(self) -> None:
+        # A daemon thread: a disk that never answers must not keep the process alive.
+        thread = Thread(target=self._work, args=[self._jobs.get], name=self._name, daemon=True)
+        try:
+            thread.start()
+        except RuntimeError:
+            # Python 3.12 may refuse threads while the program ends. The next job tries again.
+            self._reactor.callFromThread(self._work, self._take_without_thread)
+        else:
+            self._thread = thread
+
+    def _take_without_thread(self) -> _Job | None:
+        return self._jobs.get() if self._thread is None and not self._jobs.empty() else None
 
     def wait(self) -> None:
         """See `IWriter`. This saves waking the reactor, and the two threads don't compete for the interpreter."""
@@ -116,8 +128,8 @@ class WriterThread:
             self._pending -= 1
             done.callback(result)  # A Failure calls the errbacks.
 
-    def _work(self) -> None:
-        while (taken := self._jobs.get()) is not None:
+    def _work(self, take: Callable[[], _Job | None]) -> None:
+        while (taken := take()) is not None:
             job, args, afterwards, done, began = taken
             try:
                 result = job(*args)
@@ -134,7 +146,7 @@ class WriterThread:
             del taken, job, args, done, result
 
     def stop(self) -> Deferred[None]:
-        if self._thread is None:
+        if self._thread is None and not self._pending:
             return succeed(None)
         stopped: Deferred[Any] = self.run(self._jobs.put, None)
         return stopped.addBoth(lambda _: self._join())

@@ -1,5 +1,5 @@
 """
-A server inside of your own program: `serve` for asyncio, and `RaftService` for Twisted.
+A server inside of your own program: `serve` for blocking code and asyncio, and `RaftService` for Twisted.
 
 A failure of the server doesn't end the program. The server leaves the program's event loop, signal handlers and garbage
 collector alone. It logs to Python's `logging`, unless the program has set up Twisted's. A stop undoes its patches.
@@ -18,15 +18,14 @@ import attrs
 from twisted.application.service import Service
 from twisted.internet.defer import Deferred, DeferredList, fail, succeed
 from twisted.internet.interfaces import IDelayedCall
-from twisted.internet.threads import blockingCallFromThread, deferToThreadPool
 from twisted.logger import Logger
-from twisted.python.failure import Failure
 
 from txraft.client.deferred import DeferredClient, caller_of, is_other_thread
-from txraft.client.driver import FORKED, OnOutcome, news_of, result_of
+from txraft.client.driver import FORKED, news_of, result_of
+from txraft.client.protocol import TIMEOUT_S
 from txraft.client.remote import part_for
 from txraft.client.signatures import AnyClient, AsyncioClient, TwistedClient, typed_like
-from txraft.client.threads import HomeLoop
+from txraft.client.threads import HomeLoop, ThreadCall
 from txraft.config import embedded
 from txraft.config.plugins import plugin_of
 from txraft.core.quorum import is_quorum
@@ -38,9 +37,10 @@ from txraft.node import RaftNode
 from txraft.server import late_addresses
 from txraft.server.assembly import Server, build_machine, make_server, read_code, with_collector
 from txraft.server.embedded import processes
+from txraft.server.embedded.blocking import _BlockingServer
 from txraft.server.embedded.conch_import import import_conch
 from txraft.server.embedded.direct import OwnPort
-from txraft.server.embedded.loop_reactor import LoopReactor, beside_loop
+from txraft.server.embedded.loop_reactor import LoopReactor, beside_loop, outcome_of
 from txraft.server.embedded.stdlib_log import forward_log
 from txraft.server.plan import Plan, make_plan
 from txraft.server.service import FrontEnd, ServerService
@@ -88,6 +88,7 @@ class RaftService(Service):
     :param machine: the class of the state machine, or a plugin. It replaces the key `state_machine`.
     :param reactor: None for the installed one.
     :param user: the user that `call` and `watch` log in as, with `password`. Empty: the cluster has no users.
+    :param timeout: how many seconds a call may take. A plugin has no calls, and gets this as one of `settings`.
     :param settings: keys of raft.conf, which replace those in the file. None removes a key, or turns a port off.
     :ivar node: the server itself. Its `failure` says why it has failed, and `when_failed` waits for that.
     """
@@ -101,12 +102,21 @@ class RaftService(Service):
         reactor: Any = None,
         user: str = "",
         password: str = "",
+        *,
+        timeout: float = TIMEOUT_S,
         **settings: object,
     ) -> None:
         if machine is None and not isinstance(path, str | os.PathLike):
             path, machine = None, path
         if machine is None or isinstance(path, type):
             raise TypeError("pass the machine's class, after the file if there is one: ('raft.conf', Bank)")
+        if IStateMachinePlugin.providedBy(machine) and not isinstance(machine, TypedPlugin):
+            # Not `!=`: a plugin's own key of this name may be 30, too.
+            if timeout is not TIMEOUT_S:
+                settings["timeout"] = timeout
+        elif not (isinstance(timeout, int | float) and timeout > 0):
+            raise ValueError(f"timeout is {timeout!r}; pass a number of seconds, such as 5")
+        self._timeout_s = timeout
         # The program may change its directory before the start.
         self._path = None if path is None else os.path.abspath(cast(Path, path))
         self._overrides = embedded.as_overrides(settings)
@@ -155,6 +165,12 @@ class RaftService(Service):
             self._reactor = reactor
         self._pid = os.getpid()
         self._stop_logging = forward_log()
+        user, password = self._login
+        if password and not user:
+            _log.warn(
+                "the argument password is ignored without user, and doesn't protect the cluster; pass user to log in, "
+                "and set tls_dir to keep other servers and clients out"
+            )
 
     def _plan(self) -> Plan:
         try:
@@ -205,14 +221,16 @@ class RaftService(Service):
 
     def _start_client(self, plan: Plan) -> None:
         if isinstance(plan.plugin, TypedPlugin):
-            address, (user, password) = _client_address(plan), self._login
+            address = _client_address(plan)
             self._client = DeferredClient(
-                self._reactor, plan.plugin.machine, address, tls_dir=plan.config.tls_dir, user=user, password=password
+                self._reactor, plan.plugin.machine, address, self._timeout_s, plan.config.tls_dir, *self._login
             )
             if isinstance(self._reactor, LoopReactor):
                 driver = self._client._driver
                 driver.call_soon, driver.seconds = self._reactor.loop.call_soon, time.monotonic
             self._attach_client()
+        elif self._server is not None:
+            self._why_stopped = "a plugin has no typed calls; use `node.propose` and `node.read`, or the plugin's port"
 
     def _attach_client(self) -> None:
         """Join the client and the server, once both exist. A worker has its client before it takes over the server."""
@@ -297,8 +315,13 @@ class RaftService(Service):
         self._running_client()
         if not is_other_thread(self._reactor):
             raise RuntimeError("call_blocking needs a reactor that runs in another thread; use `call` here")
-        call: Any = partial(self.call, method, *args, **kwargs)
-        return cast(R, blockingCallFromThread(self._reactor, call))
+        return self._block(method, args, kwargs)
+
+    def _block(self, method: Callable[..., R], args: Any, kwargs: Any) -> R:
+        driver = self._running_client()._driver
+        method = driver.methods[method]
+        result: R = result_of(method, ThreadCall(driver, self._reactor.callFromThread, method, args, kwargs).block())
+        return result
 
     @typed_like(AnyClient.watch)
     def watch(self, method: Callable[..., R], /, *args: Any, **kwargs: Any) -> AsyncGenerator[R, None]:
@@ -356,10 +379,15 @@ def serve(
     machine: Served | None = None,
     user: str = "",
     password: str = "",
+    *,
+    timeout: float = TIMEOUT_S,
     **settings: object,
 ) -> AsyncServer:
     """
-    Run one server of a cluster in asyncio.
+    Run one server of a cluster, on a thread of its own or in asyncio.
+
+        with txraft.serve("raft.conf", Bank) as server:
+            server.call_blocking(Bank.deposit, "ann", 20)
 
         async with txraft.serve("raft.conf", Bank) as server:
             await server.call(Bank.deposit, "ann", 20)
@@ -370,12 +398,15 @@ def serve(
     for up to two minutes. See `RaftService` for the parameters. The ports of a `txraft.frontend.Plugin` open. Those of
     other plugins stay closed; call `server.node.propose` instead.
     """
-    return AsyncServer(RaftService(path, machine, None, user, password, **settings))
+    return AsyncServer(RaftService(path, machine, None, user, password, timeout=timeout, **settings))
 
 
 class AsyncServer:
     """
     What `serve` returns. It runs inside of `async with`, on that event loop. Other threads may call it, too.
+
+    In a plain `with`, it runs on a private thread. Then `watch`, `when_failed`, the objects from `part` and the methods
+    of `node` block, and need no `await`.
 
     The workers of gunicorn or uvicorn share one server of a typed machine. The first worker runs the server, and the
     others send their calls to it. When that worker ends, another one takes over.
@@ -387,9 +418,33 @@ class AsyncServer:
         self._service = service
         self._home: HomeLoop | None = None
         self._standby: asyncio.Task[FatalError | None] | None = None
+        self._blocking: _BlockingServer | None = None
+
+    def __enter__(self) -> _BlockingServer:
+        _require_posix()
+        if self._home is not None and self._home.loop.is_running():
+            raise CannotStart("this server is still running; leave its block before you enter another")
+        blocking = _BlockingServer(self)
+        self._use(blocking)
+        blocking._start()
+        return blocking
+
+    def __exit__(self, *_: object) -> None:
+        if self._blocking is not None:
+            self._blocking._stop()
+
+    def _use(self, blocking: _BlockingServer | None) -> None:
+        """Make this object's own methods block, or not. A program may use it instead of the one that `with` yields."""
+        self._blocking = blocking
+        for name in ("call", "watch", "part", "when_failed"):
+            vars(self).pop(name, None)
+            if blocking is not None:
+                setattr(self, name, getattr(blocking, name))
 
     async def __aenter__(self) -> Self:
         _require_posix()
+        if self._blocking is not None and self._blocking._ended.done():
+            self._use(None)
         service = self._service
         self._home, self._standby = HomeLoop(), None
         self._reactor = service._reactor = LoopReactor(self._home.loop)
@@ -409,7 +464,7 @@ class AsyncServer:
     async def _repeat(self, after_s: float, step: Callable[[], R]) -> R:
         """Repeat a step of the start. It runs in a thread, because DNS is slow while the network is down."""
         await asyncio.sleep(after_s)
-        return await _outcome_of(partial(deferToThreadPool, self._reactor, self._reactor.getThreadPool(), step))
+        return await beside_loop(step)
 
     async def _start_or_join(self, plan: Plan, waiting: late_addresses.Waiting) -> int | None:
         """Start the server, and return None. Or return the process id of another worker that runs it."""
@@ -469,6 +524,9 @@ class AsyncServer:
 
         :raises Stopped: another worker runs the server.
         """
+        return self._own_node() if self._blocking is None else cast(RaftNode, self._blocking.node)
+
+    def _own_node(self) -> RaftNode:
         if self._standby is not None:
             raise Stopped("another worker of this program runs the server; use `call` or `watch`")
         return self._service.node
@@ -491,16 +549,8 @@ class AsyncServer:
 
         :raises RuntimeError: this is the thread of the server's event loop, or another process.
         """
-        home, service = self._at_home(), self._service
-
-        def start(on_outcome: OnOutcome) -> None:
-            nonlocal method
-            driver = service._running_client()._driver
-            method = driver.methods[method]
-            driver.call(method, args, kwargs, on_outcome)
-
-        outcome = home.block(start)
-        return cast(R, result_of(method, outcome))
+        self._at_home().require_may_block()
+        return self._service._block(method, args, kwargs)
 
     @typed_like(AnyClient.watch)
     async def watch(self, method: Callable[..., R], /, *args: Any, **kwargs: Any) -> AsyncGenerator[R, None]:
@@ -531,22 +581,12 @@ class AsyncServer:
     async def _failure(self) -> FatalError:
         if self._standby is not None and (failure := await asyncio.shield(self._standby)):
             return failure
-        return await _outcome_of(self.node.when_failed)
+        return await outcome_of(self._own_node().when_failed)
 
     def _at_home(self) -> HomeLoop:
         if self._home is None:
             raise Stopped(self._service._why_stopped)
         return self._home
-
-
-async def _outcome_of(begin: Callable[[], Deferred[R]]) -> R:
-    """Wait for the Deferred that `begin` returns. If the task is cancelled, so is the Deferred."""
-    # In a tuple, because a future refuses some exceptions, such as StopIteration.
-    outcome: Any
-    [outcome] = await begin().addBoth(lambda outcome: (outcome,)).asFuture(asyncio.get_running_loop())
-    if isinstance(outcome, Failure):
-        outcome.raiseException()
-    return cast(R, outcome)
 
 
 async def _wait_until_done(future: asyncio.Future[Any]) -> None:

@@ -4,16 +4,19 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import threading
 from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Future
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any, TypeVar, cast
 
 import msgspec
 from twisted.internet.asyncioreactor import AsyncioSelectorReactor
 from twisted.internet.base import DelayedCall, ReactorBase
+from twisted.internet.defer import Deferred
 from twisted.internet.error import ConnectionFdescWentAway
 from twisted.logger import Logger
+from twisted.python.failure import Failure
 
 from txraft.net.tcp import disconnect
 
@@ -23,11 +26,35 @@ _log = Logger()
 
 
 def beside_loop(function: Callable[[], R]) -> asyncio.Future[R]:
-    """Call a function in a new thread. The loop's own executor won't do, since the program may use all its threads."""
-    executor = ThreadPoolExecutor(1)
-    outcome = asyncio.get_running_loop().run_in_executor(executor, function)
-    executor.shutdown(wait=False)
-    return outcome
+    """
+    Call a function in a new thread, or in this one if Python refuses that, as 3.12 does while the program ends.
+
+    An executor won't do: it takes no work once the main thread has returned, and the loop's own may be busy.
+    """
+    outcome: Future[R] = Future()
+    outcome.set_running_or_notify_cancel()
+
+    def work() -> None:
+        try:
+            outcome.set_result(function())
+        except BaseException as error:
+            outcome.set_exception(error)
+
+    try:
+        threading.Thread(target=work, name="txraft-beside-loop").start()
+    except RuntimeError:
+        work()
+    return asyncio.wrap_future(outcome)
+
+
+async def outcome_of(begin: Callable[[], Deferred[R]]) -> R:
+    """Wait for the Deferred that `begin` returns. If the task is cancelled, so is the Deferred."""
+    # In a tuple, because a future refuses some exceptions, such as StopIteration.
+    outcome: Any
+    [outcome] = await begin().addBoth(lambda outcome: (outcome,)).asFuture(asyncio.get_running_loop())
+    if isinstance(outcome, Failure):
+        outcome.raiseException()
+    return cast(R, outcome)
 
 
 class _Next(msgspec.Struct):

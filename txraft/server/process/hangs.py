@@ -189,7 +189,13 @@ class HangWatch:
         """Start the watchdog thread, and the reactor's heartbeat that the thread checks."""
         self._beats.startService()
         self._thread = threading.Thread(target=self._watch, name="txraft-hang-watch", daemon=True)
-        self._thread.start()
+        try:
+            self._thread.start()
+        except RuntimeError:
+            # Python 3.12 may refuse threads while the program ends. An embedded server then lacks only warnings.
+            self._beats.stopService()
+            self._thread = None
+            return
         if self.signals is not None:
             # Twisted installs its own handlers when the reactor starts.
             self._clock.callWhenRunning(self.signals.install)

@@ -1,0 +1,250 @@
+"""
+An embedded server for a blocking program: `with serve(...)` runs `async with serve(...)` on a private thread.
+
+The program's threads pass their calls to that thread. Signals stay the program's business.
+"""
+
+from __future__ import annotations
+
+import _thread
+import asyncio
+import contextlib
+import inspect
+import os
+import threading
+from collections.abc import Callable, Coroutine, Iterator
+from concurrent.futures import FIRST_COMPLETED, Future, wait
+from functools import partial
+from queue import Empty
+from typing import TYPE_CHECKING, Any, TypeVar, cast
+
+from twisted.internet.defer import maybeDeferred
+from twisted.logger import Logger
+
+from txraft.client.blocking import proxy_for
+from txraft.client.blocking_connection import CLOSED
+from txraft.client.blocking_pool import BlockingCaller
+from txraft.client.driver import news_of
+from txraft.client.remote import path_of
+from txraft.client.signatures import AnyClient, AsyncioClient, ThreadClient, typed_like
+from txraft.client.threads import Outcomes, ThreadCall
+from txraft.errors import CannotStart, FatalError, Stopped, Unavailable
+from txraft.node import Session
+from txraft.server.embedded.loop_reactor import outcome_of
+from txraft.util.green import original
+
+if TYPE_CHECKING:
+    from txraft.server.embedded.embedding import AsyncServer
+
+R = TypeVar("R")
+
+_log = Logger()
+
+
+class _BlockingServer:
+    """What `with serve(...)` yields. Any thread may call its methods, which block. See `AsyncServer` for them."""
+
+    def __init__(self, server: AsyncServer) -> None:
+        self._server = server
+        self._pid = os.getpid()
+        self._started: Future[None] = Future()
+        self._wanted: Future[None] = Future()  # Cancelling it stops the server.
+        self._ended: Future[None] = Future()
+        # A daemon, since Python waits for other threads before it calls a stop in `atexit`.
+        self._thread = threading.Thread(target=self._run, name="txraft-server", daemon=True)
+
+    def _start(self) -> None:
+        if original(_thread, "start_new_thread") is not _thread.start_new_thread:
+            raise CannotStart("gevent has replaced threads, but this server needs one; use twistd and `connect`")
+        try:
+            self._thread.start()
+            self._started.result()
+        except BaseException as error:
+            if isinstance(error, RuntimeError) and self._thread.ident is None:
+                advice = "On Python 3.12, don't let the main thread return before the server has started"
+                raise CannotStart(f"the server needs a thread: {error}. {advice}") from None
+            self._stop()
+            raise
+
+    def _run(self) -> None:
+        try:
+            asyncio.run(self._serve())
+        except BaseException as error:
+            if not self._started.done():
+                self._started.set_exception(error)
+            elif not isinstance(error, asyncio.CancelledError):
+                _log.failure("unexpected error in the server's thread")
+        finally:
+            self._ended.set_result(None)
+
+    async def _serve(self) -> None:
+        wanted, task = asyncio.wrap_future(self._wanted), cast(asyncio.Task[None], asyncio.current_task())
+        wanted.add_done_callback(lambda _: task.cancel())
+        try:
+            async with self._server as server:
+                self._home = server._at_home()
+                self._started.set_result(None)
+                await asyncio.Event().wait()
+        finally:
+            wanted.cancel()
+
+    def _stop(self) -> None:
+        if self._pid != os.getpid() or self._thread.ident is None:
+            return
+        try:
+            self._wanted.cancel()
+            self._ended.result()
+        except BaseException:
+            # A terminal and a supervisor may both send a signal. Only a further one gives up the snapshot.
+            _log.warn("waiting until the server has stopped; interrupt again to end it without a snapshot")
+            self._wanted.cancel()
+            self._ended.result()
+            raise
+        self._thread.join()
+
+    @property
+    def node(self) -> Any:
+        """The `RaftNode`. Its methods run on the server's thread, and block instead of returning a Deferred."""
+        return _Marshalled(self, self._server._own_node())
+
+    @typed_like(AnyClient.call_blocking)
+    def call_blocking(self, method: Callable[..., R], /, *args: Any, **kwargs: Any) -> R:
+        """Execute a command, or answer a query."""
+        return self._server.call_blocking(method, *args, **kwargs)
+
+    @typed_like(AsyncioClient.call)
+    def call(self, method: Callable[..., R], /, *args: Any, **kwargs: Any) -> Coroutine[Any, Any, R]:
+        """Do the same in a coroutine. Outside of an event loop, this raises, since the call would never be made."""
+        try:
+            asyncio.get_running_loop()
+        except RuntimeError:
+            raise RuntimeError("`call` needs `await`; in blocking code, use `call_blocking`") from None
+        return type(self._server).call(self._server, method, *args, **kwargs)
+
+    @typed_like(ThreadClient.watch)
+    def watch(self, method: Callable[..., R], /, *args: Any, **kwargs: Any) -> Iterator[R]:
+        """Yield the result of a query now, and again whenever it has changed."""
+        client = _Client(self._server)
+        method, seen = client.driver.methods[method], b""
+        while True:
+            result, seen = news_of(method, client.outcome(method, args, kwargs, seen))
+            yield cast(R, result)
+
+    @typed_like(AnyClient.part)
+    def part(self, part: Any, /) -> Any:
+        """Return a part, or the whole machine, with the commands, queries and helpers that `connect` would give it."""
+        client = _Client(self._server)
+        return proxy_for(client.machine, client).txraft_part(path_of(client.machine, part))
+
+    def when_failed(self) -> FatalError:
+        """Wait until this server fails, and return the reason. :raises Stopped: another thread has stopped it."""
+        return self._wait_for(self._server._failure)
+
+    def _wait_for(self, work: Callable[[], Coroutine[Any, Any, R]]) -> R:
+        self._home.require_may_block()
+        outcome: Future[Any] = asyncio.run_coroutine_threadsafe(work(), self._home.loop)
+        wait([outcome, self._ended], return_when=FIRST_COMPLETED)
+        if outcome.cancelled() or not outcome.done():
+            raise Stopped(self._server._service._why_stopped)
+        return cast(R, outcome.result())
+
+
+class _Marshalled:
+    """Stands for a node or a session, which only the server's thread may call."""
+
+    def __init__(self, server: _BlockingServer, target: object) -> None:
+        self._txraft_server, self._txraft_target = server, target
+
+    def __getattr__(self, name: str) -> Any:
+        member = getattr(self._txraft_target, name)
+        if not inspect.ismethod(member):
+            return member
+
+        def call(*args: Any, **kwargs: Any) -> Any:
+            result = self._txraft_server._wait_for(partial(outcome_of, partial(maybeDeferred, member, *args, **kwargs)))
+            return _Marshalled(self._txraft_server, result) if isinstance(result, Session) else result
+
+        return call
+
+
+class _Client:
+    """The `BlockingClient` of a server that runs now. It has no connection of its own, and so nothing to close."""
+
+    def __init__(self, server: AsyncServer) -> None:
+        client = server._service._running_client()
+        self.machine, self.driver, self.pool = client._machine, client._driver, client._pool
+        self._home, self._call_from_thread = server._at_home(), client._reactor.callFromThread
+
+    def outcome(
+        self,
+        method: Callable[..., Any],
+        args: Any,
+        kwargs: Any,
+        seen: bytes | None = None,
+        timeout_s: float | None = None,
+        outcomes: Outcomes | None = None,
+    ) -> bytes | Exception:
+        self._home.require_may_block()
+        outcome = ThreadCall(self.driver, self._call_from_thread, method, args, kwargs, seen, timeout_s).block(outcomes)
+        # After `Unavailable`, a helper would try again.
+        return Stopped(str(outcome)) if isinstance(outcome, Unavailable) and self.driver.protocol.is_closed else outcome
+
+    def clone(self) -> _Client:
+        return self
+
+    def caller(self) -> _Caller:
+        return _Caller(self, is_twin=False)
+
+    def close(self) -> None:
+        pass
+
+
+class _Caller(BlockingCaller):
+    """
+    Makes the calls of helpers. When the server stops, their waits raise `Stopped`, so that their threads can end.
+
+    A twin sends its other calls over TCP. So it can still release a lock or finish a job at the other servers.
+    """
+
+    def __init__(self, client: _Client, is_twin: bool) -> None:
+        super().__init__(client.pool)
+        self._client, self._is_twin = client, is_twin
+        self._waits: set[Outcomes] = set()
+
+    @property
+    def is_closed(self) -> bool:
+        return super().is_closed or (not self._is_twin and self._client.driver.protocol.is_closed)
+
+    async def outcome(
+        self, method: Callable[..., Any], args: Any, kwargs: Any, seen: bytes | None, timeout_s: float | None
+    ) -> bytes | Exception:
+        if self._is_twin and seen is None:
+            return await super().outcome(method, args, kwargs, seen, timeout_s)
+        with self._waiting() as outcomes:
+            return self._client.outcome(method, args, kwargs, seen, timeout_s, outcomes)
+
+    async def sleep(self, seconds: float) -> None:
+        driver = self._client.driver
+        with self._waiting() as errors, contextlib.suppress(Empty):
+            driver.tell_when_closed(errors, lambda error: errors.put(Stopped(str(error))))
+            raise cast(Exception, errors.get(timeout=min(max(0.0, seconds), threading.TIMEOUT_MAX)))
+
+    @contextlib.contextmanager
+    def _waiting(self) -> Iterator[Outcomes]:
+        """Yield a queue that gets an error if this caller is closed."""
+        self._waits.add(outcomes := Outcomes())
+        try:
+            if super().is_closed:
+                raise Unavailable(CLOSED)
+            yield outcomes
+        finally:
+            self._waits.discard(outcomes)
+            self._client.driver.outsiders.pop(outcomes, None)
+
+    def twin(self) -> _Caller:
+        return _Caller(self._client, is_twin=True)
+
+    def close(self) -> None:
+        super().close()
+        for outcomes in [*self._waits]:
+            outcomes.put(Unavailable(CLOSED))
