@@ -102,7 +102,7 @@ RULES = {
     "server.new_version": "config core.log errors server.plan storage typed",
     "server.tap": "__version__ compat.abbreviations config errors net.open_files server storage.writer util",
     "server.assembly": "admin api config deploy errors user_code frontend interfaces "
-    "machine_extras monitoring net node reason_codes server storage util.development",
+    "machine_extras monitoring net node reason_codes server storage util.development util.exiting",
     "dev": "admin.cli admin.client admin.private_files config deploy.source_archive errors interfaces net.client_tls "
     "reason_codes server storage.stopped typed user_code util",
     "dev.carry_over": "core deploy.source_archive dev.channel errors parts server.history sessions storage typed util",

@@ -64,6 +64,20 @@ class WriterThreadTests(SynchronousTestCase):
         self.assertEqual(threading.active_count(), before)
         self.assertTrue(other.stop().called)
 
+    def test_jobs_keep_their_order_while_python_refuses_a_thread(self):
+        def refuse(thread):
+            raise RuntimeError("can't create new thread at interpreter shutdown")
+
+        order, refusal = [], self.patch(threading.Thread, "start", refuse)
+        jobs = [self.writer.run(order.append, number) for number in range(3)]
+        self.assertEqual(order, [])
+        self.result(self.writer.stop())
+        self.assertEqual((order, [each.called for each in jobs]), ([0, 1, 2], [True] * 3))
+        self.writer.run(order.append, 3)
+        refusal.restore()
+        self.result(self.writer.run(order.append, 4))
+        self.assertEqual(order, [0, 1, 2, 3, 4])
+
     def test_jobs_run_in_order_one_at_a_time(self):
         """D16."""
         order = []

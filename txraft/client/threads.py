@@ -30,12 +30,16 @@ class ThreadCall:
         self._driver, self._call_from_thread, self._call = driver, call_from_thread, call
         self._id: int | None = None
 
-    def block(self, outcomes: Outcomes | None = None) -> bytes | Exception:
-        """Make the call, and wait for it. If the caller puts an error into `outcomes`, that ends the call."""
+    def block(self, outcomes: Outcomes | None = None, limit_s: float | None = None) -> bytes | Exception:
+        """
+        Make the call, and wait for it. If the caller puts an error into `outcomes`, that ends the call.
+
+        :raises Empty: `limit_s` has passed. The driver's own timers don't run while its thread is blocked.
+        """
         outcomes, outcome = outcomes or SimpleQueue(), None
         try:
             self._send(outcomes.put)
-            outcome = outcomes.get()
+            outcome = outcomes.get(timeout=limit_s)
             return outcome
         finally:
             if not isinstance(outcome, bytes):

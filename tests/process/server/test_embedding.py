@@ -23,8 +23,9 @@ import pytest
 from twisted.internet.defer import Deferred
 
 import txraft
+from tests.support.embedded import ASYNCIO, BLOCKING, FASTAPI, REACT, TAC, WITHOUT_FILE, configure, prepare
 from tests.support.processes import ROOT, free_ports, run, started, wait_until
-from tests.support.readme import Shell, blocks, command, transcript
+from tests.support.readme import Shell, command, transcript
 from txraft import Machine, query
 from txraft import command as machine_command
 from txraft.client import AsyncClient
@@ -51,19 +52,6 @@ class Bank(Machine):
 
 class Shop(Bank):
     """Another machine."""
-
-
-def configure(directory: pathlib.Path, count: int = 1) -> list[pathlib.Path]:
-    """Write the configurations of a cluster, each in a directory of its own. Return their paths."""
-    ports = free_ports(2 * count)
-    members = ",".join(f"127.0.0.1:{port}" for port in ports[:count])
-    paths = []
-    for rpc_port, client_port in zip(ports[:count], ports[count:], strict=True):
-        paths.append(directory / str(rpc_port) / "raft.conf")
-        paths[-1].parent.mkdir()
-        ours = f"rpc_port={rpc_port}\nclient_port={client_port}\nhttp_server_port=off\n"
-        paths[-1].write_text(f"servers={members}\n{ours}")
-    return paths
 
 
 def test_a_whole_cluster_runs_in_one_program_and_starts_again(tmp_path: pathlib.Path) -> None:
@@ -481,17 +469,11 @@ def test_importing_txraft_imports_neither_twisted_nor_asyncio(tmp_path: pathlib.
 
 # -- the examples in docs/embed.md
 
-ASYNCIO, WITHOUT_FILE, FASTAPI, TAC, REACT = blocks("python", "embed.md")
-
-
-def prepare(directory: pathlib.Path) -> None:
-    (directory / "bank.py").write_text((ROOT / "examples" / "bank" / "bank.py").read_text())
-
 
 def test_the_short_programs_pay(tmp_path: pathlib.Path) -> None:
     [path] = configure(tmp_path)
     prepare(path.parent)
-    for program, balance in ((ASYNCIO, "20\n"), (REACT, "40\n")):
+    for program, balance in ((ASYNCIO, "20\n"), (REACT, "40\n"), (BLOCKING, "60\n")):
         ended = run([sys.executable, "-c", program], path.parent)
         assert (ended.returncode, ended.stdout) == (0, balance), ended.stderr
 

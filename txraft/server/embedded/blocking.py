@@ -15,6 +15,7 @@ import threading
 from collections.abc import Callable, Coroutine, Iterator
 from concurrent.futures import FIRST_COMPLETED, Future, wait
 from functools import partial
+from math import inf
 from queue import Empty
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 
@@ -24,19 +25,23 @@ from twisted.logger import Logger
 from txraft.client.blocking import proxy_for
 from txraft.client.blocking_connection import CLOSED
 from txraft.client.blocking_pool import BlockingCaller
-from txraft.client.driver import news_of
+from txraft.client.driver import news_of, result_of
 from txraft.client.remote import path_of
 from txraft.client.signatures import AnyClient, AsyncioClient, ThreadClient, typed_like
 from txraft.client.threads import Outcomes, ThreadCall
-from txraft.errors import CannotStart, FatalError, Stopped, Unavailable
+from txraft.errors import CannotStart, FatalError, OutcomeUnknown, Stopped, Unavailable
 from txraft.node import Session
 from txraft.server.embedded.loop_reactor import outcome_of
+from txraft.typed.calls.methods import signature_of
 from txraft.util.green import original
 
 if TYPE_CHECKING:
     from txraft.server.embedded.embedding import AsyncServer
 
 R = TypeVar("R")
+
+GRACE_S = 0.25
+"""How long a thread waits beyond its call's timeout. The server's thread can give a better reason, if it runs."""
 
 _log = Logger()
 
@@ -110,7 +115,9 @@ class _BlockingServer:
     @typed_like(AnyClient.call_blocking)
     def call_blocking(self, method: Callable[..., R], /, *args: Any, **kwargs: Any) -> R:
         """Execute a command, or answer a query."""
-        return self._server.call_blocking(method, *args, **kwargs)
+        client = _Client(self._server)
+        method = client.driver.methods[method]
+        return cast(R, result_of(method, client.outcome(method, args, kwargs)))
 
     @typed_like(AsyncioClient.call)
     def call(self, method: Callable[..., R], /, *args: Any, **kwargs: Any) -> Coroutine[Any, Any, R]:
@@ -174,6 +181,7 @@ class _Client:
         client = server._service._running_client()
         self.machine, self.driver, self.pool = client._machine, client._driver, client._pool
         self._home, self._call_from_thread = server._at_home(), client._reactor.callFromThread
+        self._timeout_s = server._service._timeout_s
 
     def outcome(
         self,
@@ -185,7 +193,14 @@ class _Client:
         outcomes: Outcomes | None = None,
     ) -> bytes | Exception:
         self._home.require_may_block()
-        outcome = ThreadCall(self.driver, self._call_from_thread, method, args, kwargs, seen, timeout_s).block(outcomes)
+        call = ThreadCall(self.driver, self._call_from_thread, method, args, kwargs, seen, timeout_s)
+        usual_s = self._timeout_s if seen is None else inf
+        limit_s = min(usual_s, inf if timeout_s is None else max(0.0, timeout_s))
+        try:
+            outcome = call.block(outcomes, min(limit_s + GRACE_S, threading.TIMEOUT_MAX))
+        except Empty:
+            why = f"no answer within {limit_s:g} s: the server's thread is blocked, for example by a slow command"
+            return OutcomeUnknown(0, why) if signature_of(method).is_command else Unavailable(why)
         # After `Unavailable`, a helper would try again.
         return Stopped(str(outcome)) if isinstance(outcome, Unavailable) and self.driver.protocol.is_closed else outcome
 

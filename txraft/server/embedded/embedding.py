@@ -88,7 +88,7 @@ class RaftService(Service):
     :param machine: the class of the state machine, or a plugin. It replaces the key `state_machine`.
     :param reactor: None for the installed one.
     :param user: the user that `call` and `watch` log in as, with `password`. Empty: the cluster has no users.
-    :param timeout: how many seconds a call may take. A plugin has no calls, and gets this as one of `settings`.
+    :param timeout: how many seconds a call may take.
     :param settings: keys of raft.conf, which replace those in the file. None removes a key, or turns a port off.
     :ivar node: the server itself. Its `failure` says why it has failed, and `when_failed` waits for that.
     """
@@ -110,11 +110,7 @@ class RaftService(Service):
             path, machine = None, path
         if machine is None or isinstance(path, type):
             raise TypeError("pass the machine's class, after the file if there is one: ('raft.conf', Bank)")
-        if IStateMachinePlugin.providedBy(machine) and not isinstance(machine, TypedPlugin):
-            # Not `!=`: a plugin's own key of this name may be 30, too.
-            if timeout is not TIMEOUT_S:
-                settings["timeout"] = timeout
-        elif not (isinstance(timeout, int | float) and timeout > 0):
+        if not (isinstance(timeout, int | float) and timeout > 0):
             raise ValueError(f"timeout is {timeout!r}; pass a number of seconds, such as 5")
         self._timeout_s = timeout
         # The program may change its directory before the start.
@@ -436,7 +432,7 @@ class AsyncServer:
     def _use(self, blocking: _BlockingServer | None) -> None:
         """Make this object's own methods block, or not. A program may use it instead of the one that `with` yields."""
         self._blocking = blocking
-        for name in ("call", "watch", "part", "when_failed"):
+        for name in ("call", "call_blocking", "watch", "part", "when_failed"):
             vars(self).pop(name, None)
             if blocking is not None:
                 setattr(self, name, getattr(blocking, name))
