@@ -43,6 +43,32 @@ MIGRATION = """
     def from_version_1(self, old: bank_v1.Bank) -> None:
         self.total = old.total
 """
+BLOCKS = """
+async def unused(a, /, *, b, c=0):
+    try:
+        import m0
+    except* KeyError:
+        import m1
+    else:
+        with a:
+            import m2
+    finally:
+        import m3
+        for each in b:
+            import m4
+        else:
+            import m5
+    match c:
+        case None | False | {"": [0, *_]}:
+            class Inner:
+                "A docstring."
+                import m6
+    try:
+        import m7
+    finally:
+        from m8 import X
+    return {**a, 1: [x async for x in b]}, f"", f"{a!r:>{b}}" "c", a[::]
+"""
 
 
 @pytest.fixture
@@ -71,6 +97,14 @@ def code(tmp_path, monkeypatch):
 
 def test_the_fingerprint_is_the_same_in_each_release_and_on_each_python(code):
     assert code().fingerprint == "bcf5b25b2abd"
+
+
+def test_imports_in_each_kind_of_block_keep_their_order_and_so_the_fingerprint(code):
+    modules = {f"m{number}": f"X = {number}" for number in range(9)}
+    found = code(("bank.py", "import attrs", f"import attrs\n{BLOCKS}"), **modules)
+    assert modules.keys() <= found.modules.keys()
+    # txraft 0.8 has computed these.
+    assert (found.fingerprint, found.alias.fingerprint) == ("fc298097a4c8", "1ffc9e625b8e")
 
 
 def test_its_alias_is_the_fingerprint_of_txraft_0_7_on_python_3_15(code):

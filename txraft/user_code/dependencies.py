@@ -26,9 +26,9 @@ from txraft.user_code.fingerprint import (
     Module,
     code_of,
     hash_of_source,
+    imports_outside_functions,
     is_own,
     read_module,
-    running_imports,
     with_imports,
     with_packages,
 )
@@ -132,9 +132,9 @@ def gather(
     """
     (wanted, newest), root = machines[0], machines[0][1].files[0]
     references = {code.fingerprint: found for kind, code in machines if (found := reference_to(kind))}
-    graph = _Graph([each for _, code in machines for each in code.files])
     plugin = [] if options is None else [type(wanted).__module__]
-    graph.add([*(name for each in references.values() for name in modules_in(each)), *plugin])
+    starts = [*(name for each in references.values() for name in modules_in(each)), *plugin]
+    graph = _Graph([each for _, code in machines for each in code.files], starts)
     request = TraceRequest([*graph.modules.values()], references, options, data_dir)
     trace = _trace_of(machines, graph, request, may_import)
     graph.add_loaded(trace)
@@ -308,13 +308,19 @@ def _differing_values(request: TraceRequest) -> Iterator[tuple[str, str, str]]:
 
 
 class _Graph:
-    """The import graph of the user's modules. The first module defines the state machine."""
+    """
+    The import graph of the user's modules. The first module defines the state machine.
 
-    def __init__(self, files: Sequence[Module]) -> None:
+    :ivar _likely: the names that `reach` will probably return, so that their modules are hashed while they are parsed.
+        A wrong guess only costs time.
+    """
+
+    def __init__(self, files: Sequence[Module], starts: Collection[str]) -> None:
         self.modules = {each.name: each for each in files}
         self.absent: set[str] = set()
         self._root, self._seen = files[0].spec, {*SCRIPTS}
-        self.add(name for each in files for name in (each.name, *each.imports))
+        self._likely = {each for name in (*self.modules, *starts) for each in with_packages(name)}
+        self.add([*starts, *(name for each in files for name in (each.name, *each.imports))])
 
     def add(self, names: Iterable[str]) -> None:
         """Add these modules to the graph, with their parent packages and all user modules that they may import."""
@@ -327,9 +333,12 @@ class _Graph:
                 if (spec := locate(name) or globals_of(name).get("__spec__")) is None:
                     self.absent.add(name)
                 elif spec.name == name and is_own(spec, self._root):
-                    self.modules[name] = read_module(spec)
-            if name in self.modules:
-                waiting |= self.modules[name].imports
+                    self.modules[name] = read_module(spec, will_hash=name in self._likely)
+            if module := self.modules.get(name):
+                waiting |= module.imports
+                if name in self._likely:
+                    stated = imports_outside_functions(module) if module.is_package else module.running_imports
+                    self._likely.update(*map(with_packages, stated))
 
     def add_loaded(self, trace: ImportTrace) -> None:
         """Add the modules that a trial import has really loaded, since parsing the source misses dynamic imports."""
@@ -374,9 +383,9 @@ class _Graph:
                 waiting.add((name.rpartition(".")[0], is_used and name in self.absent))
             if module is not None and name not in avoided:
                 loads = loaded.get(name, set())
-                stated = running_imports(module, in_functions=True)
+                stated = module.running_imports
                 if not is_used and name not in code.modules:
                     called = {each for each in stated if each in loads or each.rpartition(".")[0] in loads}
-                    stated = running_imports(module, in_functions=False) | called
+                    stated = imports_outside_functions(module) | called
                 waiting |= {(each, True) for each in stated | (loads - module.imports)}
         return {name for name, _ in seen if name in self.modules and name not in avoided}

@@ -71,10 +71,15 @@ Any other field counts only if it is set. A later Python may add one, and leaves
 _EAGER = "\0"
 """In the text of a syntax tree, this stands for the field that only an alias has. A constant's text never has it."""
 _WITH_DOCSTRING = (ast.Module, ast.ClassDef, ast.FunctionDef, ast.AsyncFunctionDef)
-_BLOCKS = ("body", "orelse", "finalbody", "handlers", "cases")
-"""The fields of a statement that have further statements."""
+_IMPORTS = (ast.Import, ast.ImportFrom)
+_SIMPLE = {ast.AnnAssign, ast.Assign, ast.AugAssign, ast.Expr, ast.Pass, ast.Raise, ast.Return}
+"""Frequent statements that are no imports and contain no statements."""
+_BLOCKS = ("body", "handlers", "orelse", "finalbody", "cases")
+"""The fields of a statement that have further statements. Fingerprints depend on this order, which is the source's."""
 
 _parsing = threading.Lock()
+_source_hashes: dict[bytes, list[str]] = {}
+"""The results of `hash_of_source`, for the code and for its alias."""
 _archived: dict[tuple[str, str], tuple[Recipe, dict[str, Module]]] = {}
 """See `use_archive`. By the module and the name of a class."""
 
@@ -86,6 +91,8 @@ class Module:
 
     :ivar imports: all names that the module may import, even inside `@migration` methods. `from a.b import c` gives a,
         a.b and a.b.c.
+    :ivar running_imports: the full names that it imports, also in functions, without those that only `@migration`
+        methods or type checkers need.
     """
 
     name: str
@@ -93,6 +100,7 @@ class Module:
     is_package: bool
     data: bytes = attrs.field(repr=False)
     imports: frozenset[str] = frozenset()
+    running_imports: frozenset[str] = frozenset()
 
     @property
     def relative_path(self) -> str:
@@ -247,28 +255,28 @@ def use_archive(recipes: Iterable[Recipe], modules: Iterable[Module]) -> None:
 
 def hash_of_source(source: bytes, for_alias: bool = False) -> str:
     """Return a hash of one module's source that ignores comments, docstrings, formatting and migrations."""
-    return _hashes_of_source(source)[for_alias]
+    if source not in _source_hashes:
+        if tree := _tree_of(source):
+            prune(tree)
+        _keep_hashes(source, tree)
+    return _source_hashes[source][for_alias]
+
+
+def _keep_hashes(source: bytes, pruned: ast.Module | None) -> None:
+    _source_hashes[source] = [*map(_hash, _texts_of(pruned) if pruned else (source, source))]
 
 
 @functools.cache
-def _hashes_of_source(source: bytes) -> list[str]:
-    if (tree := _tree_of(source)) is None:
-        return [_hash(source)] * 2
-    prune(tree)
-    return [*map(_hash, _texts_of(tree))]
-
-
-def running_imports(module: Module, in_functions: bool) -> set[str]:
-    """
-    Return the full names that a module imports, without those that only `@migration` methods or type checkers need.
-    """
+def imports_outside_functions(module: Module) -> frozenset[str]:
+    """Return those of a module's `running_imports` that aren't inside of a function."""
     if (tree := _tree_of(module.data)) is None:
-        return set()
+        return frozenset()
     prune(tree)
-    for node in () if in_functions else ast.walk(tree):
+    for node in _outline_of(tree):
         if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
             node.body = []
-    return {*_imports_in(tree, module.spec, for_checkers=False), *_named_imports(tree, module.spec, module.data)}
+    stated = _imports_in(tree, module.spec, for_checkers=False)
+    return frozenset([*stated, *_named_imports(tree, module.spec, module.data)])
 
 
 def with_imports(module: Module) -> Module:
@@ -276,10 +284,17 @@ def with_imports(module: Module) -> Module:
     return _module(module.spec, module.data, _tree_of(module.data))
 
 
-def read_module(spec: ModuleSpec) -> Module:
-    """Read a module's current source from the disk, without importing it."""
+def read_module(spec: ModuleSpec, will_hash: bool = False) -> Module:
+    """
+    Read a module's current source from the disk, without importing it.
+
+    :param will_hash: compute `hash_of_source` now, so that a later call needn't parse the source again.
+    """
     source = _read(spec)
-    return _module(spec, source, _tree_of(source))
+    module = _module(spec, source, tree := _tree_of(source))
+    if will_hash:
+        _keep_hashes(source, tree)
+    return module
 
 
 def is_users(spec: ModuleSpec, root: ModuleSpec) -> bool:
@@ -450,9 +465,8 @@ class _Project:
         self._files.append(_module(spec, source, tree))
         if tree is None:
             return _Description(spec.name, (source, source), "")
-        prune(tree)
         self.running_imports.update(_imports_in(tree, spec, for_checkers=False))
-        imports = [self._rename(node, spec) for node in ast.walk(tree) if isinstance(node, ast.Import | ast.ImportFrom)]
+        imports = [self._rename(node, spec) for node in _outline_of(tree) if isinstance(node, _IMPORTS)]
         return _Description(spec.name, _texts_of(tree), str([number for numbers in imports for number in numbers]))
 
     def _rename(self, node: ast.Import | ast.ImportFrom, importer: ModuleSpec) -> list[int]:
@@ -518,10 +532,29 @@ def _tree_of(source: bytes) -> ast.Module | None:
 
 
 def _module(spec: ModuleSpec, source: bytes, tree: ast.Module | None) -> Module:
-    names = [*_imports_in(tree, spec, for_checkers=True), *_named_imports(tree, spec, source)] if tree else ()
+    """Return a module with all that it imports. This prunes `tree`, so one parse also serves for the fingerprint."""
+    module = Module(spec.name, os.path.abspath(spec.origin or ""), spec.submodule_search_locations is not None, source)
+    if tree is None:
+        return module
+    named = [*_named_imports(tree, spec, source)]
+    names = {*_imports_in(tree, spec, for_checkers=True), *named}
     imports = frozenset(each for name in names for each in with_packages(name))
-    is_package = spec.submodule_search_locations is not None
-    return Module(spec.name, os.path.abspath(spec.origin or ""), is_package, source, imports)
+    prune(tree)
+    running = [*_imports_in(tree, spec, for_checkers=False), *(_named_imports(tree, spec, source) if named else ())]
+    return attrs.evolve(module, imports=imports, running_imports=frozenset(running))
+
+
+def _outline_of(tree: ast.Module) -> list[Any]:
+    """Return a tree's imports and compound statements, in the order of `ast.walk`, without visiting all other nodes."""
+    nodes: list[Any] = [tree]
+    for node in nodes:
+        nodes += _nested_in(node)
+    return nodes
+
+
+def _nested_in(node: ast.AST) -> list[ast.AST]:
+    """Return the statements and clauses, such as `except`, that are directly inside of a node. Omit the `_SIMPLE`."""
+    return [each for field in _BLOCKS for each in getattr(node, field, ()) if type(each) not in _SIMPLE]
 
 
 def _imports_in(tree: ast.Module, importer: ModuleSpec, for_checkers: bool) -> Iterator[str]:
@@ -538,7 +571,7 @@ def _imports_in(tree: ast.Module, importer: ModuleSpec, for_checkers: bool) -> I
         elif not for_checkers and _is_for_checkers(node):
             stack += node.orelse
         else:
-            stack += [each for field in _BLOCKS for each in getattr(node, field, ())]
+            stack += _nested_in(node)
 
 
 def _named_imports(tree: ast.Module, importer: ModuleSpec, source: bytes) -> Iterator[str]:
@@ -613,16 +646,19 @@ def prune(tree: ast.Module) -> list[ast.stmt]:
     """
     tree.body = [node for node in tree.body if not (_is_main(node) or is_optional_block(node))]
     migrations = []
-    for node in ast.walk(tree):
+    for node in _outline_of(tree):
         if isinstance(node, ast.Import):
             _join_submodules(node)
         if isinstance(node, _WITH_DOCSTRING):
             migrations += [each for each in node.body if _is_migration(each)]
             node.body = [each for each in node.body if not _is_migration(each) and not _is_text(each)]
-    unused = {"migration", *names_in(migrations)} - names_in([tree])
-    for node in tree.body:
-        if isinstance(node, ast.Import | ast.ImportFrom):
-            node.names = [alias for alias in node.names if bound_by(alias) not in unused]
+    imports = [node for node in tree.body if isinstance(node, _IMPORTS)]
+    unused = {"migration", *names_in(migrations)} & {bound_by(alias) for node in imports for alias in node.names}
+    if unused:
+        # This visits each node, and most modules don't need it.
+        unused -= names_in([tree])
+    for node in imports:
+        node.names = [alias for alias in node.names if bound_by(alias) not in unused]
     tree.body = [node for node in tree.body if getattr(node, "names", True)]
     return migrations
 
@@ -678,33 +714,43 @@ def bound_by(alias: ast.alias) -> str:
 
 
 def _texts_of(tree: ast.AST) -> tuple[bytes, bytes]:
-    """Serialize a syntax tree for hashing, alike on all Pythons. The second text is for an alias."""
+    """
+    Serialize a syntax tree for hashing, alike on all Pythons. The second text is for an alias.
+
+    Fields and lists are written last to first: `f(1, 2)` gives "Call func Name id f ) args [ 0x2 0x1 ] )".
+    """
     words = []
+    fields_of = functools.cache(lambda kind: sorted({*kind._fields} - _NOT_BEHAVIOUR))
     # No recursion: a long sum or a long chain of `elif` is a deep tree.
     stack: list[Any] = [tree]
     while stack:
         node = stack.pop()
-        if isinstance(node, ast.Constant):
+        kind: Any = type(node)
+        if kind is str:
+            words.append(node)
+        elif kind is ast.Constant:
             # `repr` depends on the version of Unicode, and refuses long integers.
             words.append(hex(node.value) if type(node.value) is int else ascii(node.value))
         elif isinstance(node, ast.AST):
-            words.append(type(node).__name__)
-            fields = [(name, getattr(node, name, None)) for name in sorted(node._fields) if name not in _NOT_BEHAVIOUR]
-            if isinstance(node, ast.JoinedStr):
-                fields = [("values", _joined(node))]
-            is_eager = isinstance(node, ast.Import | ast.ImportFrom) and not getattr(node, "is_lazy", 0)
-            stack += [")", _EAGER] if is_eager else [")"]
-            stack += [each for name, value in fields if _counts(name, value) for each in (value, name)]
-        elif isinstance(node, list):
-            stack += ["]", *node, "["]
+            # Each start runs this loop for all of the user's code. So adjacent words go onto the stack as one text.
+            text = f"{_EAGER} )" if kind in _IMPORTS and not getattr(node, "is_lazy", 0) else ")"
+            for name in ("values",) if kind is ast.JoinedStr else fields_of(kind):
+                value = _joined(node) if type(node) is ast.JoinedStr else getattr(node, name, None)
+                if not value and (name not in _MAY_BE_FALSE or value in (None, [])):
+                    continue
+                if type(value) is str:
+                    text = f"{name} {value} {text}"
+                elif type(value) is list:
+                    stack += (f"] {text}", *value)
+                    text = f"{name} ["
+                else:
+                    stack += (text, value)
+                    text = name
+            words.append(f"{kind.__name__} {text}")
         else:
             words.append(str(node))
     text = " ".join(words)
     return text.replace(f" {_EAGER}", "").encode(), text.replace(_EAGER, "is_lazy 0").encode()
-
-
-def _counts(field: str, value: object) -> bool:
-    return bool(value) or (field in _MAY_BE_FALSE and value not in (None, []))
 
 
 def _joined(node: ast.JoinedStr) -> list[ast.expr]:

@@ -86,7 +86,7 @@ class ProjectLayout:
         self._tops = [*{each.name.partition(".")[0]: each for each in modules}.values()]
         self._folders = sorted({os.path.dirname(real_path(each)) for each in modules})
         text = b"\n".join(each.data for each in modules).decode(errors="replace")
-        self._words = {*re.findall(r"""(?<=["'/*}])[\w.-]+(?=["'/])""", text)}
+        self._words = {*re.findall(r"""["'/*}]([\w.-]+)(?=["'/])""", text)}
         self._literals = {*re.findall(r"""["'](/[^"'\n]+)""", text)}
         others = [data_dir, sys.prefix, sys.base_prefix, TXRAFT_DIRECTORY]
         others += filter(has_libraries, map(os.path.abspath, sys.path))
