@@ -98,7 +98,7 @@ class Project:
     def run(self, *command: str) -> float:
         """Run a command to its end, and return its CPU time."""
         process = self._spawn(command)
-        seconds = _reap(process)
+        seconds = reap(process)
         if process.returncode:
             raise RuntimeError(f"{command} has failed: {(self._directory / 'output').read_text()[-1000:]}")
         return seconds
@@ -109,7 +109,7 @@ class Project:
             shutil.rmtree(self._directory / "raft-data", ignore_errors=True)
         with self.serving() as process:
             process.kill()
-            return _reap(process)
+            return reap(process)
 
     @contextlib.contextmanager
     def serving(self) -> Iterator[subprocess.Popen[bytes]]:
@@ -138,7 +138,7 @@ class Project:
         return False
 
 
-def _reap(process: subprocess.Popen[bytes]) -> float:
+def reap(process: subprocess.Popen[bytes]) -> float:
     """Wait for the end of a process. Return its CPU time, with that of the children that it has waited for."""
     _, status, usage = os.wait4(process.pid, 0)
     process.returncode = os.waitstatus_to_exitcode(status)
