@@ -180,7 +180,7 @@ class TestItsLength:
         leader = successor()
         leader.leader().reconfiguration.set_read_lease(0)
         assert leader.membership.read_lease_ms == 100
-        assert has_committed(leader, 1111)
+        assert has_committed(leader, 1126)
         leader.leader().reconfiguration.set_read_lease(0)
         assert leader.membership.read_lease_ms == 0
 
@@ -210,8 +210,17 @@ class TestTheWait:
     @pytest.mark.parametrize("key_ms", [0, 20, 500])
     def test_a_new_leader_commits_after_a_lease_and_a_tenth_whatever_its_own_key(self, key_ms):
         leader = successor(key_ms)
-        assert not has_committed(leader, 1109.9)
-        assert has_committed(leader, 1110.1)
+        assert not has_committed(leader, 1124.9)
+        assert has_committed(leader, 1125.1)
+
+    @pytest.mark.parametrize("slew", [1 / 12, 1 / 10], ids=["chrony's default", "the most that Linux allows"])
+    def test_it_outlasts_the_old_lease_if_the_clocks_are_slewed_in_opposite_directions(self, slew):
+        old = leasing()
+        confirm(old, heartbeat(old, 1000), 1000)
+        new = successor(at_ms=1000)
+        reads = {ms for ms in range(200) if reads_alone(old, 1000 + ms * (1 - slew))}
+        commits = {ms for ms in range(200) if has_committed(new, 1000 + ms * (1 + slew))}
+        assert max(reads) < min(commits)
 
     def test_ticks_do_not_shorten_it(self):
         leader = successor()

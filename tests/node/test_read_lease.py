@@ -13,6 +13,7 @@ from tests.support.nodes import Outcome, started
 from tests.support.seeds import seeds
 from txraft.core.levels import Level
 from txraft.errors import NotLeader
+from txraft.testing.faults.kinds import DRIFTS
 from txraft.testing.simulation import Options, run_options
 from txraft.testing.world.cluster import Cluster
 from txraft.util.clock import unstoppable_clock
@@ -174,9 +175,10 @@ def test_catch_up_asks_a_majority_also_if_other_reads_follow_it(at_follower):
     assert leader.raft.lease_reads == 1
 
 
-def last_read_and_first_write(old_rate=1.0):
+def last_read_and_first_write(old_rate=1.0, new_rate=1.0, transfers=False):
     """Cut a patient leader off. Return when it has last answered a read, and when its successor has first written."""
     cluster = Cluster(seed=1, read_lease=500)
+    cluster.servers["s2"].clock_rate = new_rate
     cluster.servers["s1"].settings = {"max_election_timeout": 5000, "heartbeat_rate": 20}
     cluster.servers["s1"].clock_rate = old_rate
     cluster.start()
@@ -184,6 +186,10 @@ def last_read_and_first_write(old_rate=1.0):
     old = cluster.node("s1")
     assert cluster.run_until(lambda: cluster.leader() is old and lengths(cluster) == {500})
     cluster.run(2)
+    if transfers:
+        # The successor campaigns while the lease is new, and the old leader never learns of it.
+        Outcome(old.transfer_leadership("s2"))
+        assert cluster.run_until(lambda: cluster.node("s2").raft.term > old.raft.term)
     cut_off(cluster, old)
     read_at, written_at = [], []
     for _ in range(400):
@@ -200,6 +206,11 @@ def test_a_deposed_leaders_last_read_comes_before_the_first_write_unless_its_clo
     assert (read_at < written_at) == is_safe
 
 
+def test_it_also_comes_first_after_a_transfer_from_the_slowest_clock_to_the_fastest():
+    read_at, written_at = last_read_and_first_write(min(DRIFTS), max(DRIFTS), transfers=True)
+    assert written_at - 0.1 < read_at < written_at
+
+
 def test_a_leader_that_was_paused_has_no_lease_when_it_goes_on():
     cluster, leader = leasing()
     cut_off(cluster, leader)
@@ -211,14 +222,14 @@ def test_a_leader_that_was_paused_has_no_lease_when_it_goes_on():
     assert isinstance(read.value, NotLeader)
 
 
-def test_a_fail_over_takes_at_most_120_ms_longer():
+def test_a_fail_over_takes_at_most_140_ms_longer():
     cluster, leader = leasing()
     cluster.crash(leader.settings.server_id, "all")
     assert cluster.run_until(lambda: any(node.raft.role.name == "leader" for node in cluster.running()))
     (new,) = [node for node in cluster.running() if node.raft.role.name == "leader"]
     elected_at, written = cluster.clock.now, Outcome(new.propose(b"w"))
     assert cluster.run_until(lambda: written.fired)
-    assert 0.110 <= cluster.clock.now - elected_at <= 0.1201
+    assert 0.125 <= cluster.clock.now - elected_at <= 0.1401
 
 
 def test_a_new_leader_that_is_stopped_during_its_wait_answers_its_writes():

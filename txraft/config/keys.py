@@ -491,7 +491,7 @@ class Config:
         or_off(milliseconds(500, 20)),
         "off",
         "Lets the leader answer queries without asking a majority, which saves each query a round trip. Try 100ms. A "
-        "new leader then waits 1.1 times this long before it answers. Leave it off on virtual machines whose clock "
+        "new leader then waits 1.25 times this long before it answers. Leave it off on virtual machines whose clock "
         "stops during a pause or a migration, since a query could return old data there. The leader's value counts.",
     )
     query_timeout: int = key(

@@ -4,11 +4,11 @@ Reads by lease: with `read_lease`, a leader answers linearizable reads without a
 Two rules make that safe:
 
 1. If a round began at time t, and a quorum has confirmed it, the leader may answer reads alone until t + lease.
-2. A new leader commits nothing until 1.1 leases after its election. So it answers no write and no read before then.
+2. A new leader commits nothing until 1.25 leases after its election. So it answers no write and no read before then.
 
 The confirmed round proves that no later leader was elected before t. By rule 2, none commits before t + lease, unless
-the servers' clocks differ in speed by more than a tenth. Unlike in the thesis, followers promise nothing, so elections,
-transfers and restarts know nothing of leases. A wrong clock can give a read old data, but never loses a write.
+its clock runs over 1.25 times as fast as the old leader's. Unlike in the thesis, followers promise nothing, so
+elections, transfers and restarts know nothing of leases. A wrong clock can give a read old data, but loses no write.
 
 The lease's length is part of the membership, because a server with another raft.conf must wait, too. Times are those of
 `Raft.lease_clock_ms`, and never ticks, which can be late or made up.
@@ -23,8 +23,11 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from txraft.core.raft import Raft
 
-WAIT_FACTOR = 1.1
-"""How many leases a new leader waits. The tenth allows for clocks of different speed."""
+WAIT_FACTOR = 1.25
+"""
+How many leases a new leader waits. By default, chrony slews a clock by up to a twelfth, so one host's clock may run
+13/11 = 1.18 times as fast as another's. Release 0.8 waits 1.1 leases.
+"""
 
 
 class Lease:

@@ -129,6 +129,6 @@ def test_a_frozen_leader_with_a_lease_gives_no_old_value_when_it_goes_on(tmp_pat
         connection.sendall(b"get key\r\n")
         wait_until(lambda: any(leads(each.client_port) for each in others), "another server leads")
         wait_until(lambda: ask(others[0].client_port, "set key new").startswith("OK"), "the write succeeds")
-        assert time.monotonic() - frozen_at > 0.55
+        assert time.monotonic() - frozen_at > 0.625
         old.process.send_signal(signal.SIGCONT)
         assert b"new" in file.readline()

@@ -22,8 +22,8 @@ SNAPSHOTS = "/data/snapshots"
 NOTICED_WITHIN = 20
 """In units of the longest election timeout."""
 
-DRIFTS = (0.96, 1.0, 1.05)
-"""Speeds of clocks that `read_lease` tolerates: they differ by less than a tenth."""
+DRIFTS = (11 / 12, 1.0, 13 / 12)
+"""Speeds of clocks that `read_lease` tolerates. By default, chrony slews a clock by up to a twelfth."""
 
 PATIENCE = 4
 """With `draw_settings`, a server's longest election timeout may be this many times that of the others."""
