@@ -25,7 +25,7 @@ from txraft.core.membership import Membership
 from txraft.core.messages import HardState
 from txraft.errors import StorageError
 from txraft.kv.store.entries import Op, pack_fields
-from txraft.storage.files import FileSystem
+from txraft.storage.files import FileSystem, closing_handle, has_readers
 from txraft.storage.stopped import Paths, ReadOnlyFiles, StoppedServer, is_in_use
 from txraft.testing.world.disk import Halted
 
@@ -364,6 +364,16 @@ def test_a_server_that_starts_waits_for_the_commands_that_read_its_data(tmp_path
     server = files.lock(path)
     assert is_in_use(str(tmp_path))
     files.close(server)
+
+
+def test_only_a_command_that_reads_counts_as_a_reader_and_the_look_changes_nothing(tmp_path):
+    files, path = FileSystem(), str(tmp_path / "lock")
+    assert (has_readers(str(tmp_path)), os.listdir(tmp_path)) == (False, [])
+    with closing_handle(files, files.lock(path)):
+        assert not has_readers(str(tmp_path))
+    assert not has_readers(str(tmp_path))
+    with closing_handle(files, ReadOnlyFiles().lock(path)):
+        assert has_readers(str(tmp_path))
 
 
 def test_of_two_servers_that_wait_for_a_reader_one_starts_and_the_other_names_it(tmp_path, monkeypatch):

@@ -1,5 +1,5 @@
 """
-Lets a start wait for network addresses that aren't available yet.
+Lets a start wait for network addresses that aren't available yet, and for commands that read its data.
 
 At boot, a server may start before its VPN is up, before DHCP has answered, or before its name is in DNS. After a power
 cut, this happens to all servers at once. If they gave up, the cluster would stay down until an operator came.
@@ -19,6 +19,7 @@ import attrs
 from txraft.errors import CannotStart
 from txraft.net.addresses import addresses_to_bind, is_wildcard
 from txraft.net.lookups import SLOW_S, lookups_within
+from txraft.storage.files import has_readers
 
 R = TypeVar("R")
 
@@ -27,7 +28,11 @@ WAIT_S = 120.0
 RETRY_S = 0.5
 
 
-class LateAddress(CannotStart):
+class NotYet(CannotStart):
+    """The server can't start now, but a later attempt may succeed."""
+
+
+class LateAddress(NotYet):
     """A name has no address, or this host lacks an address. That is a mistake, or the network isn't up yet."""
 
 
@@ -56,10 +61,16 @@ def _is_missing(host: str) -> bool:
     return False
 
 
+def require_no_readers(data_dir: str) -> None:
+    """:raises NotYet: a command reads the data. The server reports other holders of the lock when it opens its log."""
+    if has_readers(data_dir):
+        raise NotYet(f"{data_dir}: a command such as `raftctl log` or `verify` reads this data; end it, or its pager")
+
+
 @attrs.define
 class Waiting:
     """
-    Repeats the steps of one start while they raise `LateAddress`. After `limit_s` in all, it raises the error.
+    Repeats the steps of one start while they raise `NotYet`. After `limit_s` in all, it raises the error.
 
     :param tell: gets a sentence for the operator, once for each new reason.
     :param limit_s: 0 never waits, and `math.inf` never gives up.
@@ -75,7 +86,7 @@ class Waiting:
         while True:
             try:
                 return step()
-            except LateAddress as error:
+            except NotYet as error:
                 self._report_waiting(error)
             time.sleep(RETRY_S)
 
@@ -87,16 +98,16 @@ class Waiting:
             with lookups_within(SLOW_S if self._limit_s else math.inf):
                 return step()
 
-        late: LateAddress | None = None
+        late: NotYet | None = None
         while True:
             try:
                 return quick_step() if late is None else await repeat(RETRY_S, quick_step)
-            except LateAddress as error:
+            except NotYet as error:
                 late = error
                 self._report_waiting(error)
 
-    def _report_waiting(self, error: LateAddress) -> None:
-        """:raises LateAddress: the time is over."""
+    def _report_waiting(self, error: NotYet) -> None:
+        """:raises NotYet: the time is over."""
         now = time.monotonic()
         self._since = now if self._since is None else self._since
         left_s = self._since + self._limit_s - now

@@ -195,7 +195,7 @@ def _make_or_exit(plan: Plan, reactor: Any) -> Server:
 
 def makeService(options: Options) -> IService:
     """
-    Return the server as a service, not started yet. Wait until this host has the addresses of its ports.
+    Return the server as a service, not started yet. Wait for the addresses of its ports, and for readers of its data.
 
     :raises SystemExit: the server can't be made. See `make_server`.
     """
@@ -208,6 +208,7 @@ def makeService(options: Options) -> IService:
     server = _make_or_exit(options.plan, reactor)
     with _or_exit():
         options.waiting.until(lambda: late_addresses.require_addresses(server.hosts))
+        options.waiting.until(functools.partial(late_addresses.require_no_readers, options.plan.config.data_dir))
     if options.plan.config.gc_freeze is False:
         release(options.frozen_count)
     reload = Reload(options.plan.config, config_reader(options, reactor), server.effects)

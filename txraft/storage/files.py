@@ -398,6 +398,14 @@ def closing_handle(files: IFileSystem, handle: Any) -> Iterator[Any]:
         files.close(handle)
 
 
+def has_readers(data_dir: str) -> bool:
+    """Return whether commands that only read keep a server from locking this directory. `lock` reports any error."""
+    files = FileSystem()
+    with suppress(OSError, StorageError), closing_handle(files, files.open(os.path.join(data_dir, "lock"))) as handle:
+        return not files._try_lock(handle, fcntl.LOCK_EX) and files._has_no_writer(handle)
+    return False
+
+
 def unlink_if_there(files: IFileSystem, syncs: Syncs, path: str) -> None:
     """Remove a file durably, if it exists."""
     if os.path.basename(path) in files.list_directory(directory_of(path)):

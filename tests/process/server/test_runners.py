@@ -8,8 +8,10 @@ import sys
 
 import pytest
 
-from tests.support.processes import RAFTCTL, TWISTD, ask, free_ports, run, started, terminate, wait_until
+from tests.support.processes import DEADLINE_S, RAFTCTL, TWISTD, ask, free_ports, run, started, terminate, wait_until
 from txraft.deploy.source_archive import archives
+from txraft.storage.files import closing_handle
+from txraft.storage.stopped import ReadOnlyFiles
 
 pytestmark = pytest.mark.process
 
@@ -59,6 +61,46 @@ def test_twist_finds_a_port_in_use_before_it_creates_data(tmp_path):
     [line] = done.stderr.splitlines()
     assert (done.returncode, "cannot start: raft.conf:3" in line) == (1, True)
     assert not (tmp_path / "raft-data").exists()
+
+
+SERVER = (*TWISTD, "-n", "--pidfile=", "raftcore")
+
+
+def reading(directory):
+    """Lock the data directory as `raftctl log` does."""
+    write(lock := directory / "raft-data" / "lock", "")
+    return closing_handle(files := ReadOnlyFiles(), files.lock(str(lock)))
+
+
+def wait_for_the_first_attempt(process, directory):
+    output = directory / "output"
+    wait_until(lambda: "reads this data" in output.read_text() or process.poll() is not None, "the first attempt")
+    assert "; trying again" in output.read_text()
+
+
+def test_a_server_waits_for_a_command_that_reads_its_data_but_not_for_another_server(tmp_path, stack):
+    port = configure(tmp_path)
+    with reading(tmp_path):
+        process = stack.enter_context(started(SERVER, tmp_path))
+        wait_for_the_first_attempt(process, tmp_path)
+    wait_until(lambda: ask(port, "get nothing") == "OK null", "a leader")
+    configure(tmp_path)
+    second = run(SERVER, tmp_path)
+    assert (second.returncode, second.stderr.count("trying again")) == (1, 0)
+    assert f"in use by another process, pid {process.pid}" in second.stdout + second.stderr
+
+
+@pytest.mark.cold
+@pytest.mark.parametrize(("number", "status"), [(signal.SIGINT, 1), (signal.SIGTERM, -signal.SIGTERM)])
+def test_under_systemd_only_a_signal_ends_the_wait_for_a_reader(tmp_path, monkeypatch, number, status):
+    configure(tmp_path)
+    monkeypatch.setenv("NOTIFY_SOCKET", str(tmp_path / "systemd"))
+    with reading(tmp_path), started(SERVER, tmp_path) as process:
+        wait_for_the_first_attempt(process, tmp_path)
+        process.send_signal(number)
+        assert process.wait(DEADLINE_S) == status
+    first, *others = (tmp_path / "output").read_text().splitlines()
+    assert (first.endswith("; trying again"), others) == (True, ["interrupted"] * (number == signal.SIGINT))
 
 
 FAILING = """
