@@ -14,6 +14,7 @@ import threading
 import urllib.request
 from collections.abc import Iterator
 
+import google_crc32c
 import pytest
 from twisted.application.service import IService
 from twisted.internet import reactor
@@ -78,6 +79,12 @@ class OptionsTests(SynchronousTestCase):
     def test_a_forgotten_option_is_named(self) -> None:
         with pytest.raises(usage.UsageError, match="is unexpected; use --config"):
             Options().parseOptions(["raft.conf"])
+
+    def test_check_config_warns_about_checksums_in_python(self) -> None:
+        self.patch(google_crc32c, "implementation", "python")
+        code, printed = self.ended("--config", str(self.config), "--check-config")
+        self.assertEqual(code, 0)
+        self.assertRegex(printed, "warning: google-crc32c lacks its C extension.*pip install")
 
     def test_check_config_warns_about_fsync_no(self) -> None:
         unsafe = ["--set", "fsync=no", "--set", "accept_data_loss=yes"]

@@ -53,7 +53,7 @@ from txraft.server.full_ports import FullPorts, lack_of_files
 from txraft.server.history.service import HistoryService, make_history
 from txraft.server.machine_files import HoldingForker, IndexCheck, MachineFiles, files_of
 from txraft.server.plain_ports import PlainPorts
-from txraft.server.plan import Plan
+from txraft.server.plan import Plan, slow_checksums
 from txraft.server.renewal import Renewal
 from txraft.server.service import (
     DeathWatch,
@@ -584,10 +584,10 @@ def make_node(
         wall_ms=lambda: time.time_ns() // 1_000_000,
         forker=forker if can_fork() else None,
     )
-    # Report this only in `why`. The cluster must still count as healthy, since a rolling upgrade waits for that.
-    node.checks.append(
-        lambda: [Reason(reason_codes.LITERAL_PATH, f"{each}.", grace_s=math.inf) for each in config.path_warnings]
-    )
+    # Report these only in `why`. The cluster must still count as healthy, since a rolling upgrade waits for that.
+    notes = [Reason(reason_codes.LITERAL_PATH, f"{each}.", grace_s=math.inf) for each in config.path_warnings]
+    notes += [Reason(reason_codes.SLOW_CHECKSUMS, f"{each}.", grace_s=math.inf) for each in slow_checksums()]
+    node.checks.append(lambda: notes)
     node.checks.append(functools.partial(timer_reasons, node))
     restored_name = cluster_id_of(config.cluster_name, [config.server_id])
     node.checks.append(lambda: restored_alone(node.identity, node.raft, node.settings.bootstrap, restored_name))

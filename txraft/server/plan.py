@@ -7,6 +7,7 @@ import os
 from collections.abc import Mapping, Sequence
 
 import attrs
+import google_crc32c
 
 from txraft.config import report
 from txraft.config.disk import stored_ids
@@ -29,9 +30,20 @@ class Plan:
     plugin: IStateMachinePlugin
 
     def warnings(self, machine: object = None) -> list[str]:
-        """Return sentences about likely mistakes in the configuration and in the state machine."""
+        """Return sentences about likely mistakes in the configuration, the state machine and the installation."""
         doubts = self.plugin.doubts() if isinstance(self.plugin, Plugin) else ()
-        return [*report.warnings(self.config), *doubts, *undeclared_interfaces(self.plugin, machine)]
+        return [*report.warnings(self.config), *doubts, *undeclared_interfaces(self.plugin, machine), *slow_checksums()]
+
+
+def slow_checksums() -> list[str]:
+    """Return a warning if the checksums of all messages and files are computed in Python."""
+    if google_crc32c.implementation == "c":
+        return []
+    return [
+        "google-crc32c lacks its C extension, so checksums are over 1,000 times slower, and a large command can cause "
+        "an election. Install a C compiler and the library crc32c (on Alpine: `apk add build-base crc32c-dev`), run "
+        "`CRC32C_PURE_PYTHON=0 pip install --force-reinstall --no-cache-dir google-crc32c`, and restart the server"
+    ]
 
 
 def make_plan(

@@ -18,9 +18,11 @@ from collections.abc import Sequence
 from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
 from typing import Any
 
+import google_crc32c
 import httpx
 import pytest
 from twisted.internet.defer import Deferred
+from twisted.logger import capturedLogs, formatEvent
 
 import txraft
 from tests.support.embedded import ASYNCIO, BLOCKING, FASTAPI, REACT, TAC, WITHOUT_FILE, configure, prepare
@@ -79,6 +81,22 @@ def test_the_program_keeps_its_garbage_collector_unless_it_asks(tmp_path: pathli
 
     assert asyncio.run(is_frozen()) == bool(gc_freeze)
     assert any(each is path for each in gc.get_objects())
+
+
+@pytest.mark.parametrize(("implementation", "count"), [("c", 0), ("python", 1)])
+def test_checksums_in_python_get_a_warning_and_a_note(tmp_path, monkeypatch, implementation, count) -> None:
+    [path] = configure(tmp_path)
+    monkeypatch.setattr(google_crc32c, "implementation", implementation)
+
+    async def why() -> tuple[str, str]:
+        async with txraft.serve(path, Bank) as server:
+            await server.call(Bank.deposit, "ann", 1)
+            return " ".join(server.node.inspector.notes(False)), " ".join(server.node.status().waiting_for)
+
+    with capturedLogs() as events:
+        notes, waiting_for = asyncio.run(why())
+    logged = " ".join(map(formatEvent, events))
+    assert [text.count("lacks its C extension") for text in (logged, notes, waiting_for)] == [count, count, 0]
 
 
 def test_the_program_keeps_its_signal_handlers_logging_and_files(tmp_path: pathlib.Path) -> None:
