@@ -574,5 +574,20 @@ def test_systemd_rates_the_units_as_ok(unit, tmp_path):
     assert (done.returncode, "ignoring" in done.stderr.lower()) == (0, False), done.stdout + done.stderr
 
 
+# From systemd.exec(5) of systemd 252.
+IMPLY_NO_NEW_PRIVILEGES = """
+DynamicUser LockPersonality MemoryDenyWriteExecute PrivateDevices ProtectClock ProtectHostname ProtectKernelLogs
+ProtectKernelModules ProtectKernelTunables RestrictAddressFamilies RestrictNamespaces RestrictRealtime RestrictSUIDSGID
+SystemCallArchitectures SystemCallFilter SystemCallLog
+"""
+
+
+def test_the_lines_for_sudo_turn_off_each_setting_that_forbids_new_privileges():
+    [lines] = [each for each in blocks("systemd", "operate.md") if "NoNewPrivileges" in each]
+    used = set(re.findall(r"^(\w+)=", (DEPLOY / "txraft.service").read_text(), re.MULTILINE))
+    turned_off = set(re.findall(r"^(\w+)=(?:no)?$", lines, re.MULTILINE))
+    assert turned_off == used & {"NoNewPrivileges", *IMPLY_NO_NEW_PRIVILEGES.split()}
+
+
 def test_the_unit_goes_on_if_the_kernel_kills_a_child():
     assert line_of("txraft.service", "OOMPolicy", "") == "continue"
