@@ -44,6 +44,49 @@ def test_a_stalled_reader_gets_the_first_and_last_lines_and_the_number_of_the_ot
     assert reader.readline() == "later\n"
 
 
+@pytest.mark.parametrize("at_the_end", [False, True])
+@pytest.mark.parametrize("write_bytes", [3000, 10_000, 25_000], ids=["parts of lines", "lines", "several lines"])
+def test_long_lines_are_dropped_whole(pipe, monkeypatch, write_bytes, at_the_end):
+    reader, writer = pipe
+    for name, value in {"MAX_BACKLOG": 1000 if at_the_end else 100, "STALL_S": 0.01, "LAST_S": DEADLINE_S}.items():
+        monkeypatch.setattr(outlets, name, value)
+    [outlet], lines = outlets._outlets.values(), [f"{number:03}" * 3333 + "\n" for number in range(100)]
+    data = "".join(lines).encode()
+    for at in range(0, len(data), write_bytes):
+        writer.buffer.write(data[at : at + write_bytes])
+    (ending := threading.Thread(target=outlet.finish if at_the_end else outlet.drain)).start()
+    wait_until(lambda: outlet._dropped, "the older lines are dropped")
+    kept = []
+    while "dropped" not in (line := reader.readline()):
+        kept.append(line)
+    ending.join()
+    numbers = [lines.index(each) if each in lines else None for each in kept]
+    assert None not in numbers
+    assert (numbers, numbers[-1]) == (sorted(set(numbers)), 99)
+    assert line.startswith(f"{len(lines) - len(kept)} lines were dropped")
+
+
+def test_the_notice_waits_for_the_end_of_a_line(pipe):
+    reader, writer = pipe
+    [outlet] = outlets._outlets.values()
+    outlet._dropped, outlet._patience_s = 7, DEADLINE_S
+    writer.buffer.write(b"one ")
+    writer.buffer.write(b"line\n")
+    assert (reader.readline(), reader.readline()[:7]) == ("one line\n", "7 lines")
+
+
+def test_a_line_without_an_end_cannot_fill_the_memory(pipe, monkeypatch):
+    reader, writer = pipe
+    monkeypatch.setattr(outlets, "STALL_S", 0.01)
+    [outlet] = outlets._outlets.values()
+    for _ in range(1000):
+        writer.buffer.write(b"." * 1000)
+    waiting = len(outlet._backlog)
+    writer.write("\n")
+    assert reader.readline().endswith(".\n")
+    assert waiting <= 3 * outlets.MAX_BACKLOG
+
+
 def test_a_reader_that_is_too_slow_for_the_backlog_gets_the_last_lines_at_the_end(pipe, monkeypatch):
     reader, writer = pipe
     for name, value in {"MAX_BACKLOG": len(LINES), "STALL_S": 0.01, "LAST_S": DEADLINE_S}.items():

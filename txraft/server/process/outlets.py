@@ -17,7 +17,7 @@ import select
 import stat
 import sys
 from collections import deque
-from collections.abc import Callable, Hashable, Sequence
+from collections.abc import Callable, Hashable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
 from time import monotonic
@@ -82,8 +82,7 @@ class Outlet:
                 written = 0 if self._backlog or self._dropped else _write_at_once(descriptor, data)
                 if written == len(data):
                     return written
-                # A pipe takes such a piece whole, and each piece shows that the reader makes progress.
-                pieces = [data[at : at + select.PIPE_BUF] for at in range(written, len(data), select.PIPE_BUF)]
+                pieces = _pieces(data, written)
                 goal = self._add([(partial(_write_all, descriptor, each), each.count(b"\n")) for each in pieces])
             self._wait(goal, self._patience_s)
         return len(data)
@@ -113,11 +112,18 @@ class Outlet:
             self._keep_newest(MAX_BACKLOG - 2)
 
     def _keep_newest(self, count: int) -> None:
-        """Drop the older writes, except for the first one, which the thread is making."""
+        """Drop the lines before those of the last `count` writes, except for the one that the thread is writing."""
         with self._lock:
-            while len(self._backlog) > count + 1:
-                self._dropped += self._backlog[1][1]
-                del self._backlog[1]
+            first = self._end_of_line(0)
+            while len(self._backlog) - (stop := self._end_of_line(first)) >= count:
+                for _ in range(first, stop):
+                    self._dropped += self._backlog[first][1]
+                    del self._backlog[first]
+
+    def _end_of_line(self, first: int) -> int:
+        """Return where the next line begins in the backlog. A line that alone fills it is cut, to limit the memory."""
+        stop = min(len(self._backlog), first + MAX_BACKLOG)
+        return next((at + 1 for at in range(first, stop) if self._backlog[at][1]), stop)
 
     def _add(self, writes: Sequence[tuple[_Write, int]]) -> int:
         """Return the length of the backlog to wait for. It is below the old one, so that the reader catches up."""
@@ -153,7 +159,7 @@ class Outlet:
                     write()
                     self._moved_at = monotonic()
                     # An earlier notice might be dropped itself.
-                    if self._dropped and len(self._backlog) == 1:
+                    if self._dropped and lines and len(self._backlog) == 1:
                         dropped, self._dropped = self._dropped, 0
                         self._say(f"{dropped} lines were dropped, because nobody read {self._name}")
                 except Exception:
@@ -204,6 +210,18 @@ def finish() -> None:
     """Call this before the process ends by a signal or `os._exit`, which skip `atexit`."""
     for outlet in [*_outlets.values()]:
         outlet.finish()
+
+
+def _pieces(data: bytes, at: int) -> Iterator[bytes]:
+    """
+    Cut the data from `at` on into pieces that a pipe takes whole. Each one shows that the reader makes progress.
+
+    A piece that has a newline also ends with one, so that the backlog can drop whole lines.
+    """
+    while at < len(data):
+        stop = data.rfind(b"\n", at, at + select.PIPE_BUF) + 1 or at + select.PIPE_BUF
+        yield data[at:stop]
+        at = stop
 
 
 def _write_at_once(descriptor: int, data: bytes) -> int:
