@@ -6,9 +6,12 @@ import contextlib
 import errno
 import io
 import json
+import ntpath
 import os
 import random
 import socket
+import stat
+import sys
 import tempfile
 from typing import Any
 
@@ -25,7 +28,7 @@ from tests.support.changes import outcome
 from tests.support.raftctl import SimulatedTestCase, Terminal
 from tests.support.snapshot_cases import CHUNKS, encoded, meta
 from txraft.admin.cli import backup, raftctl
-from txraft.admin.cli.backup_stream import open_stream
+from txraft.admin.cli.backup_stream import open_stream, run_beside
 from txraft.admin.cli.connection import Target, carry_out
 from txraft.admin.cli.screen import Screen
 from txraft.errors import DamagedSnapshot, TxraftError
@@ -208,6 +211,15 @@ def test_a_wrong_path_is_refused_without_a_request(tmp_path):
         assert (status, err.startswith(f"{path}: {why}"), server.asked) == (1, True, [])
 
 
+def test_on_windows_a_name_in_other_case_is_the_same_file(monkeypatch):
+    files = disk()
+    files.write_file(FILE, b"last monday")
+    with monkeypatch.context() as patch:
+        patch.setattr(os.path, "normcase", ntpath.normcase)
+        status, _, err = saved(OneServer(), files, "/backups/Monday")
+    assert (status, "already exists" in err) == (1, True)
+
+
 def test_a_disk_failure_leaves_no_file_or_the_whole_backup():
     """D08."""
     sample = disk()
@@ -276,6 +288,76 @@ def test_a_reader_that_has_ended_fails_the_backup():
     with io.FileIO(writing, "w") as stream:
         status, _, err = saved(OneServer(), FileSystem(), "-", stream=stream)
     assert (status, "its reader has ended" in err) == (1, True)
+
+
+def test_on_windows_einval_means_that_the_reader_has_ended_but_only_for_a_pipe(tmp_path, monkeypatch):
+    def write(*_):
+        raise OSError(errno.EINVAL, "Invalid argument")
+
+    reading, writing = os.pipe()
+    os.close(reading)
+    for file, why in ((writing, "its reader has ended"), (tmp_path / "file", "Invalid argument")):
+        with io.FileIO(file, "w") as stream, monkeypatch.context() as patch:
+            patch.setattr(os, "write", write)
+            status, _, err = saved(OneServer(), FileSystem(), "-", stream=stream)
+        assert (status, why in err) == (1, True)
+
+
+def as_on_windows(real, console):
+    """Wrap `os.stat`, so that pipes and devices have no numbers. The pipe `console` looks like a device."""
+
+    def imitation(file):
+        is_console = console is not None and os.path.samestat(real(file), real(console))
+        return os.stat_result((stat.S_IFCHR if is_console else stat.S_IFMT(real(file).st_mode), *[0] * 9))
+
+    return imitation
+
+
+def talk_beside_a_backup(stderr: str, status: int, is_windows: bool = True) -> tuple[bytes, bytes]:
+    """Run a talkative command whose stdout is a pipe. Return what that pipe got, and what a second pipe got."""
+
+    def run() -> int:
+        print("answer", flush=True)
+        os.write(2, b"note\n")
+        os.write(stream.fileno(), b"backup")
+        return status
+
+    (out, to_out), (err, to_err) = os.pipe(), os.pipe()
+    with contextlib.ExitStack() as stack:
+        patch = stack.enter_context(pytest.MonkeyPatch.context())
+        for descriptor in (to_out, to_err):
+            stack.callback(os.close, descriptor)
+        for name, descriptor, target in (
+            ("stdout", 1, to_out),
+            ("stderr", 2, to_out if stderr == "same pipe" else to_err),
+        ):
+            stack.callback(os.close, original := os.dup(descriptor))
+            stack.callback(os.dup2, original, descriptor)
+            os.dup2(target, descriptor)
+            patch.setattr(sys, name, stack.enter_context(open(descriptor, "w", closefd=False)))
+        if is_windows:
+            patch.setattr(os, "stat", as_on_windows(os.stat, to_err if stderr == "console" else None))
+            patch.setattr(os, "fstat", os.stat)
+        stream = stack.enter_context(open_stream("-", False))
+        assert run_beside(stream, run) == status
+    with io.FileIO(out) as first, io.FileIO(err) as second:
+        return first.read(), second.read()
+
+
+@pytest.mark.parametrize("stderr", ["same pipe", "other pipe"])
+def test_on_windows_no_message_gets_into_a_piped_backup(stderr):
+    """D24."""
+    assert talk_beside_a_backup(stderr, 0) == (b"backup", b"")
+
+
+@pytest.mark.parametrize(("stderr", "status"), [("other pipe", 1), ("console", 0)])
+def test_on_windows_a_piped_backup_reports_a_failure_and_always_reports_to_a_console(stderr, status):
+    assert talk_beside_a_backup(stderr, status) == (b"backup", b"answer\nnote\n")
+
+
+def test_what_is_printed_beside_a_piped_backup_goes_to_stderr():
+    """D24. A state machine may print something when `--config` imports it."""
+    assert talk_beside_a_backup("other pipe", 0, is_windows=False) == (b"backup", b"answer\nnote\n")
 
 
 def test_a_download_that_advances_outlasts_an_unanswered_request_for_progress():

@@ -44,6 +44,7 @@ OUTSIDE = {
     "D20": _FILES,
     "D22": "needs an earlier copy of a disk; tests/node/test_old_copies.py starts servers from one",
     "D23": "the servers of a profile keep no history; see tests/storage/test_history.py",
+    "D24": "concerns the pipes and files of `raftctl`; see tests/admin/test_backup.py",
     **dict.fromkeys([f"N{number:02}" for number in range(1, 16)], _SOCKETS),
     "N16": "the servers of a profile have no typed port; tests/frontend/test_overload.py simulates one under faults",
     **dict.fromkeys(["T03", "T04", "T05", "T06", "T07", "T09", "T10", "T12", "T13", "T14", "T15"], _PROCESS),

@@ -21,7 +21,7 @@ from typing import Any
 from txraft.admin import tables
 from txraft.admin.cli import connection
 from txraft.admin.cli.backup_before import download_before
-from txraft.admin.cli.backup_stream import BackupStream, open_stream, screen_beside
+from txraft.admin.cli.backup_stream import BackupStream, open_stream, run_beside
 from txraft.admin.cli.connection import server_id
 from txraft.admin.cli.mistakes import WrongUsage, checking_usage
 from txraft.admin.cli.owners import files_of_server
@@ -180,7 +180,7 @@ def backup(options: argparse.Namespace) -> int:
     if stream is None:
         return connection.run(options, work)
     with stream:
-        return connection.run(options, work, screen_beside(stream, options.json))
+        return run_beside(stream, lambda: connection.run(options, work))
 
 
 async def save(
@@ -273,7 +273,7 @@ class BackupFile:
             names = self._files.list_directory(directory or os.curdir)
         except FileNotFoundError:
             raise NotSaved(f"{self._path}: the directory does not exist") from None
-        if name in names and not self._is_forced:
+        if os.path.normcase(name) in map(os.path.normcase, names) and not self._is_forced:
             raise NotSaved(f"{self._path}: already exists; choose another name, or replace it with --force")
 
     def begin(self, size: int) -> None:

@@ -9,9 +9,11 @@ import re
 import signal
 import stat
 import sys
-from collections.abc import Iterator
+import tempfile
+from collections.abc import Callable, Iterator
 
 from txraft.admin.cli.mistakes import WrongUsage
+from txraft.admin.cli.output import is_broken_pipe
 from txraft.admin.cli.screen import ProgressBar, Screen
 from txraft.admin.problems import NotSaved
 from txraft.seams import Snapshot
@@ -58,16 +60,35 @@ def _is_stream(path: str, is_forced: bool) -> bool:
     return True
 
 
-def screen_beside(stream: io.FileIO, is_json: bool) -> Screen:
+def run_beside(stream: io.FileIO, run: Callable[[], int]) -> int:
     """
-    Return a screen whose text doesn't end up in the backup.
+    Run a command so that nothing it prints ends up in the backup. Return its exit status.
 
     :raises WrongUsage: stderr goes into the stream, too.
     """
-    found = os.fstat(stream.fileno())
-    if os.path.samestat(found, os.fstat(2)) and not os.path.samestat(found, os.stat(os.devnull)):
+    is_shared = _may_be(stream, 2) and not _may_be(stream, os.devnull)
+    if is_shared and os.fstat(2).st_ino:
         raise WrongUsage("stderr goes to the same place as the backup, and messages would damage it; leave out 2>&1")
-    return Screen(sys.stderr if os.path.samestat(found, os.fstat(1)) else sys.stdout, sys.stderr, is_json)
+    with contextlib.redirect_stdout(sys.stderr if _may_be(stream, 1) else sys.stdout):
+        if not is_shared:
+            return run()
+        # On Windows, all pipes have inode 0, so stderr may also be a separate one. Print only after a failure.
+        with tempfile.TemporaryFile() as held, open(os.dup(2), "wb") as stderr:
+            os.dup2(held.fileno(), 2)
+            try:
+                status = run()
+            finally:
+                sys.stderr.flush()
+                os.dup2(stderr.fileno(), 2)
+            held.seek(0)
+            stderr.write(held.read() if status else b"")
+    return status
+
+
+def _may_be(stream: io.FileIO, file: int | str) -> bool:
+    found = os.fstat(stream.fileno())
+    other = os.stat(file)
+    return os.path.samestat(found, other) and stat.S_IFMT(found.st_mode) == stat.S_IFMT(other.st_mode)
 
 
 class BackupStream:
@@ -125,7 +146,7 @@ class BackupStream:
         try:
             yield
         except OSError as error:
-            why = "its reader has ended" if isinstance(error, BrokenPipeError) else error.strerror
+            why = "its reader has ended" if is_broken_pipe(error, self._stream.fileno()) else error.strerror
             raise NotSaved(f"can't write to {self._name} after {self.received} of {self.size} bytes: {why}") from None
         finally:
             for each, handler in handlers.items():

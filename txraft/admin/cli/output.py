@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import contextlib
+import errno
 import os
+import stat
 import sys
 from collections.abc import Callable
 from typing import Any, TextIO, cast
@@ -43,6 +45,11 @@ class _Stdout:
             raise OutputFailed(*error.args) from None
 
 
+def is_broken_pipe(error: OSError, descriptor: int) -> bool:
+    """Return whether a write has failed because the reader has ended. Windows reports that as EINVAL."""
+    return error.errno == errno.EPIPE or (error.errno == errno.EINVAL and stat.S_ISFIFO(os.fstat(descriptor).st_mode))
+
+
 def run_script(name: str, run: Callable[[], int]) -> int:
     """Run a console script. Return its exit status, or 1 if it has ended because stdout fails."""
     open_closed_streams()
@@ -58,8 +65,8 @@ def run_script(name: str, run: Callable[[], int]) -> int:
         return 1
     finally:
         if stdout.error is not None:
-            # Without this, Python would fail again when it flushes at its exit.
-            os.dup2(os.open(os.devnull, os.O_WRONLY), stdout.fileno())
-            if not isinstance(stdout.error, BrokenPipeError):
+            if not is_broken_pipe(stdout.error, stdout.fileno()):
                 why = f"can't write the output: {stdout.error.strerror}. What the command has changed stays changed"
                 print(f"{name}: {why}", file=sys.stderr)
+            # Without this, Python would fail again when it flushes at its exit.
+            os.dup2(os.open(os.devnull, os.O_WRONLY), stdout.fileno())
