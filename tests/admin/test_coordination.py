@@ -107,6 +107,17 @@ def test_failed_jobs_are_retried_and_dropped(monkeypatch):
     assert (queue["name"], queue["waiting"], queue["failed"]) == ("a", 2, 0)
 
 
+@pytest.mark.parametrize(
+    ("linesep", "typed", "payload"), [("\r\n", b"a\r\n", "a"), ("\r\n", b"a\n", "a"), ("\n", b"a\r\n", "a\r")]
+)
+def test_a_payload_from_stdin_loses_the_line_end_of_its_system(monkeypatch, linesep, typed, payload):
+    site = Site(Mailer)
+    monkeypatch.setattr("os.linesep", linesep)
+    monkeypatch.setattr("sys.stdin", SimpleNamespace(buffer=io.BytesIO(typed)))
+    assert site.raftctl(monkeypatch, "put", "-")[0] == 0
+    assert json.loads(site.raftctl(monkeypatch, "waiting", "--json")[1])["jobs"][0]["payload"] == payload
+
+
 def test_any_job_is_listed_and_dropped(monkeypatch):
     site = Site(Mailer)
     for _ in range(2):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import datetime
+import os
 import shlex
 import sys
 from collections.abc import Iterator, Sequence
@@ -141,7 +142,8 @@ def _given(options: argparse.Namespace) -> Answer:
         raise WrongUsage(problem)
     given.pop("connect", None)
     if given.get("payload") == "-":
-        given["payload"] = sys.stdin.buffer.read().decode(errors="surrogateescape").removesuffix("\n")
+        text = sys.stdin.buffer.read().decode(errors="surrogateescape")
+        given["payload"] = text.removesuffix(os.linesep if text.endswith(os.linesep) else "\n")
     return given | {f"{name}_ms": round(given.pop(name) * 1000) for name in ("delay", "backoff") if name in given}
 
 
