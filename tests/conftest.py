@@ -2,6 +2,12 @@
 
 from __future__ import annotations
 
+from txraft.util.system import IS_WINDOWS, needs_wsl
+
+# Before the other imports, some of which fail on Windows.
+if IS_WINDOWS:
+    raise SystemExit(needs_wsl("txraft's own test suite"))
+
 import collections
 import contextlib
 import gc

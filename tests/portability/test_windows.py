@@ -27,17 +27,35 @@ assert len(items) == 11 and items == [item for (item,) in sqlite3.connect("rows"
 """
 
 
+def attempt(
+    directory: pathlib.Path, *arguments: str | pathlib.Path, stdout: int = subprocess.PIPE
+) -> subprocess.CompletedProcess[str]:
+    env = os.environ | {"PYTHONPATH": str(ROOT) if IS_REAL else f"{PROGRAMS.parent}:{ROOT}"}
+    streams = {"stdout": stdout, "stderr": subprocess.PIPE, "encoding": "cp1252"}
+    return subprocess.run([sys.executable, *map(str, arguments)], cwd=directory, env=env, timeout=120, **streams)
+
+
 def on_windows(directory: pathlib.Path, *arguments: str | pathlib.Path) -> str:
     """Run Python, which must succeed and report nothing on stderr. Return its output."""
-    env = os.environ | {"PYTHONPATH": str(ROOT) if IS_REAL else f"{PROGRAMS.parent}:{ROOT}"}
-    command = [sys.executable, *map(str, arguments)]
-    done = subprocess.run(command, cwd=directory, env=env, capture_output=True, encoding="cp1252", timeout=120)
+    done = attempt(directory, *arguments)
     assert not done.returncode and not done.stderr, done.stderr
     return done.stdout
 
 
 def test_unit_tests_and_the_simulation_work_and_servers_ask_for_wsl(tmp_path):
     on_windows(tmp_path, PROGRAMS / "without_server.py")
+
+
+def test_raftctl_is_silent_about_a_closed_pipe(tmp_path):
+    reading, writing = os.pipe()
+    os.close(reading)
+    with open(writing, "wb"):
+        assert attempt(tmp_path, *RAFTCTL, "--version", stdout=writing).stderr == ""
+
+
+def test_pytest_asks_for_wsl():
+    done = attempt(ROOT, "-m", "pytest", "--collect-only", "-p", "no:cacheprovider", "tests/portability")
+    assert done.returncode and done.stderr.endswith("run it in WSL, the Windows Subsystem for Linux\n"), done.stderr
 
 
 @pytest.mark.process

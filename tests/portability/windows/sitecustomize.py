@@ -10,6 +10,7 @@ import asyncio
 import builtins
 import errno
 import fcntl
+import io
 import mmap
 import os
 import pathlib
@@ -179,5 +180,25 @@ def keep_open_files(real, *paths):
     real(*paths)
 
 
+@replaces(os, "stat", "fstat")
+def number_only_files(real, *args, **kwargs):
+    found = real(*args, **kwargs)
+    is_anonymous = stat.S_ISFIFO(found.st_mode) or stat.S_ISCHR(found.st_mode)
+    return os.stat_result((stat.S_IFMT(found.st_mode), *[0] * 9)) if is_anonymous else found
+
+
+@replaces(os, "write")
+def write_without_epipe(real, *args):
+    try:
+        return real(*args)
+    except BrokenPipeError:
+        raise OSError(errno.EINVAL, "Invalid argument") from None
+
+
+class Stdout(io.FileIO):
+    def write(self, data):
+        return write_without_epipe(super().write, data)
+
+
 if not sys.stdout.isatty():
-    sys.stdout.reconfigure(encoding="cp1252")
+    sys.stdout = io.TextIOWrapper(io.BufferedWriter(Stdout(1, "w", closefd=False)), encoding="cp1252")
