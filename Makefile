@@ -1,7 +1,7 @@
 PYTHON ?= python
 MINUTES ?= 20
 
-.PHONY: check test-macos all soak soak-all docs
+.PHONY: check test-macos wine all soak soak-all docs
 
 # Style, types and the quick tests, in the current environment. Needs: pip install -e '.[test,lint]'
 check:
@@ -13,6 +13,11 @@ check:
 # The quick tests on Linux, under an imitation of macOS.
 test-macos:
 	PYTHONPATH="$(CURDIR)/tests/portability/macos" $(PYTHON) -m pytest -q
+
+# The clients and raftctl in Python for Windows, which this sets up. Part of the soak. Needs Wine and micromamba.
+wine:
+	$(PYTHON) -m tests.rig.wine
+	$(PYTHON) -m pytest -n 0 tests/rig/test_wine.py
 
 # The gate: everything that a commit must pass, in a new environment.
 all:
