@@ -102,15 +102,24 @@ def test_a_slow_look_up_leaves_the_last_address_until_it_ends(dns: NameServer, m
     assert find() == ["10.0.0.2"]
 
 
-@pytest.mark.parametrize("error", [socket.EAI_AGAIN, socket.EAI_FAIL])
+@pytest.mark.parametrize("error", [socket.EAI_AGAIN, socket.EAI_FAIL, socket.EAI_NONAME, socket.EAI_SYSTEM])
 def test_a_failed_look_up_leaves_the_last_address(dns: NameServer, error: int) -> None:
     find()
     dns.names["db.test"] = error
-    assert find() == ["10.0.0.1"]
+    assert [find(), find()] == [["10.0.0.1"]] * 2
+    dns.names["db.test"] = ["10.0.0.2"]
+    assert find() == ["10.0.0.2"]
 
 
-def test_a_name_that_was_removed_loses_its_address(dns: NameServer) -> None:
+def test_a_failed_look_up_leaves_the_newest_address_for_all_ports(dns: NameServer) -> None:
     find()
+    dns.names["db.test"] = ["10.0.0.2"]
+    find_addresses("db.test", 81)
+    del dns.names["db.test"]
+    assert find() == ["10.0.0.2"]
+
+
+def test_a_name_that_never_had_an_address_fails_with_the_reason(dns: NameServer) -> None:
     del dns.names["db.test"]
     with pytest.raises(socket.gaierror, match="not known"):
         find()
@@ -164,6 +173,17 @@ def test_an_endpoint_takes_the_last_address_when_the_look_up_is_overdue(dns: Nam
     reactor.endpoint().connect(Factory())
     assert reactor.dialled == []
     reactor.advance(lookups.SLOW_S)
+    assert reactor.dialled == ["10.0.0.1"]
+
+
+def test_an_endpoint_takes_the_last_address_when_the_name_seems_unknown(dns: NameServer) -> None:
+    find()
+    del dns.names["db.test"]
+    dns.answers.clear()
+    reactor = Reactor()
+    reactor.endpoint().connect(Factory())
+    dns.finish()
+    reactor.hear_of_look_ups()
     assert reactor.dialled == ["10.0.0.1"]
 
 

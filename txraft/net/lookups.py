@@ -3,7 +3,7 @@ Looks up host names, so that a slow or dead name server holds up neither a conne
 
 Nothing can interrupt `getaddrinfo`, and it takes 5 s if the first name server is dead. So it runs in a daemon thread,
 one at a time for each name and port, and may finish after its caller has given up. Each attempt to connect asks again,
-because an address can change. If the answer is late, the attempt uses the last addresses that the process has found.
+because an address can change. If the look-up is late or fails, the attempt uses the last addresses that were found.
 
 This module takes no lock, since signal handlers may call it. It uses threads of the system also under gevent.
 """
@@ -68,7 +68,7 @@ class Lookup:
         Return the best addresses that are known now, in the system's order. This never blocks.
 
         :raises NameServerSilent: the name server hasn't answered, and no earlier look-up has found an address.
-        :raises OSError: the name is unknown.
+        :raises OSError: the name is unknown, and no earlier look-up has found an address.
         """
         best = self if self._found else _last_found(self.host, self.port)
         if best is not None:
@@ -88,15 +88,10 @@ class Lookup:
             self._error = error
         now = time.monotonic()
         is_slow = now > self._began_at + SLOW_S
+        # No error shows that a name is gone. macOS, and glibc with `myhostname`, call it unknown when DNS is down.
         if self._found:
             self._fresh_until = now + FRESH_S if is_slow else 0.0
-            _last_good[self.host, self.port] = self
-            if not any(port for _, port in self._found):
-                _last_good[self.host, 0] = self
-        elif not is_slow and getattr(self._error, "errno", None) == socket.EAI_NONAME:
-            # The name is gone, and its address may be another host's by now. macOS also says this after a timeout.
-            for port in (self.port, 0):
-                _last_good.pop((self.host, port), None)
+            _last_good[self.host, self.port if any(port for _, port in self._found) else 0] = self
         _running.pop(self._key, None)
         self.is_done = True
         self._tell_listeners()
