@@ -8,15 +8,19 @@ import signal
 import socket
 import threading
 from functools import partial
+from unittest.mock import Mock
 
 import pytest
 
 from tests.support.client_bank import Bank
 from tests.support.each_client import blocking, of_helpers
+from tests.support.name_server import NameServer
 from tests.support.socket_server import answer, listening
 from txraft.client import Remote, connect
 from txraft.typed.calls import methods
-from txraft.util.signals import raise_if_from_handler
+from txraft.typed.calls.round_trip import require_equal
+from txraft.typed.values.encoding import Codec
+from txraft.util.signals import result_or
 
 ERRORS = [
     TimeoutError(),
@@ -31,7 +35,8 @@ ERRORS = [
 def arriving(error):
     """Let SIGUSR1 raise this error, and expect it."""
 
-    def handler(*_):
+    def handler(number, frame):
+        del number, frame
         raise error
 
     before = signal.signal(signal.SIGUSR1, handler)
@@ -112,27 +117,138 @@ def test_it_arrives_while_a_call_is_encoded_or_its_result_is_decoded(step, monke
 def test_it_arrives_while_the_exception_of_a_command_is_decoded(monkeypatch):
     data = methods._ERROR.encode(("ValueError", ["no"], {}))
     assert type(methods._decode_error(Bank.deposit, data)) is ValueError
-    monkeypatch.setattr(methods, "_with_text", lambda error: interrupt())
+    interrupt_once(monkeypatch, methods, "_with_text")
     with arriving(TimeoutError()):
         methods._decode_error(Bank.deposit, data)
 
 
 class Alarm:
-    def ring(self, number, frame):
+    def __call__(self, number, frame):
+        del number, frame
         raise TimeoutError
 
 
-@pytest.mark.parametrize("handler", [Alarm().ring, partial(Alarm.ring, None), lambda *args: Alarm().ring(0, None)])
-def test_any_callable_is_recognized_as_a_handler(handler):
-    before = signal.signal(signal.SIGUSR1, handler)
-    with pytest.raises(TimeoutError) as caught:
-        interrupt()
-    signal.signal(signal.SIGUSR1, before)
+def rebinding(*args):
+    args = args[:1]
+    raise TimeoutError
+
+
+def replacing(number, frame):
+    del frame
+    signal.signal(number, signal.SIG_IGN)
+    raise TimeoutError
+
+
+def failing_in_a_system_call(number, frame):
+    del number, frame
+    socket.close(-1)
+
+
+@pytest.mark.parametrize(
+    ("handler", "raised"),
+    [
+        (Alarm(), TimeoutError),
+        (Alarm().__call__, TimeoutError),
+        (partial(Alarm.__call__, None), TimeoutError),
+        (rebinding, TimeoutError),
+        (replacing, TimeoutError),
+        (failing_in_a_system_call, OSError),
+        (signal.default_int_handler, KeyboardInterrupt),
+    ],
+)
+def test_it_arrives_from_any_kind_of_handler(handler, raised, monkeypatch):
+    with listening(answer) as address, blocking(address, 5) as deposit:
+        deposit()
+        interrupt_once(monkeypatch, socket.socket, "send")
+        before = signal.signal(signal.SIGUSR1, handler)
+        try:
+            with pytest.raises(raised):
+                deposit()
+        finally:
+            signal.signal(signal.SIGUSR1, before)
+
+
+def interrupt_once(monkeypatch, owner, name):
+    """Send the signal in the main thread's next call of a method."""
+    real = getattr(owner, name)
+    turns = iter([interrupt])
+
+    def patched(self, *args):
+        if threading.current_thread() is threading.main_thread():
+            next(turns, int)()
+        return real(self, *args)
+
+    monkeypatch.setattr(owner, name, patched)
+
+
+def test_it_arrives_while_the_caller_itself_tries_the_addresses_of_a_name(monkeypatch):
+    NameServer(monkeypatch).names["bank.test"] = ["127.0.0.1", "::ffff:127.0.0.1"]
+    monkeypatch.setattr("txraft.client.blocking_connection.is_partly_gevent", lambda: True)
+    interrupt_once(monkeypatch, socket.socket, "connect")
+    with listening(answer) as address, blocking(address.replace("127.0.0.1", "bank.test"), 5) as deposit:
+        with arriving(ConnectionResetError()):
+            deposit()
+        assert deposit() == 1
+
+
+@pytest.mark.parametrize(
+    ("owner", "name", "error"),
+    [
+        (socket.socket, "connect", ConnectionRefusedError()),
+        (socket.socket, "send", BrokenPipeError()),
+        (socket.socket, "send", BlockingIOError()),
+        (socket.socket, "recv", ConnectionResetError()),
+        (socket.socket, "recv", BlockingIOError()),
+        (threading.Thread, "start", RuntimeError()),
+    ],
+)
+def test_the_error_of_a_patched_method_is_left_to_the_client(owner, name, error, monkeypatch):
+    real = getattr(owner, name)
+    errors = [error]
+
+    def patched(self, *args):
+        if errors and threading.current_thread() is threading.main_thread():
+            raise errors.pop()
+        return real(self, *args)
+
+    monkeypatch.setattr("txraft.client.blocking_connection.is_partly_gevent", lambda: name == "connect")
+    with listening(answer) as address, blocking(address, 5) as deposit:
+        monkeypatch.setattr(owner, name, patched)
+        assert deposit() == 1
+    assert errors == []
+
+
+def step_with(*outcomes):
+    return Mock(side_effect=outcomes)
+
+
+def test_a_step_that_fails_again_has_the_default_result():
+    assert result_or("default", step_with("result")) == "result"
+    assert result_or("default", step_with(KeyError, KeyError)) == "default"
+
+
+@pytest.mark.parametrize(
+    "outcomes", [(TimeoutError, "result"), (TimeoutError, KeyError, KeyError), (KeyError, TimeoutError, KeyError)]
+)
+def test_an_exception_that_a_step_doesnt_repeat_arrives(outcomes):
     with pytest.raises(TimeoutError):
-        raise_if_from_handler(caught.value)
+        result_or("default", step_with(*outcomes))
 
 
-def test_an_ordinary_error_is_left_to_the_client():
-    with pytest.raises(TimeoutError) as caught:
-        Alarm().ring(0, None)
-    raise_if_from_handler(caught.value)
+def test_a_value_error_isnt_blamed_on_the_arguments(monkeypatch):
+    interrupt_once(monkeypatch, Codec, "encode_exactly")
+    with arriving(ValueError()):
+        methods.encode_call(Bank.deposit, ("ann", 1 << 70), {})
+
+
+@pytest.mark.parametrize(
+    ("name", "check"),
+    [("__eq__", lambda value: require_equal("job", value, value)), ("__str__", methods._with_text)],
+)
+def test_it_arrives_while_a_method_of_the_program_runs(name, check, monkeypatch):
+    class Own(Exception):
+        pass
+
+    interrupt_once(monkeypatch, Own, name)
+    with arriving(TimeoutError()):
+        check(Own())

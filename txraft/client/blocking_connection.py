@@ -347,7 +347,7 @@ class BlockingConnection:
             if data and self._socket is not None:
                 self._socket.send(self._unsent + data)
         except OSError as error:
-            raise_if_from_handler(error)
+            raise_if_from_handler(error, self._socket)
 
     def _catch_up(self) -> None:
         """
@@ -388,7 +388,7 @@ class BlockingConnection:
         return True
 
     def _fail(self, error: OSError) -> None:
-        raise_if_from_handler(error)
+        raise_if_from_handler(error, self._socket)
         self.protocol.disconnected(str(error), monotonic(), error)
         self._disconnect()
 
@@ -431,7 +431,7 @@ class BlockingConnection:
             if not (data := connection.recv(RECEIVE_BYTES)):
                 raise ConnectionError("the server has closed the connection")
         except _NOT_NOW as error:
-            raise_if_from_handler(error)
+            raise_if_from_handler(error, connection)
             return False
         except OSError as error:
             self._fail(error)
@@ -446,7 +446,7 @@ class BlockingConnection:
         try:
             self._unsent = self._unsent[self._socket.send(self._unsent) :]
         except _NOT_NOW as error:
-            raise_if_from_handler(error)
+            raise_if_from_handler(error, self._socket)
         except OSError as error:
             self._fail(error)
             return False
@@ -484,25 +484,27 @@ class _Dialling:
 
     def start(self) -> None:
         """Connect if necessary, and send the scout's `hello`."""
+        thread = threading.Thread(target=self._run, name="txraft connecting", daemon=True)
         try:
             if sys.is_finalizing() or is_partly_gevent() or is_partly_eventlet():
                 raise RuntimeError("a new thread might never run")
-            threading.Thread(target=self._run, name="txraft connecting", daemon=True).start()
+            thread.start()
         except RuntimeError as error:
-            raise_if_from_handler(error)
+            raise_if_from_handler(error, thread)
             # Or the program has too many threads.
             if self.scout is None:
-                self._run(min(CONNECT_S, self._timeout_s))
+                self._run(min(CONNECT_S, self._timeout_s), is_in_caller=True)
             else:
                 self.scout.is_lost = True
 
-    def _run(self, limit_s: float = CONNECT_S) -> None:
+    def _run(self, limit_s: float = CONNECT_S, is_in_caller: bool = False) -> None:
         try:
             connection = self.socket or self._connect(limit_s)
             if self.scout is not None:
                 _ask(connection, self.scout)
         except Exception as error:
-            raise_if_from_handler(error)
+            if is_in_caller:
+                raise_if_from_handler(error)
             # The traceback refers to this object, and would keep the socket open.
             self.error = error.with_traceback(None)
             if self.scout is not None:

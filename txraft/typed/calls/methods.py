@@ -26,7 +26,7 @@ import sys
 import traceback
 import typing
 import zlib
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from types import MethodType
 from typing import Any
 
@@ -39,7 +39,7 @@ from txraft.typed.values.encoding import LONG, MAX_DEPTH, Codec, encode_plain, i
 from txraft.typed.values.stand_ins import Source
 from txraft.typed.values.types import Description, describe
 from txraft.util.decorators import functions_of, title_of, undecorated
-from txraft.util.signals import raise_if_from_handler
+from txraft.util.signals import raise_if_from_handler, result_or
 
 Method = Callable[..., Any]
 
@@ -117,6 +117,7 @@ def _encode_any_call(method: Method, about: Signature, args: tuple[Any, ...], kw
     except RecursionError:
         raise TypeError(f"{_name(method)}: {_DEEP_ARGUMENTS}") from None
     except (TypeError, ValueError) as error:
+        raise_if_from_handler(error)
         why = re.sub(r"`\$\[(\d+)\]", lambda found: f"`{about.names[int(found[1]) - 1]}", str(error))
         raise TypeError(f"{_name(method)}: {why}") from None
     if about.has_records and not about.equal:
@@ -337,20 +338,23 @@ def _decode_error(method: Method, data: bytes) -> Exception:
     attributes.pop(AS_JSON, None)
     kind = _find(method, name.split("."))
     if isinstance(kind, type) and issubclass(kind, Exception) and not _means_cancelled(kind):
-        # Not `kind(*arguments)`: the class may take other arguments than it gives to its base class.
-        built_in = next(base for base in kind.__mro__ if base.__module__ == "builtins")
-        try:
-            error = kind.__new__(kind, *arguments)
-            built_in.__init__(error, *arguments)  # type: ignore[misc]
-            vars(error).update(attributes)
-            if kind is not built_in and kind.__reduce__ is BaseException.__reduce__:
-                # `pickle` would call `kind(*arguments)`, and a process pool that can't unpickle an error hangs.
-                copyreg.dispatch_table.setdefault(kind, reduce_error)
-            return _with_text(error)
-        except Exception as refusal:
-            # The class refuses these arguments.
-            raise_if_from_handler(refusal)
+        # The class may refuse these arguments.
+        error = result_or(None, lambda: _new_error(kind, arguments, attributes))
+        if error is not None:
+            return error
     return CommandFailed(name, ", ".join(map(str, arguments)))
+
+
+def _new_error(kind: type[Exception], arguments: Iterable[object], attributes: dict[str, Any]) -> Exception:
+    # Not `kind(*arguments)`: the class may take other arguments than it gives to its base class.
+    built_in = next(base for base in kind.__mro__ if base.__module__ == "builtins")
+    error = kind.__new__(kind, *arguments)
+    built_in.__init__(error, *arguments)  # type: ignore[misc]
+    vars(error).update(attributes)
+    if kind is not built_in and kind.__reduce__ is BaseException.__reduce__:
+        # `pickle` would call `kind(*arguments)`, and a process pool that can't unpickle an error hangs.
+        copyreg.dispatch_table.setdefault(kind, reduce_error)
+    return _with_text(error)
 
 
 def _means_cancelled(kind: type) -> bool:
@@ -368,31 +372,38 @@ def _find(method: Method, path: list[str]) -> object:
     if ".".join(path[:-1]) == CommandFailed.__module__:
         return getattr(sys.modules[CommandFailed.__module__], path[-1], None)
     # The user's function comes before its decorators, whose libraries may have a class of the same name.
-    functions = functions_of(getattr(method, "txraft_original", method))
+    functions, written = _under_decorators(method)
     spaces = [*(each.__globals__ for each in reversed(functions)), *getattr(method, "txraft_spaces", [])]
     defining = [each for each in spaces if ".".join(path).startswith(f"{each.get('__name__')}.")]
     # The function may be inherited by machines other than the caller's, so a similar name isn't enough in theirs.
-    for kind in _found_in([*defining, *spaces, *INHERITED_IN.get(undecorated(method), {}).values()], path):
+    for kind in _found_in([*defining, *spaces, *INHERITED_IN.get(written, {}).values()], path):
         module = path[0] if (own := kind.__module__) == "__main__" or path[0] == "__main__" else own
         if ".".join(path).startswith(f"{module}.") and ".".join(path).endswith(f".{kind.__qualname__}"):
             return kind
     return next(_found_in([*defining, *spaces], path), None)
 
 
+@functools.cache
+def _under_decorators(method: Method) -> tuple[list[Any], Any]:
+    """Search only once, because the search ignores all exceptions, also that of a signal's handler."""
+    return functions_of(getattr(method, "txraft_original", method)), undecorated(method)
+
+
 def _found_in(spaces: list[dict[str, Any]], path: list[str]) -> Iterator[type]:
     for space in spaces:
         # The first names don't matter: a module that runs as a script is called `__main__`.
         for start, name in enumerate(path):
-            with contextlib.suppress(KeyError, AttributeError):
-                if isinstance(kind := functools.reduce(getattr, path[start + 1 :], space[name]), type):
-                    yield kind
+            try:
+                kind = functools.reduce(getattr, path[start + 1 :], space[name])
+            except (KeyError, AttributeError):
+                continue
+            if isinstance(kind, type):
+                yield kind
 
 
 def _with_text(error: Exception) -> Exception:
     """Give an exception the text from the server if its own `__str__` needs an attribute that can't be sent."""
-    try:
-        str(error)
-    except Exception:
+    if result_or(None, lambda: str(error)) is None:
         kind = type(error)
         plain = copy.copy(error)
         methods = {"__str__": Exception.__str__, "__reduce__": lambda _: (_with_text, (plain,))}

@@ -34,6 +34,7 @@ from txraft.typed.values.encoding import (
 )
 from txraft.typed.values.records import is_record, names_of, post_init_name, post_init_of
 from txraft.typed.values.stand_ins import Source, has_attrs
+from txraft.util.signals import result_or
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -58,9 +59,8 @@ def require_equal(where: str, sent: Any, arrived: Any) -> None:
     :raises ValueError: the values differ. The message names the first part that does.
     """
     # Some values refuse a comparison, such as a signalling NaN.
-    with contextlib.suppress(Exception):
-        if sent == arrived:
-            return
+    if result_or(False, lambda: bool(sent == arrived)):
+        return
     parts = _parts(sent, arrived)
     if parts is None:
         advice = "convert it, such as to a text" if type(sent) is not type(arrived) else "pass a value that stays equal"
@@ -143,12 +143,9 @@ def _warn(text: str) -> None:
 
 
 def _encodes_as(codec: Codec, value: object, data: bytes) -> bool:
-    try:
-        # The bytes also differ if an `int` has become a `float`.
-        return (again := codec.encode_exactly(value)) == data or bool(_untyped(again) == _untyped(data))
-    except Exception:
-        # A `__post_init__` may have stored anything.
-        return False
+    # A `__post_init__` may have stored anything. The bytes also differ if an `int` has become a `float`.
+    again = result_or(None, lambda: codec.encode_exactly(value))
+    return again is not None and (again == data or result_or(False, lambda: bool(_untyped(again) == _untyped(data))))
 
 
 def changes(sent: Any, arrived: Any, blame: str = "") -> Iterator[str]:
