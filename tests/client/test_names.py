@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import socket
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial, partialmethod
 
 import pytest
 
@@ -12,6 +13,7 @@ from tests.support.each_client import KINDS
 from tests.support.name_server import NameServer
 from tests.support.processes import wait_until
 from tests.support.socket_server import answer, listening
+from tests.support.systems import LOOPBACK
 from txraft.client.protocol import ClientProtocol
 from txraft.errors import Unavailable
 
@@ -48,6 +50,32 @@ def test_a_new_connection_uses_the_last_addresses_if_the_name_server_has_died(ki
         with kind(address, 10) as deposit:
             assert deposit() == 1
         names.answers.clear()
+
+
+def test_a_new_connection_uses_the_last_addresses_if_the_name_seems_unknown(kind, names, address):
+    """With `hosts: files dns myhostname`, glibc says so when the name server fails."""
+    for _ in range(2):
+        with kind(address, 10) as deposit:
+            assert deposit() == 1
+        names.names["bank.test"] = socket.EAI_NONAME
+
+
+@pytest.mark.parametrize("host", [f"[fe80::1%{LOOPBACK}]", "bank.test"])
+def test_a_link_local_address_keeps_its_interface(kind, host, names, address, monkeypatch):
+    """Only root can give an interface such an address, so the connection is diverted."""
+    names.names["bank.test"] = [f"fe80::1%{LOOPBACK}"]
+    port = int(address.partition(":")[2])
+    dialled = []
+
+    def diverted(real, handle, to):
+        dialled.append(to)
+        return real(handle, ("::ffff:127.0.0.1", port))
+
+    for name in ("connect", "connect_ex"):
+        monkeypatch.setattr(socket.socket, name, partialmethod(partial(diverted, getattr(socket.socket, name))))
+    with kind(f"{host}:{port}", 10) as deposit:
+        assert deposit() == 1
+    assert {to[1:] for to in dialled} == {(port, 0, socket.if_nametoindex(LOOPBACK))}
 
 
 def test_a_call_ends_at_its_timeout_and_blames_the_name_server(kind, names, address):

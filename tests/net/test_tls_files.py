@@ -144,6 +144,11 @@ def test_other_spellings_of_a_name_are_locked_out(text, name):
     assert refused_name([name], read_refused(text)) == name
 
 
+@pytest.mark.parametrize("text", ["[fe80::1%enP2]:1", "txraft://[fe80:0::1%enP2]:1", "fe80::1%enP2"])
+def test_a_server_with_a_link_local_address_is_locked_out(text):
+    assert refused_name(["[fe80::2%enP2]:1", "[fe80::1%enP2]:1"], read_refused(text)) == "[fe80::1%enP2]:1"
+
+
 @pytest.mark.parametrize(
     "line", ["alice; bob", "alice (by bob)", "alice - stolen", '"alice', "certs/alice", "alice.", "al\u200bice", "a*"]
 )

@@ -37,6 +37,7 @@ from txraft.client.protocol import ClientProtocol
 from txraft.net.client_tls import make_context
 from txraft.net.lookups import find_addresses
 from txraft.util.green import original
+from txraft.util.signals import raise_if_from_handler
 
 MIN_SWEEP_S, MAX_SWEEP_S = 0.02, 1.0
 """
@@ -297,19 +298,22 @@ def open_socket(
     """
     problem = OSError(f"{host} has no address")
     for address in in_turn(find_addresses(host, port, limit_s, find(time, "sleep")), turn):
+        made: socket.socket | None = None
         try:
             with contextlib.ExitStack() as on_failure:
-                made: socket.socket = find(socket, "socket")(socket.AF_INET6 if ":" in address[0] else socket.AF_INET)
+                made = find(socket, "socket")(socket.AF_INET6 if ":" in address[0] else socket.AF_INET)
                 on_failure.callback(made.close)
                 made.settimeout(limit_s)
-                made.connect(address)
+                # Given only a host and a port, `connect` drops the interface of an address such as fe80::1%eth0.
+                made.connect(_socket.getaddrinfo(*address)[0][4] if "%" in address[0] else address)
                 made.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
                 on_failure.pop_all()
                 return made
-        except TimeoutError:
-            raise
         except OSError as error:
-            problem = error
+            raise_if_from_handler(error, made)
+            problem = error.with_traceback(None)
+            if isinstance(error, TimeoutError):
+                break
     raise problem
 
 

@@ -11,7 +11,7 @@ from txraft.net.addresses import format_address, parse_address
 FILE = "refused.txt"
 
 _ITEM = re.compile(r"""[\s,]*(?:"([^"]+)"|'([^']+)'|([^\s,#;]+))""")
-_NAME = re.compile(r"(?:txraft://|txraft-operator://|cn=)?([\w\[](?:[\w.@:+\[\]-]*\w)?)")
+_NAME = re.compile(r"(?:txraft://|txraft-operator://|cn=)?([\w\[](?:[\w.@:%+\[\]-]*\w)?)")
 _END = re.compile(r"[\s,]*(#.*|;\s*)?")
 
 
@@ -47,7 +47,7 @@ def refused_name(names: Iterable[str], refused: frozenset[str]) -> str:
         with suppress(ValueError):
             # A server is also meant if the file has its host without the port.
             host, port = parse_address(name, None)
-            spellings |= {host, format_address(host, port)}
+            spellings |= {host.casefold(), format_address(host, port).casefold()}
         # Without quotes, `Ann Lee` is read as two names.
         if spellings & refused or (name.strip() and refused.issuperset(name.casefold().split())):
             return name
