@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import socket
 from typing import Any
 
 from treq.client import HTTPClient
@@ -85,6 +86,7 @@ class AddressTests(ClientTestCase):
         """This uses the real treq, which would encode an IPv6 address like a host name."""
         agent = Unreachables()
         servers = ("10.0.0.1:29998", "[::1]:29998", "[fd00::1]:80", "localhost:1", "node-1.example:29998")
+        servers += ("[fe80::1%eth0]:29998", "[fe80::1%25]:29998")
         for server in servers:
             client = AdminClient(Asker(HTTPClient(agent), Clock()), [server])
             for deferred in (client.why(), client.add(["b"])):
@@ -93,6 +95,12 @@ class AddressTests(ClientTestCase):
         # A URL does without port 80.
         expected = [f"http://{server.removesuffix(':80')}{path}" for server in servers for path in paths]
         self.assertEqual([uri.decode() for uri in agent.asked], expected)
+
+    def test_an_address_with_an_unknown_interface_is_unreachable(self) -> None:
+        agent: Any = Unreachables()
+        agent.request = lambda *_: fail(socket.gaierror(socket.EAI_NONAME, "Name or service not known"))
+        client = AdminClient(Asker(HTTPClient(agent), Clock()), ["[fe80::1%nope]:29998"])
+        self.assertIsInstance(self.failureResultOf(client.why()).value, Unreachable)
 
 
 class LeaderTests(ClientTestCase):

@@ -7,6 +7,7 @@ A single request to a single admin port. `txraft.admin.client.admin_ports` choos
 from __future__ import annotations
 
 import json
+import socket
 import typing
 from collections.abc import Callable
 from typing import Any
@@ -38,7 +39,6 @@ from txraft.admin.problems import (
 from txraft.compat.renamed import also_takes
 from txraft.errors import TxraftError
 from txraft.net.addresses import format_address, parse_address
-from txraft.net.lookups import NameServerSilent
 from txraft.net.tcp import NamedEndpoint, tune, why_lost, why_not_connected
 
 Answer = dict[str, Any]
@@ -55,7 +55,7 @@ VANISHED_S = 60
 MAX_ANSWER_BYTES = 64 << 20
 """The longest JSON answer. A page of the log, 1,000 entries of 4 KiB, is much shorter."""
 
-_NOT_CONNECTED = (ConnectError, ConnectingCancelledError, DNSLookupError, NameServerSilent)
+_NOT_CONNECTED = (ConnectError, ConnectingCancelledError, DNSLookupError, socket.gaierror)
 _NOT_ANSWERED = (
     ResponseFailed,
     RequestTransmissionFailed,
@@ -231,13 +231,23 @@ class _Checked:
 class _Literal(EncodedURL):
     """A URL that treq leaves as it is. Otherwise treq would encode an IPv6 address like a host name."""
 
+    zone = ""
+    """The end of a link-local address, such as `%eth0`, which the base class refuses."""
+
     def to_uri(self) -> EncodedURL:
         return self
 
+    def to_text(self, with_password: bool = False) -> str:
+        return super().to_text(with_password).replace("]", f"{self.zone}]", 1)
+
 
 def _url(server: str, path: str) -> str | EncodedURL:
-    text = f"http://{server}{path}"
-    return _Literal.from_text(text) if server.startswith("[") else text
+    if not server.startswith("["):
+        return f"http://{server}{path}"
+    _, percent, interface = server.partition("]")[0].partition("%")
+    url = typing.cast(_Literal, _Literal.from_text(f"http://{server.replace(percent + interface, '')}{path}"))
+    url.zone = percent + interface
+    return url
 
 
 def _cancellable(server: str, exchange: Deferred[Answer]) -> Deferred[Answer]:
