@@ -23,9 +23,11 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from tests.support.processes import RAFTCTL, ROOT, TWISTD, ask, free_ports, run, started, terminate, wait_until
 from txraft.kv.plugin import KeyValuePlugin
-from txraft.server import assembly
+from txraft.server import assembly, late_addresses
 from txraft.server.embedded.embedding import RaftService
 from txraft.server.tap import Options, makeService
+from txraft.storage.files import closing_handle
+from txraft.storage.stopped import ReadOnlyFiles
 from txraft.storage.writer import MAX_WAIT_S
 
 
@@ -79,6 +81,16 @@ class OptionsTests(SynchronousTestCase):
     def test_a_forgotten_option_is_named(self) -> None:
         with pytest.raises(usage.UsageError, match="is unexpected; use --config"):
             Options().parseOptions(["raft.conf"])
+
+    def test_a_start_gives_up_on_a_reader_of_its_data_when_the_time_to_wait_is_over(self) -> None:
+        self.patch(late_addresses, "WAIT_S", 0)
+        self.patch(os, "environ", {name: value for name, value in os.environ.items() if name != "NOTIFY_SOCKET"})
+        (lock := self.directory / "raft-data" / "lock").parent.mkdir()
+        lock.touch()
+        (options := Options()).parseOptions(["--config", str(self.config)])
+        giving_up = pytest.raises(SystemExit, match="reads this data; end it")
+        with closing_handle(files := ReadOnlyFiles(), files.lock(str(lock))), giving_up:
+            makeService(options)
 
     def test_check_config_warns_about_checksums_in_python(self) -> None:
         self.patch(google_crc32c, "implementation", "python")
