@@ -214,6 +214,8 @@ class Remote:
 
         It has connections of its own, and knows the other servers. So it also works while an embedded server is
         blocked. Any thread may call this. It is cheap, because such remotes of one client reuse their connections.
+
+        Only inside of a plain `with txraft.serve(...)` does a twin use that server, and end with it.
         """
         return Remote(self._caller.twin())
 

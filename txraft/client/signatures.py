@@ -15,6 +15,8 @@ from txraft.typed.model.machine import Machine
 if TYPE_CHECKING:
     from twisted.internet.defer import Deferred
 
+    from txraft.errors import FatalError
+
 F = TypeVar("F")
 Own = TypeVar("Own", bound=Machine)
 P = ParamSpec("P")
@@ -63,7 +65,10 @@ class AsyncioClient(Protocol):
 
 
 class ThreadClient(Protocol):
-    """An embedded server in a plain `with`."""
+    """What differs for an embedded server in a plain `with`."""
+
+    node: Any
+    when_failed: Callable[[], FatalError]
 
     @overload
     def watch(

@@ -71,7 +71,7 @@ def test_calls_watches_and_parts_block(path):
     threads, outside = set(threading.enumerate()), txraft.serve(path, Shop)
     with outside as server:
         assert server.call_blocking(Shop.add, 20) == 20
-        # Both objects are the same server.
+        assert server is outside
         results, shop = outside.watch(Shop.read), outside.part(Shop)
         assert (next(results), shop.add(1), next(results), next(watch(shop.read))) == (20, 21, 21, 21)
         with server.part(Shop.locks).hold("report", owner="ann"):
@@ -96,6 +96,12 @@ def test_calls_watches_and_parts_block(path):
         async def from_a_loop():
             return await server.call(Shop.add, 1)
 
+        async def nested():
+            async with outside:
+                pass
+
+        with pytest.raises(CannotStart, match="still running"):
+            asyncio.run(nested())
         assert asyncio.run(from_a_loop()) == 22
     assert snapshots(path)
     for late in (shop.read, lambda: next(results), lambda: outside.call_blocking(Shop.read)):
@@ -105,9 +111,11 @@ def test_calls_watches_and_parts_block(path):
 
     async def again():
         async with outside:
-            return await anext(outside.watch(Shop.read))
+            seen = await anext(outside.watch(Shop.read))
+        with outside:
+            return seen, next(outside.watch(Shop.read))
 
-    assert asyncio.run(again()) == 22
+    assert asyncio.run(again()) == (22, 22)
 
 
 def test_each_call_of_eight_threads_ends_with_the_server_and_counts_as_it_says(path, pool):
@@ -143,9 +151,31 @@ def test_a_stop_ends_the_waits_of_threads_which_still_give_back_what_they_have(t
             ]
             wait_until(lambda: seen.locks.overview()[0].waiting, "the waiter")
         for each in waits:
-            assert isinstance(each.exception(DEADLINE_S), Stopped | Unavailable)
+            assert isinstance(each.exception(DEADLINE_S), Stopped | Unavailable | OutcomeUnknown), each.exception()
+        with pytest.raises(Stopped), shop.locks.hold("another"):
+            pass
         held.close()
         assert seen.locks.overview() == []
+
+
+def test_a_job_that_runs_during_the_stop_is_finished_at_the_other_servers(tmp_path):
+    paths = configure(tmp_path, 3)
+    with txraft.serve(paths[0], Shop) as one, txraft.serve(paths[1], Shop), contextlib.ExitStack() as third:
+        mails = third.enter_context(txraft.serve(paths[2], Shop)).part(Shop.mails)
+        mails.put("hello")
+        jobs = iter(mails.work())
+        with pytest.raises(Stopped), next(jobs):
+            third.close()
+        jobs.close()
+        assert one.part(Shop.mails).overview() == []
+
+
+@pytest.mark.long
+def test_a_stop_without_a_majority_ends_the_command_of_a_waiter(tmp_path, pool):
+    with txraft.serve(configure(tmp_path, 2)[0], Shop, timeout=10 * DEADLINE_S) as server:
+        waiter = pool.submit(server.part(Shop.locks).hold("report").__enter__)
+        wait_until(lambda: server._service._client._driver._waiting, "the command")
+    assert isinstance(waiter.exception(DEADLINE_S), Stopped)
 
 
 def test_another_thread_stops_an_idle_worker(path, pool):

@@ -234,7 +234,7 @@ class _Loop(Generic[T]):
         if self._job is not None and self._job._state != "over":
             raise RuntimeError(f"the loop asks for the next job, but job {self._job.id} isn't done; {_ONE_AT_A_TIME}")
         if self._worker._client.is_closed:
-            raise Unavailable("the client was closed")
+            raise Unavailable("the client was closed, or its embedded server has stopped")
         job = self._batch.take()
         if job is None or job._lease.until(FRESH) <= 0:
             job = await self._fetch_until_stopped()

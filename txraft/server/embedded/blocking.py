@@ -25,9 +25,9 @@ from twisted.logger import Logger
 from txraft.client.blocking import proxy_for
 from txraft.client.blocking_connection import CLOSED
 from txraft.client.blocking_pool import BlockingCaller
+from txraft.client.calls import Goodbye
 from txraft.client.driver import news_of, result_of
 from txraft.client.remote import path_of
-from txraft.client.signatures import AnyClient, AsyncioClient, ThreadClient, typed_like
 from txraft.client.threads import Outcomes, ThreadCall
 from txraft.errors import CannotStart, FatalError, OutcomeUnknown, Stopped, Unavailable
 from txraft.node import Session
@@ -46,8 +46,8 @@ GRACE_S = 0.25
 _log = Logger()
 
 
-class _BlockingServer:
-    """What `with serve(...)` yields. Any thread may call its methods, which block. See `AsyncServer` for them."""
+class ServerThread:
+    """The thread of one plain `with`, and the blocking forms of the methods of `AsyncServer`."""
 
     def __init__(self, server: AsyncServer) -> None:
         self._server = server
@@ -58,7 +58,13 @@ class _BlockingServer:
         # A daemon, since Python waits for other threads before it calls a stop in `atexit`.
         self._thread = threading.Thread(target=self._run, name="txraft-server", daemon=True)
 
-    def _start(self) -> None:
+    @property
+    def is_running(self) -> bool:
+        """Whether the block has begun, and not yet ended."""
+        return self._thread.is_alive()
+
+    def start(self) -> None:
+        """Start the server, and wait for that. :raises CannotStart:"""
         if original(_thread, "start_new_thread") is not _thread.start_new_thread:
             raise CannotStart("gevent has replaced threads, but this server needs one; use twistd and `connect`")
         try:
@@ -68,7 +74,7 @@ class _BlockingServer:
             if isinstance(error, RuntimeError) and self._thread.ident is None:
                 advice = "On Python 3.12, don't let the main thread return before the server has started"
                 raise CannotStart(f"the server needs a thread: {error}. {advice}") from None
-            self._stop()
+            self.stop()
             raise
 
     def _run(self) -> None:
@@ -86,40 +92,44 @@ class _BlockingServer:
         wanted, task = asyncio.wrap_future(self._wanted), cast(asyncio.Task[None], asyncio.current_task())
         wanted.add_done_callback(lambda _: task.cancel())
         try:
-            async with self._server as server:
-                self._home = server._at_home()
+            await self._server._start()
+            try:
+                self._home = self._server._at_home()
                 self._started.set_result(None)
                 await asyncio.Event().wait()
+            finally:
+                await self._server.__aexit__()
         finally:
             wanted.cancel()
 
-    def _stop(self) -> None:
-        if self._pid != os.getpid() or self._thread.ident is None:
+    def stop(self) -> None:
+        """Stop the server, and wait for that."""
+        if self._pid != os.getpid():
             return
         try:
             self._wanted.cancel()
-            self._ended.result()
+            # If Ctrl-C has come before the thread has begun, that ends by itself.
+            if self._thread.ident is not None:
+                self._ended.result()
+                self._thread.join()
         except BaseException:
             # A terminal and a supervisor may both send a signal. Only a further one gives up the snapshot.
             _log.warn("waiting until the server has stopped; interrupt again to end it without a snapshot")
             self._wanted.cancel()
             self._ended.result()
             raise
-        self._thread.join()
 
     @property
     def node(self) -> Any:
         """The `RaftNode`. Its methods run on the server's thread, and block instead of returning a Deferred."""
         return _Marshalled(self, self._server._own_node())
 
-    @typed_like(AnyClient.call_blocking)
     def call_blocking(self, method: Callable[..., R], /, *args: Any, **kwargs: Any) -> R:
         """Execute a command, or answer a query."""
         client = _Client(self._server)
         method = client.driver.methods[method]
         return cast(R, result_of(method, client.outcome(method, args, kwargs)))
 
-    @typed_like(AsyncioClient.call)
     def call(self, method: Callable[..., R], /, *args: Any, **kwargs: Any) -> Coroutine[Any, Any, R]:
         """Do the same in a coroutine. Outside of an event loop, this raises, since the call would never be made."""
         try:
@@ -128,7 +138,6 @@ class _BlockingServer:
             raise RuntimeError("`call` needs `await`; in blocking code, use `call_blocking`") from None
         return type(self._server).call(self._server, method, *args, **kwargs)
 
-    @typed_like(ThreadClient.watch)
     def watch(self, method: Callable[..., R], /, *args: Any, **kwargs: Any) -> Iterator[R]:
         """Yield the result of a query now, and again whenever it has changed."""
         client = _Client(self._server)
@@ -137,7 +146,6 @@ class _BlockingServer:
             result, seen = news_of(method, client.outcome(method, args, kwargs, seen))
             yield cast(R, result)
 
-    @typed_like(AnyClient.part)
     def part(self, part: Any, /) -> Any:
         """Return a part, or the whole machine, with the commands, queries and helpers that `connect` would give it."""
         client = _Client(self._server)
@@ -149,9 +157,14 @@ class _BlockingServer:
 
     def _wait_for(self, work: Callable[[], Coroutine[Any, Any, R]]) -> R:
         self._home.require_may_block()
-        outcome: Future[Any] = asyncio.run_coroutine_threadsafe(work(), self._home.loop)
+        coroutine = work()
+        outcome: Future[Any] = Future()
+        # The loop may have been closed just now.
+        with contextlib.suppress(RuntimeError):
+            outcome = asyncio.run_coroutine_threadsafe(coroutine, self._home.loop)
         wait([outcome, self._ended], return_when=FIRST_COMPLETED)
         if outcome.cancelled() or not outcome.done():
+            coroutine.close()
             raise Stopped(self._server._service._why_stopped)
         return cast(R, outcome.result())
 
@@ -159,7 +172,7 @@ class _BlockingServer:
 class _Marshalled:
     """Stands for a node or a session, which only the server's thread may call."""
 
-    def __init__(self, server: _BlockingServer, target: object) -> None:
+    def __init__(self, server: ServerThread, target: object) -> None:
         self._txraft_server, self._txraft_target = server, target
 
     def __getattr__(self, name: str) -> Any:
@@ -208,7 +221,7 @@ class _Client:
         return self
 
     def caller(self) -> _Caller:
-        return _Caller(self, is_twin=False)
+        return _Caller(self)
 
     def close(self) -> None:
         pass
@@ -216,25 +229,25 @@ class _Client:
 
 class _Caller(BlockingCaller):
     """
-    Makes the calls of helpers. When the server stops, their waits raise `Stopped`, so that their threads can end.
+    Makes the calls of helpers. They end with the server, also those of a twin, so that their threads can end.
 
-    A twin sends its other calls over TCP. So it can still release a lock or finish a job at the other servers.
+    Only a `Goodbye` goes over TCP. So a thread can still release a lock or finish a job at the other servers.
     """
 
-    def __init__(self, client: _Client, is_twin: bool) -> None:
+    def __init__(self, client: _Client) -> None:
         super().__init__(client.pool)
-        self._client, self._is_twin = client, is_twin
+        self._client = client
         self._waits: set[Outcomes] = set()
 
     @property
     def is_closed(self) -> bool:
-        return super().is_closed or (not self._is_twin and self._client.driver.protocol.is_closed)
+        return super().is_closed or self._client.driver.protocol.is_closed
 
     async def outcome(
         self, method: Callable[..., Any], args: Any, kwargs: Any, seen: bytes | None, timeout_s: float | None
     ) -> bytes | Exception:
-        if self._is_twin and seen is None:
-            return await super().outcome(method, args, kwargs, seen, timeout_s)
+        if isinstance(timeout_s, Goodbye):
+            return await self._client.pool.caller().outcome(method, args, kwargs, seen, timeout_s)
         with self._waiting() as outcomes:
             return self._client.outcome(method, args, kwargs, seen, timeout_s, outcomes)
 
@@ -257,7 +270,7 @@ class _Caller(BlockingCaller):
             self._client.driver.outsiders.pop(outcomes, None)
 
     def twin(self) -> _Caller:
-        return _Caller(self._client, is_twin=True)
+        return _Caller(self._client)
 
     def close(self) -> None:
         super().close()

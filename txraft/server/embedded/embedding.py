@@ -8,11 +8,12 @@ collector alone. It logs to Python's `logging`, unless the program has set up Tw
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import os
 import time
-from collections.abc import AsyncGenerator, Callable
+from collections.abc import AsyncGenerator, Callable, Iterator
 from functools import partial
-from typing import Any, Self, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Self, TypeVar, cast
 
 import attrs
 from twisted.application.service import Service
@@ -24,7 +25,7 @@ from txraft.client.deferred import DeferredClient, caller_of, is_other_thread
 from txraft.client.driver import FORKED, news_of, result_of
 from txraft.client.protocol import TIMEOUT_S
 from txraft.client.remote import part_for
-from txraft.client.signatures import AnyClient, AsyncioClient, TwistedClient, typed_like
+from txraft.client.signatures import AnyClient, AsyncioClient, ThreadClient, TwistedClient, typed_like
 from txraft.client.threads import HomeLoop, ThreadCall
 from txraft.config import embedded
 from txraft.config.plugins import plugin_of
@@ -37,7 +38,7 @@ from txraft.node import RaftNode
 from txraft.server import late_addresses
 from txraft.server.assembly import Server, build_machine, make_server, read_code, with_collector
 from txraft.server.embedded import processes
-from txraft.server.embedded.blocking import _BlockingServer
+from txraft.server.embedded.blocking import ServerThread
 from txraft.server.embedded.conch_import import import_conch
 from txraft.server.embedded.direct import OwnPort
 from txraft.server.embedded.loop_reactor import LoopReactor, beside_loop, outcome_of
@@ -69,9 +70,19 @@ def _waiting(may_wait: bool = True) -> late_addresses.Waiting:
     return late_addresses.Waiting(lambda sentence: _log.warn("{sentence}", sentence=sentence), limit_s)
 
 
-def _require_posix() -> None:
-    if IS_WINDOWS:
-        raise CannotStart(needs_wsl("a txraft server"))
+@contextlib.contextmanager
+def _naming_arguments() -> Iterator[None]:
+    """Raise problems of the configuration as `CannotStart`. What a command line has in `--set` is an argument here."""
+    try:
+        yield
+    except (ConfigError, CannotStart) as error:
+        kind = type(error) if isinstance(error, CannotStart) else CannotStart
+        raise kind(str(error).replace("--set ", "the argument ")) from None
+
+
+def _require_addresses(made: Server) -> None:
+    with _naming_arguments():
+        late_addresses.require_addresses(made.hosts)
 
 
 class RaftService(Service):
@@ -138,12 +149,13 @@ class RaftService(Service):
 
         :raises CannotStart: the configuration is wrong, a port is in use, or the data can't be used.
         """
+        self._require_may_start()
         self._prepare()
         waiting = _waiting(may_wait=not getattr(self._reactor, "running", True))
         try:
             plan = waiting.until(self._plan)
             made = make_server(plan, self._reactor)
-            waiting.until(partial(late_addresses.require_addresses, made.hosts))
+            waiting.until(partial(_require_addresses, made))
             self._start_server(plan, made)
             self._start_client(plan)
         except BaseException:
@@ -151,10 +163,15 @@ class RaftService(Service):
             raise
         super().startService()
 
+    def _require_may_start(self, is_in_use: bool = False) -> None:
+        if IS_WINDOWS:
+            raise CannotStart(needs_wsl("a txraft server"))
+        if is_in_use or self._server is not None or not self._stopped.called:
+            raise CannotStart(
+                "this server is still running; wait for the Deferred that stopService returns, or leave its `with`"
+            )
+
     def _prepare(self) -> None:
-        _require_posix()
-        if self._server is not None or not self._stopped.called:
-            raise CannotStart("this server is still running; wait for the Deferred that stopService returns")
         if self._reactor is None:
             from twisted.internet import reactor
 
@@ -169,12 +186,9 @@ class RaftService(Service):
             )
 
     def _plan(self) -> Plan:
-        try:
+        with _naming_arguments():
             plugin = plugin_of(self._machine, repr(self._machine))
             plan = make_plan(self._path, self._overrides, plugin)
-        except (ConfigError, CannotStart) as error:
-            kind = type(error) if isinstance(error, CannotStart) else CannotStart
-            raise kind(str(error).replace("--set ", "the argument ")) from None
         if plan.config.manhole_port is not None or plan.config.manhole_ssh_port is not None:
             import_conch()
         return plan
@@ -414,33 +428,34 @@ class AsyncServer:
         self._service = service
         self._home: HomeLoop | None = None
         self._standby: asyncio.Task[FatalError | None] | None = None
-        self._blocking: _BlockingServer | None = None
+        self._thread: ServerThread | None = None
 
-    def __enter__(self) -> _BlockingServer:
-        _require_posix()
-        if self._home is not None and self._home.loop.is_running():
-            raise CannotStart("this server is still running; leave its block before you enter another")
-        blocking = _BlockingServer(self)
-        self._use(blocking)
-        blocking._start()
-        return blocking
+    def __enter__(self) -> _Blocking:
+        thread = ServerThread(self)
+        self._begin_block(thread)
+        thread.start()
+        return cast("_Blocking", self)
 
     def __exit__(self, *_: object) -> None:
-        if self._blocking is not None:
-            self._blocking._stop()
-
-    def _use(self, blocking: _BlockingServer | None) -> None:
-        """Make this object's own methods block, or not. A program may use it instead of the one that `with` yields."""
-        self._blocking = blocking
-        for name in ("call", "call_blocking", "watch", "part", "when_failed"):
-            vars(self).pop(name, None)
-            if blocking is not None:
-                setattr(self, name, getattr(blocking, name))
+        if self._thread is not None:
+            self._thread.stop()
 
     async def __aenter__(self) -> Self:
-        _require_posix()
-        if self._blocking is not None and self._blocking._ended.done():
-            self._use(None)
+        self._begin_block(None)
+        await self._start()
+        return self
+
+    def _begin_block(self, thread: ServerThread | None) -> None:
+        """Let the methods block, or not. In the class they stay coroutine functions, since frameworks look for that."""
+        self._service._require_may_start(is_in_use=self._thread is not None and self._thread.is_running)
+        self._thread = thread
+        for name in ("call", "call_blocking", "watch", "part", "when_failed"):
+            if thread is not None:
+                setattr(self, name, getattr(thread, name))
+            elif isinstance(getattr(getattr(self, name), "__self__", None), ServerThread):
+                delattr(self, name)
+
+    async def _start(self) -> None:
         service = self._service
         self._home, self._standby = HomeLoop(), None
         self._reactor = service._reactor = LoopReactor(self._home.loop)
@@ -455,7 +470,6 @@ class AsyncServer:
         except BaseException:
             await self.__aexit__()
             raise
-        return self
 
     async def _repeat(self, after_s: float, step: Callable[[], R]) -> R:
         """Repeat a step of the start. It runs in a thread, because DNS is slow while the network is down."""
@@ -470,7 +484,7 @@ class AsyncServer:
             # A child imports the machine's module, which takes a second with a library such as FastAPI.
             await beside_loop(partial(read_code, plan, machine))
             made = make_server(plan, self._reactor, machine=machine)
-            await waiting.until_async(partial(late_addresses.require_addresses, made.hosts), self._repeat)
+            await waiting.until_async(partial(_require_addresses, made), self._repeat)
             deadline = deadline or self._reactor.seconds() + LOCKING_S
             try:
                 self._service._start_server(plan, made)
@@ -520,7 +534,7 @@ class AsyncServer:
 
         :raises Stopped: another worker runs the server.
         """
-        return self._own_node() if self._blocking is None else cast(RaftNode, self._blocking.node)
+        return self._own_node() if self._thread is None else cast(RaftNode, self._thread.node)
 
     def _own_node(self) -> RaftNode:
         if self._standby is not None:
@@ -583,6 +597,12 @@ class AsyncServer:
         if self._home is None:
             raise Stopped(self._service._why_stopped)
         return self._home
+
+
+if TYPE_CHECKING:
+
+    class _Blocking(ThreadClient, AsyncServer):  # type: ignore[misc]
+        """What type checkers know of an `AsyncServer` in a plain `with`."""
 
 
 async def _wait_until_done(future: asyncio.Future[Any]) -> None:
