@@ -208,7 +208,7 @@ class TestItsLength:
 
 class TestTheWait:
     @pytest.mark.parametrize("key_ms", [0, 20, 500])
-    def test_a_new_leader_commits_after_a_lease_and_a_tenth_whatever_its_own_key(self, key_ms):
+    def test_a_new_leader_commits_after_a_lease_and_a_quarter_whatever_its_own_key(self, key_ms):
         leader = successor(key_ms)
         assert not has_committed(leader, 1124.9)
         assert has_committed(leader, 1125.1)
