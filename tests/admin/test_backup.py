@@ -6,7 +6,6 @@ import contextlib
 import errno
 import io
 import json
-import ntpath
 import os
 import random
 import socket
@@ -211,11 +210,11 @@ def test_a_wrong_path_is_refused_without_a_request(tmp_path):
         assert (status, err.startswith(f"{path}: {why}"), server.asked) == (1, True, [])
 
 
-def test_on_windows_a_name_in_other_case_is_the_same_file(monkeypatch):
+def test_on_windows_and_macos_a_name_in_other_case_is_the_same_file(monkeypatch):
     files = disk()
     files.write_file(FILE, b"last monday")
     with monkeypatch.context() as patch:
-        patch.setattr(os.path, "normcase", ntpath.normcase)
+        patch.setattr(os.path, "lexists", lambda path: path.lower() == FILE)
         status, _, err = saved(OneServer(), files, "/backups/Monday")
     assert (status, "already exists" in err) == (1, True)
 

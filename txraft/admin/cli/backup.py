@@ -273,7 +273,8 @@ class BackupFile:
             names = self._files.list_directory(directory or os.curdir)
         except FileNotFoundError:
             raise NotSaved(f"{self._path}: the directory does not exist") from None
-        if os.path.normcase(name) in map(os.path.normcase, names) and not self._is_forced:
+        # Windows and macOS find a file also by a name in another case.
+        if (name in names or os.path.lexists(self._path)) and not self._is_forced:
             raise NotSaved(f"{self._path}: already exists; choose another name, or replace it with --force")
 
     def begin(self, size: int) -> None:
