@@ -18,6 +18,7 @@ import argparse
 import os
 import pathlib
 import shutil
+import signal
 import statistics
 import subprocess
 import sys
@@ -27,6 +28,7 @@ from servers import BANK, DEADLINE_S, ROOT, TWISTD, environment, free_ports, scr
 from start import reap
 
 from txraft.client import connect
+from txraft.errors import Unavailable
 
 sys.path.append(str(BANK))
 from bank import Bank
@@ -87,8 +89,13 @@ class Project:
         try:
             with connect(Bank, f"127.0.0.1:{self._port}", timeout=DEADLINE_S) as bank:
                 bank.deposit("ann", 1)
+        except Unavailable:
+            raise RuntimeError(
+                f"the server doesn't answer: {(self._directory / 'output').read_text()[-1000:]}"
+            ) from None
         finally:
-            process.terminate()
+            # `terminate` would reap a server that has failed.
+            os.kill(process.pid, signal.SIGTERM)
             seconds = reap(process)
         return seconds
 
