@@ -83,7 +83,12 @@ def _usage(root: Path) -> list[int]:
 
 
 def _read(path: Path) -> str:
+    """Make few system calls. After each, an embedded server waits 5 ms for a thread of its program that computes."""
     try:
-        return path.read_text(errors="replace")
+        descriptor = os.open(path, os.O_RDONLY)
+        try:
+            return os.read(descriptor, 1 << 16).decode(errors="replace")
+        finally:
+            os.close(descriptor)
     except OSError:
         return ""
