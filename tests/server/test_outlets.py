@@ -75,6 +75,15 @@ def test_the_notice_waits_for_the_end_of_a_line(pipe):
     assert (reader.readline(), reader.readline()[:7]) == ("one line\n", "7 lines")
 
 
+def test_the_end_of_the_process_gives_the_notice_although_the_last_line_has_no_end(pipe):
+    reader, writer = pipe
+    [outlet] = outlets._outlets.values()
+    outlet._dropped = 7
+    writer.buffer.write(b"working...")
+    outlet.finish()
+    assert (outlet._dropped, reader.readline()[:17]) == (0, "working...7 lines")
+
+
 def test_a_line_without_an_end_cannot_fill_the_memory(pipe, monkeypatch):
     reader, writer = pipe
     monkeypatch.setattr(outlets, "STALL_S", 0.01)

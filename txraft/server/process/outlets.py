@@ -105,11 +105,16 @@ class Outlet:
             self._patience_s = LAST_S
             self.drain()
             self._keep_newest(LAST_LINES)
-            self._wait(0, LAST_S, monotonic() + LAST_S)
+            if self._wait(0, LAST_S, monotonic() + LAST_S):
+                # The last line may have no end.
+                self._say_what_was_dropped()
 
     def _make_space(self) -> None:
         if len(self._backlog) >= MAX_BACKLOG and not self._wait(MAX_BACKLOG - 1, STALL_S):
-            self._keep_newest(MAX_BACKLOG - 2)
+            with self._lock:
+                # Within a line, nothing new can be dropped, and the search for its end takes long.
+                if len(self._backlog) >= 3 * MAX_BACKLOG or (self._backlog and self._backlog[-1][1]):
+                    self._keep_newest(MAX_BACKLOG - 2)
 
     def _keep_newest(self, count: int) -> None:
         """Drop the lines before those of the last `count` writes, except for the one that the thread is writing."""
@@ -159,15 +164,19 @@ class Outlet:
                     write()
                     self._moved_at = monotonic()
                     # An earlier notice might be dropped itself.
-                    if self._dropped and lines and len(self._backlog) == 1:
-                        dropped, self._dropped = self._dropped, 0
-                        self._say(f"{dropped} lines were dropped, because nobody read {self._name}")
+                    if lines and len(self._backlog) == 1:
+                        self._say_what_was_dropped()
                 except Exception:
                     # The reader has gone. A named pipe may get a new one.
                     self._dropped += lines
                 with self._lock:
                     self._backlog.popleft()
                 _ring(self._has_moved)
+
+    def _say_what_was_dropped(self) -> None:
+        if dropped := self._dropped:
+            self._dropped = 0
+            self._say(f"{dropped} lines were dropped, because nobody read {self._name}")
 
 
 def _warn(sentence: str) -> None:
