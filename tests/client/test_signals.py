@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import datetime
 import errno
 import signal
 import socket
@@ -16,6 +17,7 @@ from tests.support.client_bank import Bank
 from tests.support.each_client import blocking, of_helpers
 from tests.support.name_server import NameServer
 from tests.support.socket_server import answer, listening
+from txraft import Machine, command
 from txraft.client import Remote, connect
 from txraft.typed.calls import methods
 from txraft.typed.calls.round_trip import require_equal
@@ -216,6 +218,46 @@ def test_the_error_of_a_patched_method_is_left_to_the_client(owner, name, error,
         monkeypatch.setattr(owner, name, patched)
         assert deposit() == 1
     assert errors == []
+
+
+def write_to_a_closed_socket():
+    ours, theirs = socket.socketpair()
+    theirs.close()
+    with ours:
+        ours.sendall(b"!")
+
+
+@pytest.mark.parametrize(
+    "fail",
+    [Mock(side_effect=ConnectionResetError), write_to_a_closed_socket],
+    ids=["by a mock", "by the system, in a helper"],
+)
+def test_the_error_of_a_decorated_method_is_left_to_the_client(fail, monkeypatch):
+    real, turns = socket.socket.send, iter([fail])
+
+    def decorated(*args):
+        if threading.current_thread() is threading.main_thread():
+            next(turns, int)()
+        return real(*args)
+
+    with listening(answer) as address, blocking(address, 5) as deposit:
+        monkeypatch.setattr(socket.socket, "send", decorated)
+        assert deposit() == 1
+    assert [*turns] == []
+
+
+def test_an_arguments_own_error_names_the_method():
+    class Broken(datetime.tzinfo):
+        def utcoffset(self, _):
+            raise ValueError("no such zone")
+
+    class Diary(Machine):
+        @command
+        def note(self, at: datetime.datetime) -> None:
+            pass
+
+    with pytest.raises(TypeError, match=r"note: .*no such zone"):
+        methods.encode_call(Diary.note, (datetime.datetime(2026, 1, 1, tzinfo=Broken()),), {})
 
 
 def step_with(*outcomes):

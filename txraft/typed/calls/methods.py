@@ -97,11 +97,15 @@ def encode_call(method: Method, args: tuple[Any, ...], kwargs: dict[str, Any]) -
                 return call
         except Exception as error:
             # Such as a default before a keyword, a long integer, or a mistake that needs a good message.
+            call = _encode_any_call(method, about, args, kwargs)
             raise_if_from_handler(error)
+            return call
     return _encode_any_call(method, about, args, kwargs)
 
 
-def _encode_any_call(method: Method, about: Signature, args: tuple[Any, ...], kwargs: dict[str, Any]) -> bytes:
+def _encode_any_call(
+    method: Method, about: Signature, args: tuple[Any, ...], kwargs: dict[str, Any], is_repeated: bool = False
+) -> bytes:
     passed = args
     try:
         if kwargs or about.keywords or len(args) != len(about.names):
@@ -117,7 +121,10 @@ def _encode_any_call(method: Method, about: Signature, args: tuple[Any, ...], kw
     except RecursionError:
         raise TypeError(f"{_name(method)}: {_DEEP_ARGUMENTS}") from None
     except (TypeError, ValueError) as error:
-        raise_if_from_handler(error)
+        if not is_repeated:
+            # A mistake in the arguments comes again, unlike the exception of a signal's handler.
+            _encode_any_call(method, about, passed, kwargs, is_repeated=True)
+            raise
         why = re.sub(r"`\$\[(\d+)\]", lambda found: f"`{about.names[int(found[1]) - 1]}", str(error))
         raise TypeError(f"{_name(method)}: {why}") from None
     if about.has_records and not about.equal:
