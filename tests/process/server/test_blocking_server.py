@@ -227,6 +227,22 @@ def test_a_call_ends_at_its_timeout_while_a_command_blocks_the_server(path):
             GATE.set()
 
 
+def test_a_closed_twin_doesnt_know_the_outcome_of_its_command(path, pool):
+    GATE.clear()
+    with txraft.serve(path, Shop) as server:
+        shop = server.part(Shop)
+        twin = Remote.of(shop).twin()
+        try:
+            call = pool.submit(twin.run, twin.call(shop.hang))
+            wait_until(lambda: server._service._client._driver._waiting, "the command")
+            twin.close()
+            assert isinstance(call.exception(DEADLINE_S), OutcomeUnknown)
+            with pytest.raises(Unavailable):
+                twin.run(twin.call(shop.add, 1))
+        finally:
+            GATE.set()
+
+
 class Echo:
     def apply(self, first_index, commands, time_ms):
         return [(each, threading.current_thread().name) for each in commands]

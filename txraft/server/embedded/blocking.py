@@ -187,6 +187,11 @@ class _Marshalled:
         return call
 
 
+def _unanswered(method: Callable[..., Any], why: str) -> Exception:
+    """Return the error of a call that its thread gives up. The server may have taken it."""
+    return OutcomeUnknown(0, why) if signature_of(method).is_command else Unavailable(why)
+
+
 class _Client:
     """The `BlockingClient` of a server that runs now. It has no connection of its own, and so nothing to close."""
 
@@ -213,7 +218,7 @@ class _Client:
             outcome = call.block(outcomes, min(limit_s + GRACE_S, threading.TIMEOUT_MAX))
         except Empty:
             why = f"no answer within {limit_s:g} s: the server's thread is blocked, for example by a slow command"
-            return OutcomeUnknown(0, why) if signature_of(method).is_command else Unavailable(why)
+            return _unanswered(method, why)
         # After `Unavailable`, a helper would try again.
         return Stopped(str(outcome)) if isinstance(outcome, Unavailable) and self.driver.protocol.is_closed else outcome
 
@@ -237,7 +242,7 @@ class _Caller(BlockingCaller):
     def __init__(self, client: _Client) -> None:
         super().__init__(client.pool)
         self._client = client
-        self._waits: set[Outcomes] = set()
+        self._waits: dict[Outcomes, Exception] = {}
 
     @property
     def is_closed(self) -> bool:
@@ -248,25 +253,26 @@ class _Caller(BlockingCaller):
     ) -> bytes | Exception:
         if isinstance(timeout_s, Goodbye):
             return await self._client.pool.caller().outcome(method, args, kwargs, seen, timeout_s)
-        with self._waiting() as outcomes:
+        with self._waiting(_unanswered(method, CLOSED)) as outcomes:
             return self._client.outcome(method, args, kwargs, seen, timeout_s, outcomes)
 
     async def sleep(self, seconds: float) -> None:
         driver = self._client.driver
-        with self._waiting() as errors, contextlib.suppress(Empty):
+        with self._waiting(Unavailable(CLOSED)) as errors, contextlib.suppress(Empty):
             driver.tell_when_closed(errors, lambda error: errors.put(Stopped(str(error))))
             raise cast(Exception, errors.get(timeout=min(max(0.0, seconds), threading.TIMEOUT_MAX)))
 
     @contextlib.contextmanager
-    def _waiting(self) -> Iterator[Outcomes]:
-        """Yield a queue that gets an error if this caller is closed."""
-        self._waits.add(outcomes := Outcomes())
+    def _waiting(self, error: Exception) -> Iterator[Outcomes]:
+        """Yield a queue that gets this error if the caller is closed meanwhile."""
+        outcomes = Outcomes()
+        self._waits[outcomes] = error
         try:
             if super().is_closed:
                 raise Unavailable(CLOSED)
             yield outcomes
         finally:
-            self._waits.discard(outcomes)
+            del self._waits[outcomes]
             self._client.driver.outsiders.pop(outcomes, None)
 
     def twin(self) -> _Caller:
@@ -274,5 +280,5 @@ class _Caller(BlockingCaller):
 
     def close(self) -> None:
         super().close()
-        for outcomes in [*self._waits]:
-            outcomes.put(Unavailable(CLOSED))
+        for outcomes, error in self._waits.copy().items():
+            outcomes.put(error)
