@@ -156,6 +156,13 @@ def pytest_unconfigure(config: pytest.Config) -> None:
 
 
 @pytest.fixture(autouse=True)
+def no_addresses_of_earlier_tests() -> None:
+    """A process keeps the last addresses of a name for ever, and tests give the same names different ones."""
+    if lookups := sys.modules.get("txraft.net.lookups"):
+        lookups._last_good.clear()
+
+
+@pytest.fixture(autouse=True)
 def no_deferred_ends_in_an_error_that_nobody_handled() -> Iterator[None]:
     """T06: such an error is a pipeline that is stuck, silently. trial's own tests find theirs in the same way."""
     unhandled: list[object] = []

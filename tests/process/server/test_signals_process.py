@@ -65,7 +65,7 @@ def test_no_signal_for_logs_ends_a_server_while_it_starts(tmp_path: pathlib.Path
 @needs_linux("/proc")
 def test_the_start_script_keeps_the_server_from_the_first_moment(tmp_path: pathlib.Path, shell: Shell) -> None:
     port = write_config(tmp_path)
-    [script] = blocks("sh", "operate.md")
+    [script] = [each for each in blocks("sh", "operate.md") if "exec twistd" in each]
     for path in ROTATED:
         script = script.replace(path, str(tmp_path / path.rpartition("/")[2]))
     (tmp_path / "start").write_text(script.replace("exec ", "touch ready\nexec "))
