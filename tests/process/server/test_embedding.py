@@ -388,6 +388,49 @@ def test_a_thread_of_twisted_can_call_and_is_told_how(tmp_path: pathlib.Path) ->
     assert re.match(r"20\nRuntimeError.*only the reactor's thread may call this", ended.stdout), ended.stderr
 
 
+def test_a_blocking_call_of_the_service_uses_its_own_call_and_ends_with_it(tmp_path, monkeypatch) -> None:
+    class Doubling(RaftService):
+        def call(self, method, account, amount):
+            return super().call(method, account, 2 * amount)
+
+    errors = []
+
+    def call_late(server):
+        try:
+            server.call_blocking(Bank.deposit, "ann", 1)
+        except Unavailable as error:
+            errors.append(str(error))
+
+    async def main() -> None:
+        loop = asyncio.get_running_loop()
+        server = Doubling(*configure(tmp_path), Bank, reactor := LoopReactor(loop))
+        server.startService()
+        monkeypatch.setattr("txraft.server.embedded.embedding.is_other_thread", lambda _: True)
+        try:
+            assert await asyncio.to_thread(server.call_blocking, Bank.deposit, "ann", 10) == 20
+            # A reactor that ends before it begins the call.
+            real, has_asked = reactor.callFromThread, asyncio.Event()
+
+            def hold_back(function, *args):
+                if threading.current_thread().name.startswith("txraft"):
+                    real(function, *args)
+                else:
+                    real(has_asked.set)
+
+            monkeypatch.setattr(reactor, "callFromThread", hold_back)
+            # A daemon, so that a call that hangs fails this test, and doesn't keep pytest alive.
+            late = threading.Thread(target=call_late, args=[server], daemon=True)
+            late.start()
+            await has_asked.wait()
+        finally:
+            await server.stopService().asFuture(loop)
+            await reactor.close()
+        late.join(10)
+        assert errors == ["this server has stopped"]
+
+    asyncio.run(main())
+
+
 class Shelf(Machine):
     things: list[Any]
 

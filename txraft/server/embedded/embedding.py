@@ -13,13 +13,15 @@ import os
 import time
 from collections.abc import AsyncGenerator, Callable, Iterator
 from functools import partial
+from queue import SimpleQueue
 from typing import TYPE_CHECKING, Any, Self, TypeVar, cast
 
 import attrs
 from twisted.application.service import Service
-from twisted.internet.defer import Deferred, DeferredList, fail, succeed
+from twisted.internet.defer import Deferred, DeferredList, fail, maybeDeferred, succeed
 from twisted.internet.interfaces import IDelayedCall
 from twisted.logger import Logger
+from twisted.python.failure import Failure
 
 from txraft.client.deferred import DeferredClient, caller_of, is_other_thread
 from txraft.client.driver import FORKED, news_of, result_of
@@ -322,15 +324,22 @@ class RaftService(Service):
 
         :raises RuntimeError: this is the reactor's thread, or another process.
         """
-        self._running_client()
+        driver = self._running_client()._driver
         if not is_other_thread(self._reactor):
             raise RuntimeError("call_blocking needs a reactor that runs in another thread; use `call` here")
-        return self._block(method, args, kwargs)
+        results: SimpleQueue[R | Failure] = SimpleQueue()
 
-    def _block(self, method: Callable[..., R], args: Any, kwargs: Any) -> R:
-        driver = self._running_client()._driver
-        method = driver.methods[method]
-        result: R = result_of(method, ThreadCall(driver, self._reactor.callFromThread, method, args, kwargs).block())
+        def begin() -> None:
+            if driver.outsiders.pop(results, None):
+                # Not a `ThreadCall`, since a subclass may have replaced `call`.
+                call: Any = partial(self.call, method, *args, **kwargs)
+                maybeDeferred(call).addBoth(results.put)
+
+        # The reactor may end before it runs `begin`.
+        driver.tell_when_closed(results, lambda error: results.put(Failure(error)))
+        self._reactor.callFromThread(begin)
+        if isinstance(result := results.get(), Failure):
+            result.raiseException()
         return result
 
     @typed_like(AnyClient.watch)
@@ -560,7 +569,10 @@ class AsyncServer:
         :raises RuntimeError: this is the thread of the server's event loop, or another process.
         """
         self._at_home().require_may_block()
-        return self._service._block(method, args, kwargs)
+        driver = self._service._running_client()._driver
+        method = driver.methods[method]
+        result: R = result_of(method, ThreadCall(driver, self._reactor.callFromThread, method, args, kwargs).block())
+        return result
 
     @typed_like(AnyClient.watch)
     async def watch(self, method: Callable[..., R], /, *args: Any, **kwargs: Any) -> AsyncGenerator[R, None]:
