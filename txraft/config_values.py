@@ -6,11 +6,14 @@ A table of keys is an attrs class. Each attribute is one `key(...)`; `keys_of` r
 
 from __future__ import annotations
 
+import contextlib
 import difflib
 import ipaddress
 import os
 import re
-from collections.abc import Callable, Iterable, Mapping
+import traceback
+from collections.abc import Callable, Iterable, Iterator, Mapping, Set
+from contextvars import ContextVar
 from decimal import Decimal
 from typing import Any
 
@@ -173,6 +176,68 @@ def parse_keys(keys: Mapping[str, Key], texts: Mapping[str, str]) -> dict[str, A
         raise ConfigError(unknown_key(unknown, keys))
     given = {name: texts.get(name, known.default) for name, known in keys.items()}
     return {name: None if text is None else keys[name].parse(name, text) for name, text in given.items()}
+
+
+def plain_key(name: str) -> str:
+    """Return the usual spelling of a key: `data_dir` for `DATA_DIR` and `data-dir`."""
+    return name.lower().replace("-", "_")
+
+
+def service_keys_attribute(plugin: object) -> Any:
+    """Return a plugin's `service_keys`, or None. An older plugin may have anything by that name, such as a property."""
+    with contextlib.suppress(Exception):
+        return getattr(plugin, "service_keys", None)
+    return None
+
+
+def service_keys_of(plugin: Any) -> set[str]:
+    """Return the keys that only the plugin's service gets, as `plain_key` spells them."""
+    listed = service_keys_attribute(plugin)
+    names = listed if isinstance(listed, Set | list | tuple) else ()
+    plain = {plain_key(name) for name in names if isinstance(name, str)}
+    return {name for name in plain if name.startswith(plain_key(f"{plugin.name}_"))}
+
+
+is_for_machine = ContextVar("is_for_machine", default=False)
+"""True while a plugin runs with the state machine's keys alone. `Plugin.parse` then omits the service's."""
+
+
+@contextlib.contextmanager
+def for_machine() -> Iterator[None]:
+    """Set `is_for_machine` in this block."""
+    token = is_for_machine.set(True)
+    try:
+        yield
+    finally:
+        is_for_machine.reset(token)
+
+
+def build_options(plugin: Any, options: Mapping[str, str]) -> dict[str, str]:
+    """Return the options that the plugin's state machine may depend on: all but those in `service_keys`."""
+    listed = service_keys_of(plugin)
+    return {name: text for name, text in options.items() if plain_key(name) not in listed}
+
+
+def build_with(plugin: Any, options: Mapping[str, str]) -> Any:
+    """
+    Return a new machine of the plugin, built without the keys in `service_keys`.
+
+    :raises ConfigError: `build` has failed, and the lack of such a key may be the reason.
+    """
+    given = build_options(plugin, options)
+    try:
+        with for_machine():
+            return plugin.build(given)
+    except Exception as error:
+        listed, words = service_keys_of(plugin), {*re.findall(r"\w+", plain_key(str(error)))}
+        if not listed or (not words & listed and words & {*map(plain_key, given)}):
+            raise
+        place = traceback.extract_tb(error.__traceback__)[-1]
+        raise ConfigError(
+            f"`build` raised {type(error).__name__} at {place.filename}:{place.lineno}: {error}. It doesn't get "
+            f"{', '.join(sorted(words & listed or listed))}, which the plugin lists in service_keys; take a key off "
+            "that list if `build` needs it"
+        ) from error
 
 
 def unknown_key(name: str, known: Iterable[str]) -> str:

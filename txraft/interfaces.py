@@ -228,6 +228,10 @@ class IStateMachinePlugin(IPlugin):
     code. That is the default in a cluster that began with txraft 0.7 or later, and True asks for it in any cluster.
     With False, a rollout can leave the replicas different for good. See docs/deploy.md#plugins.
 
+    The optional attribute `service_keys` is the set of keys that only `service` needs, such as `{"seats_token"}`.
+    `build` doesn't get them, so changing them is no deployment, and the server doesn't store their values. The service
+    must not hand such a value to the machine. See docs/configure.md#keys-of-the-service.
+
     The optional method `command_to_text(command: bytes) -> str` returns what `raftctl log` shows and searches for a
     command. It must be quick, and may run in a forked child. If it raises an exception, the log shows the bytes.
     """
@@ -242,7 +246,7 @@ class IStateMachinePlugin(IPlugin):
         This must have no side effects, because `--check-config` calls it, too.
 
         :param options: the keys in raft.conf that start with the plugin's name and `_`, with their values. The keys
-            keep this prefix.
+            keep this prefix. Those in `service_keys` are left out.
         :raises txraft.errors.ConfigError: an option is unknown or has a wrong value.
         """
 
@@ -253,7 +257,7 @@ class IStateMachinePlugin(IPlugin):
         :param node: the server's `txraft.node.RaftNode`. Call `node.advertise(client_address=...)` so that the other
             servers can redirect clients to this one.
         :param machine: the machine that `build` returned.
-        :param options: the same as for `build`.
+        :param options: the same as for `build`, and also the keys in `service_keys`.
         :raises txraft.errors.ConfigError: an option is unknown or has a wrong value.
 
         The service may have an attribute `listens_on`: the IP address and the port for clients. Then an error names the

@@ -24,6 +24,7 @@ RULES = {
     "errors": "",
     "reason_codes": "",
     "user_code": "errors util.breakpoints util.patches util.system",
+    "user_code.tracer": "config_values errors user_code util.breakpoints util.patches",
     "machine_extras": "core.levels user_code",
     "core": "",
     "compat": "core seams",
@@ -52,7 +53,7 @@ RULES = {
     "util.signals",
     "typed": "compat.moved core.levels errors user_code interfaces machine_extras util.development util.duplicates "
     "util.decorators util.durations util.replay util.signals util.tracebacks",
-    "typed.backups": "core.machine_id errors interfaces storage.backup_file typed",
+    "typed.backups": "config_values core.machine_id errors interfaces storage.backup_file typed",
     "typed.plugin": "errors frontend interfaces machine_extras typed user_code.fingerprint",
     "typed.port": "errors frontend sessions.table typed.calls typed.relay util.presence util.slices",
     "typed.relay": "errors frontend typed.calls",
@@ -94,21 +95,21 @@ RULES = {
     "server.check_config": "core.log errors user_code interfaces deploy.rules deploy.texts server.plan "
     "machine_extras server.check_class sessions storage",
     "server.check_class": "config.keys core.log errors sessions storage typed user_code",
-    "deploy.source_archive": "config.keys config.plugins core.levels core.log deploy errors interfaces machine_extras "
-    "node seams sessions storage.files storage.writer typed user_code util",
+    "deploy.source_archive": "config.keys config.plugins config_values core.levels core.log deploy errors interfaces "
+    "machine_extras node seams sessions storage.files storage.writer typed user_code util",
     "server.history": "admin.operations.entries config.keys core errors interfaces machine_extras node deploy "
     "server.plan sessions storage user_code util",
     "server.collector": "core.leader core.raft deploy.raft_node node util",
     "server.new_version": "config core.log errors server.plan storage typed",
     "server.tap": "__version__ compat.abbreviations config errors net.open_files server storage.writer util",
-    "server.assembly": "admin api config deploy errors user_code frontend interfaces "
+    "server.assembly": "admin api config config_values deploy errors user_code frontend interfaces "
     "machine_extras monitoring net node reason_codes server storage util.development util.exiting",
     "dev": "admin.cli admin.client admin.private_files config deploy.source_archive errors interfaces net.client_tls "
     "reason_codes server storage.stopped typed user_code util",
     "dev.carry_over": "core deploy.source_archive dev.channel errors parts server.history sessions storage typed util",
     "testing.memory": "client core.levels errors node.settings parts sessions.results typed machine_extras",
-    "testing": "compat config.plugins core deploy errors formats interfaces machine_extras net node seams "
-    "sessions storage typed user_code.launching util.exports",
+    "testing": "compat config.plugins config_values core deploy errors formats interfaces machine_extras net node "
+    "seams sessions storage typed user_code.launching util.exports",
 }
 MAY_IMPORT = {
     f"txraft.{part}".rstrip("."): [f"txraft.{name}" for name in [part, *allowed.split()]]

@@ -11,12 +11,12 @@ from __future__ import annotations
 import contextlib
 import os
 import sys
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 
 from txraft.config.keys import KEYS, Config
 from txraft.config.reading import load_config
 from txraft.config.sources import from_file
-from txraft.config_values import PATH, in_quotes
+from txraft.config_values import PATH, in_quotes, plain_key
 
 FILE = "embedded.conf"
 
@@ -48,27 +48,30 @@ def reference_to(machine: object) -> str:
     return next((f"{module}:{name}" for name, value in vars(sys.modules[module]).items() if value is machine), "")
 
 
-def write_settings(config: Config, reference: str) -> None:
+def write_settings(config: Config, reference: str, service_keys: Collection[str]) -> None:
     """
     Write `FILE`, unless it is up to date.
 
     :param reference: see `reference_to`.
+    :param service_keys: the keys whose values must stay off the disk.
     :raises OSError: it can't be written.
     """
     path = os.path.join(config.data_dir, FILE)
-    text = "".join(f"{line}\n" for line in _lines(config, reference))
+    text = "".join(f"{line}\n" for line in _lines(config, reference, service_keys))
     if _read(path) != text:
         with open(f"{path}.tmp", "w", encoding="utf-8") as file:
             file.write(text)
         os.replace(f"{path}.tmp", path)
 
 
-def _lines(config: Config, reference: str) -> Iterator[str]:
+def _lines(config: Config, reference: str, service_keys: Collection[str]) -> Iterator[str]:
     yield "# The embedded server writes this file at each start, for `raftctl --config`. Changes have no effect."
     texts = {"data_dir": "", "servers": ",".join(config.founders), **config.texts, "state_machine": reference}
     for name, text in texts.items():
         is_path = name in KEYS and KEYS[name].kind is PATH and getattr(config, name) is not None
-        if is_path:
+        if plain_key(name) in service_keys:
+            yield f"# {name} is left out, since the plugin lists it in service_keys."
+        elif is_path:
             yield f"{name}={in_quotes(getattr(config, name))}"
         elif text:
             yield f"{name}={text}"

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import difflib
 import os
 import pkgutil
+import re
 import sys
 import typing
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence, Set
 from importlib import import_module
 from operator import attrgetter
 from typing import Any
@@ -17,7 +19,22 @@ from twisted.plugin import getPlugins
 from zope.interface import implementer
 
 from txraft.config.keys import KEYS
-from txraft.config_values import INTERFACE, PORT, PORT_OR_OFF, PUBLIC_ADDRESS, Key, Kind, expand, unwrap, variables_in
+from txraft.config_values import (
+    INTERFACE,
+    PORT,
+    PORT_OR_OFF,
+    PUBLIC_ADDRESS,
+    Key,
+    Kind,
+    build_options,
+    expand,
+    for_machine,
+    plain_key,
+    service_keys_attribute,
+    service_keys_of,
+    unwrap,
+    variables_in,
+)
 from txraft.core.machine_id import machine_id
 from txraft.errors import CommandRefused, ConfigError
 from txraft.interfaces import IStateMachine, IStateMachinePlugin, ITextPlugin
@@ -140,6 +157,53 @@ def declared_keys(plugin: IStateMachinePlugin) -> Mapping[str, Key] | None:
     return keys
 
 
+def check_service_keys(plugin: IStateMachinePlugin, options: Mapping[str, str]) -> None:
+    """
+    Refuse a wrong `service_keys`. An older plugin may use the name otherwise, so it must resemble a list of its keys.
+
+    :raises ConfigError: it is one string, or has a name that can't be a key of this plugin.
+    """
+    listed, prefix = service_keys_attribute(plugin), plain_key(f"{plugin.name}_")
+    names = listed if isinstance(listed, Set | list | tuple) else [listed] if isinstance(listed, str) else []
+    declared = declared_keys(plugin)
+    known = {*map(plain_key, [*(declared or ()), *options])}
+    plain = sorted(plain_key(str(name)) for name in names)
+    if not any(name.startswith(prefix) or name in KEYS or _meant(name, known, prefix) for name in plain):
+        return
+    start = f"service_keys of the plugin {plugin.name}"
+    if isinstance(listed, str):
+        raise ConfigError(f'{start} is a string; write a set of names, such as {{"{prefix}token", "{prefix}debug"}}')
+    for name in plain:
+        is_valid = re.fullmatch(re.escape(prefix) + r"[^\s,]+", name) if declared is None else name in known
+        if name in KEYS or not is_valid:
+            meant = _meant(name, known, prefix)
+            advice = f"did you mean {meant}?" if meant else f"list only its own keys, which begin with {prefix}"
+            raise ConfigError(f"{start} has {name!r}, which isn't one of its keys; {advice}")
+
+
+def _meant(name: str, known: Iterable[str], prefix: str) -> str:
+    """Return the key of `known` that `name` may be a misspelling of, even with another prefix or none; else empty."""
+    endings = {each.removeprefix(prefix): each for each in known}
+    for ending in (name.removeprefix(prefix), name.partition("_")[2]):
+        if similar := difflib.get_close_matches(ending, endings, n=1, cutoff=0.75):
+            return endings[similar[0]]
+    return ""
+
+
+def doubts_on_service_keys(plugin: IStateMachinePlugin, options: Mapping[str, str]) -> Iterator[str]:
+    """Yield a warning if `service_keys` is ignored, or may have a typo that only declared keys could prove."""
+    listed, prefix = service_keys_of(plugin), plain_key(f"{plugin.name}_")
+    if not listed and service_keys_attribute(plugin):
+        yield (
+            f"txraft ignores {type(plugin).__name__}.service_keys, since it isn't a set of keys that begin with "
+            f"{prefix}. If it has another purpose, rename it."
+        )
+    given = {*map(plain_key, options)}
+    for name in sorted(listed - given) if declared_keys(plugin) is None else ():
+        if meant := _meant(name, given - listed, prefix):
+            yield f"service_keys has {name}, which isn't set. If you meant {meant}, correct it: that key is stored."
+
+
 def counted_values(plugin: IStateMachinePlugin, options: Mapping[str, str]) -> dict[str, str]:
     """
     Return the values of the plugin's keys whose change is a deployment. Equal numbers are spelt alike.
@@ -162,12 +226,12 @@ def counted_variables(plugin: IStateMachinePlugin, options: Mapping[str, str]) -
 
 
 def _counted_texts(plugin: IStateMachinePlugin, options: Mapping[str, str]) -> dict[str, str]:
-    """Return the text of each key that is set or has a default, without those that say where the server listens."""
+    """Return the text of each key that is set or has a default, without the service's keys and the addresses."""
     declared = declared_keys(plugin) or {}
     texts = {name: key.default for name, key in declared.items() if key.default is not None} | {**options}
     addresses = [f"{plugin.name}_port", f"{plugin.name}_interface"]
     addresses += [name for name, key in declared.items() if key.kind in (PORT, PORT_OR_OFF, INTERFACE, PUBLIC_ADDRESS)]
-    return {name: text for name, text in sorted(texts.items()) if name not in addresses}
+    return {name: text for name, text in sorted(build_options(plugin, texts).items()) if name not in addresses}
 
 
 def _meaning(key: Key, text: str) -> str:
@@ -191,7 +255,8 @@ def command_from_text(plugin: IStateMachinePlugin, options: dict[str, str], text
             f"the state machine {plugin.name} takes no commands as text: its plugin doesn't provide ITextPlugin"
         )
     try:
-        command: bytes = plugin.command_from_text(text, options)
+        with for_machine():
+            command: bytes = plugin.command_from_text(text, build_options(plugin, options))
     except ValueError as error:
         raise CommandRefused(f"not a command for the state machine {plugin.name}: {error}") from error
     return command

@@ -12,6 +12,7 @@ from collections.abc import Iterable, Mapping
 
 import attrs
 
+from txraft.config_values import plain_key
 from txraft.errors import ConfigError
 
 PREFIX = "TXRAFT_"
@@ -97,7 +98,7 @@ def from_overrides(overrides: Iterable[str], problems: list[ConfigError]) -> lis
 
 def plain_name(name: str) -> str:
     """Return the usual spelling of a key: `data_dir` for `DATA_DIR`, `data-dir` and `TXRAFT_DATA_DIR`."""
-    return name.removeprefix(PREFIX).lower().replace("-", "_")
+    return plain_key(name.removeprefix(PREFIX))
 
 
 def _setting(line: str, where: str, problems: list[ConfigError]) -> list[Setting]:

@@ -7,6 +7,7 @@ from typing import Any
 
 from zope.interface import implementer
 
+from txraft.config_values import is_for_machine, plain_key, service_keys_of
 from txraft.frontend.host import Host
 from txraft.frontend.options import Key, parse_keys
 from txraft.interfaces import IStateMachine, IStateMachinePlugin
@@ -21,6 +22,7 @@ class Plugin:
 
     :ivar keys: the plugin's keys in raft.conf. Each begins with `name` and `_`. The server checks them before `build`,
         and refuses all others with this beginning. None: the plugin gets all of them, and checks them itself.
+    :ivar service_keys: optional. The set of keys that `front_end` gets, and `build` doesn't.
     :ivar protected: optional. Set it to True to protect the deployments of a cluster from before txraft 0.7. With
         False, a rollout can leave the replicas different for good. See docs/deploy.md#plugins.
     """
@@ -41,7 +43,7 @@ class Plugin:
         service a child of `host`.
 
         :param machine: the machine that `build` returned.
-        :param options: the same as for `build`.
+        :param options: the same as for `build`, and also the keys in `service_keys`.
         :raises txraft.errors.ConfigError: the options don't fit together.
         """
 
@@ -49,9 +51,14 @@ class Plugin:
         """
         Return the value of each of `keys`. A key that isn't in `options` has its default, or None if it has none.
 
+        Inside `build`, the result lacks the keys in `service_keys`.
+
         :raises txraft.errors.ConfigError: a key is unknown, or a value isn't valid.
         """
-        return parse_keys(self.keys or {}, options)
+        # An archive by txraft 0.8 has all keys, whatever the plugin lists.
+        omitted = service_keys_of(self) - {*map(plain_key, options)} if is_for_machine.get() else ()
+        keys = {name: key for name, key in (self.keys or {}).items() if plain_key(name) not in omitted}
+        return parse_keys(keys, options)
 
     def doubts(self) -> list[str]:
         """Return a warning for each likely mistake in the machine. `--check-config` and the log show them."""

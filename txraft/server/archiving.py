@@ -10,6 +10,7 @@ from twisted.application.service import Service
 
 from txraft import reason_codes
 from txraft.admin.operations.entries import call_in
+from txraft.config_values import build_with
 from txraft.deploy.control_run import setup_of
 from txraft.deploy.rules.own_code import wants_protection
 from txraft.deploy.source_archive import archives
@@ -29,7 +30,7 @@ def around_node(
 ) -> tuple[list[Service], ...]:
     """Give the node its source archives. Return the services to start before the node, and after it."""
     node.deployments.is_wanted = wants_protection(plan.plugin, machine)
-    node.timed_start.build = lambda: plan.plugin.build(plan.config.machine_options)
+    node.timed_start.build = lambda: build_with(plan.plugin, plan.config.machine_options)
     describe = call_in if extras_of(machine).running_class is not None else lambda kind, data: None
     if not (codes := codes_of(plan.plugin, machine)):
         # The release that ends the protection may have to replay the commands of the one before.

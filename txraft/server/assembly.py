@@ -28,6 +28,7 @@ from txraft.config.disk import make_store
 from txraft.config.keys import Config, cluster_id_of
 from txraft.config.plugins import command_from_text, id_of
 from txraft.config.reading import check_client_port
+from txraft.config_values import build_with
 from txraft.deploy.checksum_file import ChecksumFile
 from txraft.errors import CannotStart, ConfigError, WrongVersion
 from txraft.frontend import ConnectionFactory, Host, Plugin
@@ -202,7 +203,7 @@ def _located_errors(config: Config) -> Iterator[None]:
 def build_machine(plan: Plan) -> IStateMachine:
     """:raises CannotStart: a key of the state machine is wrong."""
     with _located_errors(plan.config):
-        machine: IStateMachine = plan.plugin.build(plan.config.machine_options)
+        machine: IStateMachine = build_with(plan.plugin, plan.config.machine_options)
     return machine
 
 

@@ -12,10 +12,10 @@ import google_crc32c
 from txraft.config import report
 from txraft.config.disk import stored_ids
 from txraft.config.keys import Config
-from txraft.config.plugins import declared_keys, find_state_machine
+from txraft.config.plugins import check_service_keys, declared_keys, doubts_on_service_keys, find_state_machine
 from txraft.config.reading import load_config
 from txraft.config_values import Key, NotInDns
-from txraft.errors import CannotStart
+from txraft.errors import CannotStart, ConfigError
 from txraft.frontend import Plugin
 from txraft.interfaces import IStateMachinePlugin
 from txraft.server.late_addresses import LateAddress
@@ -31,7 +31,8 @@ class Plan:
 
     def warnings(self, machine: object = None) -> list[str]:
         """Return sentences about likely mistakes in the configuration, the state machine and the installation."""
-        doubts = self.plugin.doubts() if isinstance(self.plugin, Plugin) else ()
+        doubts = self.plugin.doubts() if isinstance(self.plugin, Plugin) else []
+        doubts = [*doubts, *doubts_on_service_keys(self.plugin, self.config.machine_options)]
         return [*report.warnings(self.config), *doubts, *undeclared_interfaces(self.plugin, machine), *slow_checksums()]
 
 
@@ -76,6 +77,10 @@ def make_plan(
             f"{path}: this file has no settings, so the server would wait for ever. For a cluster of one, add the line "
             "servers=127.0.0.1. `raftctl init` writes a file for several servers"
         )
+    try:
+        check_service_keys(find(config.state_machine), config.machine_options)
+    except ConfigError as error:
+        raise CannotStart(str(error)) from None
     _require_ipv4_as_before(config)
     return Plan(config, find(config.state_machine))
 

@@ -6,6 +6,7 @@ import os
 import tempfile
 from typing import Any, TypeVar, overload
 
+from txraft.config_values import build_with
 from txraft.core.machine_id import is_other_machine
 from txraft.errors import WrongVersion
 from txraft.interfaces import IStateMachinePlugin
@@ -54,7 +55,7 @@ def _load_plugin(plugin: IStateMachinePlugin, path: str, options: dict[str, str]
     with open_backup(path) as reader:
         if is_other_machine(name := reader.verify().meta.machine, plugin.name):
             raise WrongVersion(f"{path} has the state of {name}, and not of {plugin.name}; pass that state machine")
-    machine = plugin.build(options)
+    machine = build_with(plugin, options)
     with open_backup(path) as reader:
         machine.restore([*iter(reader.next_chunk, None)])
     return machine

@@ -28,6 +28,7 @@ from typing import Any, NoReturn
 
 import msgspec
 
+from txraft.config_values import for_machine
 from txraft.user_code.fingerprint import Module, is_own, with_packages
 from txraft.user_code.import_trace import (
     DIRECTORY,
@@ -115,7 +116,8 @@ class _Tracer(Overlay):
             machine = resolve(reference)
             with self.reading(fingerprint):
                 if self._request.options is not None:
-                    machine.build(self._request.options)
+                    with for_machine():
+                        machine.build(self._request.options)
                 elif isinstance(machine, type):
                     # Only `txraft.typed` can build a class with type arguments.
                     machine()

@@ -79,6 +79,41 @@ def test_a_replay_gets_the_old_value_of_a_variable_that_a_key_names(start):
     assert (cluster.outcome(), cluster.order(), cluster.logged_alarms()) == (KEPT, {"6"}, [])
 
 
+def with_service_keys(base):
+    """Return the release with a `build` that takes no key but the port and the price, and a service that needs one."""
+    source = base.files["app/shop.py"].replace("    keys = {", '    service_keys = {"shop_token"}\n    keys = {')
+    strict = 'assert {*self.parse(options)} == {"shop_port", "shop_price"}\n        book = Book()'
+    source = source.replace("book = Book()", strict).replace("**where):", '**where):\n    options["shop_token"]')
+    return base.changed({"app/shop.py": source})
+
+
+def files_with(cluster, secret):
+    paths = [path for host in cluster.hosts for path in host.directory.rglob("*") if path.is_file()]
+    return [path for path in paths if secret.encode() in path.read_bytes()]
+
+
+@pytest.mark.long
+def test_a_key_of_the_service_stays_off_the_disk_and_old_archives_replay(start):
+    first = having(release(is_declared=True, is_embedded=True), TXRAFT_SHOP_TOKEN="hunter2")
+    listing = having(with_service_keys(first), TXRAFT_SHOP_TOKEN="hunter3", TXRAFT_SHOP_PRICE="5")
+    cluster = start(first)
+    cluster.crash(listing)
+    assert (cluster.outcome(), cluster.order()) == (KEPT, {"5"})
+    cluster.crash(having(listing, TXRAFT_SHOP_PRICE="6"))
+    assert (cluster.outcome(), cluster.order(), cluster.logged_alarms()) == (KEPT, {"6"}, [])
+    assert files_with(cluster, "hunter2") and not files_with(cluster, "hunter3")
+
+
+@pytest.mark.soak
+@pytest.mark.long
+def test_rotating_a_key_of_the_service_is_no_deployment(start):
+    first = having(with_service_keys(release(is_declared=True)), TXRAFT_SHOP_TOKEN="hunter2")
+    cluster = start(first, 3)
+    cluster.rolling_restart(having(first, TXRAFT_SHOP_TOKEN="hunter3"))
+    assert cluster.outcome() == KEPT and "standby" not in cluster.logs()
+    assert not files_with(cluster, "hunter")
+
+
 @pytest.mark.soak
 @pytest.mark.long
 def test_a_backup_of_an_earlier_time_has_the_results_of_each_value(start, tmp_path):

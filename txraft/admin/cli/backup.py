@@ -35,6 +35,7 @@ from txraft.config.keys import Config, cluster_id_of
 from txraft.config.plugins import find_state_machine, id_of, is_typed_state
 from txraft.config.reading import load_config, parse_config
 from txraft.config.sources import FILE_VARIABLE, default_file
+from txraft.config_values import build_with
 from txraft.core.cluster_id import first_epoch
 from txraft.core.machine_id import is_other_machine, machine_name
 from txraft.core.membership import Membership
@@ -322,7 +323,7 @@ def restore(options: argparse.Namespace) -> int:
         config = _config(options, find)
         # Without a raft.conf, the new server gets the state machine of the backup.
         plugin = find(config.state_machine) if _is_configured(options) else None
-        machine = plugin.build(config.machine_options) if plugin is not None else None
+        machine = build_with(plugin, config.machine_options) if plugin is not None else None
     machine_id = id_of(plugin) if plugin is not None else ""
     files = files_of_server(config.data_dir, config.core_map_file)
     print(restore_backup(options.file, config, files, machine_id, machine, "state_machine" in config.places))

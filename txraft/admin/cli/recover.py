@@ -35,6 +35,7 @@ from txraft.config.keys import Config
 from txraft.config.plugins import find_state_machine, id_of
 from txraft.config.reading import load_config
 from txraft.config.sources import default_file
+from txraft.config_values import build_with
 from txraft.core.cluster_id import next_epoch, recoveries
 from txraft.core.log import EntryKind, EntryRun
 from txraft.core.membership import NOBODY, Membership, MembershipHistory
@@ -121,7 +122,8 @@ def _recover(config: Config, members: list[str], plugin: IStateMachinePlugin, na
             raise CannotRecover(f"{config.data_dir}: {error}") from error
         plan = plan_recovery(remains, members, secrets.randbits(32))
         if named is not None:
-            tell, build = functools.partial(print, flush=True), functools.partial(plugin.build, config.machine_options)
+            tell = functools.partial(print, flush=True)
+            build = functools.partial(build_with, plugin, config.machine_options)
             tell("Applying the log to the state machine, to find the entries at which it fails...")
             records = [checksums.decode(ChecksumFile(config.data_dir).read(slot)) for slot in (0, 1)]
             failures = failing_entries(recovered, store.snapshots, build, named, tell, [*filter(None, records)])

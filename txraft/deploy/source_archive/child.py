@@ -16,6 +16,7 @@ from typing import Any, NoReturn
 import msgspec
 
 from txraft.config.plugins import plugin_of
+from txraft.config_values import for_machine
 from txraft.core.log import EntryRun
 from txraft.deploy.control_run import lacked_setup
 from txraft.deploy.replay_job import ReplayRequest, first_state, replay, report_on
@@ -157,7 +158,8 @@ class _Child:
         context = decimal.getcontext()
         context.prec, context.rounding = precision, rounding
         context.traps.update({kind: kind.__name__ in traps for kind in context.traps})
-        machine: IStateMachine = plugin.build(manifest.options)
+        with for_machine():
+            machine: IStateMachine = plugin.build(manifest.options)
         if not any(code.has_fingerprint(fingerprint) for code in codes_of(plugin, machine)):
             engines = " and ".join(" ".join(each) for each in manifest.codes[manifest.key_of(fingerprint)].engines)
             raise ChildFailed(

@@ -8,6 +8,7 @@ from typing import Any
 
 from txraft.config.keys import Config
 from txraft.config.plugins import counted_values, counted_variables
+from txraft.config_values import build_options
 from txraft.deploy.rules.own_code import wants_protection
 from txraft.deploy.source_archive.archives import FORMAT, KEYS, SALTED, Manifest
 from txraft.errors import CannotStart
@@ -68,6 +69,7 @@ def _source_of(
         if plugin.machine not in _sources:
             _sources[plugin.machine] = gather(plugin.class_codes(), None, data_dir)
         return _sources[plugin.machine]
+    options = build_options(plugin, options)
     key = type(plugin), codes[0].files, *sorted(options.items())
     if key not in _sources:
         _sources[key] = gather([(plugin, codes[0])], options, data_dir, may_import)
@@ -91,7 +93,7 @@ def collect(plugin: Any, codes: list[Code], options: dict[str, str]) -> tuple[Ma
         codes={code.fingerprint: code.recipe for code in codes},
         machine=reference,
         obstacle="" if reference else source.failure,
-        options=dict(sorted(options.items())),
+        options=dict(sorted(build_options(plugin, options).items())),
         decimals=(context.prec, context.rounding, sorted(kind.__name__ for kind, on in context.traps.items() if on)),
         files={name: each.relative_path for name, each in modules},
         home=(home.name, home.path),

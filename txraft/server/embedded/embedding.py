@@ -31,6 +31,7 @@ from txraft.client.signatures import AnyClient, AsyncioClient, ThreadClient, Twi
 from txraft.client.threads import HomeLoop, ThreadCall
 from txraft.config import embedded
 from txraft.config.plugins import plugin_of
+from txraft.config_values import service_keys_of
 from txraft.core.quorum import is_quorum
 from txraft.errors import CannotStart, ConfigError, FatalError, Stopped
 from txraft.frontend import Host
@@ -220,7 +221,7 @@ class RaftService(Service):
         """Let commands such as `raftctl recover` know the settings and the state machine."""
         config, reference = plan.config, embedded.reference_to(self._machine)
         try:
-            embedded.write_settings(config, reference)
+            embedded.write_settings(config, reference, service_keys_of(plan.plugin))
         except OSError as error:
             _log.warn("the settings for raftctl can't be written: {error}", error=str(error))
         if "state_machine" in config.places and config.state_machine not in (reference, plan.plugin.name) and reference:

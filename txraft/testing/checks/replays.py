@@ -268,6 +268,7 @@ def _process(hash_seed: str) -> _Process:
 def obey() -> None:
     """Run the child process."""
     from txraft.config.plugins import find_state_machine
+    from txraft.config_values import build_with
 
     # Ctrl-C also reaches this process. It ends with its input.
     signal.signal(signal.SIGINT, signal.SIG_IGN)
@@ -277,6 +278,6 @@ def obey() -> None:
     for line in sys.stdin:
         order = json.loads(line)
         sys.path[:] = order["path"]
-        machine = find_state_machine(order["machine"]).build(order["options"])
+        machine = build_with(find_state_machine(order["machine"]), order["options"])
         difference = first_difference(machine, msgspec.convert(order["steps"], list[Step]))
         print(json.dumps(msgspec.to_builtins(difference)), file=answers, flush=True)

@@ -14,7 +14,8 @@ from twisted.python.failure import Failure
 from zope.interface import Invalid
 from zope.interface.verify import verifyObject
 
-from txraft.config.plugins import find_state_machine, id_of
+from txraft.config.plugins import check_service_keys, find_state_machine, id_of
+from txraft.config_values import build_with
 from txraft.core.levels import Level
 from txraft.deploy.result_codec import CannotTravel, decode_result, encode_result
 from txraft.deploy.rules.own_code import wants_protection
@@ -54,7 +55,8 @@ def find_simulated(machine: str, options: Mapping[str, str]) -> Any:
     except Invalid as error:
         why = " ".join(str(error).split())
         raise ConfigError(f"state_machine: {machine} cannot be simulated, see ISimulatedPlugin: {why}") from error
-    plugin.build(dict(options))
+    check_service_keys(plugin, options)
+    build_with(plugin, options)
     if isinstance(plugin, TypedPlugin):
         require_deterministic(plugin.machine)
     return plugin
@@ -108,7 +110,7 @@ class MachineWorkload:
         return Replica(self._build, self._plugin.check, self.chronicle, name, self._seed)
 
     def _build(self) -> Any:
-        return self._plugin.build(dict(self._options))
+        return build_with(self._plugin, self._options)
 
     def draw(self, rng: random.Random) -> tuple[str, ...]:
         return rng.choice(("command", "command", "query")), str(rng.randrange(2**32))

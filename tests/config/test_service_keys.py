@@ -1,0 +1,138 @@
+"""A plugin lists the keys that only its service gets."""
+
+import pytest
+from zope.interface import implementer
+from zope.interface.verify import verifyObject
+
+from txraft.config.embedded import write_settings
+from txraft.config.plugins import command_from_text, counted_values, counted_variables
+from txraft.config_values import build_with, service_keys_of
+from txraft.errors import CannotStart, ConfigError
+from txraft.frontend import Plugin
+from txraft.frontend.options import TEXT, YES_NO, Key, whole
+from txraft.interfaces import IStateMachinePlugin, ITextPlugin
+from txraft.server.assembly import build_machine
+from txraft.server.plan import make_plan
+
+OPTIONS = {"seats_fee": "5", "seats_token": "hunter2"}
+
+
+@implementer(ITextPlugin)
+class Undeclared(Plugin):
+    """Its machine is whatever `read` makes of the options."""
+
+    name, description = "seats", "Sells seats."
+
+    def __init__(self, service_keys=None, read=lambda plugin, options: options):
+        self.read = read
+        if service_keys is not None:
+            self.service_keys = service_keys
+
+    def build(self, options):
+        return self.read(self, options)
+
+    def command_from_text(self, text, options):
+        return self.read(self, options)
+
+
+class Declared(Undeclared):
+    keys = {
+        "seats_fee": Key(whole(0, 99), "0", ""),
+        "seats_token": Key(TEXT, None, ""),
+        "seats_debug": Key(YES_NO, "${DEBUG:-no}", ""),
+    }
+
+
+@pytest.fixture
+def plan(tmp_path):
+    def plan(plugin, options=OPTIONS):
+        return make_plan(None, [f"data_dir={tmp_path}", *map("=".join, options.items())], plugin)
+
+    return plan
+
+
+def test_the_attribute_is_optional():
+    assert verifyObject(IStateMachinePlugin, Undeclared())
+
+
+@pytest.mark.parametrize("kind", [set, frozenset, list, tuple])
+@pytest.mark.parametrize("plugin_class", [Declared, Undeclared])
+def test_build_gets_no_listed_key(plan, plugin_class, kind):
+    made = plan(plugin_class(kind(["seats_token"])))
+    assert (build_machine(made), made.warnings()) == ({"seats_fee": "5"}, [])
+    assert made.config.machine_options == OPTIONS
+
+
+@pytest.mark.parametrize("listed", ["seats_api_key", "SEATS_API_KEY", "seats-api-key"])
+@pytest.mark.parametrize("written", ["seats_api_key", "SEATS_API_KEY", "seats_Api-Key"])
+def test_the_spelling_of_a_listed_key_does_not_matter(plan, tmp_path, listed, written):
+    made = plan(Undeclared({listed}), {written: "hunter2"})
+    write_settings(made.config, "", service_keys_of(made.plugin))
+    assert build_machine(made) == {} and "hunter2" not in (tmp_path / "embedded.conf").read_text()
+
+
+def test_parse_omits_them_only_where_the_machine_is_concerned():
+    plugin = Declared({"seats_token", "seats_debug"}, lambda plugin, options: plugin.parse({**options}))
+    assert build_with(plugin, OPTIONS) == command_from_text(plugin, OPTIONS, "") == {"seats_fee": 5}
+    assert plugin.parse({}) == {"seats_fee": 0, "seats_token": None, "seats_debug": False}
+
+
+def test_neither_a_listed_key_nor_its_variable_counts():
+    plugin, options = Declared({"seats_token", "seats_debug"}), OPTIONS | {"seats_token": "${TOKEN:-a}"}
+    assert (counted_values(plugin, options), counted_variables(plugin, options)) == ({"seats_fee": "5"}, {})
+
+
+@pytest.mark.parametrize(
+    ("read", "named"),
+    [
+        (lambda plugin, options: options["seats_token"], "seats_token"),
+        (lambda plugin, options: plugin.parse(options)["seats_debug"], "seats_debug"),
+        (lambda plugin, options: options.get("seats_token").encode(), "seats_debug, seats_token"),
+    ],
+)
+def test_a_build_that_needs_a_listed_key_is_told_why_it_lacks_it(plan, read, named):
+    with pytest.raises(CannotStart, match=f"test_service_keys.py:.* get {named}, which the plugin lists in service_k"):
+        build_machine(plan(Declared({"seats_token", "seats_debug"}, read)))
+
+
+def test_an_error_about_another_key_stays_as_it_is():
+    with pytest.raises(ConfigError, match=r"^seats_fee=many [^`]*$"):
+        build_with(Declared({"seats_token"}, Plugin.parse), {"seats_fee": "many"})
+
+
+@pytest.mark.parametrize(
+    ("plugin", "advice"),
+    [
+        (Declared("seats_token"), "is a string; write a set"),
+        (Undeclared("token"), "is a string; write a set"),
+        (Declared({"token"}), "has 'token', .* did you mean seats_token"),
+        (Undeclared({"token"}), "has 'token', .* did you mean seats_token"),
+        (Undeclared({"shop_token"}), "has 'shop_token', .* did you mean seats_token"),
+        (Declared({"seats_tokn"}), "has 'seats_tokn', .* did you mean seats_token"),
+        (Undeclared({"seats_token", "verbose"}), "has 'verbose', .* begin with seats_"),
+        (Undeclared({"seats_token, seats_debug"}), "isn't one of its keys"),
+        (Undeclared({"admin_token_file"}), "has 'admin_token_file', "),
+    ],
+)
+def test_a_wrong_list_is_refused(plan, plugin, advice):
+    with pytest.raises(CannotStart, match=f"^service_keys of the plugin seats .*{advice}"):
+        plan(plugin)
+
+
+def test_a_possible_typo_among_undeclared_keys_is_a_warning(plan):
+    [warning] = plan(Undeclared({"seats_tokn", "seats_debug"})).warnings()
+    assert "seats_tokn, which isn't set. If you meant seats_token," in warning
+
+
+@pytest.mark.parametrize("value", [{"billing": "sk-123"}, ["sk-123"], {"sk-123"}, "sk-123", [123], len, True])
+def test_an_attribute_with_another_purpose_is_ignored(plan, value):
+    made = plan(Declared(value))
+    [warning] = made.warnings()
+    assert build_machine(made) == OPTIONS and "ignores Declared.service_keys" in warning and "123" not in warning
+
+
+def test_a_property_that_works_only_later_is_ignored(plan):
+    class Older(Declared):
+        service_keys = property(lambda self: 1 / 0)
+
+    assert build_machine(plan(Older())) == OPTIONS
