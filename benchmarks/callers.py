@@ -51,7 +51,12 @@ def ask(process: subprocess.Popen[str], line: str) -> str:
     return answer
 
 
-async def closed_loop(call: Callable[[int, int], Awaitable[object]], operations: int, in_flight: int) -> Result:
+async def closed_loop(
+    call: Callable[[int, int], Awaitable[object]],
+    operations: int,
+    in_flight: int,
+    gather: Callable[..., Awaitable[object]] = asyncio.gather,
+) -> Result:
     """In a caller, make the calls. Each gets the number of its lane, which is below `in_flight`, and its own number."""
     latencies: list[float] = []
     numbers = iter(range(operations))
@@ -63,7 +68,7 @@ async def closed_loop(call: Callable[[int, int], Awaitable[object]], operations:
             latencies.append(time.perf_counter() - began)
 
     began = time.perf_counter()
-    await asyncio.gather(*map(one_by_one, range(in_flight)))
+    await gather(*map(one_by_one, range(in_flight)))
     return Result(operations, time.perf_counter() - began, sorted(latencies))
 
 

@@ -17,7 +17,7 @@ import pathlib
 import statistics
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from contextlib import AbstractContextManager
 from typing import Any
 from unittest import mock
@@ -413,26 +413,33 @@ def draw(ratios: dict[str, float], path: pathlib.Path) -> None:
         figure.savefig(path, metadata={"Date": None, "Creator": None})
 
 
-def _options() -> argparse.Namespace:
-    parser = argparse.ArgumentParser(description="Compare txraft with its peers, or with another version of itself.")
-    add, path = parser.add_argument, pathlib.Path
-    add("row", nargs="*", help=f"any of {', '.join(ROWS)}; default: all")
+def parse_turns(parser: argparse.ArgumentParser, rows: Collection[str]) -> argparse.Namespace:
+    """Add the arguments that choose rows, turns and the checkout. Return the parsed command line."""
+    add = parser.add_argument
+    add("row", nargs="*", help=f"any of {', '.join(rows)}; default: all")
     add("--turns", type=int, default=7, help="how many pairs to measure for each row; default: 7")
     add("--seconds", type=float, default=1.0, help="about how long each turn takes; default: 1")
     add("--checkout", type=checkout_in, metavar="DIR", default=servers.ROOT, help="measure the txraft in this checkout")
+    options = parser.parse_args()
+    if unknown := [row for row in options.row if row not in rows]:
+        parser.error(f"there is no row {unknown[0]}; use any of {', '.join(rows)}")
+    if options.turns < 1:
+        parser.error(f"--turns is {options.turns}; use 1 or more")
+    if not 0 < options.seconds <= 10:
+        parser.error(f"--seconds is {options.seconds}; use more than 0, and at most 10")
+    return options
+
+
+def _options() -> argparse.Namespace:
+    parser = argparse.ArgumentParser(description="Compare txraft with its peers, or with another version of itself.")
+    add, path = parser.add_argument, pathlib.Path
     other = parser.add_mutually_exclusive_group()
     against = "compare with the txraft in this checkout, and suspend the resting side; may be repeated"
     other.add_argument("--against", type=checkout_in, action="append", metavar="DIR", help=against)
     other.add_argument("--alone", action="store_true", help="compare with nothing, such as to see the CPU times")
     add("--chart", type=path, metavar="FILE", help="draw the ratios, such as in docs/speed.svg")
     add("--ratios", type=path, metavar="FILE", help="collect the ratios of several runs in this file, for one chart")
-    options = parser.parse_args()
-    if unknown := [row for row in options.row if row not in ROWS]:
-        parser.error(f"there is no row {unknown[0]}; use any of {', '.join(ROWS)}")
-    if options.turns < 1:
-        parser.error(f"--turns is {options.turns}; use 1 or more")
-    if not 0 < options.seconds <= 10:
-        parser.error(f"--seconds is {options.seconds}; use more than 0, and at most 10")
+    options = parse_turns(parser, ROWS)
     if (options.chart or options.ratios) and (options.against or options.alone):
         parser.error("--chart and --ratios are for the peers; leave out --against and --alone")
     return options

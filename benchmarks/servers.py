@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 import contextlib
 import itertools
+import json
 import os
 import pathlib
 import random
@@ -16,7 +17,9 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Iterator, Sequence
+import urllib.error
+import urllib.request
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 import attrs
@@ -75,6 +78,10 @@ class Server:
     admin_port: int = 0
     api_port: int = 0
     host: str = "127.0.0.1"
+    tls_dir: str | None = None
+    """The directory with a client's certificate, if the server needs TLS."""
+    admin_encryption: ssl.SSLContext | None = None
+    """How operators connect, since the admin port refuses a client's certificate."""
 
     def connected(self) -> socket.socket:
         """Return a new connection to the port for clients."""
@@ -94,6 +101,25 @@ class Server:
     def is_leader(self) -> bool:
         """Whether it leads. `ask` works on every server."""
         return self.process.poll() is None and self.replication().get("raft_role") == "leader"
+
+    def reports_leading(self) -> bool:
+        """Return whether it leads, by its admin port. Unlike `is_leader`, this works with any machine."""
+        try:
+            return bool(json.loads(self.request(self.admin_port, "/v1/status"))["role"] == "leader")
+        except urllib.error.HTTPError:
+            raise
+        except OSError:
+            return False
+
+    def request(self, port: int, path: str, body: object = None, timeout_s: float = 5) -> bytes:
+        """Return the answer to a POST of `body` as JSON, or to a GET if that is None."""
+        url = f"{'https' if self.encryption else 'http'}://{self.host}:{port}{path}"
+        data = None if body is None else json.dumps(body).encode()
+        request = urllib.request.Request(url, data, {"Content-Type": "application/json"})
+        context = self.admin_encryption if port == self.admin_port else self.encryption
+        handlers = urllib.request.ProxyHandler({}), urllib.request.HTTPSHandler(context=context)
+        with urllib.request.build_opener(*handlers).open(request, timeout=timeout_s) as response:
+            return bytes(response.read())
 
     def replication(self) -> dict[str, str]:
         """Return the fields of INFO REPLICATION, or none if there is no reply."""
@@ -195,7 +221,7 @@ def cluster(
     with scratch_directory() as name:
         certs = pathlib.Path(name).absolute() / "certs"
         if encrypts:
-            write_certificates(str(certs), members, ["client"])
+            write_certificates(str(certs), members, ["client"], operators=["operator"])
         try:
             for number, first in enumerate(range(0, len(ports), 5), 1):
                 host = network.address(number)
@@ -213,7 +239,9 @@ def cluster(
                     servers.append(Server(client_port, directory, launch(directory, prelude, checkout), host=host))
                 servers[-1].metrics_port, servers[-1].admin_port = metrics_port, admin_port
                 servers[-1].api_port = api_port
-                servers[-1].encryption = make_context(str(certs / "client") if encrypts else None)
+                servers[-1].tls_dir = str(certs / "client") if encrypts else None
+                servers[-1].encryption = make_context(servers[-1].tls_dir)
+                servers[-1].admin_encryption = make_context(str(certs / "operator") if encrypts else None)
             yield servers
         finally:
             for server in servers:
@@ -234,12 +262,12 @@ def launch(directory: pathlib.Path, prelude: str = "", checkout: pathlib.Path = 
         )
 
 
-def leader_of(servers: list[Server]) -> Server:
+def leader_of(servers: list[Server], leads: Callable[[Server], bool] = lambda server: server.is_leader) -> Server:
     """Wait for a leader and return it."""
     deadline = time.monotonic() + DEADLINE_S
     while time.monotonic() < deadline:
         for server in servers:
-            if server.is_leader:
+            if leads(server):
                 return server
         time.sleep(0.02)
     ends = [(server.directory / "output").read_text()[-1000:] for server in servers]
