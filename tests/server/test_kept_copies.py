@@ -1,5 +1,6 @@
 """The folder with the copies of the user's source, and the imports of a running server."""
 
+import asyncio
 import importlib
 import os
 import py_compile
@@ -12,6 +13,7 @@ import attrs
 import pytest
 from twisted.logger import capturedLogs, formatEvent
 
+from tests.support.plugin_rollouts import plugin_shop
 from tests.support.projects import bank, entry_of, in_asyncio, outcome
 from txraft.deploy.source_archive import archives
 from txraft.deploy.source_archive.child import _Child
@@ -109,6 +111,28 @@ async def test_only_the_copies_of_needed_codes_and_of_this_start_stay(project):
         kept.keep_only([second])
         assert [*map(kept.has, (first, second, entry_of(code_of(machine).fingerprint)))] == [False, True, True]
     assert [name[:8] for name in project.kept()] == ["00000002", "00000003"]
+
+
+@in_asyncio
+async def test_a_purge_leaves_one_copy_although_an_older_one_has_the_same_code(project):
+    plugin = project.load("shop:Shop", {"shop.py": plugin_shop(ports="")})
+    for port in 1111, 2222:
+        async with project.serving(plugin, shop_port=port) as server:
+            while server.node.sessions.comparisons.code is None:
+                await asyncio.sleep(0.01)
+            await outcome(server.node.purger.purge())
+            [path] = project.data_dir.rglob("*.zip")
+            assert archives.read(path)[0].options == {"shop_port": str(port)}
+
+
+@in_asyncio
+async def test_a_purge_keeps_the_copy_that_a_standby_needs(project):
+    await start_and_stop(project, {"shop/bank.py": bank("pass")})
+    second = await start_and_stop(project, {"shop/bank.py": bank("self.total = 1")})
+    async with project.serving(project.load("shop.bank:Bank", {"shop/bank.py": bank()})) as server:
+        server.node.kept_code.keep_only = lambda codes: None
+        await outcome(server.node.kept_code.purge([second]))
+        assert [name[:8] for name in project.kept()] == ["00000002", "00000003"]
 
 
 @in_asyncio

@@ -46,6 +46,7 @@ class RaftNode(Node):
         self.replicas, self.deployments, self.migrations = made.replicas, made.deployments, made.migrations
         self.evidence, self.rollout = made.verifier, made.reporter
         self.timed_start = made.timed_start
+        self.replays = made.replays
         self.kept_code: ISourceArchive | None = None  # Set it before the start.
         self.keyed_code: Code | None = None  # Likewise: a plugin's code, with the hashes of this server's keys.
         self.belonging: ClusterIdentity | None = None

@@ -188,8 +188,12 @@ class Replays:
         if first_index <= self._state.origin or self._pruned == (first_index, active):
             return
         self._pruned = first_index, active
+        archive.keep_only(self.codes_needed(raft, first_index))
+
+    def codes_needed(self, raft: Raft, first_index: int) -> list[Activate]:
+        """Return the versions of the code that a replay from `first_index` to the end of the log may need."""
         later = [entry for _, entry in unapplied(raft) if isinstance(entry, Activate)]
-        archive.keep_only([*self._codes_from(first_index), *later])
+        return [*self._codes_from(first_index), *later]
 
     def _codes_from(self, index: int) -> list[Activate]:
         """Return the versions of the code that are needed to replay the log from `index` on, oldest first."""

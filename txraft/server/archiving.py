@@ -7,6 +7,7 @@ from typing import Any
 
 import msgspec
 from twisted.application.service import Service
+from twisted.internet.defer import Deferred
 
 from txraft import reason_codes
 from txraft.admin.operations.entries import call_in
@@ -17,6 +18,7 @@ from txraft.deploy.source_archive import archives
 from txraft.deploy.source_archive.collecting import codes_of, collect, keyed_code
 from txraft.deploy.source_archive.late_imports import LateImports
 from txraft.deploy.source_archive.service import SourceArchive
+from txraft.errors import Stopped
 from txraft.interfaces import IComparedMachine, IStateMachine
 from txraft.machine_extras import extras_of
 from txraft.node import RaftNode
@@ -35,12 +37,14 @@ def around_node(
     if not (codes := codes_of(plan.plugin, machine)):
         # The release that ends the protection may have to replay the commands of the one before.
         node.kept_code = service = SourceArchive(reactor, plan.config, b"", {}, lambda: node.failure is None, describe)
+        _include_in_purges(service, node)
         return [], [service]
     manifest, source = collect(plan.plugin, codes, plan.config.machine_options)
     if not IComparedMachine.providedBy(machine):
         manifest = msgspec.structs.replace(manifest, setup=setup_of(machine, codes[0].modules))
     data = archives.pack(manifest, (source.modules | source.other_modules).values(), source.files)
     service = SourceArchive(reactor, plan.config, data, manifest.sources, lambda: node.failure is None, describe)
+    _include_in_purges(service, node)
     service.retire = lambda path: history.keep_copy(path, node.snapshots.newest_index)
     node.kept_code, node.keyed_code = service, keyed_code(plan.plugin, codes, plan.config.machine_options)
     warnings = [Reason(reason_codes.COPY_INCOMPLETE, f"{each}.", grace_s=math.inf) for each in source.warnings]
@@ -55,3 +59,16 @@ def around_node(
     service.warnings = warnings
     node.checks.append(lambda: warnings)
     return [LateImports(source)], [service]
+
+
+def _include_in_purges(service: SourceArchive, node: RaftNode) -> None:
+    """Let a purge delete old source archives first, so that none can move into the history after that is cleared."""
+    clear_history = node.purger.end_replays
+
+    async def purge() -> None:
+        if node.raft is None or node.failure is not None or not service.running:
+            raise Stopped("this server is not running")
+        await service.purge(node.replays.codes_needed(node.raft, node.snapshots.newest_index + 1))
+        await clear_history()
+
+    node.purger.end_replays = lambda: Deferred.fromCoroutine(purge())

@@ -104,6 +104,36 @@ def test_a_key_of_the_service_stays_off_the_disk_and_old_archives_replay(start):
     assert files_with(cluster, "hunter2") and not files_with(cluster, "hunter3")
 
 
+@pytest.mark.long
+def test_a_purge_leaves_only_the_archive_of_the_running_code(start):
+    first = having(release(is_declared=True), TXRAFT_SHOP_TOKEN="hunter2")
+    cluster = start(first)
+    (host,) = cluster.hosts
+    cluster.rolling_restart(rotated := having(first, TXRAFT_SHOP_TOKEN="hunter3"))
+    assert cluster.outcome() == KEPT
+    [old] = files_with(cluster, "hunter2")
+    old.with_name(f"{0:08}-{0:016}.zip").write_bytes(b"a damaged archive with hunter2")
+    purged = host.raftctl("snapshot", "--purge")
+    assert (purged.returncode, files_with(cluster, "hunter2")) == (0, []), purged.stderr
+    cluster.crash(having(rotated, TXRAFT_SHOP_PRICE="5"))
+    assert (cluster.outcome(), cluster.logged_alarms()) == (KEPT, [])
+
+
+@pytest.mark.soak
+@pytest.mark.long
+def test_a_purge_removes_a_value_that_never_counted_and_keeps_what_a_standby_needs(start):
+    first = having(release(is_declared=True), TXRAFT_SHOP_TOKEN="hunter2")
+    cluster = start(first, 3)
+    standby = cluster.hosts[0]
+    for release_with_typo in having(first, TXRAFT_SHOP_TOKEN="hunter3"), having(first, TXRAFT_SHOP_PRICE="5"):
+        standby.stop()
+        cluster._return(standby, release_with_typo)
+    cluster.order()
+    assert standby.raftctl("snapshot", "--purge").returncode == 0
+    assert not files_with(cluster, "hunter3")
+    assert len([*standby.directory.rglob("kept-source/*.zip")]) == 2
+
+
 @pytest.mark.soak
 @pytest.mark.long
 def test_rotating_a_key_of_the_service_is_no_deployment(start):

@@ -247,6 +247,19 @@ class ArchiveFolder:
             with contextlib.suppress(StorageError):
                 self._files.unlink(path)
 
+    def erase_all_but(self, kept: Collection[Archive]) -> None:
+        """
+        Durably delete all other archives, also unreadable ones.
+
+        :raises StorageError: a file may remain.
+        """
+        paths = [os.path.join(self.path, name) for name, _, _ in self._names()]
+        for path in {*paths} - {archive.path for archive in kept}:
+            self._files.unlink(path)
+        # Also if none was left, since `delete` doesn't sync.
+        if paths:
+            self._syncs.directory_of(paths[0])
+
     def tidy(self) -> None:
         """Delete the temporary files and directories that a crash has left among the source archives."""
         for path in [os.path.join(self.path, name) for name in self._listing() if name.startswith(SCRATCH)]:

@@ -155,6 +155,17 @@ class SourceArchive(MultiService):
             # Forget them again after the deletion, since a check that is under way may still report them.
             self._disk.run(self._remove, doomed).addCallback(lambda _: self._forget(doomed))
 
+    def purge(self, codes: Collection[Activate]) -> Deferred[None]:
+        """
+        Durably delete the archives of the past, which may have old secrets. Fails with `StorageError` if one remains.
+
+        Only the running code's archive stays, and those of the `codes` that it lacks, as on a standby.
+        """
+        others = [code for code in codes if not (self._own and self._own.has(code))]
+        doomed = [archive for archive in archives.superfluous(self._known(), others) if archive != self._own]
+        self._forget(doomed)
+        return self._disk.run(self._folder.erase_all_but, self._known()).addCallback(lambda _: self._forget(doomed))
+
     def _remove(self, doomed: list[Archive]) -> None:
         self._folder.delete(archive.path for archive in doomed if not self.retire(archive.path))
 

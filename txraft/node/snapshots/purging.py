@@ -6,7 +6,7 @@ Removes the past from a server, so that deleted data is in none of its files: `r
    needs one of the leader's that includes these entries.
 3. It forgets these entries in memory, so that it can't send them to another server.
 4. It verifies the snapshot once more, and deletes the older snapshots, and then the older files of the log.
-5. It deletes its history, and ends the children that make a backup from it.
+5. It deletes its old source archives and its history, and ends the children that make a backup from it.
 
 So entries that arrive meanwhile are never moved, and a crash in the middle is as harmless as one in a compaction.
 """
