@@ -12,7 +12,7 @@ import contextlib
 import os
 import time
 from collections.abc import AsyncGenerator, Callable, Iterator
-from functools import partial
+from functools import cached_property, partial
 from queue import SimpleQueue
 from typing import TYPE_CHECKING, Any, Self, TypeVar, cast
 
@@ -104,10 +104,7 @@ class RaftService(Service):
     :param user: the user that `call` and `watch` log in as, with `password`. Empty: the cluster has no users.
     :param timeout: how many seconds a call may take.
     :param settings: keys of raft.conf, which replace those in the file. None removes a key, or turns a port off.
-    :ivar node: the server itself. Its `failure` says why it has failed, and `when_failed` waits for that.
     """
-
-    node: RaftNode
 
     def __init__(
         self,
@@ -142,6 +139,20 @@ class RaftService(Service):
         self._stopped: Deferred[Any] = succeed(None)
         self._stop_logging = nothing_to_undo
         self._why_stopped = "this server hasn't been started"
+
+    @cached_property
+    def node(self) -> RaftNode:
+        """
+        The server itself. Its `failure` says why it has failed, and `when_failed` waits for that.
+
+        :raises AttributeError: this server hasn't been started. Each start makes a new node.
+        """
+        # The start assigns the attribute, which hides this method.
+        raise AttributeError(
+            "`node` exists once this server has started: after startService(), or inside `with serve(...)`. twistd "
+            "starts services after it has read the tac file, so there, use `node` in the startService of a later "
+            "service, or in a function for reactor.callWhenRunning"
+        )
 
     def startService(self) -> None:
         """
