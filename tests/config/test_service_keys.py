@@ -6,6 +6,7 @@ from zope.interface.verify import verifyObject
 
 from txraft.config.embedded import write_settings
 from txraft.config.plugins import command_from_text, counted_values, counted_variables
+from txraft.config.report import origins
 from txraft.config_values import build_with, service_keys_of
 from txraft.errors import CannotStart, ConfigError
 from txraft.frontend import Plugin
@@ -69,6 +70,12 @@ def test_the_spelling_of_a_listed_key_does_not_matter(plan, tmp_path, listed, wr
     made = plan(Undeclared({listed}), {written: "hunter2"})
     write_settings(made.config, "", service_keys_of(made.plugin))
     assert build_machine(made) == {} and "hunter2" not in (tmp_path / "embedded.conf").read_text()
+
+
+def test_check_config_shows_no_listed_value(plan):
+    made = plan(Undeclared({"seats_pin"}), {"seats_pin": "4711", "seats_fee": "5"})
+    shown = [line.split()[0] for line in origins(made.config, service_keys_of(made.plugin))]
+    assert shown[1:] == ["seats_pin=...", "seats_fee=5"]
 
 
 def test_parse_omits_them_only_where_the_machine_is_concerned():

@@ -92,7 +92,7 @@ RULES = {
     "server": "__version__ admin client compat config config_values core.quorum deploy errors frontend interfaces "
     "machine_extras monitoring net node reason_codes seams storage typed user_code.ownership util",
     "server.process.user_logging": "user_code.libraries user_code.ownership util",
-    "server.check_config": "core.log errors user_code interfaces deploy.rules deploy.texts server.plan "
+    "server.check_config": "config.plugins core.log errors user_code interfaces deploy.rules deploy.texts server.plan "
     "machine_extras server.check_class sessions storage",
     "server.check_class": "config.keys core.log errors sessions storage typed user_code",
     "deploy.source_archive": "config.keys config.plugins config_values core.levels core.log deploy errors interfaces "
@@ -101,7 +101,8 @@ RULES = {
     "server.plan sessions storage user_code util",
     "server.collector": "core.leader core.raft deploy.raft_node node util",
     "server.new_version": "config core.log errors server.plan storage typed",
-    "server.tap": "__version__ compat.abbreviations config errors net.open_files server storage.writer util",
+    "server.tap": "__version__ compat.abbreviations config config_values errors net.open_files server "
+    "storage.writer util",
     "server.assembly": "admin api config config_values deploy errors user_code frontend interfaces "
     "machine_extras monitoring net node reason_codes server storage util.development util.exiting",
     "dev": "admin.cli admin.client admin.private_files config deploy.source_archive errors interfaces net.client_tls "

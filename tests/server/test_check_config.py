@@ -1,12 +1,14 @@
-"""What `--check-config` says about the copy of an old class."""
+"""What `--check-config` says about the copy of an old class, and about changed keys."""
 
 import asyncio
 import shutil
 
 import pytest
 
+from tests.support.plugin_rollouts import plugin_shop
 from tests.support.projects import bank, in_asyncio
 from txraft.admin.cli.raftctl import main
+from txraft.config.embedded import as_overrides
 from txraft.errors import ConfigError
 from txraft.server.check_config import check_fit
 from txraft.server.plan import make_plan
@@ -70,3 +72,22 @@ async def test_a_start_after_a_crash_gives_advice_for_the_last_version(project, 
     machine = project.load("bank:Bank", {"bank.py": source(1).replace("owners:", "renamed:")})
     async with project.serving(machine, data_dir="crashed-2") as server:
         assert "the cluster uses version 2" in str(await asyncio.wait_for(server.when_failed(), 60))
+
+
+@in_asyncio
+async def test_a_changed_key_is_named_without_its_values(project):
+    source = plugin_shop(members='service_keys = {"shop_token"}', ports="")
+    plugin, keys = project.load("shop:Shop", {"shop.py": source}), {"shop_fee": "105", "shop_token": "hunter2"}
+    async with project.serving(plugin, **keys) as server:
+        while server.node.sessions.comparisons.code is None:
+            await asyncio.sleep(0.01)
+
+    def check(**changes):
+        overrides = as_overrides({"data_dir": project.data_dir, **keys, **changes})
+        return check_fit(make_plan(None, overrides, plugin), plugin.build({}))
+
+    assert check() == check(shop_token="hunter3") == check(shop_port=1) == []
+    for name, value in ("shop_fee", "100"), ("shop_fee", None), ("shop_debug", "100"):
+        [note] = check(**{name: value})
+        assert f"the key {name} has changed" in note and "deployment" in note and "service_keys" in note
+        assert "10" not in note

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import os
 import re
+from collections.abc import Collection
 
 from txraft.config.keys import KEYS, Config
 from txraft.config.reading import show_value
+from txraft.config_values import plain_key
 from txraft.net.addresses import format_address
 
 
@@ -40,17 +42,17 @@ def ports(config: Config, clients: tuple[str, int] | None) -> str:
     return f"listening on {', '.join(opened)}"
 
 
-def origins(config: Config) -> list[str]:
+def origins(config: Config, service_keys: Collection[str] = ()) -> list[str]:
     """Return a line for each key that is set, with the value as it was understood, and with its source."""
-    settings = {name: f"{name}={_understood(config, name)}" for name in config.places}
+    settings = {name: f"{name}={_understood(config, name, service_keys)}" for name in config.places}
     width = min(60, max(map(len, settings.values()), default=0))
     return [f"{setting:{width}}  # {config.places[name]}" for name, setting in settings.items()]
 
 
-def _understood(config: Config, name: str) -> str:
+def _understood(config: Config, name: str, service_keys: Collection[str]) -> str:
     key, text = KEYS.get(name) or config.machine_keys.get(name), config.texts[name]
     # A plugin's key may hold a secret, and this line may go to the log of a deployment.
-    if name not in KEYS and re.search("passw|secret|token", name.lower()):
+    if plain_key(name) in service_keys or (name not in KEYS and re.search("passw|secret|token", name.lower())):
         return "..."
     if key is None:
         return text

@@ -5,8 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterator
 from itertools import chain
 
+from txraft.config.plugins import counted_values
 from txraft.core.log import EntryKind
-from txraft.deploy.rules.own_code import wants_protection
+from txraft.deploy.rules.own_code import id_of, wants_protection
 from txraft.deploy.texts import NEEDS_OPT_IN, changes
 from txraft.errors import StorageError
 from txraft.interfaces import IStateMachine
@@ -16,12 +17,13 @@ from txraft.sessions.active_code import Activate
 from txraft.sessions.table import comparisons_after
 from txraft.storage.peeking import peek
 from txraft.storage.stopped import Paths, ReadOnlyFiles
+from txraft.user_code.dependencies import with_keys
 from txraft.user_code.fingerprint import Code, code_of
 
 
 def check_fit(plan: Plan, machine: IStateMachine) -> list[str]:
     """
-    Return lines for the operator: notes if the code or the version has changed, or a warning if the data can't be read.
+    Return lines for the operator: notes on changed code, keys or versions, or a warning if the data can't be read.
 
     This runs no command, no migration and no kept copy.
 
@@ -48,9 +50,21 @@ def check_fit(plan: Plan, machine: IStateMachine) -> list[str]:
     has_past = data.first_chunk is not None or any(chain(*map(data.entries, (EntryKind.COMMAND, EntryKind.SESSION))))
     if has_past and not (active or table.no_code) and wants_protection(plugin, machine) is None:
         return [f"warning: {NEEDS_OPT_IN}"]
-    return [*_notes_on_code(code, active), *on_version]
+    return [*_notes_on_code(code, active), *_notes_on_keys(plan, code, active), *on_version]
 
 
 def _notes_on_code(code: Code | None, active: Activate | None) -> Iterator[str]:
     if active and code and ((where := changes(code, active)) or not code.has_fingerprint(active.fingerprint)):
         yield f"note: the code has changed{where}, so starting it is a deployment; see docs/deploy.md"
+
+
+def _notes_on_keys(plan: Plan, code: Code | None, active: Activate | None) -> Iterator[str]:
+    # The source salts the hashes of keys, so those of changed code can't be compared.
+    if not (active and code and code.has_fingerprint(active.fingerprint)):
+        return
+    keyed = with_keys(code, counted_values(plan.plugin, plan.config.machine_options))
+    for name in active.differing_keys(id_of(keyed, active)):
+        yield (
+            f"note: the key {name} has changed, so starting this server is a deployment. If no command depends on "
+            "it, list it in the plugin's service_keys; see docs/configure.md#change-a-key-of-a-plugin"
+        )

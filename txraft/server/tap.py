@@ -32,6 +32,7 @@ from txraft.config.plugins import find_state_machine, installed_state_machines
 from txraft.config.reading import find_state_file, load_config
 from txraft.config.reference import render_reference
 from txraft.config.sources import DEFAULT_FILE, default_file
+from txraft.config_values import service_keys_of
 from txraft.errors import CannotStart, ConfigError
 from txraft.net.open_files import raise_open_files_limit
 from txraft.server import late_addresses
@@ -183,7 +184,8 @@ def check(plan: Plan) -> list[str]:
     except ConfigError as error:
         raise SystemExit(str(error)) from None
     warnings = [f"warning: {each}" for each in (*plan.warnings(server.node.machine), *skipped, *server.warnings())]
-    return [f"ok: {report.summary(config, plan.plugin.name)}", *report.origins(config), *warnings, *notes]
+    origins = report.origins(config, service_keys_of(plan.plugin))
+    return [f"ok: {report.summary(config, plan.plugin.name)}", *origins, *warnings, *notes]
 
 
 def _make_or_exit(plan: Plan, reactor: Any) -> Server:
