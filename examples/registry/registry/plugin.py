@@ -12,6 +12,7 @@ from txraft.interfaces import IStateMachinePlugin
 @implementer(IStateMachinePlugin)
 class RegistryPlugin:
     name, description = "registry", "Leases names to owners, over HTTP."
+    service_keys = {"registry_port", "registry_interface", "registry_tls"}
 
     def build(self, options):
         return Registry()
