@@ -21,33 +21,46 @@ import servers
 from load import Result
 
 import txraft
+from txraft.admin.cli.certs import write_certificates
 from txraft.client import AsyncClient
+from txraft.net.client_tls import make_context
 
 sys.path.append(str(servers.BANK))
 from bank import Bank
 
 
 @contextlib.contextmanager
-def remote(checkout: pathlib.Path = servers.ROOT) -> Iterator[callers.Callers]:
+def remote(checkout: pathlib.Path = servers.ROOT, encrypts: bool = False) -> Iterator[callers.Callers]:
     """Start three servers, and a client in a fourth process."""
-    with servers.cluster(settings="state_machine=bank:Bank", port_key="client_port", checkout=checkout) as cluster:
-        addresses = ",".join(f"127.0.0.1:{server.port}" for server in cluster)
-        with callers.running(__file__, [["client", addresses]], checkout) as client:
-            yield callers.Callers(client, [server.process for server in cluster])
+    with (
+        servers.typed_cluster("bank:Bank", checkout, encrypts=encrypts) as cluster,
+        callers.running(__file__, [["client", servers.client_options(cluster)]], checkout) as client,
+    ):
+        yield callers.Callers(client, [server.process for server in cluster])
 
 
 @contextlib.contextmanager
-def embedded(checkout: pathlib.Path = servers.ROOT, syncs: bool = True) -> Iterator[callers.Callers]:
+def embedded(
+    checkout: pathlib.Path = servers.ROOT, syncs: bool = True, encrypts: bool = False
+) -> Iterator[callers.Callers]:
     """Start three programs with a server inside. The leader's program makes the calls."""
     ports = servers.free_ports(6)
-    shared = {"servers": ",".join(f"127.0.0.1:{port}" for port in ports[:3]), "interface": "127.0.0.1"}
+    members = [f"127.0.0.1:{port}" for port in ports[:3]]
+    shared = {"servers": ",".join(members), "interface": "127.0.0.1"}
     shared |= {"http_server_port": "off"} | ({} if syncs else {"fsync": "no", "accept_data_loss": "yes"})
-    arguments = [
-        ["server", json.dumps(shared | {"rpc_port": rpc_port, "client_port": port, "data_dir": str(port)})]
-        for rpc_port, port in zip(ports[:3], ports[3:], strict=True)
-    ]
-    with callers.running(__file__, arguments, checkout) as programs:
-        yield callers.Callers(programs)
+    with servers.scratch_directory() as name:
+        certs = pathlib.Path(name).absolute()
+        if encrypts:
+            write_certificates(str(certs), members, ["client"])
+        arguments = []
+        for member, rpc_port, port in zip(members, ports[:3], ports[3:], strict=True):
+            own = {"rpc_port": rpc_port, "client_port": port, "data_dir": str(port)}
+            own |= {"tls_dir": str(certs / member)} if encrypts else {}
+            arguments.append(["server", json.dumps(shared | own)])
+        with callers.running(__file__, arguments, checkout) as programs:
+            yield callers.Callers(programs)
+            context = make_context(str(certs / "client") if encrypts else None)
+            servers.prove_encryption("txraft", [("127.0.0.1", port) for port in ports[3:]], context)
 
 
 async def _closed_loop(caller: Any, operations: int, in_flight: int) -> Result:
@@ -66,7 +79,7 @@ async def _closed_loop(caller: Any, operations: int, in_flight: int) -> Result:
 
 
 async def _main(kind: str, where: str) -> None:
-    caller: Any = AsyncClient(Bank, where) if kind == "client" else txraft.serve(Bank, **json.loads(where))
+    caller: Any = (AsyncClient if kind == "client" else txraft.serve)(Bank, **json.loads(where))
     async with caller:
         while line := await asyncio.to_thread(sys.stdin.readline):
             may_call = kind == "client" or caller.node.status().role == "leader"

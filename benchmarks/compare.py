@@ -42,6 +42,9 @@ FILLING = Load(10_000, in_flight=256)
 LARGE = Load(200, in_flight=8, value_bytes=64 << 10, keys=1000)
 PAUSE_S = 0.15
 """The time between two turns, in which a cluster finishes its work in the background."""
+NO_ENCRYPTED_FAIL_OVER = "it has no encrypted rival, since a handshake could use up the 10 ms of each write to etcd"
+TLS_SUFFIX = "+tls"
+"""Follows the key of a row in the file of `--ratios`, if it was measured with `--tls`."""
 
 
 def described(name: str, results: list[Result]) -> str:
@@ -160,13 +163,14 @@ class StoreRow:
     measure: Callable[[Store, Load], Result] = measure
     length: int = 1
     network: servers.Network = servers.LOOPBACK
+    encrypts: bool = False
     peer_name = "etcd"
 
     def txraft(self, checkout: pathlib.Path, seconds: float) -> AbstractContextManager[Turn]:
-        return self._turn(Txraft.start(self.size, checkout, self.network), seconds)
+        return self._turn(Txraft.start(self.size, checkout, self.network, self.encrypts), seconds)
 
     def peer(self, seconds: float) -> AbstractContextManager[Turn]:
-        return self._turn(Etcd.start(self.size, network=self.network), seconds)
+        return self._turn(Etcd.start(self.size, network=self.network, encrypts=self.encrypts), seconds)
 
     @contextlib.contextmanager
     def _turn(self, starting: AbstractContextManager[Store], seconds: float) -> Iterator[Turn]:
@@ -178,6 +182,7 @@ class StoreRow:
         with starting as store:
             store.measure(self.filling)
             yield lasting(self.length * seconds, run, self.load.operations)
+            store.prove_encryption()
 
 
 @attrs.frozen
@@ -188,11 +193,13 @@ class CallRow:
     in_flight: int
     is_embedded: bool = True
     syncs: bool = True
+    encrypts: bool = False
     peer_name = "PySyncObj"
 
     @contextlib.contextmanager
     def txraft(self, checkout: pathlib.Path, seconds: float) -> Iterator[Turn]:
-        with calls.embedded(checkout, self.syncs) if self.is_embedded else calls.remote(checkout) as callers:
+        start = functools.partial(calls.embedded, syncs=self.syncs) if self.is_embedded else calls.remote
+        with start(checkout, encrypts=self.encrypts) as callers:
             yield calling(callers, self.in_flight, seconds)
 
     @contextlib.contextmanager
@@ -201,12 +208,14 @@ class CallRow:
 
         def turn(settings: dict[str, Any]) -> Result:
             # A new cluster for each turn: with these settings, idle servers would take much CPU time from txraft.
-            with syncobj.cluster(settings, self.syncs) as callers:
+            with syncobj.cluster(settings, self.syncs, self.encrypts) as callers:
                 return calling(callers, self.in_flight, seconds)()
 
         rates = [turn(settings).rate for settings in syncobj.SETTINGS]
         best = syncobj.SETTINGS[rates.index(max(rates))]
         print(f"    PySyncObj's settings reach {', '.join(f'{rate:,.0f}' for rate in rates)} ops/s; the best: {best}")
+        if self.encrypts:
+            print("    PySyncObj has no TLS. Its connections use its own encryption, Fernet with a password")
         yield functools.partial(turn, best)
 
 
@@ -223,16 +232,17 @@ class OrderRow:
     form: str = "statement"
     load: str = "order"
     network: servers.Network = servers.LOOPBACK
+    encrypts: bool = False
     peer_name = "Postgres"
 
     @contextlib.contextmanager
     def txraft(self, checkout: pathlib.Path, seconds: float) -> Iterator[Turn]:
-        with orders.in_txraft(checkout, self.load, self.network) as callers:
+        with orders.in_txraft(checkout, self.load, self.network, self.encrypts) as callers:
             yield calling(callers, self.in_flight, seconds)
 
     @contextlib.contextmanager
     def peer(self, seconds: float) -> Iterator[Turn]:
-        with orders.in_postgres(self.form, self.load, self.in_flight, self.network) as callers:
+        with orders.in_postgres(self.form, self.load, self.in_flight, self.network, self.encrypts) as callers:
             yield calling(callers, self.in_flight, seconds)
 
 
@@ -249,16 +259,17 @@ class PgbenchRow:
     form: str = "statements"
     load: str = "write"
     network: servers.Network = servers.LOOPBACK
+    encrypts: bool = False
     peer_name = "Postgres"
 
     @contextlib.contextmanager
     def txraft(self, checkout: pathlib.Path, seconds: float) -> Iterator[Turn]:
-        with pgbench.in_txraft(checkout, self.load, self.connections, self.network) as callers:
+        with pgbench.in_txraft(checkout, self.load, self.connections, self.network, self.encrypts) as callers:
             yield calling(callers, self.connections, seconds)
 
     @contextlib.contextmanager
     def peer(self, seconds: float) -> Iterator[Turn]:
-        with pgbench.in_postgres(self.form, self.load, self.connections, self.network) as callers:
+        with pgbench.in_postgres(self.form, self.load, self.connections, self.network, self.encrypts) as callers:
             yield calling(callers, self.connections, seconds)
 
 
@@ -267,13 +278,15 @@ class FailOver:
     """The time from the kill of a leader to the next successful write, with the same election timeouts."""
 
     network: servers.Network = servers.LOOPBACK
+    encrypts: bool = False
     name = "fail-over"
     peer_name = "etcd"
 
     def txraft(self, checkout: pathlib.Path, seconds: float) -> AbstractContextManager[Turn]:
-        return contextlib.nullcontext(lambda: self._kill(Txraft.start(3, checkout, self.network)))
+        return contextlib.nullcontext(lambda: self._kill(Txraft.start(3, checkout, self.network, self.encrypts)))
 
     def peer(self, seconds: float) -> AbstractContextManager[Turn]:
+        assert not self.encrypts, NO_ENCRYPTED_FAIL_OVER
         return contextlib.nullcontext(lambda: self._kill(Etcd.start(3, *SAME_TIMEOUTS, network=self.network)))
 
     def _kill(self, starting: AbstractContextManager[Store]) -> Result:
@@ -298,13 +311,14 @@ class FrozenRow:
 
     name: str
     timeout_s: float
+    encrypts: bool = False
     peer_name = "etcd"
 
     def txraft(self, checkout: pathlib.Path, seconds: float) -> AbstractContextManager[Turn]:
-        return contextlib.nullcontext(functools.partial(frozen.in_txraft, checkout))
+        return contextlib.nullcontext(functools.partial(frozen.in_txraft, checkout, self.encrypts))
 
     def peer(self, seconds: float) -> AbstractContextManager[Turn]:
-        return contextlib.nullcontext(functools.partial(frozen.in_etcd, self.timeout_s))
+        return contextlib.nullcontext(functools.partial(frozen.in_etcd, self.timeout_s, self.encrypts))
 
 
 Row = StoreRow | CallRow | OrderRow | PgbenchRow | FailOver | FrozenRow
@@ -382,8 +396,9 @@ def compare(row: Row, options: argparse.Namespace) -> float | None:
 
 
 def draw(ratios: dict[str, float], path: pathlib.Path) -> None:
-    """Draw a bar for each of these rows, in one panel for each peer and distance."""
+    """Draw a bar for each of these ratios, in one panel for each peer and distance. Encrypted rows are hatched."""
     import matplotlib.figure
+    import matplotlib.patches
 
     titles = {
         ("PySyncObj", False): "Typed calls, as a multiple of PySyncObj",
@@ -392,25 +407,50 @@ def draw(ratios: dict[str, float], path: pathlib.Path) -> None:
         ("etcd", False): "Key-value store, as a multiple of etcd",
         ("etcd", True): "Key-value store, with a round trip of 1 ms",
     }
-    groups: dict[str, dict[str, float]] = {}
+    groups: dict[str, list[str]] = {}
+    measured = {key.removesuffix(TLS_SUFFIX) for key in ratios}
+    suffixes = sorted({TLS_SUFFIX * key.endswith(TLS_SUFFIX) for key in ratios})
     for panel, title in titles.items():
         for key, row in sorted(ROWS.items(), key=lambda item: [*ROWS].index(item[0].removesuffix("-lease"))):
-            if key in ratios and (row.peer_name, key in DISTANT) == panel and not isinstance(row, FrozenRow):
-                groups.setdefault(title, {})[title_of(key)] = ratios[key]
+            if key in measured and (row.peer_name, key in DISTANT) == panel and not isinstance(row, FrozenRow):
+                groups.setdefault(title, []).append(key)
     heights = [len(shown) for shown in groups.values()]
     with matplotlib.rc_context({"svg.fonttype": "none", "svg.hashsalt": "txraft", "font.family": "sans-serif"}):
-        figure = matplotlib.figure.Figure(figsize=(7.5, 0.6 * len(groups) + 0.3 * sum(heights)), layout="constrained")
+        inches = 0.4 + 0.6 * len(groups) + (0.2 + 0.1 * len(suffixes)) * sum(heights)
+        figure = matplotlib.figure.Figure(figsize=(7.5, inches), layout="constrained")
         panels = figure.subplots(len(groups), sharex=True, squeeze=False, height_ratios=heights)[:, 0]
         for axes, (title, shown) in zip(panels, groups.items(), strict=True):
-            colours = ["#2f6f9f" if ratio >= 1 else "#c8742b" for ratio in shown.values()]
-            bars = axes.barh([*shown], [*shown.values()], height=0.65, color=colours)
-            axes.bar_label(bars, fmt="%.1f", padding=4, bbox={"facecolor": "white", "edgecolor": "none", "pad": 1})
+            _draw_bars(axes, shown, suffixes, ratios)
             axes.axvline(1, color="black", linewidth=1)
             axes.set_ylim(len(shown) - 0.5, -0.5)
             axes.set_title(title, loc="left", fontsize="medium", fontweight="bold")
             axes.spines[["top", "right"]].set_visible(False)
         panels[-1].set_xlabel("speed of txraft; at the line, both are equally fast")
+        if TLS_SUFFIX in suffixes:
+            legend = [
+                matplotlib.patches.Patch(facecolor="grey", label=label, **_style(suffix))
+                for suffix, label in (("", "neither side is encrypted"), (TLS_SUFFIX, "both sides are encrypted"))
+                if suffix in suffixes
+            ]
+            figure.legend(handles=legend, loc="outside upper right", ncols=2, frameon=False)
         figure.savefig(path, metadata={"Date": None, "Creator": None})
+
+
+def _style(suffix: str) -> dict[str, Any]:
+    return {"hatch": "////" if suffix else None, "edgecolor": "white", "linewidth": 0}
+
+
+def _draw_bars(axes: Any, keys: list[str], suffixes: list[str], ratios: dict[str, float]) -> None:
+    """Draw a bar for each of these rows and suffixes that has a ratio."""
+    height = 0.8 / len(suffixes)
+    for number, suffix in enumerate(suffixes):
+        offset = (number + 0.5) * height - 0.4
+        own = {place + offset: ratios[key + suffix] for place, key in enumerate(keys) if key + suffix in ratios}
+        colours = ["#2f6f9f" if ratio >= 1 else "#c8742b" for ratio in own.values()]
+        bars = axes.barh([*own], [*own.values()], height=0.9 * height, color=colours, **_style(suffix))
+        background = {"facecolor": "white", "edgecolor": "none", "pad": 0}
+        axes.bar_label(bars, fmt="%.1f", padding=4, fontsize="small", bbox=background)
+    axes.set_yticks(range(len(keys)), [*map(title_of, keys)])
 
 
 def parse_turns(parser: argparse.ArgumentParser, rows: Collection[str]) -> argparse.Namespace:
@@ -433,6 +473,7 @@ def parse_turns(parser: argparse.ArgumentParser, rows: Collection[str]) -> argpa
 def _options() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description="Compare txraft with its peers, or with another version of itself.")
     add, path = parser.add_argument, pathlib.Path
+    add("--tls", action="store_true", help="encrypt both sides, between their servers and to their clients")
     other = parser.add_mutually_exclusive_group()
     against = "compare with the txraft in this checkout, and suspend the resting side; may be repeated"
     other.add_argument("--against", type=checkout_in, action="append", metavar="DIR", help=against)
@@ -458,14 +499,19 @@ def main() -> None:
         if key in DISTANT and not options.row and (reason := servers.why_not_possible()):
             print(f"{key} is left out: {reason}", flush=True)
             continue
-        print(title_of(key) + ", with a round trip of 1 ms" * (key in DISTANT), flush=True)
+        if isinstance(row, FailOver) and options.tls and peers:
+            print(f"{key} is left out: {NO_ENCRYPTED_FAIL_OVER}", flush=True)
+            continue
+        print(
+            title_of(key) + ", with a round trip of 1 ms" * (key in DISTANT) + ", encrypted" * options.tls, flush=True
+        )
         # The servers inherit the variable.
-        with mock.patch.dict(os.environ, {"TXRAFT_READ_LEASE": "100ms"} if key in LEASED else {}):
-            if key in DISTANT:
-                with servers.distance(1) as hosts:
-                    ratios[key] = compare(attrs.evolve(row, network=hosts), options)
-            else:
-                ratios[key] = compare(row, options)
+        with (
+            mock.patch.dict(os.environ, {"TXRAFT_READ_LEASE": "100ms"} if key in LEASED else {}),
+            servers.distance(1) if key in DISTANT else contextlib.nullcontext() as hosts,
+        ):
+            changes = {"encrypts": options.tls} | ({"network": hosts} if hosts else {})
+            ratios[key + TLS_SUFFIX * options.tls] = compare(attrs.evolve(row, **changes), options)
         if options.ratios:
             options.ratios.write_text(json.dumps(ratios, indent=1))
         if options.chart:

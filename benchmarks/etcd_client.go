@@ -68,6 +68,7 @@ func ask(client *clientv3.Client, value string) (latency float64, err error) {
 func insist() {
 	client := must(clientv3.New(clientv3.Config{
 		Endpoints:            strings.Split(*server, ","),
+		TLS:                  encryption(),
 		DialTimeout:          2 * time.Second,
 		DialKeepAliveTime:    2 * time.Second,
 		DialKeepAliveTimeout: 6 * time.Second,

@@ -16,7 +16,6 @@ import signal
 import subprocess
 import sys
 import time
-import urllib.request
 from collections.abc import Sequence
 
 import callers
@@ -30,38 +29,34 @@ sys.path.append(str(servers.BANK))
 from bank import Bank
 
 
-def in_txraft(checkout: pathlib.Path) -> Result:
+def in_txraft(checkout: pathlib.Path, encrypts: bool) -> Result:
     """Start a cluster and a blocking client, both with their default timeouts. Measure once."""
     settings = "state_machine=bank:Bank"
     with (
-        servers.cluster(settings=settings, port_key="client_port", has_admin=True, checkout=checkout) as cluster,
-        callers.running(__file__, [[_addresses(cluster)]], checkout) as [client],
+        servers.cluster(3, settings, "client_port", encrypts, has_admin=True, checkout=checkout) as cluster,
+        callers.running(__file__, [[servers.client_options(cluster)]], checkout) as [client],
     ):
         _warm_up(client)
-        [leader] = filter(_leads, cluster)
+        [leader] = filter(servers.Server.reports_leading, cluster)
         return _freeze(leader, client)
 
 
-def in_etcd(timeout_s: float) -> Result:
+def in_etcd(timeout_s: float, encrypts: bool) -> Result:
     """Do the same with txraft's election timeouts, and a client that repeats each request after `timeout_s`."""
-    with Etcd.start(3, *SAME_TIMEOUTS) as store, contextlib.ExitStack() as stack:
+    with Etcd.start(3, *SAME_TIMEOUTS, encrypts=encrypts) as store, contextlib.ExitStack() as stack:
         store.roles()
         command = [etcd_client(), f"-server={_addresses(store.servers)}", "-kind=insist", f"-timeout={timeout_s}s"]
+        command += [f"-tls-dir={store.servers[0].tls_dir}"] if encrypts else []
         pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": subprocess.DEVNULL}
         client = stack.enter_context(subprocess.Popen(command, text=True, **pipes))
         stack.callback(client.kill)
         _warm_up(client)
+        store.prove_encryption()
         return _freeze(store.roles()[0], client)
 
 
 def _addresses(cluster: Sequence[servers.Server]) -> str:
     return ",".join(f"{server.host}:{server.port}" for server in cluster)
-
-
-def _leads(server: servers.Server) -> bool:
-    opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
-    with opener.open(f"http://{server.host}:{server.admin_port}/v1/status", timeout=servers.DEADLINE_S) as response:
-        return bool(json.load(response)["role"] == "leader")
 
 
 def _warm_up(client: subprocess.Popen[str]) -> None:
@@ -83,6 +78,6 @@ def _freeze(leader: servers.Server, client: subprocess.Popen[str]) -> Result:
 
 
 if __name__ == "__main__":
-    with connect(Bank, sys.argv[1]) as bank:
+    with connect(Bank, **json.loads(sys.argv[1])) as bank:
         for _ in sys.stdin:
             print(bank.deposit("account", 20), flush=True)

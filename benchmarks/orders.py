@@ -76,21 +76,29 @@ class InTransaction(InOneStatement):
 
 
 @contextlib.contextmanager
-def in_txraft(checkout: pathlib.Path, load: str, network: servers.Network) -> Iterator[callers.Callers]:
+def in_txraft(checkout: pathlib.Path, load: str, network: servers.Network, encrypts: bool) -> Iterator[callers.Callers]:
     """Start three servers, and a client in a fourth process. `load` is "order" or "read"."""
-    settings = "state_machine=shop:Shop"
-    with servers.cluster(settings=settings, port_key="client_port", checkout=checkout, network=network) as cluster:
-        addresses = ",".join(f"{server.host}:{server.port}" for server in cluster)
-        yield from _calling(["txraft", addresses, load, "1"], [server.process for server in cluster], checkout)
+    with servers.typed_cluster("shop:Shop", checkout, network, encrypts) as cluster:
+        arguments = ["txraft", servers.client_options(cluster), load, "1"]
+        with _calling(arguments, [server.process for server in cluster], checkout) as calling:
+            yield calling
 
 
 @contextlib.contextmanager
-def in_postgres(form: str, load: str, in_flight: int, network: servers.Network) -> Iterator[callers.Callers]:
+def in_postgres(
+    form: str, load: str, in_flight: int, network: servers.Network, encrypts: bool
+) -> Iterator[callers.Callers]:
     """Do the same with Postgres. `form` is "statement" or "transaction"."""
-    with postgres.cluster(network) as cluster:
-        yield from _calling([form, cluster.url, load, str(in_flight)], cluster.processes, servers.ROOT)
+    with (
+        postgres.cluster(network, encrypts) as cluster,
+        _calling([form, cluster.url, load, str(in_flight)], cluster.processes, servers.ROOT) as calling,
+    ):
+        yield calling
+        if encrypts:
+            cluster.prove_encryption()
 
 
+@contextlib.contextmanager
 def _calling(arguments: list[str], others: list[Any], checkout: pathlib.Path) -> Iterator[callers.Callers]:
     """Yield the caller. Afterwards, check that each of its orders has one row and one job."""
     with callers.running(__file__, [arguments], checkout) as [client]:
@@ -103,7 +111,7 @@ def _calling(arguments: list[str], others: list[Any], checkout: pathlib.Path) ->
 @contextlib.asynccontextmanager
 async def _connected(form: str, where: str, lanes: int) -> AsyncIterator[InTxraft | InOneStatement]:
     if form == "txraft":
-        async with AsyncClient(Shop, where) as client:
+        async with AsyncClient(Shop, **json.loads(where)) as client:
             yield InTxraft(client)
         return
     import asyncpg

@@ -92,21 +92,31 @@ class InPostgres:
 
 
 @contextlib.contextmanager
-def in_txraft(checkout: pathlib.Path, load: str, count: int, network: servers.Network) -> Iterator[callers.Callers]:
+def in_txraft(
+    checkout: pathlib.Path, load: str, count: int, network: servers.Network, encrypts: bool
+) -> Iterator[callers.Callers]:
     """Start three servers, and `count` callers in a fourth process. `load` is "write" or "read"."""
-    settings = "state_machine=branches:Branches"
-    with servers.cluster(settings=settings, port_key="client_port", checkout=checkout, network=network) as cluster:
-        addresses = ",".join(f"{server.host}:{server.port}" for server in cluster)
-        yield from _calling(["txraft", addresses, load, str(count)], [server.process for server in cluster], checkout)
+    with servers.typed_cluster("branches:Branches", checkout, network, encrypts) as cluster:
+        arguments = ["txraft", servers.client_options(cluster), load, str(count)]
+        with _calling(arguments, [server.process for server in cluster], checkout) as calling:
+            yield calling
 
 
 @contextlib.contextmanager
-def in_postgres(form: str, load: str, count: int, network: servers.Network) -> Iterator[callers.Callers]:
+def in_postgres(
+    form: str, load: str, count: int, network: servers.Network, encrypts: bool
+) -> Iterator[callers.Callers]:
     """Do the same with Postgres. `form` is "statements" or "function"."""
-    with postgres.cluster(network) as cluster:
-        yield from _calling([form, cluster.url, load, str(count)], cluster.processes, servers.ROOT)
+    with (
+        postgres.cluster(network, encrypts) as cluster,
+        _calling([form, cluster.url, load, str(count)], cluster.processes, servers.ROOT) as calling,
+    ):
+        yield calling
+        if encrypts:
+            cluster.prove_encryption()
 
 
+@contextlib.contextmanager
 def _calling(arguments: list[str], others: list[Any], checkout: pathlib.Path) -> Iterator[callers.Callers]:
     """Yield the callers' process. Afterwards, check that each booking has reached each table once."""
     with callers.running(__file__, [arguments], checkout) as [process]:
@@ -118,7 +128,7 @@ def _calling(arguments: list[str], others: list[Any], checkout: pathlib.Path) ->
 
 async def _connect(form: str, where: str, stack: contextlib.AsyncExitStack) -> InTxraft | InPostgres:
     if form == "txraft":
-        return InTxraft(await stack.enter_async_context(AsyncClient(Branches, where)))
+        return InTxraft(await stack.enter_async_context(AsyncClient(Branches, **json.loads(where))))
     import asyncpg
 
     return InPostgres(await asyncpg.connect(where), form == "function")

@@ -250,6 +250,35 @@ def cluster(
                 server.process.wait()
 
 
+def prove_encryption(name: str, addresses: Sequence[tuple[str, int]], context: ssl.SSLContext | None) -> None:
+    """Shake hands with each port, verify its certificate, and print what was agreed. Do nothing without a context."""
+    if context is None:
+        return
+    agreed = set()
+    for host, port in addresses:
+        with context.wrap_socket(socket.create_connection((host, port), DEADLINE_S), server_hostname=host) as secured:
+            cipher, *_ = secured.cipher() or ("no cipher",)
+            agreed.add(f"{secured.version()} with {cipher}")
+    print(f"    {name} speaks {' and '.join(sorted(agreed))} on {len(addresses)} ports", flush=True)
+
+
+@contextlib.contextmanager
+def typed_cluster(
+    machine: str, checkout: pathlib.Path, network: Network = LOOPBACK, encrypts: bool = False
+) -> Iterator[list[Server]]:
+    """Start three servers of a typed class. Afterwards, prove their encryption, if any."""
+    settings = f"state_machine={machine}"
+    with cluster(3, settings, "client_port", encrypts, checkout=checkout, network=network) as servers:
+        yield servers
+        prove_encryption("txraft", [(server.host, server.port) for server in servers], servers[0].encryption)
+
+
+def client_options(servers: Sequence[Server]) -> str:
+    """Return the keyword arguments with which a typed client reaches these servers, as JSON."""
+    addresses = ",".join(f"{server.host}:{server.port}" for server in servers)
+    return json.dumps({"servers": addresses, "tls_dir": servers[0].tls_dir})
+
+
 def launch(directory: pathlib.Path, prelude: str = "", checkout: pathlib.Path = ROOT) -> subprocess.Popen[bytes]:
     """Start a server with the raft.conf in `directory`, and with the data there, if any."""
     with open(directory / "output", "ab") as output:

@@ -11,7 +11,7 @@ import shutil
 import ssl
 import subprocess
 import time
-import urllib.request
+import urllib.parse
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
@@ -87,7 +87,11 @@ class Txraft:
 
     def back_up(self, server: servers.Server) -> None:
         """Let the server take a snapshot, and download it."""
-        _post(attrs.evolve(server, port=server.admin_port), "/v1/backup", {}, servers.DEADLINE_S)
+        server.request(server.admin_port, "/v1/backup", {}, servers.DEADLINE_S)
+
+    def prove_encryption(self) -> None:
+        addresses = [(server.host, server.port) for server in self.servers]
+        servers.prove_encryption("txraft", addresses, self.servers[0].encryption)
 
     def accepts_a_write(self, server: servers.Server) -> bool:
         return server.ask(b"set after kill").startswith(b"OK")
@@ -106,6 +110,7 @@ class Etcd:
         with servers.scratch_directory() as name, contextlib.ExitStack() as stack:
             started, directory = [], pathlib.Path(name).absolute()
             encryption = _certify(directory, [*peers.values()]) if encrypts else None
+            tls_dir = str(directory / "client") if encrypts else None
             for number, peer in peers.items():
                 host, port = network.address(number), ports[number - 1]
                 command = ["etcd", f"--name={number}", f"--initial-cluster={members}", *options]
@@ -116,7 +121,7 @@ class Etcd:
                 with network.inside(number):
                     process = stack.enter_context(subprocess.Popen(command, cwd=name, stderr=subprocess.DEVNULL))
                 stack.callback(process.kill)
-                started.append(servers.Server(port, directory, process, encryption, host=host))
+                started.append(servers.Server(port, directory, process, encryption, host=host, tls_dir=tls_dir))
             yield cls(started)
 
     def roles(self) -> list[servers.Server]:
@@ -145,10 +150,17 @@ class Etcd:
         """Let the server take a snapshot, and download it."""
         _ask_etcd(server, kind="backup")
 
+    def prove_encryption(self) -> None:
+        """Shake hands with each URL that the members have for clients and peers."""
+        leader = self.roles()[0]
+        members = json.loads(leader.request(leader.port, "/v3/cluster/member/list", {}))["members"]
+        urls = [urllib.parse.urlsplit(url) for each in members for url in (*each["clientURLs"], *each["peerURLs"])]
+        servers.prove_encryption("etcd", [(url.hostname, url.port) for url in urls], leader.encryption)
+
     def accepts_a_write(self, server: servers.Server) -> bool:
         """Try briefly: etcd doesn't repeat a write that it has passed on to a dead leader."""
         try:
-            return bool(_post(server, "/v3/kv/put", {"key": "a2V5", "value": ""}, 0.01))
+            return bool(server.request(server.port, "/v3/kv/put", {"key": "a2V5", "value": ""}, 0.01))
         except OSError:
             return False
 
@@ -158,7 +170,7 @@ def _request(load: Load | TimedLoad) -> Callable[[int], bytes]:
 
 
 def _certify(directory: pathlib.Path, peers: list[str]) -> ssl.SSLContext:
-    """Write certificates for etcd, and return a client's context. txraft's own needs TLS 1.3, which etcd 3.4 lacks."""
+    """Write certificates for etcd, and return a client's context. txraft's own needs TLS 1.3, which some etcds lack."""
     write_certificates(str(directory), peers, ["client"])
     context = ssl.create_default_context(cafile=directory / "ca.pem")
     context.load_cert_chain(directory / "client" / "client.pem", directory / "client" / "client.key")
@@ -166,20 +178,12 @@ def _certify(directory: pathlib.Path, peers: list[str]) -> ssl.SSLContext:
 
 
 def _etcd_status(server: servers.Server) -> Any:
-    return json.loads(_post(server, "/v3/maintenance/status", {}, 5))
-
-
-def _post(server: servers.Server, path: str, body: object, timeout_s: float) -> bytes:
-    url = f"{'https' if server.encryption else 'http'}://{server.host}:{server.port}{path}"
-    request = urllib.request.Request(url, json.dumps(body).encode(), {"Content-Type": "application/json"})
-    handlers = urllib.request.ProxyHandler({}), urllib.request.HTTPSHandler(context=server.encryption)
-    with urllib.request.build_opener(*handlers).open(request, timeout=timeout_s) as response:
-        return bytes(response.read())
+    return json.loads(server.request(server.port, "/v3/maintenance/status", {}))
 
 
 def _ask_etcd(server: servers.Server, **options: object) -> bytes:
     flags = [f"-{name.replace('_', '-')}={value}" for name, value in options.items()]
-    flags += [f"-tls-dir={server.directory / 'client'}"] if server.encryption else []
+    flags += [f"-tls-dir={server.tls_dir}"] if server.tls_dir else []
     client = subprocess.run([etcd_client(), f"-server={server.host}:{server.port}", *flags], capture_output=True)
     if client.returncode:
         raise RuntimeError(f"etcd's client has failed: {client.stderr.decode(errors='replace')}")

@@ -2,7 +2,7 @@
 The bank of `examples/bank` on PySyncObj, for `compare.py`. Each server is a process that runs this file.
 
 PySyncObj has no client, so the leader's own process makes the calls. It writes a journal, but never syncs it.
-`SyncedBank` adds that.
+`SyncedBank` adds that. It has no TLS either, but encrypts each message with Fernet if it has a `password`.
 """
 
 from __future__ import annotations
@@ -10,6 +10,7 @@ from __future__ import annotations
 import contextlib
 import json
 import logging
+import secrets
 import sys
 import threading
 import time
@@ -30,8 +31,9 @@ SETTINGS: list[dict[str, Any]] = [
 
 
 @contextlib.contextmanager
-def cluster(settings: dict[str, Any], syncs: bool) -> Iterator[callers.Callers]:
+def cluster(settings: dict[str, Any], syncs: bool, encrypts: bool = False) -> Iterator[callers.Callers]:
     addresses = [f"127.0.0.1:{port}" for port in free_ports(3)]
+    settings = settings | ({"password": secrets.token_hex()} if encrypts else {})
     shared = [json.dumps(settings), json.dumps(syncs)]
     with callers.running(__file__, [[*shared, own, *sorted({*addresses} - {own})] for own in addresses]) as processes:
         yield callers.Callers(processes)
@@ -47,6 +49,12 @@ class Bank(pysyncobj.SyncObj):
     def deposit(self, account: str, amount: int) -> int:
         self.balances[account] = self.balances.get(account, 0) + amount
         return self.balances[account]
+
+    def check_encryption(self) -> None:
+        """With a password, check that each connection to another server encrypts."""
+        connections = self._SyncObj__transport._connections.values()
+        if self.conf.password and not (connections and all(connection.encryptor for connection in connections)):
+            raise RuntimeError("PySyncObj has a password, but doesn't encrypt each connection")
 
 
 class SyncedBank(Bank):
@@ -98,6 +106,7 @@ def _closed_loop(bank: Bank, operations: int, in_flight: int) -> Result:
             asked = time.perf_counter()
             bank.deposit(f"account{number % 1000}", 20, callback=done)
 
+    bank.check_encryption()
     began = time.perf_counter()
     for _ in range(in_flight):
         deposit()

@@ -1,8 +1,11 @@
-"""`benchmarks/overload.py` still runs. Its figures depend on the host, so only its counts are checked."""
+"""Some benchmarks still run. Their figures depend on the host, so only counts and the encryption are checked."""
 
+import os
 import re
+import shutil
 import subprocess
 import sys
+import tempfile
 
 import pytest
 
@@ -17,3 +20,50 @@ def test_the_overload_benchmark_counts_each_command_of_a_batch_whose_leader_is_k
     assert figures["calls"] == figures["commands that ran once"] == "40"
     assert int(figures["elections"]) >= 1
     assert list(tmp_path.iterdir()) == []
+
+
+def shortest_run(script: str, *arguments: str) -> str:
+    """Return the output of one short turn, and check that it leaves no files."""
+    command = [sys.executable, ROOT / "benchmarks" / script, "--turns=1", "--seconds=0.05", *arguments]
+    with tempfile.TemporaryDirectory() as directory:
+        # The user postgres can't enter pytest's own directories.
+        os.chmod(directory, 0o755)
+        output = subprocess.check_output(command, cwd=directory, text=True)
+        assert os.listdir(directory) == []
+    return output
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    "arguments",
+    [
+        "connect",
+        pytest.param("commands", marks=pytest.mark.soak),
+        pytest.param("query --client=twisted", marks=pytest.mark.soak),
+        pytest.param("large --client=blocking", marks=pytest.mark.soak),
+    ],
+)
+def test_the_encryption_benchmark_gives_the_ratio_and_the_cpu_times_of_both_clusters(arguments):
+    output = shortest_run("encryption.py", *arguments.split())
+    assert re.findall(r"(\w+) +[\d,]+ calls/s +CPU µs: leader .* follower .* client ", output) == ["TLS", "plain"]
+    assert re.search(r"TLS: [\d.]+ times plain", output)
+
+
+def rival(arguments: str, name: str, program: str):
+    is_missing = pytest.mark.skipif(not shutil.which(program), reason=f"{name} isn't installed")
+    return pytest.param(arguments, {"txraft", name}, marks=[pytest.mark.soak, is_missing], id=name)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("arguments", "encrypted"),
+    [
+        pytest.param("call --alone", {"txraft"}, id="alone"),
+        rival("order", "Postgres", "pg_ctlcluster"),
+        rival("read", "etcd", "etcd"),
+    ],
+)
+def test_a_comparison_with_tls_proves_that_each_side_encrypts(arguments, encrypted):
+    output = shortest_run("compare.py", "--tls", *arguments.split())
+    assert set(re.findall(r"(\w+) speaks TLSv1", output)) == encrypted
+    assert set(re.findall(r"(\w+) +[\d,]+ ops/s", output)) == encrypted
