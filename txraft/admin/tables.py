@@ -121,8 +121,13 @@ def _versions(own: str, active: str = "") -> str:
 def _code(member: Answer) -> str | None:
     if member["has_active_code"] is None:
         return member["fingerprint"] or None
-    differs = ", computes another state" if member.get("code_differs") else ""
-    return "active" if member["has_active_code"] else f"changed ({member['fingerprint']}), on standby{differs}"
+    if member["has_active_code"]:
+        return "active"
+    keys = member.get("changed_keys")
+    changed = f"changed key ({', '.join(keys)})" if keys else f"changed ({member['fingerprint']})"
+    if member.get("code_failed"):
+        return f"{changed}, FAILED on standby"
+    return f"{changed}, on standby{', computes another state' if member.get('code_differs') else ''}"
 
 
 def active(machine: Answer) -> str:

@@ -55,6 +55,8 @@ class MemberCode(NamedTuple):
     fingerprint: str = ""
     has_active_code: bool | None = None
     code_differs: bool = False
+    code_failed: bool = False
+    changed_keys: tuple[str, ...] = ()
 
 
 @attrs.frozen

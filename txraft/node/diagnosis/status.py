@@ -58,6 +58,8 @@ class MemberStatus:
     :ivar has_active_code: None if its fingerprint or the active one isn't known.
     :ivar code_differs: its changed code has computed another state than the active code. No client sees that state.
     :ivar round_trip_s: from this server to the member and back, without load. None if it has not been measured.
+    :ivar code_failed: its changed code has raised an exception on standby, so it can't take over.
+    :ivar changed_keys: the names of the plugin's keys that keep it on standby; empty if its code differs in more.
     """
 
     server_id: str
@@ -75,6 +77,8 @@ class MemberStatus:
     has_active_code: bool | None = None
     code_differs: bool = False
     round_trip_s: float | None = None
+    code_failed: bool = False
+    changed_keys: tuple[str, ...] = ()
 
 
 @attrs.frozen
