@@ -2,13 +2,21 @@
 
 import attrs
 import pytest
+from msgspec.structs import replace
 
 from tests.support.seeds import seeds
 from tests.support.simulated_deployments import show_code
 from tests.support.simulated_keys import HashedKeyWorld, KeyWorld, keyed
 from tests.support.tills import plain, plain_capped, plain_hashed
+from txraft.admin.operations.operations import Operations
 from txraft.core.change import Change
+from txraft.core.membership import Membership
 from txraft.deploy.rules import recording
+from txraft.deploy.rules.facts import Facts
+from txraft.deploy.rules.peer_codes import keys_without_majority
+from txraft.deploy.rules.peer_status import DeploymentStatus
+from txraft.errors import Quarantined
+from txraft.sessions.active_code import Activate, CodeId
 from txraft.testing.world import server as simulated
 
 BOTH = pytest.mark.parametrize("code", [plain, plain_hashed], ids=["plain", "digests"])
@@ -79,7 +87,7 @@ def test_a_standby_names_the_key_and_its_way_out_works():
     world = with_a_past(keyed(plain, zone="north"))
     world.deploy("s2", keyed(plain, zone="south"))
     sentence = world.reasons("s2")["changed_code"].sentence
-    assert "(in the key zone)" in sentence and "docs/configure.md" in sentence and "south" not in sentence
+    assert "(in the key zone)" in sentence and "`service_keys`" in sentence and "south" not in sentence
     assert (world.sell(1, "s2"), world.serves("s2")) == (5021, False)
     for name in IDS:
         world.deploy(name, keyed(plain))
@@ -224,3 +232,190 @@ def test_each_acknowledged_result_outlasts_changed_keys_under_faults(code, seed)
     amounts.clear()
     world.check(new)
     assert world.recorded() == {"limit": "1000"}
+
+
+# -- one host has a typo, and then a rolling restart rotates a token
+
+RIGHT, TYPO = {"limit": "1000", "token": "new"}, {"limit": "100", "token": "new"}
+
+
+def before_the_last_old_server_stops(code, odd="s1", order=IDS, **settings):
+    """Return the world, that server, and those that the rolling restart reaches later."""
+    world = world_of(keyed(code, limit="1000", token="old"), **settings)
+    assert world.sell(5000) == 1000
+    world.deploy(odd, keyed(code, limit="100", token="old"))
+    last = [name for name in order if name != odd][-1]
+    for name in order[: order.index(last)]:
+        world.deploy(name, keyed(code, **(TYPO if name == odd else RIGHT)))
+    return world, last, order[order.index(last) + 1 :]
+
+
+def lead(world, name):
+    """Make a standby the leader. It needs a confirmed state first."""
+    world.wait(lambda: world.node(name).succession.is_ready)
+    world.run(0.2)
+    world.cluster.elect().transfer_leadership(name)
+    world.wait(lambda: world.node(name).raft.leader_id == name)
+    world.run(0.2)
+
+
+def minority_warnings(world):
+    found = (world.reasons(name).get("no_common_code") for name in world.up())
+    return [reason for reason in found if reason]
+
+
+@BOTH
+@pytest.mark.parametrize(("order", "leader"), [(IDS, "s1"), (("s2", "s1", "s3"), "s2"), (("s2", "s3", "s1"), "s1")])
+def test_the_switch_waits_for_the_voter_that_outvotes_a_typo(code, order, leader):
+    world, last, later = before_the_last_old_server_stops(code, order=order)
+    assert not minority_warnings(world)
+    world.stop(last)
+    lead(world, leader)
+    world.run(2)
+    sentence = world.reasons(leader)["confirming"].sentence
+    assert "the key limit" in sentence and "waits up to 15 s for s3" in sentence and not minority_warnings(world)
+    world.start(last, keyed(code, **RIGHT))
+    assert world.sell(5000) == 2000
+    for name in later:
+        world.stop(name)
+        world.start(name, keyed(code, **TYPO))
+    assert (world.sell(5000, "s1"), world.recorded(), minority_warnings(world)) == (3000, RIGHT, [])
+
+
+@BOTH
+def test_the_wait_ends_after_15_s_despite_a_new_leader_and_health_names_the_key_until_a_majority_has_it(code):
+    world, last, _ = before_the_last_old_server_stops(code)
+    began = world.cluster.clock.seconds()
+    world.stop(last)
+    lead(world, "s2")
+    world.run(8)
+    lead(world, "s1")
+    world.wait(lambda: world.serves("s1"))
+    assert 15 <= world.cluster.clock.seconds() - began < 16.5
+    # The server that has activated its keys forgets that.
+    world.deploy("s1", keyed(code, **TYPO))
+    world.start(last, keyed(code, **RIGHT))
+    world.wait(lambda: world.is_ready(last))
+    (reason,) = minority_warnings(world)
+    assert "the key limit" in reason.sentence and "token" not in reason.sentence and "100" not in reason.sentence
+    assert (reason.grace_s, reason.is_out, world.sell(5000)) == (0, False, 1100)
+    world.deploy("s1", keyed(code, **RIGHT))
+    wait_for(world, RIGHT)
+    assert (world.sell(5000), minority_warnings(world)) == (2100, [])
+
+
+@BOTH
+@pytest.mark.parametrize(
+    ("first", "second"),
+    [({"limit": "70"}, {"limit": "70"}), ({"node": "a"}, {"node": "b"}), ({"new": "a"}, {"new": "b"})],
+    ids=["agreed", "uncounted", "added"],
+)
+def test_other_switches_wait_for_no_voter(code, first, second):
+    world = with_a_past({name: keyed(code, node=name, limit="9000") for name in IDS})
+    world.files = {"s1": {"host.json": "a"}, "s2": {"host.json": "b"}}
+    world.deploy("s1", keyed(code, **{"limit": "9000"} | first))
+    world.deploy("s2", keyed(code, **{"limit": "9000"} | second))
+    world.stop("s3")
+    world.wait(lambda: world.serves("s1") and world.serves("s2"), 3)
+    assert not minority_warnings(world)
+
+
+def test_the_switch_does_not_wait_if_all_voters_are_there():
+    world = with_a_past(keyed(plain, limit="9000"), size=2)
+    world.deploy("s1", keyed(plain, limit="100"))
+    world.stop("s2")
+    world.start("s2", keyed(plain, limit="1000"))
+    world.wait(lambda: world.serves("s1") or world.serves("s2"), 5)
+    world.wait(lambda: minority_warnings(world), 1)
+
+
+def test_held_calls_do_not_delay_the_stop_of_the_server_that_the_switch_waits_for():
+    world, last, _ = before_the_last_old_server_stops(plain, stop_timeout=5000)
+    node, refusals = world.node(last), []
+    world.wait(lambda: node.deployments.hand_over() or node.deployments.is_busy)
+    node.propose(b"[99, 1]").addErrback(refusals.append)
+    began = world.cluster.clock.seconds()
+    world.stop(last)
+    assert [each.type for each in refusals] == [Quarantined] and world.cluster.clock.seconds() - began < 2
+
+
+def test_a_follower_blames_no_key_while_it_has_yet_to_hear_the_voter_that_makes_the_majority():
+    active = Activate("code", {}, 1, keys=RIGHT)
+    right = DeploymentStatus(CodeId("code", keys=RIGHT), True, True, False, 0, "", False)
+    facts = Facts(
+        server_id="s1", membership=Membership("c", IDS), active=active, code=CodeId("code", keys=TYPO),
+        leader_id="s2", others={"s2": right},
+    )  # fmt: skip
+    assert keys_without_majority(facts) == []
+    assert keys_without_majority(replace(facts, leader_id="s1", unheard=("s3",))) == []
+    assert keys_without_majority(replace(facts, leader_id="s1")) == ["limit"]
+    assert keys_without_majority(replace(facts, others={"s2": right, "s3": right})) is None
+
+
+def test_a_rollout_of_a_key_is_healthy_although_a_majority_lacks_the_active_value():
+    world = with_a_past(keyed(plain, limit="9000"))
+    for limit in "70", "80":
+        for name in IDS:
+            world.deploy(name, keyed(plain, limit=limit))
+            assert not minority_warnings(world)
+
+
+# -- what operators see
+
+
+def operations(world, name):
+    return Operations(world.node(name), read_server_id=str)
+
+
+def warnings_of(world, **change):
+    answers = []
+    operations(world, world.cluster.elect().raft.server_id).change(**change).addBoth(answers.append)
+    world.wait(lambda: answers)
+    return answers[0]["warnings"]
+
+
+@BOTH
+@pytest.mark.parametrize("change", [{"add": ["s2"]}, {"learners": ["s2"]}, {"replace": {"s1": "s2"}}], ids=str)
+def test_the_change_that_ends_the_counting_of_a_key_warns_by_its_name(code, change):
+    world = with_a_past(keyed(code, limit="9000", token="same"), size=1, passive=1)
+    world.start("s2", keyed(code, token="same"))
+    (warning,) = warnings_of(world, **change)
+    assert "differ in the key limit, so" in warning and "No command may depend" in warning
+    assert "`service_keys`" in warning and "9000" not in warning
+
+
+def test_a_key_that_has_always_differed_causes_no_further_warning_of_a_change():
+    world = with_a_past(keyed(plain, node="s1"), size=1, passive=2)
+    world.start("s2", keyed(plain, node="s2"))
+    world.start("s3", keyed(plain, node="s3"))
+    (warning,) = warnings_of(world, add=["s2"])
+    assert warnings_of(world, add=["s3"]) == []
+    wait_for(world, {"node": ""})
+    assert warning in operations(world, "s1").notes() and not operations(world, "s1").why()
+
+
+def test_a_server_with_the_same_keys_joins_without_a_warning():
+    world = with_a_past(keyed(plain, limit="9000"), size=1, passive=1)
+    world.start("s2", keyed(plain, limit="9000"))
+    assert warnings_of(world, add=["s2"]) == []
+
+
+def test_the_note_on_a_key_ends_when_no_server_has_it_although_the_log_still_lists_it():
+    world = with_a_past({name: keyed(plain, node=name) for name in IDS[:2]}, size=2)
+    world.deploy("s1", keyed(plain))
+    world.wait(lambda: "hosts_differ" in world.reasons("s1"))
+    world.deploy("s2", keyed(plain))
+    wait_for(world, {"node": ""})
+    assert "hosts_differ" not in world.reasons("s1") | world.reasons("s2")
+
+
+def test_members_tells_a_changed_key_from_changed_code_and_a_failed_standby_from_a_working_one():
+    world = with_a_past(keyed(plain))
+    world.deploy("s1", keyed(plain, debug="yes"))
+    world.files["s2"] = {"plugin.py": "new"}
+    world.deploy("s2", keyed(plain, debug="yes"))
+    world.cluster.servers["s2"].machine.most = None
+    world.sell(1)
+    world.run(0.5)
+    found = [(each["changed_keys"], each["code_failed"]) for each in operations(world, "s3").members()]
+    assert found == [(("debug",), False), ((), True), ((), False)]

@@ -192,6 +192,7 @@ class Deployments:
             may_accept=self._is_accepted and max(1, state.changed_index) <= self._accepted_index,
             accepted_entry=self._accepted_entry if self._is_accepted else 0,
             has_waited=self._waited_s >= recovery.wait_s(self._replays.progress, state.unconfirmed, self._table.code),
+            has_waited_briefly=self._waited_s >= recovery.RESULTS_WAIT_S,
             has_digests=self._has_digests,
             can_compare=self._can_compare,
             opts_out=self.is_wanted is False,

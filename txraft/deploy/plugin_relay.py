@@ -27,6 +27,7 @@ from txraft.core.log import ENTRY_OVERHEAD_BYTES, EntryKind
 from txraft.core.raft import Raft
 from txraft.deploy.deployments import Deployments
 from txraft.deploy.result_codec import CannotTravel, decode_result, encode_result
+from txraft.deploy.rules.peer_codes import undecided_keys
 from txraft.deploy.tracked_state import TrackedState
 from txraft.errors import NotLeader, OutcomeUnknown, Overloaded, Refusal, Stopped
 from txraft.node.local_server import LocalServer, Phase
@@ -229,6 +230,9 @@ class PluginRelay:
             # A leader's own calls outlast its replay.
             return
         is_hopeless = server.phase is not Phase.RUNNING and self._tunnels.other_leader_id is None
+        if self._waiting and self._deployments.is_leaving and undecided_keys(self._deployments.facts(raft)):
+            # The switch waits for this server to return, so these calls must not delay its stop.
+            is_hopeless = True
         while self._waiting and (is_hopeless or self._waiting[0].deadline <= now):
             self._fail(self._pop(self._waiting), self._refusal(raft))
         if server.phase is Phase.DRAINING and not self.is_busy:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Iterator
 
+from twisted.internet.task import deferLater
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 
@@ -15,14 +16,17 @@ from txraft.deploy.deployments import Deployments
 from txraft.deploy.replays import Replays
 from txraft.deploy.replicas.comparison import Replicas
 from txraft.deploy.replicas.confirmation import Result
-from txraft.deploy.rules import peer_codes, peer_status
+from txraft.deploy.rules import peer_codes, peer_status, recording
 from txraft.deploy.rules.facts import Facts
 from txraft.deploy.tracked_state import TrackedState
 from txraft.errors import MachineError, WrongVersion
 from txraft.node.diagnosis.machine_status import MemberCode
 from txraft.node.local_server import LocalServer, Phase
 from txraft.node.reason import USUAL_WAIT_S, Reason
-from txraft.sessions.active_code import Activate
+from txraft.sessions.active_code import Activate, uncounted
+
+STATUS_WAIT_S = 2.0
+"""How long a change of the members waits for a new member to show its keys."""
 
 _log = Logger("txraft.node.deployments.reporter.Reporter")
 
@@ -39,6 +43,10 @@ class Reporter:
         self._announced: Activate | None = None
         self._told: tuple[str, float, bool] = "", 0.0, False
         """The code of the last reason for not serving, the time when it began, and whether it was logged."""
+        self._last_active: Activate | None = None
+        """The active entry when this server was last up to date."""
+        self._minority_keys: list[str] | None = None
+        """`peer_codes.keys_without_majority`, from a switch until a majority has the keys; else None."""
 
     def explain_outage(self) -> str:
         """Return the message for clients if a deployment keeps the cluster down until an operator acts; else ""."""
@@ -67,10 +75,32 @@ class Reporter:
         statuses[raft.server_id] = self._deployments.status(raft, self._deployments.facts(raft))
         return {
             name: MemberCode(
-                each.code.fingerprint, peer_codes.is_active(active, each) if active else None, each.differs
+                fingerprint=each.code.fingerprint,
+                has_active_code=peer_codes.is_active(active, each) if active else None,
+                code_differs=each.differs,
+                code_failed=each.has_failed,
+                changed_keys=tuple(peer_codes.changed_keys(active, each.code)),
             )
             for name, each in statuses.items()
         }
+
+    @property
+    def keys_of_one_host(self) -> Activate | None:
+        """The active entry, if the next server that joins can end the counting of keys. See `warn_of_keys`."""
+        active = self._table.code
+        return active if active is not None and active.has_keys_of_one_host else None
+
+    async def warn_of_keys(self, before: Activate) -> list[str]:
+        """After servers have joined a cluster of one, return a warning about the keys that have stopped counting."""
+        deadline = self._clock.seconds() + STATUS_WAIT_S
+        while (raft := self._server.live) is not None:
+            facts = self._deployments.facts(raft)
+            if facts.knows_members or self._clock.seconds() >= deadline:
+                # The entry that records these keys may be yet to come.
+                keys = sorted({*uncounted(recording.keys_to_record(facts)[0])} - {*before.uncounted_keys})
+                return [texts.uncounted_keys(keys)] if keys else []
+            await deferLater(self._clock, self._server.settings.tick_s)
+        return []
 
     def outlook(self, spare: int) -> tuple[int, list[str]]:
         """
@@ -103,14 +133,18 @@ class Reporter:
             yield Reason(reason_codes.NO_COMMON_CODE, texts.MINORITY_CODE)
         if raft is None or not self._deployments.is_enabled or self._server.is_replaying or raft.leader_id is None:
             return
+        facts = self._deployments.facts(raft)
+        if self._minority_keys:
+            yield Reason(reason_codes.NO_COMMON_CODE, texts.minority_keys(self._minority_keys))
         if active is None:
-            facts = self._deployments.facts(raft)
             if not (facts.has_digests or facts.knows_members):
                 yield Reason(reason_codes.UNPROTECTED, texts.never_heard(facts), grace_s=math.inf)
             if odd := [each for each, one in facts.others.items() if one.code.fingerprint != facts.code.fingerprint]:
                 yield Reason(reason_codes.CHANGED_CODE, texts.never_alike(odd), grace_s=texts.USUAL_ROLLOUT_S)
-        elif reason := self._why_not_serving(raft, self._deployments.facts(raft)):
+        elif reason := self._why_not_serving(raft, facts):
             yield reason
+        if keys := recording.keys_of_hosts(facts):
+            yield Reason(reason_codes.HOSTS_DIFFER, texts.uncounted_keys(keys), grace_s=math.inf)
         if sentence := texts.uncounted(active):
             yield Reason(reason_codes.HOSTS_DIFFER, sentence, grace_s=math.inf)
         if self._early_write:
@@ -145,6 +179,20 @@ class Reporter:
         )
         return texts.reason_of(facts, found)
 
+    def _track_keys(self, facts: Facts) -> None:
+        """
+        Notice a switch to keys that no majority has.
+
+        Each server that sees the switch remembers it. The facts alone can't tell, since a majority also lacks the
+        active keys in the middle of each rollout.
+        """
+        if not facts.is_current:
+            return
+        is_switch = self._last_active and facts.active and facts.active.keys != self._last_active.keys
+        if is_switch or self._minority_keys is not None:
+            self._minority_keys = peer_codes.keys_without_majority(facts)
+        self._last_active = facts.active
+
     def log_failure(self, error: MachineError) -> None:
         """Log the traceback of inactive code that has raised."""
         _log.failure("this server's code isn't active, and {why}", Failure(error.__cause__ or error), why=str(error))
@@ -162,7 +210,11 @@ class Reporter:
             if active is not None and self._told[0]:
                 _log.info("this server's code {code} is active", code=active.fingerprint)
             self._announced, self._told = active, ("", now, False)
-        for sentence in (self._early_write, texts.libraries_never_alike(facts), texts.uncounted(active)):
+        self._track_keys(facts)
+        sentences = [self._early_write, texts.libraries_never_alike(facts), texts.uncounted(active)]
+        if (keys := recording.keys_of_hosts(facts)) and facts.knows_members:
+            sentences.append(texts.uncounted_keys(keys))
+        for sentence in sentences:
             if sentence and sentence not in self._warned:
                 self._warned.add(sentence)
                 _log.warn("{sentence}", sentence=sentence)

@@ -20,6 +20,7 @@ USUAL_ROLLOUT_S = 600.0
 
 _MAX_NAMES = 5
 _PAGE = "See docs/deploy-reference.md."
+_KEYS_PAGE = "See docs/configure.md#change-a-key-of-a-plugin."
 _REFUSAL_PAGE = "See docs/deploy-reference.md#if-the-cluster-refuses-to-serve."
 
 FOR_CLIENTS = {
@@ -97,12 +98,15 @@ def reason_of(facts: Facts, found: Found) -> Reason:
         code = reason_codes.STANDBY_DIFFERS if found.differs else reason_codes.CHANGED_CODE
         risk = found.why_no_copy if found.why_no_copy and own_code.lacks_evidence(facts.active) else ""
         return Reason(code, _standby(found, risk) + _way_out(facts), grace_s=USUAL_ROLLOUT_S, private=risk)
+    if keys := peer_codes.undecided_keys(facts):
+        return Reason(reason_codes.CONFIRMING, _undecided(facts, keys), is_out=True)
     voters = facts.voters.values()
     if facts.knows_voters and not facts.is_paused and not any(each.serves for each in voters):
         if reason := _outage(facts, found):
             return reason
     elif found.differs and found.why_no_copy:
-        return Reason(reason_codes.CODE_DIFFERS, _difference(found), is_out=True, private=found.why_no_copy)
+        sentence = _difference(found) + _way_out(facts)
+        return Reason(reason_codes.CODE_DIFFERS, sentence, is_out=True, private=found.why_no_copy)
     return Reason(reason_codes.CONFIRMING, _confirming(facts, found), is_out=True)
 
 
@@ -140,7 +144,9 @@ def _outage(facts: Facts, found: Found) -> Reason | None:
 def changes(own: Code | None, active: Activate) -> str:
     """Return the modules and libraries in which `own` differs from the active code, in parentheses; else empty."""
     # If the source has changed, only its unchanged modules can tell whether the entry has the hashes of an alias.
-    names = min((_changed_names(form, active) for form in own.forms), key=len) if own else []
+    forms = own.forms if own else ()
+    fitting = [form for form in forms if form.fingerprint == active.fingerprint] or forms
+    names = min((_changed_names(form, active) for form in fitting), key=len, default=[])
     return f" (in {_some(names)})" if names else ""
 
 
@@ -163,6 +169,10 @@ def _changed_names(own: Code, active: Activate) -> list[str]:
 
 def _as_keys(names: Sequence[str]) -> list[str]:
     return [f"the key {name}" for name in names]
+
+
+def _keys(names: Sequence[str]) -> str:
+    return ", ".join(_as_keys(names))
 
 
 def _some(names: Sequence[str]) -> str:
@@ -198,14 +208,12 @@ def _standby(found: Found, risk: str) -> str:
 
 
 def _way_out(facts: Facts) -> str:
-    """Return the advice for a server with the active source and other keys; else empty."""
-    if facts.active is None or facts.active.fingerprint != facts.code.fingerprint:
-        return ""
-    if not (keys := facts.active.differing_keys(facts.code)):
+    """Return the advice for a server that differs from the active code only in keys; else empty."""
+    if not (keys := peer_codes.changed_keys(facts.active, facts.code)):
         return ""
     return (
-        f" Check {_some(keys)} for a typo. To let a key differ between the hosts, if no command depends on it, see "
-        "docs/configure.md#change-a-key-of-a-plugin."
+        f" Check {_some(keys)} for a typo. If no command depends on a key, list it in the plugin's `service_keys`, and "
+        f"it may differ between the hosts. {_KEYS_PAGE}"
     )
 
 
@@ -234,6 +242,21 @@ def _confirming(facts: Facts, found: Found) -> str:
         )
     awaited = "its code is active" if not facts.unconfirmed else "another server has confirmed its state"
     return f"The code has changed{found.changes}. This server gives clients no results until {awaited}."
+
+
+def _undecided(facts: Facts, keys: Sequence[str]) -> str:
+    return (
+        f"The running voters differ in {_keys(keys)}, so the switch waits up to {recovery.RESULTS_WAIT_S:g} s for "
+        f"{', '.join(facts.missing_voters)}. Commands wait, too. If no majority agrees by then, the leader's keys "
+        "become active."
+    )
+
+
+def minority_keys(keys: Sequence[str]) -> str:
+    return (
+        f"No majority of the voters has the active value of {_keys(keys)}, so commands may run with a typo. Compare "
+        f"the hosts' settings, and restart each server that had a wrong value. {_KEYS_PAGE}"
+    )
 
 
 def _difference(found: Found) -> str:
@@ -362,12 +385,21 @@ def never_heard(facts: Facts) -> str:
 
 
 def uncounted(active: Activate | None) -> str:
-    """Return the warning that files or keys differ between the hosts, so that changes go unnoticed; else empty."""
-    if active is None or not (names := active.uncounted + _as_keys(active.uncounted_keys)):
+    """Return the warning that files differ between the hosts, so that changes go unnoticed; else empty."""
+    if active is None or not active.uncounted:
         return ""
     return (
-        f"The servers differ in {_some(names)}, so a change there doesn't count as a deployment. If commands depend on "
-        f"these files or keys, make them equal on all servers, and restart the servers. {_PAGE}"
+        f"The servers differ in {_some(active.uncounted)}, so a change there doesn't count as a deployment. If "
+        f"commands depend on these files, make them equal on all servers, and restart the servers. {_PAGE}"
+    )
+
+
+def uncounted_keys(keys: Sequence[str]) -> str:
+    """Return the warning that these keys differ between the hosts, and so don't count."""
+    return (
+        f"The servers differ in {_keys(keys)}, so each one uses its own value, and a change doesn't count as a "
+        "deployment. No command may depend on such a key. If one does, make the key equal on all servers, and restart "
+        f"them. If none does, list the key in the plugin's `service_keys`, which ends this warning. {_KEYS_PAGE}"
     )
 
 

@@ -539,7 +539,10 @@ class Operations:
             found = await self._probe(server_id, address)
             if found.startswith(REFUSED):
                 raise ChangeRefused(f"{server_id} can't be added: {found}")
+        single = self.node.rollout.keys_of_one_host
         await self.node.change_membership(change)
+        if single is not None:
+            warnings += await self.node.rollout.warn_of_keys(single)
         return self._changed(notes, warnings)
 
     def _may_return(self, change: Change, members: Container[str]) -> list[str]:

@@ -86,6 +86,7 @@ class Facts(Struct, frozen=True, kw_only=True):
         server started.
     :ivar accepted_entry: the entry that this setting names after the fingerprint; else 0.
     :ivar has_waited: there has been a leader for `wait_s` seconds, but no voter has answered clients.
+    :ivar has_waited_briefly: the same for `RESULTS_WAIT_S`, which is the shortest of these waits.
     :ivar has_digests: this server's machine can hash its state.
     :ivar can_compare: so can the active code. Otherwise, no check can confirm this server's state.
     :ivar opts_out: this server's plugin wants no protection.
@@ -125,6 +126,7 @@ class Facts(Struct, frozen=True, kw_only=True):
     may_accept: bool = False
     accepted_entry: int = 0
     has_waited: bool = False
+    has_waited_briefly: bool = False
     has_digests: bool = True
     can_compare: bool = True
     opts_out: bool = False
@@ -161,6 +163,12 @@ class Facts(Struct, frozen=True, kw_only=True):
     def are_all_up(self) -> bool:
         """Whether each voter is up."""
         return all(each in self.others or each == self.server_id for half in self.membership.halves for each in half)
+
+    @property
+    def missing_voters(self) -> list[str]:
+        """The voters that are down or are shutting down, which may include this server."""
+        staying = [*self.staying] if self.is_leaving else [*self.staying, self.server_id]
+        return sorted({each for half in self.membership.halves for each in half if each not in staying})
 
     @property
     def awaits_no_voter(self) -> bool:

@@ -5,17 +5,24 @@ from __future__ import annotations
 from collections.abc import Mapping
 from itertools import combinations
 
+from msgspec.structs import replace
+
 from txraft.core.membership import Membership
 from txraft.core.quorum import is_quorum
 from txraft.deploy.rules.facts import Facts
 from txraft.deploy.rules.own_code import lacks_evidence
 from txraft.deploy.rules.peer_status import DeploymentStatus
-from txraft.sessions.active_code import Activate, CodeId
+from txraft.sessions.active_code import Activate, CodeId, differing_names
 
 
 def is_active(active: Activate | None, status: DeploymentStatus) -> bool:
     """Return whether the sender of `status` runs the source and libraries that the log prescribes in `active`."""
     return active is not None and active.names(status.code)
+
+
+def changed_keys(active: Activate | None, code: CodeId) -> list[str]:
+    """Return the keys in which `code` differs from the active code, if it differs in nothing else; else empty."""
+    return active.differing_keys(code) if active is not None and active.names(replace(code, keys=None)) else []
 
 
 def is_served(facts: Facts) -> bool:
@@ -40,6 +47,14 @@ def _without_files(codes: Mapping[str, CodeId]) -> dict[str, CodeId]:
     return {name: CodeId(code.fingerprint, code.libraries) for name, code in codes.items()}
 
 
+def _candidates(facts: Facts) -> dict[str, CodeId]:
+    """Return the code of this server and of each running voter, unless that server stops or its code has failed."""
+    codes = {name: each.code for name, each in facts.staying.items() if not each.has_failed}
+    if not (facts.is_leaving or facts.has_failed):
+        codes[facts.server_id] = facts.code
+    return codes
+
+
 def majority(facts: Facts) -> list[str]:
     """
     Return a quorum of voters with identical code, which the cluster needs to adopt that code; else empty.
@@ -47,12 +62,12 @@ def majority(facts: Facts) -> list[str]:
     As the last resort of a plugin without digests, any quorum will do. The leader's code then becomes active. A
     server whose code has failed never counts: once active, that code would stop all servers.
     """
-    codes = {name: _counted(facts.active, each.code) for name, each in facts.staying.items() if not each.has_failed}
-    if not (facts.is_leaving or facts.has_failed):
-        codes[facts.server_id] = _counted(facts.active, facts.code)
+    codes = {name: _counted(facts.active, code) for name, code in _candidates(facts).items()}
     if found := _quorum_among(facts.membership, codes):
         return found
     if not facts.has_inactive_code or any(is_active(facts.active, each) for each in facts.staying.values()):
+        return []
+    if undecided_keys(facts):
         return []
     # No voter has the active code, and no majority has the same. The files that differ may belong to the hosts.
     found = _quorum_among(facts.membership, _without_files(codes))
@@ -61,6 +76,52 @@ def majority(facts: Facts) -> list[str]:
     # An unattended update may have given each host other libraries.
     found = _quorum_among(facts.membership, {name: code.fingerprint for name, code in codes.items()})
     return found if found or not lacks_evidence(facts.active) else _quorum_among(facts.membership, dict.fromkeys(codes))
+
+
+def undecided_keys(facts: Facts) -> list[str]:
+    """
+    Return the keys on which the running voters disagree, while the switch waits for a missing voter; else empty.
+
+    In a rolling restart, that voter is about to return and to outvote a typo. Only a key that has a counted value
+    causes this wait, since a new key may be meant to differ between the hosts.
+    """
+    active = facts.active
+    if active is None or not active.keys or facts.has_waited_briefly or not facts.missing_voters:
+        return []
+    codes = {name: code for name, code in _candidates(facts).items() if facts.membership.is_voter(name)}
+    if any(map(active.names, codes.values())):
+        return []
+    if _quorum_among(facts.membership, {name: active.counted(code) for name, code in codes.items()}):
+        return []
+    differing = set[str]()
+    for one, other in combinations(codes.values(), 2):
+        # The source salts the hashes, so those of different sources can't be compared.
+        if one.fingerprint == other.fingerprint and other.keys is not None:
+            differing.update(differing_names(one.keys, other.keys))
+    return sorted(differing & (active.keys.keys() - active.uncounted_keys))
+
+
+def keys_without_majority(facts: Facts) -> list[str] | None:
+    """
+    Return the keys whose active value no quorum has. None: a quorum has all of them, or no code is active.
+
+    The list is empty while that is unknown. Only the leader can tell whether a voter without a status is down.
+    """
+    if (active := facts.active) is None:
+        return None
+    codes = {name: each.code for name, each in facts.voters.items()}
+    if facts.membership.is_voter(facts.server_id):
+        codes[facts.server_id] = facts.code
+    lacking = {
+        name: active.differing_keys(code) for name, code in codes.items() if code.fingerprint == active.fingerprint
+    }
+    having = [name for name, keys in lacking.items() if not keys]
+    if is_quorum(facts.membership, having):
+        return None
+    unheard = facts.unheard if facts.leader_id == facts.server_id else facts.missing_voters
+    if is_quorum(facts.membership, [*having, *unheard]):
+        return []
+    return sorted({key for keys in lacking.values() for key in keys})
 
 
 def is_in_minority(facts: Facts) -> bool:

@@ -110,6 +110,13 @@ def keys_to_record(facts: Facts) -> tuple[Hashes | None, bool]:
     return _common(own, others, {} if are_all and len(others) % 2 == 0 else before), is_alone
 
 
+def keys_of_hosts(facts: Facts) -> list[str]:
+    """Return the keys that don't count. The entry may still list one that no server has, as after `service_keys`."""
+    codes = [facts.code, *(each.code for each in facts.others.values())]
+    listed = facts.active.uncounted_keys if facts.active else []
+    return [name for name in listed if any(name in (code.keys or {}) for code in codes)]
+
+
 def _codes_to_serve(facts: Facts) -> list[CodeId]:
     """Return the code of each peer that is to answer clients under the leader's next `Activate` entry."""
     peers = {name: each for name, each in facts.others.items() if each.code.fingerprint == facts.code.fingerprint}

@@ -119,7 +119,10 @@ LIBRARY_WAIT_S = 300.0
 
 
 RESULTS_WAIT_S = 15.0
-"""The same if no child can repeat the results, or without digests. It is short, since the state may well be right."""
+"""
+The same if no child can repeat the results, or without digests. It is short, since the state may well be right.
+It also limits the wait for `peer_codes.undecided_keys`.
+"""
 
 
 def wait_s(replay: Replay, unconfirmed: Unconfirmed, active: Activate | None) -> float:
