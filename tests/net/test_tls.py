@@ -14,7 +14,7 @@ from cryptography import x509
 from twisted.internet import reactor
 from twisted.internet.defer import Deferred, DeferredList
 from twisted.internet.endpoints import TCP4ClientEndpoint, TCP4ServerEndpoint
-from twisted.internet.protocol import Factory, Protocol
+from twisted.internet.protocol import Factory, ProcessProtocol, Protocol
 from twisted.internet.tcp import Client as TCPClient
 from twisted.internet.utils import getProcessOutputAndValue
 from twisted.trial.unittest import TestCase
@@ -133,6 +133,23 @@ class Peer(Protocol):
         self.lost.callback(None)
 
 
+class Talker(ProcessProtocol):
+    """For each pair in its script, waits until the program has printed the first, and types the second."""
+
+    def __init__(self, script: list[tuple[bytes, bytes]]) -> None:
+        self.script = script
+        self.output = b""
+        self.ended: Deferred[None] = Deferred()
+
+    def childDataReceived(self, childFD: int, data: bytes) -> None:
+        self.output += data
+        if self.script and self.script[0][0] in self.output:
+            self.transport.write(self.script.pop(0)[1])
+
+    def processEnded(self, reason: object) -> None:
+        self.ended.callback(None)
+
+
 @pytest.mark.process
 class ConnectionTests(TestCase):
     """Two ends on loopback, both with the certificate of one server."""
@@ -198,6 +215,20 @@ class ConnectionTests(TestCase):
         received, _, _ = await client
         await server.lost
         self.assertEqual(received, b"\0hello" + data)
+
+    @pytest.mark.skipif(shutil.which("openssl") is None, reason="openssl is not installed")
+    async def test_data_goes_on_after_the_key_updates_of_openssl(self) -> None:
+        """A line with K makes `s_client` update its keys, and ask the server to do the same."""
+        server, own = Peer(), self.home / "certs" / US
+        server.dataReceived = lambda data: server.transport.write(data.upper())
+        endpoint = await self.endpoint_of(tls_of(self.home).listener(Factory.forProtocol(lambda: server)))
+        options = f"openssl s_client -brief -msg -connect 127.0.0.1:{endpoint(US)._port}".split()
+        options += ["-cert", str(own / "server.pem"), "-key", str(own / "server.key")]
+        client = Talker([(b"hello", b"one\n"), (b"ONE", b"K\n"), (b"KEYUPDATE", b"two\n"), (b"TWO", b"Q\n")])
+        reactor.spawnProcess(client, shutil.which("openssl"), options)
+        await DeferredList([client.ended, server.lost])
+        self.assertEqual(client.script, [])
+        self.assertRegex(client.output, rb"(?s)>>>[^\n]*KeyUpdate.*<<<[^\n]*KeyUpdate")
 
     async def test_a_dead_peer_is_noticed_with_tls_too(self) -> None:
         for end in await self.connect():

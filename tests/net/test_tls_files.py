@@ -249,3 +249,16 @@ def test_a_client_uses_renewed_files_for_its_next_connection(tmp_path):
     assert shake_hands(context, tmp_path / "new" / US) == "TLSv1.3"
     with pytest.raises(ssl.SSLCertVerificationError):
         shake_hands(context, tmp_path / "old" / US)
+
+
+def test_new_clients_share_a_context_until_a_file_changes(tmp_path):
+    write_certificates(str(tmp_path), [US], ["alice"])
+    own = tmp_path / "alice"
+    first = make_context(str(own))
+    assert make_context(str(own)).watched.current() is first.watched.current()
+    (own / "client.key").write_text("half of a copy")
+    with pytest.raises(ValueError, match=r"client.pem or its key can't be used"):
+        make_context(str(own))
+    assert shake_hands(first, tmp_path / US) == "TLSv1.3"
+    with pytest.raises(ValueError, match=r"ca.pem/ca.pem or its key can't be used"):
+        make_context(str(own / "ca.pem"))

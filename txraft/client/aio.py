@@ -18,7 +18,7 @@ from txraft.client.protocol import TIMEOUT_S
 from txraft.client.remote import LoopCaller, part_for
 from txraft.client.signatures import AnyClient, AsyncioClient, typed_like
 from txraft.client.threads import HomeLoop
-from txraft.net.client_tls import make_context
+from txraft.net.client_tls import Encryption, make_context
 from txraft.net.lookups import begin_lookup
 
 M = TypeVar("M")
@@ -141,9 +141,10 @@ async def _connect(link: Link, host: str, port: int, tls: ssl.SSLContext | None)
         found = in_turn(await _find_addresses(host, port), link.turn)
     except OSError as error:
         found, problem = [], error
+    make_connection = partial(_Connection, link) if tls is None else partial(_EncryptedConnection, link, tls)
     for address in found:
         try:
-            await loop.create_connection(lambda: _Connection(link), *address, ssl=tls)
+            await loop.create_connection(make_connection, *address)
             return
         except OSError as error:
             problem = error
@@ -180,3 +181,48 @@ class _Connection(asyncio.BufferedProtocol):
 
     def connection_lost(self, error: Exception | None) -> None:
         self._link.lost(str(error or "the server has closed the connection"), error)
+
+
+class _EncryptedConnection(_Connection):
+    """Has a TLS layer of its own. That of asyncio makes a dozen calls for each reply, and takes 256 KiB."""
+
+    def __init__(self, link: Link, tls: ssl.SSLContext) -> None:
+        super().__init__(link)
+        self._encryption = Encryption(tls)
+        self._error: ssl.SSLError | None = None
+
+    def connection_made(self, transport: Any) -> None:
+        self._transport = transport
+        self._link.abort = transport.abort
+        self.buffer_updated(0)
+
+    def buffer_updated(self, nbytes: int) -> None:
+        encryption, received = self._encryption, self._buffer[:nbytes]
+        try:
+            if not encryption.is_ready:
+                encryption.shake_hands(received, self._transport.write)
+                if not encryption.is_ready:
+                    return
+                self._link.made(self._write, self._transport.abort)
+                received = received[:0]
+            data = encryption.decrypt(received)
+        except ssl.SSLError as error:
+            self._fail(error)
+            return
+        if data:
+            self._link.received(data)
+        if encryption.has_ended:
+            self._transport.abort()
+
+    def _write(self, data: bytes) -> None:
+        try:
+            self._transport.write(self._encryption.encrypt(data))
+        except ssl.SSLError as error:
+            self._fail(error)
+
+    def _fail(self, error: ssl.SSLError) -> None:
+        self._error = self._error or error
+        self._transport.abort()
+
+    def connection_lost(self, error: Exception | None) -> None:
+        super().connection_lost(self._error or error)

@@ -18,7 +18,6 @@ import heapq
 import logging
 import select
 import socket
-import ssl
 import sys
 import threading
 import time
@@ -34,7 +33,7 @@ from typing import Any
 from txraft.client.connection import CONNECT_S
 from txraft.client.driver import Driver, Link, OnOutcome, in_turn
 from txraft.client.protocol import ClientProtocol
-from txraft.net.client_tls import make_context
+from txraft.net.client_tls import Encryption, make_context
 from txraft.net.lookups import find_addresses
 from txraft.util.green import original
 from txraft.util.signals import raise_if_from_handler
@@ -46,6 +45,7 @@ How often the thread drops cancelled timers, and ends if nothing is left.
 The pause doubles each time. So a program that makes a client for each short lock doesn't pile up threads.
 """
 
+_CLOSED = "the server has closed the connection"
 _RECEIVE_BYTES = 64 << 10
 _SELECT_S = 0.2
 """On Windows, Ctrl-C takes effect only when `select` returns."""
@@ -324,40 +324,28 @@ class _Connection:
         """Connect. This blocks."""
         self.unsent = bytearray()
         self._link = link
-        self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
         context = make_context(tls_dir)
-        self._tls = None if context is None else context.wrap_bio(self._incoming, self._outgoing)
+        self._tls = None if context is None else Encryption(context)
         self.socket = open_socket(host, port, link.turn, original)
         try:
-            while self._tls is not None and not self._shake_hands(self._tls):
-                self._incoming.write(self._receive())
+            if self._tls is not None:
+                self._tls.shake_hands(b"", self.socket.sendall)
+                while not self._tls.is_ready:
+                    self._tls.shake_hands(self._receive(), self.socket.sendall)
             self.socket.setblocking(False)
         except BaseException:
             self.socket.close()
             raise
 
-    def _shake_hands(self, tls: ssl.SSLObject) -> bool:
-        """Take a step of the handshake. Return whether it is complete."""
-        try:
-            tls.do_handshake()
-        except ssl.SSLWantReadError:
-            return False
-        finally:
-            self.socket.sendall(self._outgoing.read())
-        return True
-
     def _receive(self) -> bytes:
         data: bytes = self.socket.recv(_RECEIVE_BYTES)
         if not data:
-            raise ConnectionError("the server has closed the connection")
+            raise ConnectionError(_CLOSED)
         return data
 
     def write(self, data: bytes) -> None:
         """Send data as soon as the socket takes it."""
-        if self._tls is not None:
-            self._tls.write(data)
-            data = self._outgoing.read()
-        self.unsent += data
+        self.unsent += data if self._tls is None else self._tls.encrypt(data)
 
     def exchange(self) -> None:
         """Send and receive what is possible now, and tell the link."""
@@ -367,18 +355,10 @@ class _Connection:
                 if self.unsent:
                     del self.unsent[: self.socket.send(self.unsent)]
             with contextlib.suppress(BlockingIOError):
-                data = self._decrypted(self._receive())
+                data = self._receive() if self._tls is None else self._tls.decrypt(self._receive())
         except OSError as error:
             self._link.lost(str(error), error)
         if data:
             self._link.received(data)
-
-    def _decrypted(self, data: bytes) -> bytes:
-        if self._tls is None:
-            return data
-        self._incoming.write(data)
-        pieces = []
-        with contextlib.suppress(ssl.SSLWantReadError):
-            while piece := self._tls.read(_RECEIVE_BYTES):
-                pieces.append(piece)
-        return b"".join(pieces)
+        if self._tls is not None and self._tls.has_ended:
+            self._link.lost(_CLOSED)

@@ -4,14 +4,19 @@ from __future__ import annotations
 
 import os
 import ssl
+from collections.abc import Callable
 from enum import Enum, auto
-from functools import partial
+from functools import lru_cache, partial
 from typing import Any
 
-from txraft.util.watched import Watched
+from txraft.util.signals import raise_if_from_handler
+from txraft.util.watched import Watched, stamp
 
 _PAIRS = (("server.pem", "server.key"), ("client.pem", "client.key"), ("tls.crt", "tls.key"))
 """The names of a certificate and its key. The last are those of Kubernetes and cert-manager."""
+
+_RECORD_BYTES = 1 << 14
+"""TLS puts at most this much data into one record."""
 
 
 class TlsFault(Enum):
@@ -71,7 +76,7 @@ def make_context(directory: str | None) -> ssl.SSLContext | None:
     # The program may change its directory.
     directory = os.path.abspath(directory)
     context = _Renewing(ssl.PROTOCOL_TLS_CLIENT)
-    context.watched = Watched(partial(own_files, directory), partial(_load, directory))
+    context.watched = Watched(partial(own_files, directory), partial(_shared_context, directory))
     return context
 
 
@@ -91,6 +96,21 @@ class _Renewing(ssl.SSLContext):
         return self.watched.current().wrap_bio(*args, **kwargs)
 
 
+def _shared_context(directory: str) -> ssl.SSLContext:
+    """Return the context that all clients with these files share. To load one takes half as long as a handshake."""
+    try:
+        stamps = stamp(own_files(directory))
+    except OSError as error:
+        raise_if_from_handler(error)
+        return _load(directory)  # It names the problem.
+    return _cached_context(directory, *stamps)
+
+
+@lru_cache(8)
+def _cached_context(directory: str, *stamps: object) -> ssl.SSLContext:
+    return _load(directory)
+
+
 def _load(directory: str) -> ssl.SSLContext:
     certificate, key, authority = own_files(directory)
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
@@ -107,3 +127,47 @@ def _load(directory: str) -> ssl.SSLContext:
     except OSError as error:
         raise ValueError(f"tls_dir: {path} or its key can't be used: {error.strerror or error}") from None
     return context
+
+
+class Encryption:
+    """
+    The TLS of one connection, without its I/O. Its methods raise `ssl.SSLError` if the connection has to end.
+
+    :ivar is_ready: whether the handshake is complete.
+    :ivar has_ended: whether the server has said that it sends no more. It then waits for the client to close.
+    """
+
+    def __init__(self, context: ssl.SSLContext) -> None:
+        self.is_ready = self.has_ended = False
+        self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
+        self._tls = context.wrap_bio(self._incoming, self._outgoing)
+
+    def shake_hands(self, received: bytes | memoryview, send: Callable[[bytes], object]) -> None:
+        """Take a step of the handshake. The first step needs no bytes of the server."""
+        self._incoming.write(received)
+        try:
+            self._tls.do_handshake()
+            self.is_ready = True
+        except ssl.SSLWantReadError:
+            pass
+        finally:
+            # After an error, this is the alert that tells the server why.
+            send(self._outgoing.read())
+
+    def encrypt(self, data: bytes) -> bytes:
+        """Return what to send for this data."""
+        self._tls.write(data)
+        return self._outgoing.read()
+
+    def decrypt(self, received: bytes | memoryview) -> bytes:
+        """Return the data of all records that are complete now."""
+        self._incoming.write(received)
+        pieces = []
+        try:
+            # OpenSSL takes only one record at a time, so it holds back no part of the next one.
+            while self._incoming.pending and not self.has_ended:
+                pieces.append(self._tls.read(_RECORD_BYTES))
+                self.has_ended = not pieces[-1]
+        except ssl.SSLWantReadError:
+            pass
+        return b"".join(pieces)

@@ -37,6 +37,7 @@ from txraft.net.certificates import is_by_raftctl, names_in, server_id_in
 from txraft.net.client_tls import own_files
 from txraft.net.connections import LinkLogger
 from txraft.net.credentials import Credentials, client_credentials, how_to_renew, read_credentials
+from txraft.net.records import Buffer, QuickConnection
 from txraft.net.refused import refused_name
 from txraft.net.tcp import TLS_HANDSHAKE, certificate_of, write_now
 from txraft.util.watched import Watched
@@ -54,9 +55,6 @@ WARN_BEFORE = datetime.timedelta(days=30)
 
 _PACKET_BYTES = 1200
 """A read of at least a full packet is probably a part of a long message."""
-
-_RECORD_BYTES = 1 << 14
-"""TLS puts at most this much data into one record."""
 
 MAX_WAITING = 64
 MAX_WAITING_CLIENTS = 1000
@@ -123,6 +121,7 @@ class Tls:
         self.connections: dict[_EncryptedConnection, None] = {}
         """All open connections, in the order in which they were opened."""
         self.refused: frozenset[str] = frozenset()
+        self._buffer = Buffer()
         self.use(credentials)
 
     def use(self, credentials: Credentials) -> None:
@@ -185,14 +184,14 @@ class Tls:
 
     def clientConnectionForTLS(self, tlsProtocol: TLSMemoryBIOProtocol) -> SSL.Connection:
         """Called by Twisted for each connection that this server dials."""
-        return SSL.Connection(self._context, None)
+        return self._buffer.connection(self._context)
 
     def serverConnectionForTLS(self, tlsProtocol: TLSMemoryBIOProtocol) -> SSL.Connection:
         """Called by Twisted for each connection that this server accepts."""
         factory: Any = tlsProtocol.factory
         if not factory.is_mutual:
-            return SSL.Connection(self._one_way_context, None)
-        return SSL.Connection(self._password_context if factory.takes_passwords else self._context, None)
+            return self._buffer.connection(self._one_way_context)
+        return self._buffer.connection(self._password_context if factory.takes_passwords else self._context)
 
     def client_listener(
         self,
@@ -252,11 +251,18 @@ class Tls:
 
 
 class _EncryptedConnection(TLSMemoryBIOProtocol):
-    """A connection with TLS. Twisted's own class delays writes, but ours are combined already."""
+    """
+    A connection with TLS. Twisted's own class delays writes, but ours are combined already.
+
+    Data takes the short way of `txraft.net.records`. Twisted handles the handshake, alerts, errors and the end.
+    """
 
     factory: _Encrypted
     transport: Any
     _timeout: IDelayedCall | None = None
+    _quick: QuickConnection | None = None
+    """None until the handshake is complete, and from the first write that Twisted has had to handle after that."""
+    _is_established = False
 
     def makeConnection(self, transport: Any) -> None:
         self.factory.tls.connections[self] = None
@@ -264,25 +270,35 @@ class _EncryptedConnection(TLSMemoryBIOProtocol):
         self._timeout = self.factory.clock.callLater(self.factory.handshake_s, self._check_handshake)
 
     def write(self, bytes: bytes) -> None:
-        """Send the first record with `write_now`. Twisted handles further ones, the handshake, errors and the end."""
-        if bytes and self.connected and not (self.disconnecting or self.transport.disconnecting):
-            connection = self.getHandle()
-            try:
-                sent = connection.send(bytes[:_RECORD_BYTES])
-            except SSL.Error:
-                pass  # Nothing was sent, and Twisted's attempt ends in the same way.
-            else:
-                write_now(self.transport, connection.bio_read(2 * _RECORD_BYTES))
-                if sent == len(bytes):
-                    return
-                bytes = bytes[sent:]
+        if (quick := self._quick) is not None and not (self.disconnecting or self.transport.disconnecting):
+            records, bytes = quick.encrypt(bytes)
+            write_now(self.transport, records)
+            if not bytes:
+                return
+        # Twisted may keep this for later, and nothing must overtake it.
+        self._quick = None
         super().write(bytes)
 
     def dataReceived(self, bytes: bytes) -> None:
-        super().dataReceived(bytes)
+        if (quick := self._quick) is not None and not (self.disconnecting or self.transport.disconnecting):
+            data, is_all = quick.decrypt(bytes)
+            if data:
+                self.wrappedProtocol.dataReceived(data)
+            if is_all:
+                return
+            super().dataReceived(b"")
+        else:
+            super().dataReceived(bytes)
+            self._note_handshake()
         # On a thin line, one record can take longer than an election timeout.
         if len(bytes) >= _PACKET_BYTES and (on_bytes := getattr(self.wrappedProtocol, "on_bytes", None)):
             on_bytes()
+
+    def _note_handshake(self) -> None:
+        connection = self.getHandle()
+        if not self._is_established and isinstance(connection, QuickConnection) and connection.get_peer_finished():
+            self._is_established = True
+            self._quick = connection
 
     def _check_handshake(self) -> None:
         if self.getHandle().get_peer_finished() is None:
@@ -290,6 +306,7 @@ class _EncryptedConnection(TLSMemoryBIOProtocol):
 
     def connectionLost(self, reason: Failure = connectionDone) -> None:
         self.factory.tls.connections.pop(self, None)
+        self._quick = None
         if self._timeout is not None and self._timeout.active():
             self._timeout.cancel()
         if not self.disconnecting and self.getHandle().get_peer_finished() is None:

@@ -363,6 +363,19 @@ def test_a_typed_client_learns_that_its_certificate_is_of_another_cluster(
     with others as bank, pytest.raises(Unavailable, match="tls_dir are of another cluster"):
         bank.balance("ann")
 
+    async def by_asyncio(tls_dir: str, advice: str) -> None:
+        async with AsyncClient(Bank, servers, timeout=1, tls_dir=tls_dir) as client:
+            with pytest.raises(Unavailable, match=advice):
+                await client.call(Bank.balance, "ann")
+
+    async def both() -> None:
+        await asyncio.gather(
+            by_asyncio(str(tmp_path / "others" / "alice"), "tls_dir are of another cluster"),
+            by_asyncio(refused_certificates(made.certs)[1], "The server refuses the certificate in tls_dir"),
+        )
+
+    asyncio.run(both())
+
 
 def test_browsers_and_curl_can_check_the_name_of_the_server(
     tmp_path: pathlib.Path, stack: contextlib.ExitStack

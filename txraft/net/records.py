@@ -1,0 +1,101 @@
+"""
+Encrypts and decrypts the data of an established TLS connection, with few calls.
+
+For a short message, the layers of Python around OpenSSL cost three times as much as OpenSSL itself. They allocate a
+buffer for each call, and find out by exceptions that nothing is left. So `QuickConnection` calls the same functions of
+OpenSSL directly. Whenever one doesn't succeed, Twisted and pyOpenSSL go on from there.
+
+This module needs pyOpenSSL, so import it only where TLS is configured.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import Any
+
+from OpenSSL import SSL
+
+RECORD_BYTES = 1 << 14
+"""TLS puts at most this much data into one record."""
+
+_BUFFER_BYTES = 2 * RECORD_BYTES
+"""Enough for an encrypted record, and for a key update before it."""
+
+# These names aren't public. If pyOpenSSL removes one, `Buffer.connection` returns ordinary connections.
+_lib: Any = getattr(SSL, "_lib", None)
+_ffi: Any = getattr(SSL, "_ffi", None)
+_FUNCTIONS = ("BIO_get_mem_data", "BIO_read", "BIO_write", "SSL_read", "SSL_write")
+_ATTRIBUTES = ("_ssl", "_into_ssl", "_from_ssl", "_raise_ssl_error")
+
+
+class Buffer:
+    """The memory into which OpenSSL writes. All connections of one thread may share it."""
+
+    def __init__(self) -> None:
+        self._memory = None
+        if _ffi is not None and all(hasattr(_lib, name) for name in _FUNCTIONS):
+            self._memory = _ffi.new("char[]", _BUFFER_BYTES)
+
+    def connection(self, context: SSL.Context) -> SSL.Connection:
+        """Return a new connection without a socket. It is a `QuickConnection` if pyOpenSSL allows that."""
+        if self._memory is not None:
+            connection = QuickConnection(context, self._memory)
+            if all(hasattr(connection, name) for name in _ATTRIBUTES):
+                return connection
+        return SSL.Connection(context, None)
+
+
+class QuickConnection(SSL.Connection):
+    """A connection of pyOpenSSL with two more methods. Use these only after the handshake."""
+
+    def __init__(self, context: SSL.Context, memory: Any) -> None:
+        super().__init__(context, None)
+        self._memory = memory
+        self._written = _ffi.buffer(memory)
+        self._held_error: SSL.Error | None = None
+
+    def encrypt(self, data: bytes) -> tuple[bytes, bytes]:
+        """Return what to send, and the rest of the data. Pass that rest to `send`."""
+        if not isinstance(data, bytes):
+            return b"", data  # pyOpenSSL takes a plugin's bytearray, too.
+        records = []
+        done = 0
+        while done < len(data):
+            piece = data[done : done + RECORD_BYTES]
+            if (size := _lib.SSL_write(self._ssl, piece, len(piece))) <= 0:
+                self._hold_error(size)
+                break
+            done += size
+            records.append(self._written[: _lib.BIO_read(self._from_ssl, self._memory, _BUFFER_BYTES)])
+        return b"".join(records), data[done:]
+
+    def decrypt(self, received: bytes) -> tuple[bytes, bool]:
+        """Return the data of all complete records, and whether `recv` and `bio_read` would find nothing more."""
+        if _lib.BIO_write(self._into_ssl, received, len(received)) != len(received):
+            raise MemoryError
+        pieces = []
+        while (size := _lib.SSL_read(self._ssl, self._memory, _BUFFER_BYTES)) > 0:
+            pieces.append(self._written[:size])
+            # OpenSSL takes only one record at a time, so it holds back no part of the next one.
+            if not _lib.BIO_get_mem_data(self._into_ssl, _ffi.NULL):
+                # It may have answered a key update.
+                return b"".join(pieces), not _lib.BIO_get_mem_data(self._from_ssl, _ffi.NULL)
+        self._hold_error(size)
+        return b"".join(pieces), False
+
+    def _hold_error(self, result: int) -> None:
+        """Take OpenSSL's error now, since the next call on any connection would mistake it for its own."""
+        try:
+            with suppress(SSL.WantReadError):
+                self._raise_ssl_error(self._ssl, result)
+        except SSL.Error as error:
+            self._held_error = self._held_error or error
+
+    def recv(self, bufsiz: int, flags: int | None = None) -> bytes:
+        if self._held_error is not None:
+            raise self._held_error
+        return super().recv(bufsiz, flags)
+
+    def bio_write(self, buf: Any) -> int:
+        """Accept no bytes, too. So Twisted can be told to go on with what `decrypt` has left."""
+        return super().bio_write(buf) if buf else 0
