@@ -355,11 +355,11 @@ def test_a_typed_client_learns_that_its_certificate_is_of_another_cluster(
     from bank import Bank
 
     made = start(tmp_path, stack, "state_machine=bank:Bank", port_key="client_port")
-    write_certificates(str(tmp_path / "others"), [], ["alice"])
+    write_certificates(str(tmp_path / "foreign"), [], ["alice"])
     servers = f"127.0.0.1:{made.server.client_port}"
     with connect(Bank, servers, tls_dir=made.alice, timeout=60) as bank:
         assert bank.balance("ann") == 0
-    others = connect(Bank, servers, tls_dir=str(tmp_path / "others" / "alice"), timeout=1)
+    others = connect(Bank, servers, tls_dir=str(tmp_path / "foreign" / "alice"), timeout=1)
     with others as bank, pytest.raises(Unavailable, match="tls_dir are of another cluster"):
         bank.balance("ann")
 
@@ -370,7 +370,7 @@ def test_a_typed_client_learns_that_its_certificate_is_of_another_cluster(
 
     async def both() -> None:
         await asyncio.gather(
-            by_asyncio(str(tmp_path / "others" / "alice"), "tls_dir are of another cluster"),
+            by_asyncio(str(tmp_path / "foreign" / "alice"), "tls_dir are of another cluster"),
             by_asyncio(refused_certificates(made.certs)[1], "The server refuses the certificate in tls_dir"),
         )
 
