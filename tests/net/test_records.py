@@ -57,7 +57,7 @@ class Sender:
         pairs = [(self.record(b"one"), b"one"), (self.record(b""), b""), (self.record(b"two", padding=7), b"two")]
         pairs += [(record, b"") for record in self.key_update()]
         pairs += [(self.record(b"3"), b"3")]
-        pairs += [(record, b"") for record in self.key_update(cut=2)]
+        pairs += [(record, b"") for record in (*self.key_update(cut=2), *self.key_update(cut=4))]
         return [*pairs, (self.record(b"four"), b"four")]
 
 
@@ -161,10 +161,11 @@ def test_the_answers_to_key_updates_do_not_pile_up_in_a_server_that_only_reads(p
 
 def test_what_a_server_writes_in_the_middle_of_a_key_update_keeps_its_order(pair):
     """OpenSSL can't write then, so Twisted keeps the data until the next read."""
-    first, second = pair.from_client.key_update(cut=2)
+    first, second = pair.from_client.key_update(cut=4)
     pair.server_reads(first)
     pair.server.write(b"one ")
     pair.server.write(b"two ")
+    assert pair.sent() == b""
     pair.protocol.dataReceived = pair.server.write
     pair.server.dataReceived(second + pair.from_client.record(b"three"))
     assert pair.client.decrypt(pair.sent()) == b"one two three"

@@ -22,6 +22,7 @@ from importlib.machinery import ModuleSpec
 
 import attrs
 import pytest
+from OpenSSL import SSL
 from sortedcontainers import SortedList
 from treq.client import HTTPClient
 from twisted.conch.manhole import ManholeInterpreter
@@ -68,6 +69,10 @@ UNDOCUMENTED = {
     "treq_client:_agent": "`AdminClient` sends two requests on one connection, with a copy of the caller's client",
     "agent:_pool": "that copy needs a pool of its own",
     "interpreter:_pendingDeferreds": "that method must forget the Deferred",
+    **{
+        f"tls_connection:{name}": "`net.records` calls OpenSSL directly, and falls back to pyOpenSSL without these"
+        for name in ("_ssl", "_into_ssl", "_from_ssl", "_raise_ssl_error")
+    },
     **{
         f"twisted.conch.ssh.{owner}._log": "keeps conch's lines below WARNING out of the log"
         for owner in (
@@ -117,6 +122,7 @@ def samples() -> dict[str, object]:
         "descriptor": FileDescriptor(reactor),
         "treq_client": HTTPClient(Agent(reactor)),
         "agent": Agent(reactor),
+        "tls_connection": SSL.Connection(SSL.Context(SSL.TLS_METHOD)),
         "interpreter": ManholeInterpreter(None),
     }
 

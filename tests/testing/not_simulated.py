@@ -47,6 +47,7 @@ OUTSIDE = {
     "D24": "concerns the pipes and files of `raftctl`; see tests/admin/test_backup.py",
     **dict.fromkeys([f"N{number:02}" for number in range(1, 16)], _SOCKETS),
     "N16": "the servers of a profile have no typed port; tests/frontend/test_overload.py simulates one under faults",
+    "N17": "the simulated network has no TLS; tests/net/test_records.py sends real records",
     **dict.fromkeys(["T03", "T04", "T05", "T06", "T07", "T09", "T10", "T12", "T13", "T14", "T15"], _PROCESS),
     **dict.fromkeys(["T16", "T17", "T18"], "users are for clients; the tests called test_*users.py have some"),
     **dict.fromkeys(["T19", "T20", "T21", "T22"], "simulated states never differ; test_replicas.py makes them"),

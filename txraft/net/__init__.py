@@ -6,8 +6,8 @@ has the rules for which servers may talk to this one. `snapshot_links` sends and
 `tcp` are what they share, such as timeouts and the back-off between attempts to dial. `addresses` reads and writes
 host:port, and `lookups` resolves host names. `exchanges` carries the requests of servers that want to join.
 
-`tls` encrypts these connections, and those of clients. `certificates` makes what it needs, and `client_tls` is for
-clients without Twisted.
+`tls` encrypts these connections, and those of clients, with `records` for their data. `certificates` makes what it
+needs, and `client_tls` is for clients without Twisted.
 
 - With TLS, a certificate names its servers' ids. Both sides refuse a server that introduces itself as another one,
   before they take any message. `tls` wraps ports and endpoints, so links don't know whether they are encrypted.
