@@ -72,10 +72,10 @@ def test_the_spelling_of_a_listed_key_does_not_matter(plan, tmp_path, listed, wr
     assert build_machine(made) == {} and "hunter2" not in (tmp_path / "embedded.conf").read_text()
 
 
-def test_check_config_shows_no_listed_value(plan):
-    made = plan(Undeclared({"seats_pin"}), {"seats_pin": "4711", "seats_fee": "5"})
+def test_check_config_shows_no_listed_value_but_an_address(plan):
+    made = plan(Undeclared({"seats_pin", "seats_port"}), {"seats_pin": "4711", "seats_fee": "5", "seats_port": "1"})
     shown = [line.split()[0] for line in origins(made.config, service_keys_of(made.plugin))]
-    assert shown[1:] == ["seats_pin=...", "seats_fee=5"]
+    assert shown[1:] == ["seats_pin=...", "seats_fee=5", "seats_port=1"]
 
 
 def test_parse_omits_them_only_where_the_machine_is_concerned():

@@ -17,7 +17,6 @@ from txraft.sessions.active_code import Activate
 from txraft.sessions.table import comparisons_after
 from txraft.storage.peeking import peek
 from txraft.storage.stopped import Paths, ReadOnlyFiles
-from txraft.user_code.dependencies import with_keys
 from txraft.user_code.fingerprint import Code, code_of
 
 
@@ -62,6 +61,9 @@ def _notes_on_keys(plan: Plan, code: Code | None, active: Activate | None) -> It
     # The source salts the hashes of keys, so those of changed code can't be compared.
     if not (active and code and code.has_fingerprint(active.fingerprint)):
         return
+    # Only a user's plugin needs these modules.
+    from txraft.user_code.dependencies import with_keys
+
     keyed = with_keys(code, counted_values(plan.plugin, plan.config.machine_options))
     for name in active.differing_keys(id_of(keyed, active)):
         yield (
