@@ -10,6 +10,7 @@ import sys
 import time
 from collections.abc import Callable, Sequence
 
+from txraft.config_values import build_options
 from txraft.testing.campaign import Failure, Totals, add_to_ledger, ledger_totals, run_seeds
 from txraft.testing.faults.profiles import ALL, PROFILES
 from txraft.testing.running import command_line, write_regression
@@ -97,7 +98,10 @@ def run(
     """Run the seeds and print the results. Return the exit status: 0 if no safety property was violated, else 1."""
     machine_options = tuple(options.option)
     if options.machine:
-        for mistake in tolerated_mistakes(find_simulated(options.machine, dict(machine_options))):
+        plugin = find_simulated(options.machine, dict(machine_options))
+        # The script of a failed seed has the options, so leave out those of the service.
+        machine_options = tuple(build_options(plugin, dict(machine_options)).items())
+        for mistake in tolerated_mistakes(plugin):
             print_line(f"warning: {mistake}")
     first_seed, limit = _seeds(options)
     seeds = itertools.count(first_seed) if limit is None else range(first_seed, first_seed + limit)
