@@ -114,6 +114,15 @@ async def test_only_the_copies_of_needed_codes_and_of_this_start_stay(project):
 
 
 @in_asyncio
+async def test_no_file_has_a_key_of_the_service(project):
+    plugin = project.load("shop:Shop", {"shop.py": plugin_shop(members='service_keys = {"shop_pin"}', ports="")})
+    async with project.serving(plugin, shop_pin="hunter2", shop_zone="southwest"):
+        files = {path.name: path.read_bytes() for path in project.data_dir.rglob("*") if path.is_file()}
+        assert b"southwest" in files[project.kept()[0]] and b"southwest" in files["embedded.conf"]
+        assert b"hunter2" not in b"".join(files.values())
+
+
+@in_asyncio
 async def test_a_purge_leaves_one_copy_although_an_older_one_has_the_same_code(project):
     plugin = project.load("shop:Shop", {"shop.py": plugin_shop(ports="")})
     for port in 1111, 2222:
