@@ -16,11 +16,11 @@ class ComparisonStatus:
 
     :ivar result: "equal": all members had the same state at `index`. "differs": at least two states differ. This result
         stays until they are found equal or are rebuilt. "not checked": no difference is known, but not all were
-        compared.
+        compared, or their snapshots can't show that they are equal.
     :ivar index: the entry at which the states were last compared; 0: never.
     :ivar age_s: how many seconds ago that was; None: never. An idle cluster isn't compared again.
     :ivar agreed_index: the last entry at which the states agreed; 0: none. With a difference, this is about the
-        differing servers. Otherwise it is about all members.
+        differing servers. Otherwise it is about all members. Timed snapshots "agree" even if their order differs.
     :ivar agreed_time_ms: the time of that entry, in ms since 1970.
     :ivar equal: the members that had the same state at `index`.
     :ivar differing: the members whose state differs from another's.
@@ -29,7 +29,7 @@ class ComparisonStatus:
     :ivar rebuilding: the differing members that wait for a snapshot, after `raftctl rebuild`.
     :ivar with_changed_code: the members whose state differs because their code isn't the active one. No client sees
         that state, so they count as unchecked.
-    :ivar unchecked: the members that weren't compared.
+    :ivar unchecked: the members that are known neither to be equal nor to differ.
     :ivar parts: the parts of the state that differ, such as attributes of a typed machine.
     :ivar why_unchecked: why not all members were compared; empty if all were.
     """
