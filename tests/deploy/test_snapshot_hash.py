@@ -31,7 +31,12 @@ def hashed(*chunks):
 def test_neither_the_order_nor_the_chunks_count():
     rng = random.Random(0)
     names = [f"name {number},".encode() for number in range(30_000)]
-    assert hashed(b"".join(names)) == hashed(b"", *map(memoryview, rng.sample(names, len(names))))
+    assert hashed(b"".join(names)).value == hashed(b"", *map(memoryview, rng.sample(names, len(names)))).value
+
+
+def test_the_order_and_the_chunks_count_for_the_ordinary_hash():
+    assert hashed(b"ab", b"c").exact == hashed(b"ab", memoryview(b"c")).exact
+    assert len({hashed(*each).exact for each in ([b"ab", b"c"], [b"ba", b"c"], [b"a", b"bc"])}) == 3
 
 
 def test_numbers_with_other_digits_have_other_hashes():

@@ -2,13 +2,17 @@
 
 import pickle
 
+import attrs
 import pytest
+from msgspec import UNSET
+from msgspec.structs import replace
 from twisted.logger import formatEvent
 
 from tests.support.seeds import seeds
 from tests.support.simulated_deployments import show_code
 from tests.support.tills import plain, plain_capped, plain_reworded
 from tests.support.timed_worlds import TimedWorld
+from txraft.admin import tables
 from txraft.core.change import Change
 from txraft.core.levels import Level
 from txraft.deploy.replicas import timed_checks
@@ -442,6 +446,51 @@ def test_a_time_stamp_from_a_wrong_clock_raises_no_alarm(skew_s):
         world.sell(20)
         assert not world.cluster.run_until(world.differences, 2 * DELAY_S)
     assert world.calls.count("s3") > 2
+
+
+def notes(world, name="s1"):
+    return world.node(name).inspector.notes(is_public=False)
+
+
+def test_the_same_bytes_in_another_order_are_not_called_equal_and_raise_no_alarm():
+    world = TimedWorld(extra=lambda name, now_s: b"[a][b]" if name == "s3" else b"[b][a]")
+    world.sell_and_save(20)
+    world.run(QUIET_S)
+    for name in world.ids:
+        status = world.node(name).status()
+        found = status.comparison
+        assert (found.result, found.equal, found.unchecked) == ("not checked", ("s1", "s2"), ("s3",))
+        assert (found.differing, status.waiting_for, notes(world, name)) == ((), (), [f"{found.why_unchecked}."])
+        assert all(each in found.why_unchecked for each in ("can't tell", "different orders", "`digest`"))
+    assert world.calls.count("s3") == 1
+    world.extra = lambda name, now_s: b""
+    world.sell_and_save(20)
+    assert (world.node("s1").status().comparison.result, notes(world)) == ("equal", [])
+
+
+@pytest.mark.parametrize(("old", "equal"), [(("s3",), ("s1", "s2")), (("s1", "s2", "s3"), ())])
+def test_a_report_without_an_ordinary_hash_shows_no_equality(old, equal):
+    world = TimedWorld()
+    for name in old:
+        own = world.node(name).replicas.own
+        own.new_report = lambda *args, new=own.new_report, **fields: replace(new(*args, **fields), exact=UNSET)
+    world.sell_and_save(20)
+    found = world.node("s1").status().comparison
+    assert (found.result, found.equal) == ("not checked", equal)
+    [note] = notes(world)
+    assert "can't tell" in note and f": {', '.join(old)} ran txraft 0.8" in note
+    assert (world.ask(lambda replicas: replicas.check()).result, notes(world)) == ("equal", [])
+
+
+def test_an_alarm_does_not_say_that_the_states_were_equal_before():
+    world = TimedWorld(limits={"s3": 1000})
+    world.sell_and_save(20)
+    index = world.node("s1").status().comparison.index
+    world.sell(5000)
+    world.wait(world.differences, QUIET_S)
+    line = tables.comparison(attrs.asdict(world.node("s1").status().comparison))
+    assert line == f"DIFFERENT on s3 in the snapshots; no difference was found at entry {index}"
+    assert f"No difference was found at entry {index}." in world.differences()[0]
 
 
 def test_pickles_are_never_compared_and_why_says_so():

@@ -11,7 +11,7 @@ import time
 from collections.abc import Iterable, Sequence
 from typing import Any
 
-from txraft.compat.sentences import SNAPSHOTS_DIFFER
+from txraft.compat.sentences import IN_SNAPSHOTS, SNAPSHOTS_DIFFER
 
 Answer = dict[str, Any]
 
@@ -160,6 +160,8 @@ def comparison(found: Answer) -> str:
     if found["result"] == "differs":
         parts = f" in {', '.join(found['parts'])}" if found["parts"] else ""
         since = f"last equal at {agreed}" if found["agreed_index"] else "never found equal"
+        if IN_SNAPSHOTS in found["parts"] and found["agreed_index"]:
+            since = f"no difference was found at {agreed}"
         return f"DIFFERENT on {', '.join(found['differing'])}{parts}; {since}"
     some = f"; {', '.join(found['equal'])} were equal at {when}" if found["equal"] and found["unchecked"] else ""
     if found["why_unchecked"].startswith(SNAPSHOTS_DIFFER):

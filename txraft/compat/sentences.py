@@ -27,6 +27,9 @@ def private_in_migration(problem: str) -> str:
 SNAPSHOTS_DIFFER = "the snapshots differ"
 """`why_unchecked` begins with these words if a machine without digests has written different snapshots."""
 
+IN_SNAPSHOTS = "the snapshots"
+"""The only one of a comparison's `parts` if just the snapshots of a machine without digests are known to differ."""
+
 DIGEST_FAILED = "its digest failed: "
 """In the stored problem of a comparison, the exception follows these words."""
 

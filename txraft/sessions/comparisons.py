@@ -72,7 +72,8 @@ class Report(Struct, frozen=True, tag="report"):
     :ivar asks_again: the server's present state wasn't there at this check, so it asks for another one.
     :ivar changed_parts: with a `problem`: the parts in which this server's changed code has given another state.
     :ivar is_partial: the state has values in fields that the active version lacks, which the digests leave out.
-    :ivar exact: see `MachineExtras.exact_digest`. It is set only while a server is unconfirmed or on standby.
+    :ivar exact: see `MachineExtras.exact_digest`. It is set only while a server is unconfirmed or on standby. At a
+        timed check, it is an ordinary hash of the snapshot, which affects only what operators are shown.
     """
 
     index: int

@@ -4,6 +4,9 @@ Hashes a snapshot of any format while a child writes it, so that equal states ge
 The hash ignores the order of the bytes, since a set or a protobuf map has another order in each process. It is made of
 sums: each byte is looked up in a shuffled table, and Adler-32 adds up the results. Both steps run at about 1 GB a
 second. Two snapshots with other bytes get the same sum from one table with a chance of about 1 in 300.
+
+So that hash can show a difference, but not equality: it stays the same if an item moves from one list to another. Only
+a second, ordinary hash shows that two snapshots are equal.
 """
 
 from __future__ import annotations
@@ -39,11 +42,14 @@ _OPAQUE_CHUNKS = 3
 
 class SnapshotHash(msgspec.Struct, frozen=True):
     """
+    :ivar value: the hash that ignores the order of the bytes.
+    :ivar exact: the ordinary hash.
     :ivar problem: why the snapshot can't be compared; empty if it can.
     :ivar cost_ms: the processor time of the child.
     """
 
     value: bytes
+    exact: bytes
     problem: str
     cost_ms: int
 
@@ -60,6 +66,7 @@ class SnapshotHasher:
         self._began_s, self._size, self._sums = 0.0, 0, [0] * _SUMS
         self._heads: list[bytes] = []
         self._tail = b""
+        self._exact = hashlib.sha256()
 
     def read(self, make_chunks: Callable[[], Iterable[bytes]], alive: Callable[[], None]) -> Iterator[bytes]:
         self._began_s = self._cpu_s()
@@ -69,12 +76,15 @@ class SnapshotHasher:
         for chunk in make_chunks():
             if len(self._heads) < _OPAQUE_CHUNKS:
                 self._heads.append(bytes(chunk[:_EDGE_BYTES]))
+            # An item may also move from the end of one chunk to the start of the next.
+            self._exact.update(len(chunk).to_bytes(8))
             for start in range(0, len(chunk), _STEP_BYTES):
                 self._add(bytes(chunk[start : start + _STEP_BYTES]))
                 alive()
             yield chunk
 
     def _add(self, data: bytes) -> None:
+        self._exact.update(data)
         self._size += len(data)
         self._tail = (self._tail + data[-_EDGE_BYTES:])[-_EDGE_BYTES:]
         # The upper half of Adler-32 depends on the order.
@@ -87,7 +97,7 @@ class SnapshotHasher:
         elif _names_this_process(b" ".join([*self._heads[:1], self._tail])):
             problem = "its snapshots have the name of its host, or a process id"
         value, cost_s = msgspec.msgpack.encode([self._size, *self._sums]), self._cpu_s() - self._began_s
-        return msgspec.msgpack.encode(SnapshotHash(value, problem, int(cost_s * 1000)))
+        return msgspec.msgpack.encode(SnapshotHash(value, self._exact.digest()[:16], problem, int(cost_s * 1000)))
 
 
 @cache

@@ -2,19 +2,21 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator, Mapping
 from itertools import chain, zip_longest
 
 import attrs
 
 from txraft import reason_codes
-from txraft.compat.sentences import SNAPSHOTS_DIFFER
+from txraft.compat.sentences import IN_SNAPSHOTS, SNAPSHOTS_DIFFER
+from txraft.deploy.replicas.timed_checks import METHOD
 from txraft.node.diagnosis.machine_status import DIFFERS, EQUAL, NOT_CHECKED, ComparisonStatus
 from txraft.node.reason import Reason
 from txraft.sessions.comparisons import Findings, Point, Report, Round
 
-IN_SNAPSHOTS = ("the snapshots",)
-"""`ComparisonStatus.parts` if only the snapshots of a machine without digests are known to differ."""
+_CANNOT_TELL = "txraft can't tell whether the replicas are equal"
+_DOCS = "docs/replicas.md#plugins"
 
 
 def describe_findings(
@@ -34,14 +36,14 @@ def describe_findings(
     hashed = shown.compared or [report for _, report in sorted(shown.reports.items()) if report.digests]
     reports = [report for report in hashed if members.get(report.server_id) in (0, report.directory)]
     # The largest group of equal states, unless a majority of the voters has another state.
-    model = shown.majority() or max(reports, key=lambda report: sum(map(report.says_same, hashed)), default=None)
-    equal = [each.server_id for each in reports if model and each.says_same(model) and each.server_id not in alarms]
+    model = shown.majority() or max(reports, key=lambda one: sum(_is_equal(one, each) for each in hashed), default=None)
+    equal = [each.server_id for each in reports if model and _is_equal(each, model) and each.server_id not in alarms]
     if len(equal) < min(2, len(members)):
         equal = []
     changed = {server_id: parts for server_id, parts in findings.changed.items() if server_id in members}
     unchecked = [server_id for server_id in members if server_id not in (*equal, *alarms)]
     causes = [f"{server_id}: {cause}" for server_id in unchecked if (cause := _cause(server_id, shown, model))]
-    why = _snapshots_differ(reports, shown) or why_outdated or "; ".join(causes)
+    why = _snapshots_differ(reports, shown) or _cannot_tell(reports, shown) or why_outdated or "; ".join(causes)
     agreed = min(findings.agreed.get(server_id, Point()) for server_id in alarms) if alarms else findings.all_agreed
     return ComparisonStatus(
         result=DIFFERS if alarms else NOT_CHECKED if unchecked or why_outdated else EQUAL,
@@ -74,8 +76,25 @@ def with_outliers(status: ComparisonStatus, findings: Findings, members: Mapping
         equal=tuple(each for each in status.equal if each not in outliers),
         differing=tuple(outliers),
         unchecked=tuple(each for each in status.unchecked if each not in outliers),
-        parts=IN_SNAPSHOTS,
+        parts=(IN_SNAPSHOTS,),
     )
+
+
+def _is_equal(one: Report, other: Report) -> bool:
+    """Return whether two hashes show equal states. Those of timed snapshots do so only with their ordinary hashes."""
+    is_unordered = bool(one.problem) and one.method == METHOD
+    return one.says_same(other) and (not is_unordered or one is other or (bool(one.exact) and one.exact == other.exact))
+
+
+def _cannot_tell(reports: list[Report], shown: Round) -> str:
+    """Return why timed snapshots may differ although their unordered hashes don't; empty if they are equal."""
+    if shown.compared or all(_is_equal(each, reports[0]) for each in reports):
+        return ""
+    cause = "their snapshots have the same bytes, but in different orders"
+    if len({each.exact for each in reports if each.exact}) < 2:
+        old = ", ".join(each.server_id for each in reports if not each.exact)
+        cause = f"{old} ran txraft 0.8 at the last check, whose hash ignores the order of a snapshot's bytes"
+    return f"{_CANNOT_TELL}: {cause}. With a `digest` it could; see {_DOCS}"
 
 
 def _snapshots_differ(reports: list[Report], shown: Round) -> str:
@@ -84,7 +103,7 @@ def _snapshots_differ(reports: list[Report], shown: Round) -> str:
         return ""
     return (
         f"{SNAPSHOTS_DIFFER} at entry {shown.at.index}. Either the replicas have diverged, or `snapshot` writes a set "
-        "or a map in no fixed order. A digest tells which; see docs/replicas.md#plugins"
+        f"or a map in no fixed order. A digest tells which; see {_DOCS}"
     )
 
 
@@ -99,7 +118,12 @@ def _cause(server_id: str, shown: Round, model: Report | None) -> str:
 
 
 def differences(comparison: ComparisonStatus) -> Iterator[Reason]:
-    """Yield a health warning for each replica that has diverged, and another if no majority agrees on a state."""
+    """
+    Yield a health warning for each replica that has diverged, and another if no majority agrees on a state. Yield a
+    note if the last check could show neither a difference nor equality.
+    """
+    if comparison.why_unchecked.startswith(_CANNOT_TELL):
+        yield Reason(reason_codes.NOT_COMPARABLE, f"{comparison.why_unchecked}.", grace_s=math.inf)
     for sentence, server_id in zip_longest(alarm_of(comparison), comparison.quarantined, fillvalue=""):
         yield Reason(reason_codes.DIVERGED, sentence, server_id, is_out=bool(server_id))
 
@@ -114,7 +138,10 @@ def alarm_of(status: ComparisonStatus) -> list[str]:
         if status.agreed_index
         else "The states were never found equal."
     )
-    if status.parts == IN_SNAPSHOTS:
+    if status.parts == (IN_SNAPSHOTS,):
+        if status.agreed_index:
+            # Timed checks ignore the order of the bytes, so they haven't shown that the states were equal.
+            agreed = f"No difference was found at entry {status.agreed_index}."
         return [
             f"The state of {server_id} probably differs from the majority's, since its snapshots do. It still answers "
             f"clients. {agreed} The cause may be a host's environment, or a `restore` that keeps old data. Correct "

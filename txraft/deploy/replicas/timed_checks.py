@@ -247,7 +247,11 @@ def _delay_s(check: Check, server_id: str) -> float:
 
 
 def _fields_of(summary: bytes | None, own_ms: int) -> Fields:
-    found = SnapshotHash(b"", _NO_CHILD, 0) if summary is None else msgspec.msgpack.decode(summary, type=SnapshotHash)
+    if summary is None:
+        return {"method": METHOD, "problem": _NO_CHILD, "cost_ms": own_ms}
+    found = msgspec.msgpack.decode(summary, type=SnapshotHash)
+    fields = {"method": METHOD, "problem": found.problem, "cost_ms": own_ms + found.cost_ms}
+    if found.problem:
+        return fields
     # As at an operator's check, the problem keeps the hash from counting as a digest.
-    digests, cost_ms = {} if found.problem else {"snapshot": found.value}, own_ms + found.cost_ms
-    return {"method": METHOD, "digests": digests, "problem": found.problem or NO_DIGEST, "cost_ms": cost_ms}
+    return {**fields, "problem": NO_DIGEST, "digests": {"snapshot": found.value}, "exact": found.exact}
