@@ -10,7 +10,7 @@ from twisted.logger import formatEvent
 
 from tests.support.seeds import seeds
 from tests.support.simulated_deployments import show_code
-from tests.support.tills import plain, plain_capped, plain_reworded
+from tests.support.tills import plain, plain_capped, plain_failing, plain_reworded
 from tests.support.timed_worlds import TimedWorld
 from txraft.admin import tables
 from txraft.core.change import Change
@@ -142,14 +142,113 @@ def test_a_large_state_is_written_less_often(monkeypatch):
     assert 5 <= world.cluster.clock.seconds() - began <= 6
 
 
-def test_none_is_taken_during_a_rollout():
+def sell_beside_a_standby(world, amount):
+    """Wait until all servers but s1 have the sale in a snapshot."""
+    world.sell(amount)
+    index = last_index(world)
+    world.wait(lambda: all(world.node(name).snapshots.newest_index >= index for name in world.ids[1:]), QUIET_S)
+    world.run(0.5)
+
+
+@pytest.mark.parametrize("code", [plain_capped, plain_failing])
+def test_beside_a_standby_the_others_take_them_and_compare_them_only_afterwards(code):
+    world = TimedWorld()
+    world.deploy("s1", code)
+    for _ in range(3):
+        sell_beside_a_standby(world, 5000)
+    index = last_index(world)
+    world.run(QUIET_S)
+    assert (sorted(world.calls), last_index(world)) == (["s2"] * 3 + ["s3"] * 3, index)
+    found = world.node("s2").status().comparison
+    assert (found.result, found.equal, found.why_unchecked) == ("not checked", (), timed_checks.BESIDE_STANDBY)
+    assert not [note for note in notes(world, "s2") if "compared" in note]
+    world.deploy("s1", plain)
+    world.wait(lambda: world.node("s2").status().comparison.result == "equal", QUIET_S)
+    assert world.totals() == [15000] * 3
+
+
+def test_comparisons_resume_after_the_switch_without_another_command():
     world = TimedWorld()
     world.deploy("s1", plain_capped)
+    sell_beside_a_standby(world, 5000)
+    for name in ("s2", "s3"):
+        world.deploy(name, plain_capped)
+    world.wait(lambda: world.all_serve(plain_capped))
+    world.wait(lambda: world.node("s2").status().comparison.result == "equal", QUIET_S)
+    assert (world.totals(), world.alarms()) == ([5000] * 3, [])
+
+
+def test_the_owed_comparison_gives_replayed_commands_their_time():
+    world = TimedWorld()
+    world.deploy("s1", plain_capped)
+    sell_beside_a_standby(world, 20)
     world.sell(5000)
+    world.totals()
+    world.codes["s1"] = plain
+    world.restart(*world.ids)
+    world.calls.clear()
     world.run(QUIET_S)
-    assert world.node("s2").sessions.comparisons.last is None
+    assert not {"s2", "s3"} & {*world.calls}
+
+
+def test_beside_a_standby_no_server_is_rebuilt_for_its_snapshots():
+    world = TimedWorld(size=5, limits={"s5": 1000})
+    world.deploy("s1", plain_reworded)
+    sell_beside_a_standby(world, 5000)
+    world.run(QUIET_S)
+    assert (world.calls.count("s5"), world.totals()[-1], world.differences()) == (1, 1000, [])
     world.deploy("s1", plain)
-    world.wait(world.is_saved)
+    world.wait(world.differences, 2 * QUIET_S)
+
+
+@pytest.mark.parametrize("code", [plain, plain_capped])
+def test_a_standby_stays_sound_while_the_others_compact_their_logs(code):
+    world = TimedWorld(snapshot_log_bytes=2000)
+    world.deploy("s1", plain_capped)
+    for _ in range(8):
+        sell_beside_a_standby(world, 5000)
+    assert all(world.node(name).raft.log.base_index for name in world.ids)
+    assert world.node("s1").snapshots.status().taking.taken == 0
+    world.kill("s1")
+    for _ in range(4):
+        sell_beside_a_standby(world, 5000)
+    world.start("s1")
+    world.wait(lambda: world.is_ready("s1"))
+    for name in world.ids:
+        world.deploy(name, code)
+    world.check(code)
+    assert (world.totals(), world.alarms()) == ([60001] * 3, [])
+
+
+def begin_a_slow_one(world, *names):
+    for name in names:
+        durations = iter([100])
+        world.cluster.servers[name].snapshot_seconds = lambda durations=durations: next(durations, 0.1)
+    world.sell(5000)
+    world.wait(lambda: {*names} <= {*world.calls})
+    world.sell(5000)
+
+
+def test_the_last_server_with_the_active_code_aborts_one_and_hands_over_at_once(logged):
+    world = TimedWorld()
+    for name in ("s1", "s2"):
+        world.deploy(name, plain_capped)
+    begin_a_slow_one(world, "s3")
+    began = world.cluster.clock.seconds()
+    world.stop("s3")
+    assert world.cluster.clock.seconds() - began < 5
+    world.check(plain_capped)
+    assert (world.totals(), world.alarms()) == ([10001] * 2, [])
+    assert not [line for line in map(formatEvent, logged) if "failed" in line]
+
+
+def test_a_stop_without_a_hand_over_aborts_one_and_saves_the_last_command():
+    world, stopped = TimedWorld(size=1), []
+    begin_a_slow_one(world, "s1")
+    node = world.node("s1")
+    node.stopService().addCallback(stopped.append)
+    world.wait(lambda: stopped, 5)
+    assert node.snapshots.newest_index >= node._state.changed_index
 
 
 def test_a_server_that_is_busy_with_a_snapshot_takes_another_afterwards():

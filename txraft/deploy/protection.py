@@ -86,7 +86,7 @@ class Protection(Extension):
         replicas.own.on_compared = deployments.evaluate
         replicas.own.on_other_replay = self.verifier.record_own_mismatch
         replicas.own.is_rolling = deployments.is_rolling
-        replicas.checks.has_standby = deployments.has_standby
+        replicas.timed.has_standby = deployments.has_standby
         replicas.own.is_starting = lambda: self.verifier.is_starting
         replicas.own.on_same_replay = self.verifier.record_verified
         replicas.own.is_disputed = deployments.is_disputed
@@ -218,6 +218,7 @@ class Protection(Extension):
     # -- a stop
 
     def before_leaving(self) -> Deferred[None]:
+        self.replicas.timed.stop()
         return self.stopping.hand_over()
 
     def end(self, stopped: Stopped) -> None:
@@ -228,6 +229,7 @@ class Protection(Extension):
             self.replicas.end(stopped)
 
     def save_state(self) -> Deferred[None]:
+        self.replicas.timed.stop()
         return self.stopping.save_state()
 
     def close(self) -> None:

@@ -50,7 +50,6 @@ class Checks:
     Decides when a check or this server's report is due, and proposes one entry at a time.
 
     :ivar stale_since: since when the last check is outdated, in seconds of the clock; None if it isn't.
-    :ivar has_standby: returns whether a peer has other code, or waits for a snapshot because it had.
     """
 
     def __init__(
@@ -66,7 +65,6 @@ class Checks:
     ) -> None:
         """`propose` replicates a log entry about a comparison."""
         self.stale_since: float | None = None
-        self.has_standby: Callable[[Raft], bool] = lambda raft: False
         self._server = server
         self._clock = server.clock
         self._state = state
@@ -164,7 +162,7 @@ class Checks:
         if not findings.suspicions or not isinstance(raft.role, Leader) or not self._server.may_append_own_entries:
             return {}
         members, confirmed = directories_of(raft), [raft.server_id, *self._own.verified_replicas(raft)]
-        outliers = findings.outliers(members) if self.has_standby(raft) else ()
+        outliers = findings.outliers(members) if self._timed.has_standby(raft) else ()
         return {server_id: members[server_id] for server_id in outliers if server_id in confirmed}
 
     def hurry(self) -> None:

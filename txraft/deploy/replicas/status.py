@@ -10,7 +10,7 @@ import attrs
 
 from txraft import reason_codes
 from txraft.compat.sentences import IN_SNAPSHOTS, SNAPSHOTS_DIFFER
-from txraft.deploy.replicas.timed_checks import METHOD
+from txraft.deploy.replicas.timed_checks import BESIDE_STANDBY, METHOD
 from txraft.node.diagnosis.machine_status import DIFFERS, EQUAL, NOT_CHECKED, ComparisonStatus
 from txraft.node.reason import Reason
 from txraft.sessions.comparisons import Findings, Point, Report, Round
@@ -43,6 +43,8 @@ def describe_findings(
     changed = {server_id: parts for server_id, parts in findings.changed.items() if server_id in members}
     unchecked = [server_id for server_id in members if server_id not in (*equal, *alarms)]
     causes = [f"{server_id}: {cause}" for server_id in unchecked if (cause := _cause(server_id, shown, model))]
+    if any(each.problem == BESIDE_STANDBY for each in shown.reports.values()):
+        causes = [BESIDE_STANDBY]
     why = _snapshots_differ(reports, shown) or _cannot_tell(reports, shown) or why_outdated or "; ".join(causes)
     agreed = min(findings.agreed.get(server_id, Point()) for server_id in alarms) if alarms else findings.all_agreed
     return ComparisonStatus(

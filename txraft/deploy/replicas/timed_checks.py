@@ -7,6 +7,9 @@ only if a majority agrees, and the same server differs in two repetitions, too. 
 
 Two servers may agree on a time stamp by chance, again and again, while a third has a wrong clock. So in a repetition,
 the servers deliberately call `snapshot` at different times. With a time stamp, no majority agrees then.
+
+A standby may stay for weeks, so the servers with the active code go on taking timed snapshots. But they report no
+hashes. Beside a standby, the leader rebuilds a server that differs unasked, and would do so again after each check.
 """
 
 from __future__ import annotations
@@ -57,6 +60,10 @@ METHOD = "unordered"
 Fields = dict[str, Any]
 """The fields of a `Report` that say what a server has found."""
 
+BESIDE_STANDBY = "snapshots aren't compared while a server is on standby"
+
+_PAUSED = "a deployment or a rebuild is under way"
+_STOPPING = "it was stopping"
 _FAILED = "a timed snapshot has failed; see its log"
 _NO_CHILD = "no child process writes its snapshots"
 _LASTING = _FAILED, _NO_CHILD
@@ -74,6 +81,7 @@ class TimedChecks:
     Decides when a timed check is due, and takes this server's snapshot there.
 
     :ivar sleep: what a child calls to wait.
+    :ivar has_standby: returns whether a peer has other code, or waits for a snapshot because it had.
     :ivar is_found: whether the newest snapshot was a timed one at the start.
     """
 
@@ -86,6 +94,7 @@ class TimedChecks:
         is_rolling: Callable[[Raft], bool],
     ) -> None:
         self.sleep: Callable[[float], None] = time.sleep
+        self.has_standby: Callable[[Raft], bool] = lambda raft: False
         self.is_found = False
         self._server, self._clock, self._state = server, server.clock, state
         self._snapshots, self._digester, self._is_rolling = snapshots, digester, is_rolling
@@ -94,6 +103,7 @@ class TimedChecks:
         self._checked_index, self._checked_at = 0, -math.inf
         self._due_at = math.inf
         self._has_failed = self._is_owed = self._was_empty = False
+        self._is_stopping = False
 
     @property
     def is_on(self) -> bool:
@@ -114,6 +124,12 @@ class TimedChecks:
         self.is_found = _is_timed(last) or (isinstance(last, Report) and last.method == METHOD)
         if self.is_found:
             self._snapshots.found_timed()
+
+    def stop(self) -> None:
+        """Abort a timed snapshot, and take no more. A successor or the next start needs one with the last command."""
+        if not self._is_stopping:
+            self._is_stopping = True
+            self._snapshots.taker.abort_timed()
 
     def _is_new(self, raft: Raft, index: int) -> bool:
         """Return whether an applied entry has come after the start. A later leader may have replaced the log's end."""
@@ -140,11 +156,26 @@ class TimedChecks:
         if findings is not None and any(each.rebuild_index > self._checked_index for each in findings.alarms.values()):
             # A rebuild ends the suspicion. Only another check shows whether it has worked.
             self._due_at = min(self._due_at, now + DELAY_S)
+        if findings is not None and self._owes_comparison(raft, findings):
+            self._due_at = min(self._due_at, now + DELAY_S)
         if pause_s is None or not isinstance(raft.role, Leader) or not self._server.may_append_own_entries:
             return 0
         is_due = now >= max(self._due_at, self._checked_at + pause_s)
-        attempt = (findings.next_attempt if findings else 0) or int(is_due)
-        return 0 if not attempt or self._is_rolling(raft) else attempt
+        repetition = findings.next_attempt if findings else 0
+        attempt = repetition if repetition and not self._is_rolling(raft) else int(is_due)
+        return 0 if not attempt or self._is_stopping or self._is_paused(raft) else attempt
+
+    def _owes_comparison(self, raft: Raft, findings: Findings) -> bool:
+        """Return whether a standby has kept the last check from comparing, and is gone."""
+        own = findings.current.reports.get(raft.server_id)
+        if own is None or own.problem not in (BESIDE_STANDBY, _PAUSED):
+            return False
+        # Later commands have their own timer, which gives replayed ones more time.
+        return self._state.changed_index <= self._snapshots.newest_index and not self._is_rolling(raft)
+
+    def _is_paused(self, raft: Raft) -> bool:
+        """Return whether this server is on standby, or a peer can't answer clients although it has the active code."""
+        return not self._state.is_trusted or (self._is_rolling(raft) and not self.has_standby(raft))
 
     # -- at a check
 
@@ -161,7 +192,10 @@ class TimedChecks:
             self._is_owed = self._state.changed_index > self._snapshots.newest_index
             return succeed({"problem": obstacle})
         done: Deferred[Fields | None] = Deferred()
-        self._take(raft, _delay_s(round_.check, raft.server_id)).addCallback(done.callback)
+        taking = self._take(raft, _delay_s(round_.check, raft.server_id))
+        if self._is_rolling(raft):
+            taking.addCallback(_without_hashes)
+        taking.addCallback(done.callback)
         return done
 
     def _obstacle(self, raft: Raft) -> str:
@@ -169,10 +203,12 @@ class TimedChecks:
         snapshots = self._snapshots
         if self._has_failed or snapshots.cannot_restore:
             return _FAILED
+        if self._is_stopping:
+            return _STOPPING
         if snapshots.taker.would_stall:
             return _NO_CHILD
-        if not self.is_on or self._server.is_quarantined or self._is_rolling(raft):
-            return "a deployment or a rebuild is under way"
+        if not self.is_on or self._server.is_quarantined or self._is_paused(raft):
+            return _PAUSED
         if snapshots.taker.status().way or snapshots.newest_index >= raft.applied_index:
             return "it was busy with another snapshot"
         try:
@@ -195,6 +231,8 @@ class TimedChecks:
         return summary
 
     def _failed(self, failure: Failure) -> Fields:
+        if self._is_stopping:
+            return {"problem": _STOPPING}
         self._has_failed = True
         if self._server.live is not None:
             _log.warn(
@@ -244,6 +282,10 @@ def _delay_s(check: Check, server_id: str) -> float:
     """Return how long a server waits with its snapshot. Of each three voters in a row, no two wait equally long."""
     ranked = [*check.halves[0], *check.members, server_id]
     return ranked.index(server_id) % 3 * STAGGER_S * ((check.attempt or 1) - 1)
+
+
+def _without_hashes(fields: Fields) -> Fields:
+    return {"problem": BESIDE_STANDBY, "cost_ms": fields["cost_ms"]} if "digests" in fields else fields
 
 
 def _fields_of(summary: bytes | None, own_ms: int) -> Fields:

@@ -235,6 +235,11 @@ class SnapshotTaker:
         self._begin()
         return summarized
 
+    def abort_timed(self) -> None:
+        """Abort the current snapshot if it is a timed one. A `take` that waits for it then begins its own."""
+        if self._running is not None and self._tap is not None:
+            self._running.cancel()
+
     def status(self) -> TakingStatus:
         """Return how snapshots are taken here."""
         return attrs.evolve(self._last, way=self._way.value if self._way else "")
