@@ -78,6 +78,13 @@ def test_log_finds_the_data_by_a_configuration(tmp_path, monkeypatch, capsys):
     assert [each.log_file for each in found] == [*[f"{tmp_path}/data/my.log"] * 2, f"{tmp_path}/other/raft.log"]
 
 
+def test_simulator_says_if_typed_results_differ_only_in_their_order():
+    chronicle = Chronicle(splits=False)
+    chronicle.check_result("s1", (7, 1), CALL, 1000, repr(b"=\x82\xa1a\x01\xa1b\x02"))
+    with pytest.raises(StateDiverged, match=r'{"b": 2, "a": 1} on s2\n  Only the order differs'):
+        chronicle.check_result("s2", (7, 1), CALL, 1000, repr(b"=\x82\xa1b\x02\xa1a\x01"))
+
+
 def test_simulator_shows_the_call_its_time_and_both_results():
     chronicle = Chronicle(splits=False)
     chronicle.check_result("s1", (7, 1), CALL, 1000, repr(b"=\x14"))

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import json
 import pathlib
 import random
 import re
 import subprocess
 import sys
+from collections import OrderedDict, defaultdict
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -15,7 +18,7 @@ from twisted.trial.unittest import SynchronousTestCase
 from tests.support.processes import ROOT, environment
 from txraft.errors import ConfigError
 from txraft.testing import MachineBroken, StateDiverged, replay, simulate
-from txraft.testing.checks.replicas import Chronicle, Replica, show, where_they_differ
+from txraft.testing.checks.replicas import Chronicle, Question, Replica, require_restored, show, where_they_differ
 from txraft.testing.faults.profiles import profile_of
 from txraft.testing.running import command_line
 from txraft.testing.shrinking import parse_script, script
@@ -233,6 +236,75 @@ def test_equal_results_are_shown_as_equal_texts():
     assert show(object()) == show(object())
     assert show([1, ("a", b"b")]) != show([1, ("a", b"c")])
     assert show([1]) != show((1,))
+
+
+ONLY_ORDER = "Only the order differs"
+SOLD, REORDERED = {"bob": "A1", "ann": "it's (B, 2"}, {"ann": "it's (B, 2", "bob": "A1"}
+
+
+def message_on_results(one, other):
+    chronicle = Chronicle(splits=False)
+    chronicle.check_result("s1", (1, 1), b"sell", 0, show(one))
+    with pytest.raises(StateDiverged) as found:
+        chronicle.check_result("s2", (1, 1), b"sell", 0, show(other))
+    return str(found.value)
+
+
+@pytest.mark.parametrize(
+    "wrap",
+    [
+        dict,
+        list,
+        OrderedDict,
+        ",".join,
+        lambda sold: defaultdict(str, sold),
+        lambda sold: [1, {"rows": (sold, None)}],
+        lambda sold: SimpleNamespace(sold=sold),
+        lambda sold: SimpleNamespace(free={*(8 * len(seat) for seat in sold.values())}),
+        lambda sold: json.dumps(sold).encode(),
+        lambda sold: {"first": "x" * 1000, **sold},
+    ],
+)
+def test_results_that_differ_only_in_their_order_are_explained(wrap):
+    assert ONLY_ORDER in message_on_results(wrap(SOLD), wrap(REORDERED))
+
+
+@pytest.mark.parametrize(
+    ("one", "other"),
+    [
+        ({"ann": 1, "bob": 2}, {"ann": 2, "bob": 1}),
+        ({"free": [1, 2], "sold": [3]}, {"free": [1, 3], "sold": [2]}),
+        ({"a": "w, x", "b": "y, z"}, {"a": "w, z", "b": "y, x"}),
+        ([1, 1, 2], [1, 2, 2]),
+        ([1], (1,)),
+        ("ann", " ann"),
+        (1200, 2100),
+    ],
+)
+def test_other_differences_are_not_blamed_on_the_order(one, other):
+    assert ONLY_ORDER not in message_on_results(one, other)
+
+
+def test_long_results_are_shown_where_they_differ():
+    _, one, other = message_on_results([*range(500), "ann"], [*range(500), "bob"]).splitlines()
+    assert one.endswith("499, 'ann') on s1") and other.endswith("499, 'bob') on s2")
+
+
+def test_answers_and_snapshots_that_differ_only_in_their_order_are_explained():
+    before, after = ((json.dumps(each).encode(),) for each in (SOLD, REORDERED))
+    chronicle = Chronicle(splits=False)
+    chronicle.check_result("s1", (1, 1), b"sell", 0, "")
+    chronicle.check_snapshot("s1", (1, 1), before)
+    with pytest.raises(StateDiverged, match=ONLY_ORDER):
+        chronicle.check_snapshot("s2", (1, 1), after)
+    with pytest.raises(StateDiverged, match=ONLY_ORDER):
+        chronicle.fail_answer(Question((1, 1), b"sold", show(SOLD), "s1"), "s2", show(REORDERED))
+    with pytest.raises(MachineBroken, match=ONLY_ORDER):
+        require_restored("restore()", "s1", before, after)
+    states = [after, before]
+    machine = SimpleNamespace(snapshot=lambda: states[-1], query=lambda request: states.pop())
+    with pytest.raises(MachineBroken, match=f"(?s)a query changed the state.*{ONLY_ORDER}"):
+        Replica(lambda: machine, print, chronicle, "s1", 0).query(b"sold")
 
 
 def test_the_first_difference_of_two_snapshots_is_found():

@@ -33,6 +33,9 @@ from txraft.typed.json.json_calls import show_call, show_outcome, show_time
 SHOWN_BYTES = 200
 """Longest part of a command, a result or a snapshot that an error message shows."""
 
+_CONTEXT = 30
+"""So many characters are shown before the first difference in a long value."""
+
 SMALL_SNAPSHOT_BYTES = 3 * 1024
 SNAPSHOT_BYTES_PER_INDEX = 512
 """
@@ -42,7 +45,13 @@ Every replica takes one, and so does every replay. With a state that grows, a ru
 """
 
 _BATCHES_HINT = "\n  (each replica got the commands in other batches, which must not change the results)"
+_ORDER_HINT = (
+    "\n  Only the order differs. That matters, because a command or a client that iterates over the items gets another"
+    "\n  one first. Sort the items, or keep their order: avoid sets, and restore a dict in its original order."
+)
 _ADDRESS = re.compile(r" at 0x[0-9a-f]+")
+_TOKEN = re.compile(r"""'(?:[^'\\]|\\.)*'|"(?:[^"\\]|\\.)*"|\\.|, |[\w ]+|.""", re.DOTALL)
+"""A string literal, an escape, a separator, some words, or any other character."""
 
 Chunks = tuple[bytes, ...]
 
@@ -86,6 +95,31 @@ def cut(text: str | bytes) -> str:
     return shown[: SHOWN_BYTES + 10] + (f"... and {rest} more" if rest > 0 else "")
 
 
+def _unordered(text: str) -> str:
+    """Sort the items between all brackets of a repr or of JSON, also within strings, since a result may be JSON."""
+    # For each open bracket, the items so far.
+    levels = [[""]]
+    for token in _TOKEN.findall(text):
+        if token in ("(", "[", "{"):
+            levels[-1][-1] += token
+            levels.append([""])
+        elif token in (")", "]", "}") and len(levels) > 1:
+            items = ",".join(sorted(levels.pop()))
+            levels[-1][-1] += items + token
+        elif token in (",", ", "):
+            levels[-1].append("")
+        elif len(token) > 1 and token[0] in "'\"":
+            levels[-1][-1] += f"'{_unordered(token[1:-1])}'"
+        else:
+            levels[-1][-1] += token
+    return "".join(",".join(sorted(items)) for items in levels)
+
+
+def _order_hint(one: str | Chunks, other: str | Chunks) -> str:
+    """Return more lines for a message if two different results or snapshots have the same items; else empty."""
+    return _ORDER_HINT if _unordered(str(one)) == _unordered(str(other)) else ""
+
+
 def take_snapshot(machine: IStateMachine) -> Chunks:
     """
     Return the machine's snapshot.
@@ -102,15 +136,19 @@ def _cut(chunk: bytes | None) -> str:
     return "nothing" if chunk is None else cut(chunk)
 
 
+def _common_length(one: str | bytes, other: str | bytes) -> int:
+    shorter = min(len(one), len(other))
+    return next((at for at in range(shorter) if one[at] != other[at]), shorter)
+
+
 def where_they_differ(one: Chunks, other: Chunks) -> tuple[str, str, str]:
     """Return the first place where two different snapshots differ, and what each has there."""
     pairs = enumerate(zip_longest(one, other))
     number, (left, right) = next((number, pair) for number, pair in pairs if pair[0] != pair[1])
     if left is None or right is None:
         return f"chunk {number}", _cut(left), _cut(right)
-    shorter = min(len(left), len(right))
-    at = next((at for at in range(shorter) if left[at] != right[at]), shorter)
-    start = max(0, at - 30)
+    at = _common_length(left, right)
+    start = max(0, at - _CONTEXT)
     before = "..." if start else ""
     return f"chunk {number}, byte {at}", before + cut(left[start:]), before + cut(right[start:])
 
@@ -121,7 +159,7 @@ def require_restored(how: str, name: str, before: Chunks, after: Chunks) -> None
         place, wanted, got = where_they_differ(before, after)
         raise MachineBroken(
             f"{how} did not restore the whole state on {name}: the snapshots before and after first differ at {place}\n"
-            f"  {wanted} before\n  {got} after"
+            f"  {wanted} before\n  {got} after{_order_hint(before, after)}"
         )
 
 
@@ -146,12 +184,20 @@ def _request(data: bytes, time_ms: int | None = None) -> str:
     return cut(data) if call is None else call if time_ms is None else f"{call} of {show_time(time_ms)}"
 
 
-def _results(request: bytes | int, *texts: str) -> list[str]:
-    """Return what `show` has made of different results. Those of a typed machine become JSON, if that differs, too."""
+def _results(request: bytes | int, *texts: str) -> tuple[str, str, str]:
+    """
+    Return what `show` has made of two different results, shortened so that the difference is visible, and a hint.
+
+    The results of a typed machine become JSON, if that differs, too.
+    """
     if isinstance(request, bytes) and show_call(request) and all(text.startswith(("b'", 'b"')) for text in texts):
         shown = {text: show_outcome(ast.literal_eval(text)) or text for text in texts}
         texts = (*shown.values(),) if len({*shown.values()}) == len(texts) else texts
-    return [*map(cut, texts)]
+    one, other = texts
+    hint = _order_hint(one, other)
+    if (at := _common_length(one, other)) > SHOWN_BYTES - _CONTEXT:
+        one, other = (f"...{text[at - _CONTEXT :]}" for text in texts)
+    return cut(one), cut(other), hint
 
 
 def describe(index: int, what: bytes | int, time_ms: int | None = None) -> str:
@@ -225,10 +271,10 @@ class Chronicle:
     def fail_result(self, position: Position, replica: str, found: str) -> NoReturn:
         """:raises StateDiverged: always. This replica's result in a step differs from the first replica's."""
         entry = self.entries[position]
-        expected, found = _results(entry.what, entry.result, found)
+        expected, found, hint = _results(entry.what, entry.result, found)
         what = (
             f"a result: {describe(position[0], entry.what, entry.time_ms)} gave\n"
-            f"  {expected} on {entry.replica}\n  {found} on {replica}{self._hint}"
+            f"  {expected} on {entry.replica}\n  {found} on {replica}{hint}{self._hint}"
         )
         self._fail(what, position, entry.replica, replica)
 
@@ -240,7 +286,8 @@ class Chronicle:
         what = (
             f"their state: after {describe(position[0], entry.what, entry.time_ms)} "
             f"their snapshots first differ at {place}\n"
-            f"  {expected} on {entry.replica_of_chunks}\n  {found} on {replica}{self._hint}"
+            f"  {expected} on {entry.replica_of_chunks}\n  {found} on {replica}"
+            f"{_order_hint(entry.chunks, chunks)}{self._hint}"
         )
         self._fail(what, position, entry.replica_of_chunks, replica)
 
@@ -249,10 +296,10 @@ class Chronicle:
         entry = self.entries.get(question.position)
         index = question.position[0]
         after = f"after {describe(index, entry.what, entry.time_ms)}" if entry else "before the first command"
-        expected, found = _results(question.request, question.answer, found)
+        expected, found, hint = _results(question.request, question.answer, found)
         what = (
             f"an answer: query {_request(question.request)} {after} gave\n"
-            f"  {expected} on {question.replica}\n  {found} on {replica}"
+            f"  {expected} on {question.replica}\n  {found} on {replica}{hint}"
         )
         self._fail(what, question.position, question.replica, replica)
 
@@ -386,11 +433,11 @@ class Replica:
         with randomness_of(f"{self._process} {self.position}"):
             chunks = self._chronicle.entries[self.position].chunks if index else take_snapshot(self.machine)
             value = ask(self.machine, request)
-            if chunks is not None and take_snapshot(self.machine) != chunks:
-                place, before, after = where_they_differ(chunks, take_snapshot(self.machine))
+            if chunks is not None and (changed := take_snapshot(self.machine)) != chunks:
+                place, before, after = where_they_differ(chunks, changed)
                 raise MachineBroken(
                     f"a query changed the state: query {_request(request)} after index {index} on {self._name}, "
-                    f"at {place}\n  {before} before\n  {after} after"
+                    f"at {place}\n  {before} before\n  {after} after{_order_hint(chunks, changed)}"
                 )
         self._chronicle.questions.append(Question(self.position, request, show(value), self._name))
         return Answered(index, value)
