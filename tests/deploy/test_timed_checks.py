@@ -220,20 +220,22 @@ def test_a_standby_stays_sound_while_the_others_compact_their_logs(code):
     assert (world.totals(), world.alarms()) == ([60001] * 3, [])
 
 
-def begin_a_slow_one(world, *names):
-    for name in names:
-        durations = iter([100])
-        world.cluster.servers[name].snapshot_seconds = lambda durations=durations: next(durations, 0.1)
+def begin_a_slow_one(world, name, monkeypatch):
+    """Let a timed snapshot take 100 s, and sell more meanwhile."""
+    monkeypatch.setattr(simulated, "HANG_S", 1000)
+    durations = iter([100])
+    world.cluster.servers[name].snapshot_seconds = lambda: next(durations, 0.1)
     world.sell(5000)
-    world.wait(lambda: {*names} <= {*world.calls})
+    world.wait(lambda: name in world.calls)
     world.sell(5000)
+    assert world.node(name).snapshots.status().taking.way == "fork"
 
 
-def test_the_last_server_with_the_active_code_aborts_one_and_hands_over_at_once(logged):
+def test_the_last_server_with_the_active_code_aborts_one_and_hands_over_at_once(monkeypatch, logged):
     world = TimedWorld()
     for name in ("s1", "s2"):
         world.deploy(name, plain_capped)
-    begin_a_slow_one(world, "s3")
+    begin_a_slow_one(world, "s3", monkeypatch)
     began = world.cluster.clock.seconds()
     world.stop("s3")
     assert world.cluster.clock.seconds() - began < 5
@@ -242,9 +244,9 @@ def test_the_last_server_with_the_active_code_aborts_one_and_hands_over_at_once(
     assert not [line for line in map(formatEvent, logged) if "failed" in line]
 
 
-def test_a_stop_without_a_hand_over_aborts_one_and_saves_the_last_command():
+def test_a_stop_without_a_hand_over_aborts_one_and_saves_the_last_command(monkeypatch):
     world, stopped = TimedWorld(size=1), []
-    begin_a_slow_one(world, "s1")
+    begin_a_slow_one(world, "s1", monkeypatch)
     node = world.node("s1")
     node.stopService().addCallback(stopped.append)
     world.wait(lambda: stopped, 5)

@@ -20,7 +20,7 @@ def timed_comparison(cluster, host):
 
     def is_complete():
         found.update(status()["comparison"])
-        return found["index"] > index and not found["unchecked"]
+        return found["index"] > index and (not found["unchecked"] or "can't tell" in found["why_unchecked"])
 
     found = {}
     index = status()["last_index"]
@@ -30,7 +30,7 @@ def timed_comparison(cluster, host):
 
 
 @pytest.mark.long
-def test_each_release_leads_a_timed_check_that_finds_all_snapshots_equal(tmp_path, tmp_path_factory, stack):
+def test_each_release_leads_a_timed_check_that_finds_no_difference(tmp_path, tmp_path_factory, stack):
     new = Release({"app/shop.py": plugin_shop(top=QUICK_CHECKS, is_ordered=False)})
     old = attrs.evolve(new, environment={"PYTHONPATH": str(check_out("0.8", tmp_path_factory.mktemp("old")))})
     cluster = PluginCluster(tmp_path, stack, old, 3, ["shop_label=tea", "read_lease=100ms"])
@@ -43,6 +43,12 @@ def test_each_release_leads_a_timed_check_that_finds_all_snapshots_equal(tmp_pat
     wait_until(upgraded.serves, "the upgraded server serves")
     for leader in (other, upgraded):
         cluster.make_leader(leader)
-        assert len(timed_comparison(cluster, leader)["equal"]) == 3
+        found = timed_comparison(cluster, leader)
+        if leader is other:
+            # Release 0.8 calls equal unordered hashes "equal", so this shows that both releases compute the same.
+            assert len(found["equal"]) == 3
+        else:
+            assert (found["result"], found["equal"]) == ("not checked", [])
+            assert other.server_id in found["why_unchecked"] and "ran txraft 0.8" in found["why_unchecked"]
     assert (cluster.outcome(), cluster.logged_alarms()) == (KEPT, [])
     assert "standby" not in cluster.logs()
