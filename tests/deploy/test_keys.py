@@ -11,6 +11,7 @@ from tests.support.tills import plain, plain_capped, plain_hashed
 from txraft.admin.operations.operations import Operations
 from txraft.core.change import Change
 from txraft.core.membership import Membership
+from txraft.deploy import texts
 from txraft.deploy.rules import recording
 from txraft.deploy.rules.facts import Facts
 from txraft.deploy.rules.peer_codes import keys_without_majority
@@ -18,6 +19,7 @@ from txraft.deploy.rules.peer_status import DeploymentStatus
 from txraft.errors import Quarantined
 from txraft.sessions.active_code import Activate, CodeId
 from txraft.testing.world import server as simulated
+from txraft.user_code.fingerprint import Code
 
 BOTH = pytest.mark.parametrize("code", [plain, plain_hashed], ids=["plain", "digests"])
 IDS = "s1", "s2", "s3"
@@ -419,3 +421,9 @@ def test_members_tells_a_changed_key_from_changed_code_and_a_failed_standby_from
     world.run(0.5)
     found = [(each["changed_keys"], each["code_failed"]) for each in operations(world, "s3").members()]
     assert found == [(("debug",), False), ((), True), ((), False)]
+
+
+def test_several_changed_keys_are_not_mistaken_for_a_changed_module():
+    code = attrs.evolve(Code("code", {"shop": "aa"}), keys=TYPO, alias=Code("alias", {"shop": "bb"}))
+    active = Activate("code", code.modules, 1, keys={"limit": "1000", "token": "old"})
+    assert texts.changes(code, active) == " (in the key limit, the key token)"
