@@ -140,7 +140,7 @@ def test_rotating_a_key_of_the_service_is_no_deployment(start):
     first = having(with_service_keys(release(is_declared=True)), TXRAFT_SHOP_TOKEN="hunter2")
     cluster = start(first, 3)
     cluster.rolling_restart(having(first, TXRAFT_SHOP_TOKEN="hunter3"))
-    assert cluster.outcome() == KEPT and "standby" not in cluster.logs()
+    assert cluster.outcome() == KEPT and "from the active code" not in cluster.logs()
     assert not files_with(cluster, "hunter")
 
 
@@ -185,7 +185,7 @@ def test_the_upgrade_from_0_7_is_no_deployment_and_then_a_key_counts(start, tmp_
             print(f"shop_node={host.directory.name}", file=file)
     upgrade(cluster, new)
     cluster._wait(have_new_snapshots, "the keys count, and each server has a snapshot")
-    assert cluster.outcome() == KEPT and "standby" not in cluster.logs()
+    assert cluster.outcome() == KEPT and "from the active code" not in cluster.logs()
     assert "The servers differ in the key shop_node," in cluster.logs()
     cluster.crash(having(new, TXRAFT_SHOP_PRICE="5"))
     assert (cluster.outcome(), cluster.order(), cluster.logged_alarms()) == (KEPT, {"5"}, [])
