@@ -118,6 +118,29 @@ def test_the_client_goes_to_the_leader_while_its_session_is_opened() -> None:
     assert (client.address, client.commands) == ("d:7", [("S", 1, 1, b"command")])
 
 
+def test_a_new_client_with_tls_makes_a_second_handshake_only_if_it_is_still_used_after_50_ms() -> None:
+    client = Client(encrypts=True)
+    first = client.query()
+    client.run()
+    client.welcome(leader="d:7")
+    client.answer()
+    assert first in client.outcomes
+    client.query()
+    client.run()
+    assert not client.scouts
+    client.sleep()
+    assert [(scout.address, began) for scout, began in client.scouts.items()] == [("d:7", 0.05)]
+
+
+def test_a_client_with_tls_follows_a_later_leader_at_once() -> None:
+    client = Client(encrypts=True)
+    client.command()
+    client.open()
+    client.sleep()
+    client.welcome(leader="d:7")
+    assert [*client.scouts.values()] == [client.now]
+
+
 def test_a_busy_client_goes_to_the_leader_when_its_answers_have_come() -> None:
     client = Client()
     first = client.command(b"first")

@@ -7,6 +7,7 @@ So it can send what Python's libraries never do: padding, empty records and key 
 
 from __future__ import annotations
 
+import gc
 import random
 import ssl
 
@@ -231,3 +232,10 @@ def test_an_ordinary_message_needs_no_call_of_twisted_or_pyopenssl(pair):
 def test_without_a_private_name_of_pyopenssl_data_takes_the_long_way(directory, monkeypatch, names):
     monkeypatch.setattr(f"txraft.net.records.{names}", ["removed"])
     assert calls_of_an_echo(Pair(directory)) > 0
+
+
+def test_a_further_connection_makes_no_new_declaration_of_interfaces(directory, pair):
+    gc.collect()
+    with counted(lambda frame: "zope" if is_in(frame, "zope.interface.ro") else None) as calls:
+        Pair(directory, pair.tls)
+    assert calls["zope"] == 0

@@ -37,8 +37,10 @@ class Client:
     welcomes it at once, unless it is `down` or `silent`.
     """
 
-    def __init__(self, servers: str = "a:1,b:1,c:1", window: int = 100, timeout_s: float = 30.0) -> None:
-        self.protocol = ClientProtocol(servers, random.Random(1), timeout_s)
+    def __init__(
+        self, servers: str = "a:1,b:1,c:1", window: int = 100, timeout_s: float = 30.0, encrypts: bool = False
+    ) -> None:
+        self.protocol = ClientProtocol(servers, random.Random(1), timeout_s, encrypts=encrypts)
         self.now = 0.0
         self.window = window
         self.address = ""

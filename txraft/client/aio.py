@@ -62,7 +62,7 @@ class AsyncClient(Generic[M]):
         self._home = HomeLoop()
         loop = self._home.loop
         clock = loop.time, loop.call_later, loop.call_soon
-        self._driver = Driver(*self._arguments, *clock, self._connect, login=self._login)
+        self._driver = Driver(*self._arguments, *clock, self._connect, login=self._login, encrypts=bool(self._tls))
         self._pool = BlockingPool(*self._arguments[1:], self._tls_dir, self._login, self._driver.protocol)
         return self
 

@@ -129,7 +129,7 @@ class BlockingConnection:
     def _begin(self, numbering: Numbering) -> None:
         """Begin without a connection, a session and calls."""
         self._disconnect()
-        self.protocol = ClientProtocol(self.servers, random.Random(), self.timeout_s, self.login)
+        self.protocol = ClientProtocol(self.servers, random.Random(), self.timeout_s, self.login, bool(self.tls))
         self.protocol.calls.numbering = numbering
         self.protocol.patience.max_excuses = 0
         if self.is_closed:

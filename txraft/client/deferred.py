@@ -58,9 +58,10 @@ class DeferredClient(Generic[M]):
         self._reactor = reactor
         self._secure = _unchanged if tls_dir is None else _tls(tls_dir, reactor)
         clock = reactor.seconds, reactor.callLater, partial(reactor.callLater, 0)
-        self._driver = Driver(machine, servers, timeout, *clock, self._connect, login=(user, password))
+        login = user, password
+        self._driver = Driver(machine, servers, timeout, *clock, self._connect, login=login, encrypts=bool(tls_dir))
         self._machine = machine
-        self._pool = BlockingPool(servers, timeout, tls_dir, (user, password), self._driver.protocol)
+        self._pool = BlockingPool(servers, timeout, tls_dir, login, self._driver.protocol)
         if not getattr(reactor, "running", True):
             # twistd reads a .tac file, and then forks to become a daemon.
             self._driver.pid = None

@@ -164,8 +164,9 @@ class Driver:
         connect: Callable[[Link, str, int], None],
         rng: random.Random | None = None,
         login: tuple[str, str] = ("", ""),
+        encrypts: bool = False,
     ) -> None:
-        self.protocol = ClientProtocol(servers, rng or random.Random(), timeout_s, login)
+        self.protocol = ClientProtocol(servers, rng or random.Random(), timeout_s, login, encrypts)
         self.protocol.calls.numbering = Numbering.of(machine)
         self.seconds = seconds
         self.link: Link | None = None

@@ -63,19 +63,25 @@ class ClientProtocol:
     :param rng: for pauses, and for the order in which servers are tried.
     :param timeout_s: how long each call may take.
     :param login: the user and the password; empty if the cluster has no users.
+    :param encrypts: whether the driver uses TLS, which makes a connection costly.
     :raises ValueError: `servers` isn't a list of addresses.
     :raises TypeError: it isn't a text.
     """
 
     def __init__(
-        self, servers: str, rng: random.Random, timeout_s: float = TIMEOUT_S, login: tuple[str, str] = ("", "")
+        self,
+        servers: str,
+        rng: random.Random,
+        timeout_s: float = TIMEOUT_S,
+        login: tuple[str, str] = ("", ""),
+        encrypts: bool = False,
     ) -> None:
         self.calls = CallTable(rng, timeout_s)
         """A driver begins calls here, or with the methods below. It gives them up here, too."""
         self.patience = Patience()
         self.home: Callable[[], str] = str
         """Returns the address of the server in this process while that is ready. It is preferred to the leader."""
-        self._choice = ServerChoice(servers, rng)
+        self._choice = ServerChoice(servers, rng, encrypts)
         self._rng = rng
         self._hello = encode(Hello(VERSION, True, *login, packs=True, scouts=True, withdraws=True))
         self._connection: ServerConnection | None = None

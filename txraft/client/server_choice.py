@@ -28,6 +28,9 @@ MIN_AVOID_S, MAX_AVOID_S = 2.0, 600.0
 REFUSED_S = 0.1
 """It begins with this if the connection was refused. The server may be starting, and another attempt costs little."""
 
+FIRST_SCOUT_S = 0.05
+"""With TLS, a new client stays at a follower for this long. Many are closed by then, which saves a handshake."""
+
 GATEWAY_ATTEMPTS = 4
 """After so many attempts without a result, the members get one. A tunnel still accepts when its server is gone."""
 
@@ -43,12 +46,13 @@ class ServerChoice:
     :ivar connect_at: the earliest time for the next attempt. `scout_at` is that for the next scout.
     """
 
-    def __init__(self, servers: str, rng: random.Random) -> None:
+    def __init__(self, servers: str, rng: random.Random, encrypts: bool = False) -> None:
         if not isinstance(servers, str):
             raise TypeError(f"servers is {servers!r}; use a text, such as '10.0.0.1:29921,10.0.0.2:29921'")
         self._configured = [format_address(*parse_address(each.strip(), DEFAULT_PORT)) for each in servers.split(",")]
         rng.shuffle(self._configured)
         self._rng = rng
+        self._encrypts = encrypts
         self.cluster_id = self.leader = self.deserted = ""
         self.members: list[str] = []
         self.moves = 0
@@ -171,6 +175,8 @@ class ServerChoice:
             return False
         self.cluster_id = welcome.cluster_id or self.cluster_id
         self._avoided.pop(address, None)
+        if self._encrypts and not (self._worked or welcome.is_cut_off):
+            self.scout_at = now + FIRST_SCOUT_S
         self._worked.add(address)
         if welcome.address != address:
             # If this connection fails, the server's own address is the least promising one.

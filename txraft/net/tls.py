@@ -12,7 +12,7 @@ from __future__ import annotations
 import datetime
 import os
 from collections.abc import Callable
-from functools import partial
+from functools import cache, partial
 from typing import Any
 
 from OpenSSL import SSL, crypto
@@ -31,7 +31,7 @@ from twisted.logger import Logger
 from twisted.protocols.policies import WrappingFactory
 from twisted.protocols.tls import TLSMemoryBIOFactory, TLSMemoryBIOProtocol
 from twisted.python.failure import Failure
-from zope.interface import implementer
+from zope.interface import Provides, implementer, providedBy
 
 from txraft.net.certificates import is_by_raftctl, names_in, server_id_in
 from txraft.net.client_tls import own_files
@@ -266,6 +266,7 @@ class _EncryptedConnection(TLSMemoryBIOProtocol):
 
     def makeConnection(self, transport: Any) -> None:
         self.factory.tls.connections[self] = None
+        _keep_declarations(*providedBy(transport))
         super().makeConnection(transport)
         self._timeout = self.factory.clock.callLater(self.factory.handshake_s, self._check_handshake)
 
@@ -312,6 +313,16 @@ class _EncryptedConnection(TLSMemoryBIOProtocol):
         if not self.disconnecting and self.getHandle().get_peer_finished() is None:
             self.factory.when_refused()
         super().connectionLost(reason)
+
+
+@cache
+def _keep_declarations(*interfaces: Any) -> list[object]:
+    """
+    Keep the declarations that Twisted makes for each connection over a transport with these interfaces.
+
+    zope.interface reuses one only while it exists, and to make them anew takes half as long as a handshake.
+    """
+    return [Provides(_EncryptedConnection, *each) for each in (*zip(interfaces), interfaces)]
 
 
 class _Encrypted(TLSMemoryBIOFactory):
