@@ -2,6 +2,9 @@
 What a key of raft.conf may be: the `Key` class, and the kinds of values, such as ports, sizes and addresses.
 
 A table of keys is an attrs class. Each attribute is one `key(...)`; `keys_of` returns them all.
+
+`build_with` and its helpers withhold a plugin's `service_keys` from its state machine. They are here because every
+layer that builds a machine may import this module.
 """
 
 from __future__ import annotations
@@ -11,7 +14,6 @@ import difflib
 import ipaddress
 import os
 import re
-import traceback
 from collections.abc import Callable, Iterable, Iterator, Mapping, Set
 from contextvars import ContextVar
 from decimal import Decimal
@@ -212,17 +214,19 @@ def for_machine() -> Iterator[None]:
         is_for_machine.reset(token)
 
 
-def build_options(plugin: Any, options: Mapping[str, str]) -> dict[str, str]:
+def build_options(plugin: Any, options: dict[str, str]) -> dict[str, str]:
     """Return the options that the plugin's state machine may depend on: all but those in `service_keys`."""
-    listed = service_keys_of(plugin)
+    if not (listed := service_keys_of(plugin)):
+        # Not a copy: an older plugin's `build` may change the options, and its service and the hashes see that.
+        return options
     return {name: text for name, text in options.items() if plain_key(name) not in listed}
 
 
-def build_with(plugin: Any, options: Mapping[str, str]) -> Any:
+def build_with(plugin: Any, options: dict[str, str]) -> Any:
     """
     Return a new machine of the plugin, built without the keys in `service_keys`.
 
-    :raises ConfigError: `build` has failed, and the lack of such a key may be the reason.
+    :raises ConfigError: `build` has failed, and its error names such a key. An error that names no key gains a note.
     """
     given = build_options(plugin, options)
     try:
@@ -230,14 +234,15 @@ def build_with(plugin: Any, options: Mapping[str, str]) -> Any:
             return plugin.build(given)
     except Exception as error:
         listed, words = service_keys_of(plugin), {*re.findall(r"\w+", plain_key(str(error)))}
-        if not listed or (not words & listed and words & {*map(plain_key, given)}):
-            raise
-        place = traceback.extract_tb(error.__traceback__)[-1]
-        raise ConfigError(
-            f"`build` raised {type(error).__name__} at {place.filename}:{place.lineno}: {error}. It doesn't get "
-            f"{', '.join(sorted(words & listed or listed))}, which the plugin lists in service_keys; take a key off "
-            "that list if `build` needs it"
-        ) from error
+        hint = (
+            f"`build` doesn't get {', '.join(sorted(words & listed or listed))}, which the plugin lists in "
+            "service_keys; take a key off that list if `build` needs it"
+        )
+        if words & listed:
+            raise ConfigError(f"{type(error).__name__}: {error}. {hint}") from error
+        if listed and words.isdisjoint(map(plain_key, given)):
+            error.add_note(hint)
+        raise
 
 
 def unknown_key(name: str, known: Iterable[str]) -> str:

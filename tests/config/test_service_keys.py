@@ -94,12 +94,25 @@ def test_neither_a_listed_key_nor_its_variable_counts():
     [
         (lambda plugin, options: options["seats_token"], "seats_token"),
         (lambda plugin, options: plugin.parse(options)["seats_debug"], "seats_debug"),
-        (lambda plugin, options: options.get("seats_token").encode(), "seats_debug, seats_token"),
+        (lambda plugin, options: int(options.get("seats_token", "")), "seats_debug, seats_token"),
     ],
 )
 def test_a_build_that_needs_a_listed_key_is_told_why_it_lacks_it(plan, read, named):
-    with pytest.raises(CannotStart, match=f"test_service_keys.py:.* get {named}, which the plugin lists in service_k"):
+    with pytest.raises(CannotStart, match=f"doesn't get {named}, which the plugin lists in service_keys"):
         build_machine(plan(Declared({"seats_token", "seats_debug"}, read)))
+
+
+def test_a_bug_in_build_keeps_its_traceback_and_gains_a_note(plan):
+    with pytest.raises(AttributeError) as caught:
+        build_machine(plan(Declared({"seats_token"}, lambda plugin, options: options.get("seats_token").encode())))
+    assert "doesn't get seats_token, which the plugin lists in service_keys" in caught.value.__notes__[0]
+
+
+def test_without_a_list_the_service_and_the_hashes_get_what_build_has_made_of_the_options(plan):
+    """As in release 0.8. With other hashes, the upgrade would be a deployment."""
+    made = plan(Undeclared(read=lambda plugin, options: options.setdefault("seats_rows", "9")))
+    build_machine(made)
+    assert made.config.machine_options == OPTIONS | {"seats_rows": "9"}
 
 
 def test_an_error_about_another_key_stays_as_it_is():

@@ -168,7 +168,7 @@ def _node_services(
     """Return the node, with the services for its history, and for its machine's files and source."""
     files, node = files_of(machine), operations.node
     earlier = HistoryService(reactor, plan, node, history)
-    operations.archive, operations.earlier, node.purger.end_replays = history.archive, earlier, earlier.purge
+    operations.archive, operations.earlier, node.purger.erase_history = history.archive, earlier, earlier.purge
     service: Any = node
     if files:
         service = MachineFiles(files, plan.config.data_dir, node, reactor)
@@ -191,13 +191,17 @@ def _located_errors(config: Config) -> Iterator[None]:
     try:
         yield
     except ConfigError as error:
-        raise CannotStart(str(config.located(error))) from None
+        raise CannotStart(_with_notes(str(config.located(error)), error)) from None
     except ValueError as error:
         # Such as a path with a null character, or `int(options["limit"])` in a plugin's `build`.
         from txraft.user_code.redaction import redacted
 
         place = redacted(error)
-        raise CannotStart(f"{config.file}: {error}" + (place and f" ({place})")) from None
+        raise CannotStart(_with_notes(f"{config.file}: {error}" + (place and f" ({place})"), error)) from None
+
+
+def _with_notes(message: str, error: Exception) -> str:
+    return "\n".join([message, *getattr(error, "__notes__", ())])
 
 
 def build_machine(plan: Plan) -> IStateMachine:

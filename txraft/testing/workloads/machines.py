@@ -56,7 +56,7 @@ def find_simulated(machine: str, options: Mapping[str, str]) -> Any:
         why = " ".join(str(error).split())
         raise ConfigError(f"state_machine: {machine} cannot be simulated, see ISimulatedPlugin: {why}") from error
     check_service_keys(plugin, options)
-    build_with(plugin, options)
+    build_with(plugin, dict(options))
     if isinstance(plugin, TypedPlugin):
         require_deterministic(plugin.machine)
     return plugin
@@ -110,7 +110,7 @@ class MachineWorkload:
         return Replica(self._build, self._plugin.check, self.chronicle, name, self._seed)
 
     def _build(self) -> Any:
-        return build_with(self._plugin, self._options)
+        return build_with(self._plugin, dict(self._options))
 
     def draw(self, rng: random.Random) -> tuple[str, ...]:
         return rng.choice(("command", "command", "query")), str(rng.randrange(2**32))
