@@ -354,6 +354,12 @@ def test_a_short_test_passes_and_fails(tmp_path, runner, text):
     assert "raftctl simulate --seed" in result.stdout
 
 
+def test_the_command_that_repeats_a_run_lacks_the_keys_of_the_service(monkeypatch):
+    monkeypatch.setattr("tests.support.broken_machines.Plugin.service_keys", {"guests_pin"}, raising=False)
+    message = str(caught("random_choice", options={"guests_pin": "hunter2", "guests_most": "5"}))
+    assert "--option guests_most=5" in message and "hunter2" not in message
+
+
 def test_replay_runs_a_script(tmp_path):
     path = tmp_path / "script.txt"
     path.write_text(script(Options.expand(1, machine="tests.support.broken_machines:sound"), [], "why"))

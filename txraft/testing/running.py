@@ -12,6 +12,7 @@ from collections.abc import Mapping
 
 import attrs
 
+from txraft.config_values import build_options
 from txraft.testing.campaign import Totals
 from txraft.testing.checks.spins import ENDLESS_CALL
 from txraft.testing.faults.profiles import ALL, profile_of
@@ -56,11 +57,13 @@ def simulate(
     :raises AssertionError: a run failed. The message says what is wrong, and which command repeats the run.
     :raises ConfigError: the machine can't be found, or doesn't provide `ISimulatedPlugin`.
     """
-    for mistake in tolerated_mistakes(find_simulated(machine, options or {})):
+    plugin = find_simulated(machine, options or {})
+    machine_options = tuple(sorted(build_options(plugin, dict(options or {})).items()))
+    for mistake in tolerated_mistakes(plugin):
         warnings.warn(mistake, stacklevel=2)
     totals, warned = Totals(), set[str]()
     for seed in range(first_seed, first_seed + seeds):
-        run = Options.expand(seed, profile, machine, tuple(sorted((options or {}).items())))
+        run = Options.expand(seed, profile, machine, machine_options)
         began = time.process_time()
         try:
             report = run_options(attrs.evolve(run, is_strict=strict))
