@@ -69,6 +69,6 @@ def test_the_upgrade_is_no_deployment_and_then_the_late_file_counts(tmp_path, tm
         upgrade(cluster, NEW)
         cluster._wait(have_new_snapshots, "each server has a snapshot")
         assert cluster.outcome() == KEPT and not backup_has_plain_hash("after")
-        assert "standby" not in cluster.logs()
+        assert "from the active code" not in cluster.logs()
         cluster.crash(NEW.changed({"app/price": "5"}))
         assert (cluster.outcome(), cluster.order(), cluster.logged_alarms()) == (KEPT, {"5"}, [])

@@ -169,7 +169,7 @@ def test_an_unchanged_key_is_still_the_active_code(tmp_path, stack):
     port = serve_stall(tmp_path, stack, 3)
     wait_until(lambda: ask(port, "total").isdigit(), "the replay")
     assert int(ask(port, "5")) == SOLD + 5 * 3
-    assert "standby" not in (tmp_path / "output").read_text()
+    assert "from the active code" not in (tmp_path / "output").read_text()
 
 
 @pytest.mark.long

@@ -52,7 +52,7 @@ def test_an_unchanged_project_is_still_the_active_code(tmp_path, stack, release,
     expected = 1 if release == CURRENT.release else 2
     wait_until(lambda: activations(tmp_path) == expected, "a further entry only records a new level")
     output = (tmp_path / "output").read_text()
-    assert "standby" not in output and LOGGED_ALARM.findall(output) == []
+    assert "from the active code" not in output and LOGGED_ALARM.findall(output) == []
 
 
 def test_a_changed_project_replays_with_the_archived_source_and_data_file(tmp_path, stack, release, kind):

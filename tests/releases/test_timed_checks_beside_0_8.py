@@ -51,4 +51,4 @@ def test_each_release_leads_a_timed_check_that_finds_no_difference(tmp_path, tmp
             assert (found["result"], found["equal"]) == ("not checked", [])
             assert other.server_id in found["why_unchecked"] and "ran txraft 0.8" in found["why_unchecked"]
     assert (cluster.outcome(), cluster.logged_alarms()) == (KEPT, [])
-    assert "standby" not in cluster.logs()
+    assert "from the active code" not in cluster.logs()
