@@ -421,6 +421,8 @@ def test_members_tells_a_changed_key_from_changed_code_and_a_failed_standby_from
     world.run(0.5)
     found = [(each["changed_keys"], each["code_failed"]) for each in operations(world, "s3").members()]
     assert found == [(("debug",), False), ((), True), ((), False)]
+    servers = operations(world, "s3").health.look().servers
+    assert [(each.changed_keys, each.code_failed) for each in servers] == found
 
 
 def test_several_changed_keys_are_not_mistaken_for_a_changed_module():

@@ -46,7 +46,8 @@ class ServerHealth:
     :ivar state: "up"; "warning": a problem is about it; "out": it runs, but can't serve; "down".
     :ivar why_down: such as "connection refused"; empty unless it is down.
     :ivar lag: how many of the leader's entries it lacks.
-    :ivar machine_version: as in `MemberStatus`, like `fingerprint` and `has_active_code`.
+    :ivar machine_version: as in `MemberStatus`, like `fingerprint`, `has_active_code`, `code_failed` and
+        `changed_keys`.
     :ivar distribution: the installed package that has this code, such as "shop 1.4.0"; empty if none is known.
     """
 
@@ -68,6 +69,8 @@ class ServerHealth:
     fingerprint: str = ""
     has_active_code: bool | None = None
     distribution: str = ""
+    code_failed: bool = False
+    changed_keys: tuple[str, ...] = ()
 
 
 @attrs.frozen
@@ -319,6 +322,8 @@ class Health:
             fingerprint=member.fingerprint,
             has_active_code=member.has_active_code,
             distribution=report.distribution if report else "",
+            code_failed=member.code_failed,
+            changed_keys=member.changed_keys,
         )
 
 

@@ -49,10 +49,12 @@ function versionsOf(own, active = "") {
   return others.length ? `v${version} (${others.join(", ")})` : version && `v${version}`;
 }
 
-function machineOf({ machine_version, fingerprint, has_active_code, distribution }) {
+function machineOf({ machine_version, fingerprint, has_active_code, distribution, code_failed, changed_keys }) {
   const version = machine_version && `${health.machine.name} ${versionsOf(machine_version, health.machine.version)}`;
-  const code = has_active_code ? "active code" : `${has_active_code === false ? "changed code" : "code"} ${fingerprint}`;
-  return [version, fingerprint && withPackage(code, distribution)].filter(Boolean).join(" · ");
+  const changed = changed_keys?.length ? `changed key ${changed_keys.join(", ")}` : `changed code ${fingerprint}`;
+  const code = has_active_code ? "active code" : has_active_code === false ? changed : `code ${fingerprint}`;
+  const failed = code_failed && "FAILED on standby";
+  return [version, fingerprint && withPackage(code, distribution), failed].filter(Boolean).join(" · ");
 }
 
 const noOutlook = (verdict) =>
