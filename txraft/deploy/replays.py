@@ -180,20 +180,21 @@ class Replays:
         self._probe.addBoth(ended)
 
     def _prune(self, raft: Raft, archive: ISourceArchive, active: Activate) -> None:
-        """
-        Delete source archives that aren't needed to replay the log from either of the two newest snapshots. The older
-        snapshot counts because the newest may turn out to be damaged.
-        """
-        first_index = min((each.meta.last_index for each in self._store.kept()[:2]), default=0) + 1
+        """Delete the source archives that no replay needs."""
+        first_index = self._earliest_start()
         if first_index <= self._state.origin or self._pruned == (first_index, active):
             return
         self._pruned = first_index, active
-        archive.keep_only(self.codes_needed(raft, first_index))
+        archive.keep_only(self.codes_needed(raft))
 
-    def codes_needed(self, raft: Raft, first_index: int) -> list[Activate]:
-        """Return the versions of the code that a replay from `first_index` to the end of the log may need."""
+    def _earliest_start(self) -> int:
+        """Return the entry after the second newest snapshot. A replay begins there if the newest one is damaged."""
+        return min((each.meta.last_index for each in self._store.kept()[:2]), default=0) + 1
+
+    def codes_needed(self, raft: Raft) -> list[Activate]:
+        """Return the versions of the code that a replay of the log may need."""
         later = [entry for _, entry in unapplied(raft) if isinstance(entry, Activate)]
-        return [*self._codes_from(first_index), *later]
+        return [*self._codes_from(self._earliest_start()), *later]
 
     def _codes_from(self, index: int) -> list[Activate]:
         """Return the versions of the code that are needed to replay the log from `index` on, oldest first."""

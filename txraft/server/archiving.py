@@ -63,12 +63,12 @@ def around_node(
 
 def _include_in_purges(service: SourceArchive, node: RaftNode) -> None:
     """Let a purge delete old source archives first, so that none can move into the history after that is cleared."""
-    clear_history = node.purger.end_replays
+    clear_history = node.purger.erase_history
 
     async def purge() -> None:
         if node.raft is None or node.failure is not None or not service.running:
             raise Stopped("this server is not running")
-        await service.purge(node.replays.codes_needed(node.raft, node.snapshots.newest_index + 1))
+        await service.purge(node.replays.codes_needed(node.raft))
         await clear_history()
 
-    node.purger.end_replays = lambda: Deferred.fromCoroutine(purge())
+    node.purger.erase_history = lambda: Deferred.fromCoroutine(purge())

@@ -43,7 +43,7 @@ class Purger:
     """
     Purges one server. A second request waits for the first.
 
-    :ivar end_replays: ends the children that read the history, and fires when their files are gone.
+    :ivar erase_history: deletes the old source archives and the history, and ends the children that read it.
     """
 
     def __init__(
@@ -52,7 +52,7 @@ class Purger:
         """:param catch_up: see `RaftNode.catch_up`."""
         self._server, self._keeper, self._catch_up = server, keeper, catch_up
         self._store: Any = IPurgeableStore(store, None)
-        self.end_replays: Callable[[], Deferred[None]] = lambda: succeed(None)
+        self.erase_history: Callable[[], Deferred[None]] = lambda: succeed(None)
         self._lock = DeferredLock()
 
     def purge(self) -> Deferred[Purged]:
@@ -80,7 +80,7 @@ class Purger:
         self._trusted_raft()
         set_aside = await self._store.purge(snapshot)
         # Only now, or another child could still begin with the old files.
-        await self.end_replays()
+        await self.erase_history()
         return Purged(snapshot, set_aside)
 
     def _trusted_raft(self) -> Raft:
