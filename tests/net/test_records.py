@@ -10,6 +10,7 @@ from __future__ import annotations
 import gc
 import random
 import ssl
+import sys
 
 import pytest
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
@@ -172,10 +173,30 @@ def test_what_a_server_writes_in_the_middle_of_a_key_update_keeps_its_order(pair
     assert pair.client.decrypt(pair.sent()) == b"one two three"
 
 
-def test_a_plugin_may_write_a_bytearray(pair):
-    for data in (b"one ", bytearray(b"two "), b"three"):
+def test_a_plugin_may_write_whatever_pyopenssl_takes(pair):
+    for data in (b"one ", bytearray(b"two "), memoryview(b"three "), "four"):
         pair.server.write(data)
-    assert pair.client.decrypt(pair.sent()) == b"one two three"
+    assert pair.client.decrypt(pair.sent()) == b"one two three four"
+    assert calls_of_an_echo(pair) == 0
+
+
+def test_a_write_that_interrupts_a_read_does_not_change_its_data(directory, pair):
+    """From Python 3.12 on, a finalizer may run after any call. Another thread may do so, too."""
+    other = Pair(directory, pair.tls)
+    assert pair.server_reads(pair.client.encrypt(b"this leaves a free buffer"))
+    request = pair.client.encrypt(b"hello")
+
+    def interrupt(frame, event, function):
+        if event == "c_return" and function.__name__ == "SSL_read":
+            other.server.write(b"other data")
+
+    before = sys.getprofile()
+    sys.setprofile(interrupt)
+    try:
+        assert pair.server_reads(request) == b"hello"
+    finally:
+        sys.setprofile(before)
+    assert other.client.decrypt(other.sent()) == b"other data"
 
 
 def test_a_request_that_comes_together_with_the_end_is_answered(pair):

@@ -262,3 +262,13 @@ def test_new_clients_share_a_context_until_a_file_changes(tmp_path):
     assert shake_hands(first, tmp_path / US) == "TLSv1.3"
     with pytest.raises(ValueError, match=r"ca.pem/ca.pem or its key can't be used"):
         make_context(str(own / "ca.pem"))
+
+
+def test_a_dangling_link_to_a_certificate_is_named_although_the_context_without_one_is_shared(tmp_path):
+    write_certificates(str(tmp_path), [US], ["alice"])
+    for name in ("client.pem", "client.key"):
+        (tmp_path / "alice" / name).unlink()
+    make_context(str(tmp_path / "alice"))
+    (tmp_path / "alice" / "client.pem").symlink_to("nowhere")
+    with pytest.raises(ValueError, match=r"client.pem or its key can't be used"):
+        make_context(str(tmp_path / "alice"))

@@ -13,6 +13,7 @@ from typing import Any, Generic, TypeVar, cast
 
 from txraft.client.blocking_connection import RECEIVE_BYTES
 from txraft.client.blocking_pool import BlockingPool
+from txraft.client.connection import SERVER_CLOSED
 from txraft.client.driver import Driver, Link, Methods, in_turn, news_of, result_of
 from txraft.client.protocol import TIMEOUT_S
 from txraft.client.remote import LoopCaller, part_for
@@ -180,7 +181,7 @@ class _Connection(asyncio.BufferedProtocol):
         self._link.made(transport.write, transport.abort)
 
     def connection_lost(self, error: Exception | None) -> None:
-        self._link.lost(str(error or "the server has closed the connection"), error)
+        self._link.lost(str(error or SERVER_CLOSED), error)
 
 
 class _EncryptedConnection(_Connection):

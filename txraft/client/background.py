@@ -30,7 +30,7 @@ from math import inf
 from time import monotonic
 from typing import Any
 
-from txraft.client.connection import CONNECT_S
+from txraft.client.connection import CONNECT_S, SERVER_CLOSED
 from txraft.client.driver import Driver, Link, OnOutcome, in_turn
 from txraft.client.protocol import ClientProtocol
 from txraft.net.client_tls import Encryption, make_context
@@ -45,7 +45,6 @@ How often the thread drops cancelled timers, and ends if nothing is left.
 The pause doubles each time. So a program that makes a client for each short lock doesn't pile up threads.
 """
 
-_CLOSED = "the server has closed the connection"
 _RECEIVE_BYTES = 64 << 10
 _SELECT_S = 0.2
 """On Windows, Ctrl-C takes effect only when `select` returns."""
@@ -340,7 +339,7 @@ class _Connection:
     def _receive(self) -> bytes:
         data: bytes = self.socket.recv(_RECEIVE_BYTES)
         if not data:
-            raise ConnectionError(_CLOSED)
+            raise ConnectionError(SERVER_CLOSED)
         return data
 
     def write(self, data: bytes) -> None:
@@ -361,4 +360,4 @@ class _Connection:
         if data:
             self._link.received(data)
         if self._tls is not None and self._tls.has_ended:
-            self._link.lost(_CLOSED)
+            self._link.lost(SERVER_CLOSED)

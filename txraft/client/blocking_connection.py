@@ -23,7 +23,7 @@ import attrs
 
 from txraft.client.background import Bell, open_socket, wait_for_sockets
 from txraft.client.calls import Goodbye, margin_s
-from txraft.client.connection import CONNECT_S, SILENCE_S
+from txraft.client.connection import CONNECT_S, SERVER_CLOSED, SILENCE_S
 from txraft.client.driver import begin
 from txraft.client.protocol import ClientProtocol, Ready
 from txraft.client.scout import Scout
@@ -429,7 +429,7 @@ class BlockingConnection:
         """Return whether the server has sent something."""
         try:
             if not (data := connection.recv(RECEIVE_BYTES)):
-                raise ConnectionError("the server has closed the connection")
+                raise ConnectionError(SERVER_CLOSED)
         except _NOT_NOW as error:
             raise_if_from_handler(error, connection)
             return False
@@ -535,7 +535,7 @@ def _ask(connection: socket.socket, scout: Scout) -> None:
     is_answered = False
     while not (is_answered or scout.is_lost):
         if not (data := connection.recv(RECEIVE_BYTES)):
-            raise ConnectionError("the server has closed the connection")
+            raise ConnectionError(SERVER_CLOSED)
         is_answered = scout.received(data)
 
 

@@ -52,6 +52,8 @@ REFRESH_S = 30.0
 DRAIN_S = 0.5
 """How long a client waits for a follower's answers before it repeats the calls at a better server."""
 
+SERVER_CLOSED = "the server has closed the connection"
+
 _WRONG_PORT = " (is this its client_port? If the servers encrypt, pass tls_dir. Or has it reached max_clients?)"
 
 _TLS_ADVICE = {

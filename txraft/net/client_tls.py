@@ -15,7 +15,7 @@ from txraft.util.watched import Watched, stamp
 _PAIRS = (("server.pem", "server.key"), ("client.pem", "client.key"), ("tls.crt", "tls.key"))
 """The names of a certificate and its key. The last are those of Kubernetes and cert-manager."""
 
-_RECORD_BYTES = 1 << 14
+RECORD_BYTES = 1 << 14
 """TLS puts at most this much data into one record."""
 
 
@@ -103,11 +103,11 @@ def _shared_context(directory: str) -> ssl.SSLContext:
     except OSError as error:
         raise_if_from_handler(error)
         return _load(directory)  # It names the problem.
-    return _cached_context(directory, *stamps)
+    return _cached_context(directory, has_only_authority(directory), *stamps)
 
 
 @lru_cache(8)
-def _cached_context(directory: str, *stamps: object) -> ssl.SSLContext:
+def _cached_context(directory: str, *facts: object) -> ssl.SSLContext:
     return _load(directory)
 
 
@@ -166,7 +166,7 @@ class Encryption:
         try:
             # OpenSSL takes only one record at a time, so it holds back no part of the next one.
             while self._incoming.pending and not self.has_ended:
-                pieces.append(self._tls.read(_RECORD_BYTES))
+                pieces.append(self._tls.read(RECORD_BYTES))
                 self.has_ended = not pieces[-1]
         except ssl.SSLWantReadError:
             pass

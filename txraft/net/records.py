@@ -15,49 +15,47 @@ from typing import Any
 
 from OpenSSL import SSL
 
-RECORD_BYTES = 1 << 14
-"""TLS puts at most this much data into one record."""
+from txraft.net.client_tls import RECORD_BYTES
 
 _BUFFER_BYTES = 2 * RECORD_BYTES
 """Enough for an encrypted record, and for a key update before it."""
 
-# These names aren't public. If pyOpenSSL removes one, `Buffer.connection` returns ordinary connections.
+# These names aren't public. If pyOpenSSL removes one, `new_connection` returns ordinary connections.
 _lib: Any = getattr(SSL, "_lib", None)
 _ffi: Any = getattr(SSL, "_ffi", None)
 _FUNCTIONS = ("BIO_get_mem_data", "BIO_read", "BIO_write", "SSL_read", "SSL_write")
 _ATTRIBUTES = ("_ssl", "_into_ssl", "_from_ssl", "_raise_ssl_error")
 
+_free_buffers: list[Any] = []
+"""OpenSSL writes into these. Each call takes one out, since another thread or a finalizer may interrupt it."""
 
-class Buffer:
-    """The memory into which OpenSSL writes. All connections of one thread may share it."""
 
-    def __init__(self) -> None:
-        self._memory = None
-        if _ffi is not None and all(hasattr(_lib, name) for name in _FUNCTIONS):
-            self._memory = _ffi.new("char[]", _BUFFER_BYTES)
+def new_connection(context: SSL.Context) -> SSL.Connection:
+    """Return a connection without a socket. It is a `QuickConnection` if pyOpenSSL allows that."""
+    if _ffi is not None and all(hasattr(_lib, name) for name in _FUNCTIONS):
+        connection = QuickConnection(context, None)
+        if all(hasattr(connection, name) for name in _ATTRIBUTES):
+            return connection
+    return SSL.Connection(context, None)
 
-    def connection(self, context: SSL.Context) -> SSL.Connection:
-        """Return a new connection without a socket. It is a `QuickConnection` if pyOpenSSL allows that."""
-        if self._memory is not None:
-            connection = QuickConnection(context, self._memory)
-            if all(hasattr(connection, name) for name in _ATTRIBUTES):
-                return connection
-        return SSL.Connection(context, None)
+
+def _take_buffer() -> Any:
+    try:
+        return _free_buffers.pop()
+    except IndexError:
+        return _ffi.new("char[]", _BUFFER_BYTES)
 
 
 class QuickConnection(SSL.Connection):
     """A connection of pyOpenSSL with two more methods. Use these only after the handshake."""
 
-    def __init__(self, context: SSL.Context, memory: Any) -> None:
-        super().__init__(context, None)
-        self._memory = memory
-        self._written = _ffi.buffer(memory)
-        self._held_error: SSL.Error | None = None
+    _held_error: SSL.Error | None = None
 
-    def encrypt(self, data: bytes) -> tuple[bytes, bytes]:
-        """Return what to send, and the rest of the data. Pass that rest to `send`."""
+    def encrypt(self, data: bytes | bytearray | str) -> tuple[bytes, bytes]:
+        """Return what to send, and the rest of the data. If there is a rest, pass it to `send`."""
         if not isinstance(data, bytes):
-            return b"", data  # pyOpenSSL takes a plugin's bytearray, too.
+            data = data.encode() if isinstance(data, str) else bytes(data)  # pyOpenSSL takes these, too.
+        buffer = _take_buffer()
         records = []
         done = 0
         while done < len(data):
@@ -66,22 +64,28 @@ class QuickConnection(SSL.Connection):
                 self._hold_error(size)
                 break
             done += size
-            records.append(self._written[: _lib.BIO_read(self._from_ssl, self._memory, _BUFFER_BYTES)])
+            records.append(_ffi.unpack(buffer, _lib.BIO_read(self._from_ssl, buffer, _BUFFER_BYTES)))
+        _free_buffers.append(buffer)
         return b"".join(records), data[done:]
 
     def decrypt(self, received: bytes) -> tuple[bytes, bool]:
         """Return the data of all complete records, and whether `recv` and `bio_read` would find nothing more."""
         if _lib.BIO_write(self._into_ssl, received, len(received)) != len(received):
             raise MemoryError
+        buffer = _take_buffer()
         pieces = []
-        while (size := _lib.SSL_read(self._ssl, self._memory, _BUFFER_BYTES)) > 0:
-            pieces.append(self._written[:size])
+        is_all = False
+        while (size := _lib.SSL_read(self._ssl, buffer, _BUFFER_BYTES)) > 0:
+            pieces.append(_ffi.unpack(buffer, size))
             # OpenSSL takes only one record at a time, so it holds back no part of the next one.
             if not _lib.BIO_get_mem_data(self._into_ssl, _ffi.NULL):
                 # It may have answered a key update.
-                return b"".join(pieces), not _lib.BIO_get_mem_data(self._from_ssl, _ffi.NULL)
-        self._hold_error(size)
-        return b"".join(pieces), False
+                is_all = not _lib.BIO_get_mem_data(self._from_ssl, _ffi.NULL)
+                break
+        else:
+            self._hold_error(size)
+        _free_buffers.append(buffer)
+        return b"".join(pieces), is_all
 
     def _hold_error(self, result: int) -> None:
         """Take OpenSSL's error now, since the next call on any connection would mistake it for its own."""

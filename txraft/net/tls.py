@@ -31,13 +31,14 @@ from twisted.logger import Logger
 from twisted.protocols.policies import WrappingFactory
 from twisted.protocols.tls import TLSMemoryBIOFactory, TLSMemoryBIOProtocol
 from twisted.python.failure import Failure
-from zope.interface import Provides, implementer, providedBy
+from zope.interface import implementer, providedBy
+from zope.interface.declarations import Provides
 
 from txraft.net.certificates import is_by_raftctl, names_in, server_id_in
 from txraft.net.client_tls import own_files
 from txraft.net.connections import LinkLogger
 from txraft.net.credentials import Credentials, client_credentials, how_to_renew, read_credentials
-from txraft.net.records import Buffer, QuickConnection
+from txraft.net.records import QuickConnection, new_connection
 from txraft.net.refused import refused_name
 from txraft.net.tcp import TLS_HANDSHAKE, certificate_of, write_now
 from txraft.util.watched import Watched
@@ -121,7 +122,6 @@ class Tls:
         self.connections: dict[_EncryptedConnection, None] = {}
         """All open connections, in the order in which they were opened."""
         self.refused: frozenset[str] = frozenset()
-        self._buffer = Buffer()
         self.use(credentials)
 
     def use(self, credentials: Credentials) -> None:
@@ -184,14 +184,14 @@ class Tls:
 
     def clientConnectionForTLS(self, tlsProtocol: TLSMemoryBIOProtocol) -> SSL.Connection:
         """Called by Twisted for each connection that this server dials."""
-        return self._buffer.connection(self._context)
+        return new_connection(self._context)
 
     def serverConnectionForTLS(self, tlsProtocol: TLSMemoryBIOProtocol) -> SSL.Connection:
         """Called by Twisted for each connection that this server accepts."""
         factory: Any = tlsProtocol.factory
         if not factory.is_mutual:
-            return self._buffer.connection(self._one_way_context)
-        return self._buffer.connection(self._password_context if factory.takes_passwords else self._context)
+            return new_connection(self._one_way_context)
+        return new_connection(self._password_context if factory.takes_passwords else self._context)
 
     def client_listener(
         self,
