@@ -226,7 +226,8 @@ def build_with(plugin: Any, options: dict[str, str]) -> Any:
     """
     Return a new machine of the plugin, built without the keys in `service_keys`.
 
-    :raises ConfigError: `build` has failed, and its error names such a key. An error that names no key gains a note.
+    :raises ConfigError: `build` has failed, and its error names such a key. An error that names no key, and quotes
+        no value, gains a note.
     """
     given = build_options(plugin, options)
     try:
@@ -236,11 +237,12 @@ def build_with(plugin: Any, options: dict[str, str]) -> Any:
         listed, words = service_keys_of(plugin), {*re.findall(r"\w+", plain_key(str(error)))}
         hint = (
             f"`build` doesn't get {', '.join(sorted(words & listed or listed))}, which the plugin lists in "
-            "service_keys; take a key off that list if `build` needs it"
+            "service_keys. Take a key off that list only if commands depend on it, since its value is then stored"
         )
         if words & listed:
             raise ConfigError(f"{type(error).__name__}: {error}. {hint}") from error
-        if listed and words.isdisjoint(map(plain_key, given)):
+        quotes_value = any(repr(text) in str(error) for text in given.values() if text)
+        if listed and words.isdisjoint(map(plain_key, given)) and not quotes_value:
             error.add_note(hint)
         raise
 

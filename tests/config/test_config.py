@@ -30,7 +30,8 @@ class SyntaxTests(SynchronousTestCase):
         self.assertEqual(parse("rpc_port=4000\r\nheartbeat_rate=20\r\n").heartbeat_rate, 20)
 
     def test_a_line_without_equals_sign_is_an_error(self) -> None:
-        self.assertEqual(problems_of("\nrpc_port 4000"), ["raft.conf:2: 'rpc_port 4000' is not key=value"])
+        self.assertEqual(problems_of("\nrpc_port 4000"), ["raft.conf:2: 'rpc_port ...' is not key=value"])
+        self.assertEqual(problems_of("x" * 99), [f"raft.conf:1: '{'x' * 80} ...' is not key=value"])
 
     def test_an_unknown_key_is_an_error_that_suggests_a_similar_one(self) -> None:
         self.assertEqual(

@@ -131,6 +131,9 @@ def test_an_error_about_another_key_stays_as_it_is():
         (Declared({"seats_tokn"}), "has 'seats_tokn', .* did you mean seats_token"),
         (Undeclared({"seats_token", "verbose"}), "has 'verbose', .* begin with seats_"),
         (Undeclared({"seats_token, seats_debug"}), "isn't one of its keys"),
+        (Undeclared({"seats_tokenseats_debug"}), "is a comma missing after seats_token"),
+        (Undeclared({"seats_debugseats_token"}), "is a comma missing after seats_debug"),
+        (Undeclared({"seats_*"}), "list full names"),
         (Undeclared({"admin_token_file"}), "has 'admin_token_file', "),
     ],
 )
@@ -141,7 +144,26 @@ def test_a_wrong_list_is_refused(plan, plugin, advice):
 
 def test_a_possible_typo_among_undeclared_keys_is_a_warning(plan):
     [warning] = plan(Undeclared({"seats_tokn", "seats_debug"})).warnings()
-    assert "seats_tokn, which isn't set. If you meant seats_token," in warning
+    assert "seats_tokn, but the settings have seats_token," in warning and "plugin or in the settings" in warning
+
+
+@pytest.mark.parametrize("is_set", [False, True])
+@pytest.mark.parametrize("name", ["seats_max_seats_per_row", "seats_loveseats_pin"])
+def test_a_key_may_have_the_prefix_twice(plan, name, is_set):
+    made = plan(Undeclared({name}), {"seats_max": "9"} | ({name: "4"} if is_set else {}))
+    assert (build_machine(made), made.warnings()) == ({"seats_max": "9"}, [])
+
+
+def test_the_list_is_no_key_of_raft_conf(plan):
+    with pytest.raises(CannotStart, match="service_keys is an attribute of the plugin"):
+        plan(Undeclared(), {"service_keys": "seats_token"})
+
+
+def test_a_wrong_value_of_another_key_is_not_blamed_on_the_list(plan):
+    plugin = Undeclared({"seats_token"}, lambda plugin, options: int(options["seats_fee"]))
+    with pytest.raises(CannotStart, match="'five'") as caught:
+        build_machine(plan(plugin, OPTIONS | {"seats_fee": "five"}))
+    assert "seats_token" not in str(caught.value)
 
 
 @pytest.mark.parametrize("value", [{"billing": "sk-123"}, ["sk-123"], {"sk-123"}, "sk-123", [123], len, True])

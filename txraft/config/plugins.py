@@ -174,10 +174,14 @@ def check_service_keys(plugin: IStateMachinePlugin, options: Mapping[str, str]) 
     if isinstance(listed, str):
         raise ConfigError(f'{start} is a string; write a set of names, such as {{"{prefix}token", "{prefix}debug"}}')
     for name in plain:
-        is_valid = re.fullmatch(re.escape(prefix) + r"[^\s,]+", name) if declared is None else name in known
+        # Python joins two strings that have no comma between them.
+        parts = re.split(f"(?<=[^_])(?={re.escape(prefix)})", name)
+        if name not in known and not known.isdisjoint(parts):
+            raise ConfigError(f"{start} has {name!r}; is a comma missing after {parts[0]}?")
+        is_valid = re.fullmatch(re.escape(prefix) + r"[^\s,*?]+", name) if declared is None else name in known
         if name in KEYS or not is_valid:
             meant = _meant(name, known, prefix)
-            advice = f"did you mean {meant}?" if meant else f"list only its own keys, which begin with {prefix}"
+            advice = f"did you mean {meant}?" if meant else f"list full names, which begin with {prefix}"
             raise ConfigError(f"{start} has {name!r}, which isn't one of its keys; {advice}")
 
 
@@ -201,7 +205,10 @@ def doubts_on_service_keys(plugin: IStateMachinePlugin, options: Mapping[str, st
     given = {*map(plain_key, options)}
     for name in sorted(listed - given) if declared_keys(plugin) is None else ():
         if meant := _meant(name, given - listed, prefix):
-            yield f"service_keys has {name}, which isn't set. If you meant {meant}, correct it: that key is stored."
+            yield (
+                f"service_keys has {name}, but the settings have {meant}, which is stored. If they are the same key, "
+                "correct the typo in the plugin or in the settings."
+            )
 
 
 def counted_values(plugin: IStateMachinePlugin, options: Mapping[str, str]) -> dict[str, str]:

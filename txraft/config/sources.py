@@ -104,7 +104,8 @@ def plain_name(name: str) -> str:
 def _setting(line: str, where: str, problems: list[ConfigError]) -> list[Setting]:
     match = _SETTING.fullmatch(line)
     if match is None:
-        shown = line if len(line) <= 80 else f"{line[:80]}..."
+        # What follows the first word may be a secret.
+        shown = re.sub(r"(?s)\s.*|(?<=.{80}).+", " ...", line)
         problems.append(ConfigError(f"{shown!r} is not key=value", where))
         return []
     return [Setting(match[1] or match[2], _without_comment(match[3]), where)]
