@@ -179,14 +179,14 @@ def test_members_shows_versions_of_parts_only_where_they_differ_and_a_dash_for_w
 
 
 def test_members_names_a_changed_key_and_marks_a_failed_standby():
-    more = {"changed_keys": ["fee", "debug"]}, {"code_failed": True}, {"code_differs": True}
+    more = {"changed_keys": ["fee", "debug"]}, {"code_failed": True, "fingerprint": "cc"}, {"code_differs": True}
     standby = {"fingerprint": "bb", "has_active_code": False}
     rows = [row | standby | each for row, each in zip(operations()[1].members(), more, strict=True)]
     lines = tables.cluster({"members": rows, "machine": {"name": "seats", "version": "", "fingerprint": "bb"}})
     assert [line[lines[0].index("code") :] for line in lines[1:4]] == [
         "changed key (fee, debug), on standby",
-        "changed (bb), FAILED on standby",
-        "changed (bb), on standby, computes another state",
+        "changed (cc), FAILED on standby",
+        "changed dependency, on standby, computes another state",
     ]
 
 

@@ -150,7 +150,7 @@ def test_a_key_that_differs_between_the_initial_members_never_keeps_a_new_member
     world = with_a_past({name: keyed(plain, node=name, limit="9000") for name in IDS}, passive=1)
     join(world, "s4", keyed(plain, node="s4", limit="9000"))
     wait_for(world, {"node": "", "limit": "9000"})
-    assert "differ in the key node," in world.reasons("s4")["hosts_differ"].sentence
+    assert "have differed in the key node," in world.reasons("s4")["hosts_differ"].sentence
 
 
 def test_a_release_may_bring_a_key_that_differs_on_each_host():
@@ -300,6 +300,7 @@ def test_the_wait_ends_after_15_s_despite_a_new_leader_and_health_names_the_key_
     world.wait(lambda: world.is_ready(last))
     (reason,) = minority_warnings(world)
     assert "the key limit" in reason.sentence and "token" not in reason.sentence and "100" not in reason.sentence
+    assert "Correct each wrong value, and then restart" in reason.sentence
     assert (reason.grace_s, reason.is_out, world.sell(5000)) == (0, False, 1100)
     world.deploy("s1", keyed(code, **RIGHT))
     wait_for(world, RIGHT)
@@ -382,8 +383,9 @@ def test_the_change_that_ends_the_counting_of_a_key_warns_by_its_name(code, chan
     world = with_a_past(keyed(code, limit="9000", token="same"), size=1, passive=1)
     world.start("s2", keyed(code, token="same"))
     (warning,) = warnings_of(world, **change)
-    assert "differ in the key limit, so" in warning and "No command may depend" in warning
+    assert "have differed in the key limit, so" in warning and "No command may depend" in warning
     assert "`service_keys`" in warning and "9000" not in warning
+    assert "may have diverged" in warning and "rebuild --keep" in warning and "odd number" in warning
 
 
 def test_a_key_that_has_always_differed_causes_no_further_warning_of_a_change():
@@ -429,3 +431,9 @@ def test_several_changed_keys_are_not_mistaken_for_a_changed_module():
     code = attrs.evolve(Code("code", {"shop": "aa"}), keys=TYPO, alias=Code("alias", {"shop": "bb"}))
     active = Activate("code", code.modules, 1, keys={"limit": "1000", "token": "old"})
     assert texts.changes(code, active) == " (in the key limit, the key token)"
+
+
+def test_a_key_that_is_new_in_service_keys_is_not_called_changed():
+    code = attrs.evolve(Code("code", {"shop": "aa"}), keys={"limit": "1000"})
+    active = Activate("code", code.modules, 1, keys=RIGHT)
+    assert texts.changes(code, active) == " (in the key token that `build` no longer gets)"

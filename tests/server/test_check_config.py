@@ -91,3 +91,5 @@ async def test_a_changed_key_is_named_without_its_values(project):
         [note] = check(**{name: value})
         assert f"the key {name} has changed" in note and "deployment" in note and "service_keys" in note
         assert "10" not in note
+    plugin.service_keys = {"shop_token", "shop_fee"}
+    assert check() == ["note: the key shop_fee is new in service_keys, so it stops counting with this deployment"]

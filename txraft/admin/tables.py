@@ -106,7 +106,7 @@ def _deployed(found: Sequence[Answer], machine: Answer) -> dict[str, list[str | 
     """Return the columns about the state machine, by their headers. A column without any value is left out."""
     columns = {
         printable(machine["name"]): [_versions(each["machine_version"], machine["version"]) or None for each in found],
-        "code": [_code(member) for member in found],
+        "code": [_code(member, machine) for member in found],
     }
     return {header: column for header, column in columns.items() if any(column)}
 
@@ -118,13 +118,15 @@ def _versions(own: str, active: str = "") -> str:
     return f"v{version} ({', '.join(others)})" if others else version and f"v{version}"
 
 
-def _code(member: Answer) -> str | None:
+def _code(member: Answer, machine: Answer) -> str | None:
     if member["has_active_code"] is None:
         return member["fingerprint"] or None
     if member["has_active_code"]:
         return "active"
     keys = member.get("changed_keys")
-    changed = f"changed key ({', '.join(keys)})" if keys else f"changed ({member['fingerprint']})"
+    is_same_source = machine["fingerprint"] == member["fingerprint"]
+    other = "changed dependency" if is_same_source else f"changed ({member['fingerprint']})"
+    changed = f"changed key ({', '.join(keys)})" if keys else other
     if member.get("code_failed"):
         return f"{changed}, FAILED on standby"
     return f"{changed}, on standby{', computes another state' if member.get('code_differs') else ''}"

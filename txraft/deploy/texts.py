@@ -164,6 +164,8 @@ def _changed_names(own: Code, active: Activate) -> list[str]:
     keys = active.differing_keys(code)
     if code.fingerprint != active.fingerprint:
         keys = [name for name in keys if name not in (code.keys or {}).keys() & (active.keys or {})]
+    # Such a key may be unchanged in raft.conf, and new in `service_keys`.
+    keys = [name if name in (code.keys or {}) else f"{name} that `build` no longer gets" for name in keys]
     return [*names, *files, *_as_keys(keys), *_other_builds(own, active)]
 
 
@@ -255,7 +257,7 @@ def _undecided(facts: Facts, keys: Sequence[str]) -> str:
 def minority_keys(keys: Sequence[str]) -> str:
     return (
         f"No majority of the voters has the active value of {_keys(keys)}, so commands may run with a typo. Compare "
-        f"the hosts' settings, and restart each server that had a wrong value. {_KEYS_PAGE}"
+        f"the hosts' settings. Correct each wrong value, and then restart that server. {_KEYS_PAGE}"
     )
 
 
@@ -395,11 +397,13 @@ def uncounted(active: Activate | None) -> str:
 
 
 def uncounted_keys(keys: Sequence[str]) -> str:
-    """Return the warning that these keys differ between the hosts, and so don't count."""
+    """Return the warning that these keys have differed between the hosts, and so don't count."""
     return (
-        f"The servers differ in {_keys(keys)}, so each one uses its own value, and a change doesn't count as a "
-        "deployment. No command may depend on such a key. If one does, make the key equal on all servers, and restart "
-        f"them. If none does, list the key in the plugin's `service_keys`, which ends this warning. {_KEYS_PAGE}"
+        f"The servers have differed in {_keys(keys)}, so each one uses its own value, and a change doesn't count as a "
+        "deployment until an odd number of members all have the same value. No command may depend on such a key. If "
+        "one does, the replicas may have diverged: make the key equal on all servers, restart them, and run "
+        "`raftctl rebuild --keep SERVER` with a server that had the right value. "
+        f"If none does, list the key in the plugin's `service_keys`, which ends this warning. {_KEYS_PAGE}"
     )
 
 

@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from itertools import chain
 
 from txraft.config.plugins import counted_values
+from txraft.config_values import plain_key, service_keys_of
 from txraft.core.log import EntryKind
 from txraft.deploy.rules.own_code import id_of, wants_protection
 from txraft.deploy.texts import NEEDS_OPT_IN, changes
@@ -66,6 +67,9 @@ def _notes_on_keys(plan: Plan, code: Code | None, active: Activate | None) -> It
 
     keyed = with_keys(code, counted_values(plan.plugin, plan.config.machine_options))
     for name in active.differing_keys(id_of(keyed, active)):
+        if plain_key(name) in service_keys_of(plan.plugin):
+            yield f"note: the key {name} is new in service_keys, so it stops counting with this deployment"
+            continue
         yield (
             f"note: the key {name} has changed, so starting this server is a deployment. If no command depends on "
             "it, list it in the plugin's service_keys; see docs/configure.md#change-a-key-of-a-plugin"

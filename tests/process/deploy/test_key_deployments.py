@@ -186,6 +186,6 @@ def test_the_upgrade_from_0_7_is_no_deployment_and_then_a_key_counts(start, tmp_
     upgrade(cluster, new)
     cluster._wait(have_new_snapshots, "the keys count, and each server has a snapshot")
     assert cluster.outcome() == KEPT and "from the active code" not in cluster.logs()
-    assert "The servers differ in the key shop_node," in cluster.logs()
+    assert "The servers have differed in the key shop_node," in cluster.logs()
     cluster.crash(having(new, TXRAFT_SHOP_PRICE="5"))
     assert (cluster.outcome(), cluster.order(), cluster.logged_alarms()) == (KEPT, {"5"}, [])

@@ -51,7 +51,8 @@ function versionsOf(own, active = "") {
 
 function machineOf({ machine_version, fingerprint, has_active_code, distribution, code_failed, changed_keys }) {
   const version = machine_version && `${health.machine.name} ${versionsOf(machine_version, health.machine.version)}`;
-  const changed = changed_keys?.length ? `changed key ${changed_keys.join(", ")}` : `changed code ${fingerprint}`;
+  const other = fingerprint === health.machine?.fingerprint ? "changed dependency" : `changed code ${fingerprint}`;
+  const changed = changed_keys?.length ? `changed key ${changed_keys.join(", ")}` : other;
   const code = has_active_code ? "active code" : has_active_code === false ? changed : `code ${fingerprint}`;
   const failed = code_failed && "FAILED on standby";
   return [version, fingerprint && withPackage(code, distribution), failed].filter(Boolean).join(" · ");
