@@ -93,7 +93,7 @@ RULES = {
     "machine_extras monitoring net node reason_codes seams storage typed user_code.ownership util",
     "server.process.user_logging": "user_code.libraries user_code.ownership util",
     "server.check_config": "config.plugins core.log errors user_code interfaces deploy.rules deploy.texts server.plan "
-    "machine_extras server.check_class sessions storage",
+    "config_values machine_extras server.check_class sessions storage",
     "server.check_class": "config.keys core.log errors sessions storage typed user_code",
     "deploy.source_archive": "config.keys config.plugins config_values core.levels core.log deploy errors interfaces "
     "machine_extras node seams sessions storage.files storage.writer typed user_code util",
