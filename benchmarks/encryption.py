@@ -2,7 +2,8 @@
 Measures what TLS costs typed calls: python benchmarks/encryption.py [row ...]
 
 Three servers with `read_lease` get their load by turns with three that don't encrypt. Each caller has a connection of
-its own. A cluster and its callers are suspended between their turns. A ratio is the median of the pairs.
+its own. A ratio is the median of the pairs, so many short turns are best. A resting cluster isn't suspended, since that
+would cause an election, and new handshakes.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from collections.abc import Iterator
 import attrs
 import callers
 import servers
-from compare import Turn, by_turns, frozen_at_rest, lasting, parse_turns, ratios_of, summary
+from compare import Turn, by_turns, lasting, parse_turns, ratios_of, summary
 from load import Result, joined
 
 SETTINGS = "state_machine=encryption_machine:Values\nread_lease=100ms"
@@ -52,8 +53,6 @@ def started(row: Row, checkout: pathlib.Path, encrypts: bool, options: argparse.
     """Start a cluster and its callers. The turn's CPU times are the leader's, a follower's and the callers'."""
 
     def turn() -> Result:
-        # A client may have to connect again after the suspension.
-        calling.closed_loop(3 * row.callers, row.callers)
         result = timed()
         of_callers, *of_servers = result.cpu_s
         of_leader = of_servers.pop(cluster.index(servers.leader_of(cluster, servers.Server.reports_leading)))
@@ -90,7 +89,7 @@ def measure(row: Row, options: argparse.Namespace) -> None:
         sides |= {tls: (options.against, True), plain: (options.against, False)}
         pairs += [(tls, plain), ("TLS", tls), ("plain", plain)]
     with contextlib.ExitStack() as stack:
-        turns = [stack.enter_context(frozen_at_rest(started(row, *side, options))) for side in sides.values()]
+        turns = [stack.enter_context(started(row, *side, options)) for side in sides.values()]
         results = dict(zip(sides, by_turns(turns, options.turns), strict=True))
     for name, own in results.items():
         print(described(name, own))
