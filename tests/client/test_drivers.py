@@ -284,7 +284,7 @@ def test_an_ip_address_needs_no_thread_of_the_event_loop() -> None:
     async def main() -> None:
         loop: Any = asyncio.get_running_loop()
         loop.run_in_executor, asked = None, asyncio.Queue[tuple[str, int]]()
-        loop.create_connection = lambda factory, *address, ssl: asked.put(address)
+        loop.create_connection = lambda factory, *address: asked.put(address)
         async with AsyncClient(Bank, "127.0.0.1:1") as client:
             call = asyncio.ensure_future(client.call(Bank.balance, "ann"))
             assert await asyncio.wait_for(asked.get(), 10) == ("127.0.0.1", 1)

@@ -255,7 +255,7 @@ def test_new_clients_share_a_context_until_a_file_changes(tmp_path):
     write_certificates(str(tmp_path), [US], ["alice"])
     own = tmp_path / "alice"
     first = make_context(str(own))
-    assert make_context(str(own)).watched.current() is first.watched.current()
+    assert make_context(str(own)) is first
     (own / "client.key").write_text("half of a copy")
     with pytest.raises(ValueError, match=r"client.pem or its key can't be used"):
         make_context(str(own))

@@ -420,10 +420,10 @@ class BlockingConnection:
         if self._end_dialling():
             return
         if self._dialling is not None:
-            # Most attempts take less than a millisecond.
-            wait_s = min(wait_s, UNSHARED_S, (monotonic() - self._dialling.began_at) / 4)
-        # Looked up now, since gevent may have replaced it after the import.
-        (time.sleep if limit is None or self._dialling else limit.closed.wait)(wait_s)
+            self._dialling.ended.wait(min(wait_s, UNSHARED_S))
+        else:
+            # Looked up now, since gevent may have replaced it after the import.
+            (time.sleep if limit is None else limit.closed.wait)(wait_s)
 
     def _receive(self, connection: socket.socket) -> bool:
         """Return whether the server has sent something."""
@@ -472,10 +472,12 @@ class _Dialling:
     The socket is closed when both that thread and the client have dropped this object.
 
     :ivar socket: None until the connection is made. If it can't be made, `error` says why.
+    :ivar ended: is set when one of the two is there.
     """
 
     def __init__(self, server: tuple[str, int], client: BlockingConnection, scout: Scout | None = None):
-        self.scout, self.began_at = scout, monotonic()
+        self.scout = scout
+        self.ended = Flag()
         self.socket: socket.socket | None = None
         self.error: Exception | None = None
         self._server, self._tls, self._turn = server, client.tls, next(client._turns)
@@ -509,6 +511,7 @@ class _Dialling:
             self.error = error.with_traceback(None)
             if self.scout is not None:
                 self.scout.is_lost = True
+        self.ended.set()
 
     def _connect(self, limit_s: float) -> socket.socket:
         connection = open_socket(*self._server, self._turn, limit_s=limit_s)

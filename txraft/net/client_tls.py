@@ -75,8 +75,19 @@ def make_context(directory: str | None) -> ssl.SSLContext | None:
         return None
     # The program may change its directory.
     directory = os.path.abspath(directory)
+    try:
+        stamps = stamp(own_files(directory))
+    except OSError as error:
+        raise_if_from_handler(error)
+        stamps = [object()]  # No other client has this, so `_load` names the problem.
+    return _shared_context(directory, has_only_authority(directory), *stamps)
+
+
+@lru_cache(8)
+def _shared_context(directory: str, *state_of_files: object) -> ssl.SSLContext:
+    """Return the context of all clients that begin with these files. To make one takes half as long as a handshake."""
     context = _Renewing(ssl.PROTOCOL_TLS_CLIENT)
-    context.watched = Watched(partial(own_files, directory), partial(_shared_context, directory))
+    context.watched = Watched(partial(own_files, directory), partial(_load, directory))
     return context
 
 
@@ -94,21 +105,6 @@ class _Renewing(ssl.SSLContext):
 
     def wrap_bio(self, *args: Any, **kwargs: Any) -> ssl.SSLObject:
         return self.watched.current().wrap_bio(*args, **kwargs)
-
-
-def _shared_context(directory: str) -> ssl.SSLContext:
-    """Return the context that all clients with these files share. To load one takes half as long as a handshake."""
-    try:
-        stamps = stamp(own_files(directory))
-    except OSError as error:
-        raise_if_from_handler(error)
-        return _load(directory)  # It names the problem.
-    return _cached_context(directory, has_only_authority(directory), *stamps)
-
-
-@lru_cache(8)
-def _cached_context(directory: str, *facts: object) -> ssl.SSLContext:
-    return _load(directory)
 
 
 def _load(directory: str) -> ssl.SSLContext:
