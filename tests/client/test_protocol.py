@@ -132,6 +132,14 @@ def test_a_new_client_with_tls_makes_a_second_handshake_only_if_it_is_still_used
     assert [(scout.address, began) for scout, began in client.scouts.items()] == [("d:7", 0.05)]
 
 
+def test_a_new_client_with_tls_leaves_a_server_that_is_cut_off_at_once() -> None:
+    client = Client(encrypts=True)
+    client.query()
+    client.run()
+    client.reply(Welcome(VERSION, (), "", 1000, is_cut_off=True))
+    assert [*client.scouts.values()] == [0]
+
+
 def test_a_client_with_tls_follows_a_later_leader_at_once() -> None:
     client = Client(encrypts=True)
     client.command()
