@@ -341,3 +341,12 @@ TIMED_CHECKS = dict(entry for attempt in (1, 2, 3) for entry in _timed_check(att
 """The entries 1 to 12 of a log. The frame "timed checks" is the table after them."""
 HASHED_CHUNKS = [bytes(range(256)) * 300, b"", b'{"total": 113}']
 """The frame "snapshot hash" is what a child reports for a snapshot with these chunks."""
+
+# -- new in release 0.9
+
+REQUESTS_0_9 = {
+    "client Hello 0.9": wire.Hello(1, True, packs=True, withdraws=True),
+    "Forget, given up": wire.Forget(121, wire.Cause.GIVEN_UP),
+    "Forget, must run": wire.Forget(122, wire.Cause.MUST_RUN),
+    "Forget, moves": wire.Forget(123, wire.Cause.MOVES),
+}

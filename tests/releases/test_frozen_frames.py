@@ -104,8 +104,9 @@ def test_joined_requests_and_replies_are_read(release):
         ("0.7", wire.Reply, frames.REPLIES_0_7),
         ("0.7", wire.Request, frames.REQUESTS_0_7),
         ("0.8", wire.Reply, frames.REPLIES_0_8),
+        ("0.9", wire.Request, frames.REQUESTS_0_9),
     ],
-    ids=["0.3-from", "0.4-from", "0.4-to", "0.5-from", "0.5-to", "0.7-from", "0.7-to", "0.8-from"],
+    ids=["0.3-from", "0.4-from", "0.4-to", "0.5-from", "0.5-to", "0.7-from", "0.7-to", "0.8-from", "0.9-to"],
 )
 def test_the_frames_that_later_releases_have_added_to_that_port_are_read(release, kind, values):
     stream = b"".join(FRAMES[release][name] for name in values)
@@ -268,3 +269,4 @@ def test_a_snapshot_has_the_hash_that_it_had():
     found = msgspec.msgpack.decode(hasher.summary())
     del found["exact"]
     assert found == msgspec.msgpack.decode(FRAMES["0.8"]["snapshot hash"]), "servers of 0.8 compare theirs with ours"
+    assert hasher.summary() == FRAMES["0.9"]["snapshot hash"], "servers of 0.9 also compare the ordinary hash"

@@ -135,7 +135,6 @@ class Node(Service):
     _closed: Deferred[None] | None = None
 
     logins: Any = None
-    admission: Any = None  # The queue of a typed class's ports; see `txraft.frontend.admission`. Plugins have none.
     on_failing: Callable[[FatalError], None] | None = None
 
     def __init__(
@@ -170,6 +169,7 @@ class Node(Service):
         self._proposals, self._reads = Proposals(self.meters), Reads(self.meters)
         self._forwarder = Forwarder(server, self._proposals, self._reads, self.reserve, rng)
         self.pace = Pace(server, self._proposals, self._reads, self._forwarder.outbox)
+        self.admission: Any = None  # The queue of a typed class's ports; see `txraft.frontend.admission`.
         self._changes = PendingChanges(transport.link_status)
         self._state = state = self._make_state()
         self.query = partial(state.run, machine.query)  # type: ignore[call-arg]
