@@ -64,7 +64,7 @@ def add_snapshot_arguments(parser: argparse.ArgumentParser) -> None:
         "--purge",
         action="store_true",
         help="remove deleted data from the disks: each member, or only SERVER, takes and verifies a snapshot, and then "
-        "deletes its older snapshots, its log and its history",
+        "deletes its older snapshots, its log, its history and the source archives of earlier code",
     )
     connection.add_arguments(parser)
 
