@@ -305,7 +305,7 @@ _thread.start_new_thread = refusing(_thread.start_new_thread)
 """What Python 3.12.0 to 3.12.2 do."""
 
 STOPS_AT_EXIT = f"""
-import atexit, contextlib, txraft
+import txraft
 from bank import Bank
 
 server = txraft.serve("raft.conf", Bank)
@@ -419,7 +419,7 @@ def test_the_threads_of_a_web_server_lose_no_deposit(path, pool, host):
         (path.parent / "web.py").write_text(FLASK.replace("app.run(", f"app.run(port={port}, "))
         line = "web.py"
     else:
-        (path.parent / "web.py").write_text(f"import atexit, contextlib\n{FLASK}{AT_EXIT}")
+        (path.parent / "web.py").write_text(FLASK + AT_EXIT)
         line = f"-m gunicorn -w 2 -k gthread --threads 4 -t 120 -b 127.0.0.1:{port} web:app"
 
     def pay(_=None):
