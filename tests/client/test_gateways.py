@@ -123,6 +123,21 @@ def test_a_client_asks_its_gateway_again_if_a_connection_gets_no_greeting(is_new
     assert site.has_deposits(2, 1.7)
 
 
+@pytest.mark.parametrize("offers", [0, 2])
+def test_a_client_leaves_a_follower_that_is_behind_and_its_command_runs_once(offers):
+    site = Gateway()
+    site.begin_at(site.follower)
+    site.cluster.servers[site.follower].apply_seconds = 0.05
+    other = site.network.client(servers=f"{site.leader}:1")
+    for count in range(2, 402):
+        site.deposit(other)
+        assert site.has_deposits(count, 0.1)
+    site.picks = [*[site.follower] * offers, site.third]
+    site.deposit(site.client)
+    assert site.has_deposits(402, 6)
+    assert site.cluster.node(site.follower).succession.is_behind_leader
+
+
 def test_stale_queries_leave_a_frozen_server_through_the_gateway():
     site, answers = Gateway(), []
     site.picks = [site.follower, site.third]

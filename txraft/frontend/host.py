@@ -200,13 +200,14 @@ class Host(MultiService):
         """Return this server's role, the leader and the members. Cheap."""
         return self._node.status()
 
-    def _about_servers(self) -> tuple[str, tuple[str, ...], str, int, str, bool]:
-        """Return `cluster_id`, `servers`, `leader`, `term`, `address` and `was_busy` for a client's `Welcome`."""
+    def _about_servers(self) -> tuple[str, tuple[str, ...], str, int, str, bool, bool]:
+        """Return `cluster_id`, `servers`, `leader`, `term`, `address`, `was_busy` and `is_cut_off` for a `Welcome`."""
         inspector = self._node.inspector
         server = inspector.server
         term = 0 if (raft := server.live) is None or raft.leader_id is None else raft.term
         was_busy = self.reactor.seconds() < server.patient_until
-        return *inspector.client_addresses(), term, server.addresses.client, was_busy
+        is_cut_off = self.isolation.is_cut_off or self._node.succession.is_behind_leader
+        return *inspector.client_addresses(), term, server.addresses.client, was_busy, is_cut_off
 
     def elapsed_ms(self) -> int:
         """Return the cluster's elapsed time, by which timers are due. It is 0 before the start."""

@@ -165,6 +165,14 @@ class Succession:
         raft = self._server.live
         return raft is not None and raft.readiness is Readiness.READY
 
+    @property
+    def is_behind_leader(self) -> bool:
+        """Whether this server follows a leader, and its answers would wait for a backlog of committed entries."""
+        raft = self._server.live
+        if raft is None or not self._backlog.is_behind or raft.leader_id in (None, raft.server_id):
+            return False
+        return raft.applied_index < known_commit_index(raft)
+
     def step_aside(self, why: str) -> None:
         """Plan a transfer if this server leads and another may take over. `why` follows the word "because"."""
         leader = self._leader

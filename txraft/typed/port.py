@@ -474,13 +474,13 @@ class ClientConnection(Connection):
             self._send(self._reply(outcome, watch_id))
 
     def _welcome(self, refusal: str = "") -> Welcome:
-        cluster_id, servers, leader, term, address, was_busy = self.host._about_servers()
+        cluster_id, servers, leader, term, address, was_busy, is_cut_off = self.host._about_servers()
         no_commands = no_queries = refusal
         if self.knows_users and not refusal:
             no_commands, no_queries = self.why_not_allowed(True), self.why_not_allowed(False)
         max_bytes = self.host.settings.max_command_bytes
         welcome = Welcome(VERSION, servers, leader, max_bytes, True, no_commands, no_queries, cluster_id, True)
-        welcome.is_cut_off = self.host.isolation.is_cut_off
+        welcome.is_cut_off = is_cut_off
         welcome.term, welcome.address, welcome.was_busy = term, address, was_busy
         return welcome
 

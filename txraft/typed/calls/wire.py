@@ -169,7 +169,8 @@ class Welcome(_Message, tag=0):
     `max_command_bytes` are refused. `joins`: the server also understands `Requests`. `no_commands` and `no_queries` say
     why the client's user may send none, and are empty otherwise. `cluster_id` is empty if the server belongs to no
     cluster yet, and None if it runs a release before 0.3. `answers_stale`: the server also understands `StaleQuery`.
-    `is_cut_off`: it has had no leader for longer than an election takes. A client that waits is told so unasked.
+    `is_cut_off`: another server may answer sooner. This one has had no leader for longer than an election takes, which
+    it tells a waiting client unasked, or it is a follower whose state machine is behind.
 
     The other fields help a client whose server is silent; see `txraft.client.silence`. `term` is that of the leader, 0
     if the server knows none, and None if it runs a release before 0.8. `address` is its own among `servers`.
