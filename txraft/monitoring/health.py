@@ -28,6 +28,9 @@ _KIND = NoticeKind(ReportKind.HEALTH, repeat_s=math.inf, decode=reports.decode, 
 MANY_LEADERS = 6
 """So many leaders within a minute are a problem. A rolling restart has fewer."""
 
+MAX_GOALS = 600
+"""A follower that is behind remembers so many of the leader's reports. One arrives each second."""
+
 _WHY_DOWN = {
     LinkState.CONNECTED: "no answer to the leader",
     LinkState.CONNECTING: "connecting",
@@ -119,8 +122,8 @@ class Health:
         self._down_since: dict[str, float] = {}
         self._elections: deque[tuple[int, float]] = deque(maxlen=MANY_LEADERS)
         """The last terms with a leader, and when this server noticed each."""
-        self._goal: tuple[int, float] | None = None
-        """An entry that the leader has applied and this server hasn't, and since when that is known."""
+        self._goals: deque[tuple[int, float]] = deque()
+        """Entries that the leader has applied and this server hasn't, and since when each is known. Oldest first."""
         self._has_caught_up = False
         self._calm: object = None
         """The node's glance at the last look, if all was well then, and no peer has reported anything else since."""
@@ -183,9 +186,9 @@ class Health:
         """Return why this server can't serve clients; empty if it can. Anybody may ask, so it has no users' data."""
         health = self.look()
         for problem in self.public_verdict().problems if health.verdict.problems else ():
-            is_down = problem.code == reason_codes.VOTERS_DOWN
+            keeps_clients_waiting = problem.code in (reason_codes.VOTERS_DOWN, reason_codes.LAGGING)
             if problem.code == reason_codes.NO_MAJORITY or (
-                health.server_id in problem.server_ids and (problem.is_out or is_down)
+                health.server_id in problem.server_ids and (problem.is_out or keeps_clients_waiting)
             ):
                 return problem.sentence
         server = self.node.inspector.server
@@ -196,15 +199,19 @@ class Health:
 
     def _track_leader(self, status: NodeStatus, leaders: ServerReport | None, now: float) -> None:
         if status.leader_id is None:
-            self._goal = None
+            self._goals.clear()
             return
         if not self._elections or self._elections[-1][0] != status.term:
             self._elections.append((status.term, now))
-        if self._goal is None and leaders is not None and leaders.leader_id == status.leader_id:
-            self._goal = leaders.applied_index, now
-        if self._goal is not None:
-            if status.applied_index >= self._goal[0]:
-                self._goal, self._has_caught_up = None, True
+        goals = self._goals
+        if leaders is not None and leaders.leader_id == status.leader_id:
+            is_news = not goals or goals[-1][0] < leaders.applied_index
+            if is_news and len(goals) < MAX_GOALS:
+                goals.append((leaders.applied_index, now))
+        if goals:
+            while goals and status.applied_index >= goals[0][0]:
+                goals.popleft()
+                self._has_caught_up = True
         elif status.role == "leader" or now - self._elections[-1][1] > FRESH_S:
             # A leader of an earlier release sends no reports.
             raft = self.node.raft
@@ -277,8 +284,8 @@ class Health:
             elif member.role == "learner" and status.role == "leader":
                 sentence = f"The learner {server_id} is down ({why})."
                 yield Reason(reason_codes.LEARNER_DOWN, sentence, server_id, is_out=True, grace_s=1.0, private=private)
-        if self._goal is not None and now - self._goal[1] >= USUAL_WAIT_S:
-            yield Reason(reason_codes.LAGGING, f"This server is {rough(now - self._goal[1])} behind the leader.")
+        if self._goals and (lag_s := now - self._goals[0][1]) >= USUAL_WAIT_S:
+            yield Reason(reason_codes.LAGGING, f"This server is {rough(lag_s)} behind the leader.")
         if len(self._elections) == MANY_LEADERS and now - self._elections[0][1] < 60:
             yield Reason(
                 reason_codes.LEADER_CHANGES, f"There were at least {MANY_LEADERS} elections in the last minute."
