@@ -320,7 +320,7 @@ class Proposals:
         if late:
             self._appended = deque(appended for appended in self._appended if appended not in late)
         for appended in late:
-            appended.end("it was not committed in time", kept_index=0)
+            appended.end("this server has not applied it in time", kept_index=0)
 
     def answer(self, run: EntryRun, results: Sequence[object]) -> None:
         """
