@@ -9,6 +9,7 @@ import json
 import pathlib
 import re
 import shutil
+import signal
 import threading
 import urllib.request
 from datetime import timedelta
@@ -16,7 +17,10 @@ from datetime import timedelta
 import pytest
 import redis
 
-from tests.releases import bakery
+import txraft
+from tests.releases import bakery, mill_site
+from tests.support import balancer
+from tests.support.hosts import Hosts
 from tests.support.processes import (
     DEADLINE_S,
     RAFTCTL,
@@ -383,6 +387,81 @@ def test_an_installed_project_stays_active_in_an_upgrade_and_its_next_deployment
     assert client.book() == {str(name): price for name, price in enumerate(caller.results)}
     servers.wait_until_equal()
     assert [LOGGED_ALARM.findall((each.directory / "output").read_text()) for each in servers.all] == [[]] * 3
+
+
+def freeze_the_leader(site, batches, others):
+    """Freeze it during a batch. Thaw it when all programs have gone on without it, and `raftctl` has named it."""
+    batches.has_begun_a_batch()
+    leader = site.leader()
+    site.processes[leader].send_signal(signal.SIGSTOP)
+    site.wait_for_health(f"Degraded: 1 of 3 voters is down ({Hosts.address(leader)}:29922")
+    for program in others:
+        program.has_gone_on(4)
+    batches.has_begun_a_batch()
+    site.processes[leader].send_signal(signal.SIGCONT)
+    site.wait_for_health("Healthy")
+
+
+def places(calls):
+    return [call["place"] for call in calls if call["outcome"] == "done"]
+
+
+@pytest.mark.soak
+@pytest.mark.cold
+@pytest.mark.parametrize("release", ["0.8"], indirect=True)
+def test_a_busy_cluster_behind_haproxy_serves_all_clients_in_an_upgrade_and_with_a_frozen_leader(
+    tmp_path, stack, release
+):
+    if reason := balancer.why_not_possible():
+        pytest.skip(reason)
+    site = mill_site.Site(tmp_path, stack, release, "min_election_timeout=500", "max_election_timeout=1000")
+    site.wait_for_health("Healthy")
+    others = [site.program("holder", "holder"), site.program("quiet", "quiet"), site.program("quiet", "old", release)]
+    for program in others:
+        program.has_gone_on()
+    batches = site.program("batches", "batches")
+    batches.has_gone_on()
+    first_backup = site.backup("first")
+
+    waiting = [*balancer.SERVERS]
+    while waiting:
+        number = min(waiting, key=lambda each: each == site.leader())
+        waiting.remove(number)
+        terminate(site.processes[number])
+        site.start(number)
+        site.wait_for_health("Healthy")
+        if len(waiting) == 2:
+            freeze_the_leader(site, batches, others)
+    assert site.raftctl("members").count(f" {txraft.__version__} ") == 3
+
+    newcomer = site.program("quiet", "newcomer")
+    newcomer.has_gone_on()
+    shared_batch = batches.has_begun_a_batch()
+    freeze_the_leader(site, batches, [*others, newcomer])
+    hasty = site.program("hasty", "hasty")
+    hasty.has_gone_on()
+    hasty_calls = hasty.stop()
+    second_backup = site.backup("second")
+
+    batch_calls = batches.stop()
+    newcomer_calls = newcomer.stop()
+    calls = [*batch_calls, *newcomer_calls, *(call for program in others for call in program.stop())]
+    assert [call for call in calls if call["outcome"] != "done"] == []
+    ground = site.backup("last")
+    assert len({*ground}) == len(ground), "no command runs twice"
+    done = [call for call in [*calls, *hasty_calls] if call["outcome"] == "done"]
+    assert [ground[place] for place in places(done)] == [call["sack"] for call in done]
+    refused = {call["sack"] for call in hasty_calls if call["outcome"] == "Unavailable"}
+    assert refused and refused.isdisjoint(ground)
+    assert first_backup and ground[: len(first_backup)] == first_backup
+    assert ground[: len(second_backup)] == second_backup and len(second_backup) > max(places(hasty_calls), default=0)
+
+    # A batch is sent at once. Without turns, a later call would wait for all of it.
+    shared = places(call for call in batch_calls if call["batch"] == shared_batch)
+    assert sum(min(shared) < place < max(shared) for place in places(newcomer_calls)) >= 4
+    assert site.raftctl("check").startswith("Replicas: equal")
+    site.wait_for_health("Healthy")
+    assert [LOGGED_ALARM.findall(site.log(number)) for number in balancer.SERVERS] == [[]] * 3
 
 
 @pytest.mark.soak
