@@ -135,7 +135,7 @@ def test_a_client_leaves_a_follower_that_is_behind_and_its_command_runs_once(off
     site.picks = [*[site.follower] * offers, site.third]
     site.deposit(site.client)
     assert site.has_deposits(402, 6)
-    assert site.cluster.node(site.follower).succession.is_behind_leader
+    assert site.cluster.node(site.follower).succession.has_backlog
 
 
 def test_stale_queries_leave_a_frozen_server_through_the_gateway():

@@ -70,6 +70,7 @@ class Node:
         self.meters = Meters()
         self.typed_tunnels = SimpleNamespace()
         self.isolation = SimpleNamespace(is_cut_off=False)
+        self.succession = SimpleNamespace(has_backlog=False)
         self.checks: list[Any] = []
         self.settings = SimpleNamespace(
             max_command_bytes=1000,

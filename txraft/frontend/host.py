@@ -206,8 +206,10 @@ class Host(MultiService):
         server = inspector.server
         term = 0 if (raft := server.live) is None or raft.leader_id is None else raft.term
         was_busy = self.reactor.seconds() < server.patient_until
-        is_cut_off = self.isolation.is_cut_off or self._node.succession.is_behind_leader
-        return *inspector.client_addresses(), term, server.addresses.client, was_busy, is_cut_off
+        cluster_id, servers, leader = inspector.client_addresses()
+        # A follower answers from its own state. A leader keeps its clients, because no other server is ahead for long.
+        is_cut_off = self.isolation.is_cut_off or (leader != "" and self._node.succession.has_backlog)
+        return cluster_id, servers, leader, term, server.addresses.client, was_busy, is_cut_off
 
     def elapsed_ms(self) -> int:
         """Return the cluster's elapsed time, by which timers are due. It is 0 before the start."""

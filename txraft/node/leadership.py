@@ -166,12 +166,10 @@ class Succession:
         return raft is not None and raft.readiness is Readiness.READY
 
     @property
-    def is_behind_leader(self) -> bool:
-        """Whether this server follows a leader, and its answers would wait for a backlog of committed entries."""
+    def has_backlog(self) -> bool:
+        """Whether this server is behind, so that an answer would wait long for earlier entries to be applied."""
         raft = self._server.live
-        if raft is None or not self._backlog.is_behind or raft.leader_id in (None, raft.server_id):
-            return False
-        return raft.applied_index < known_commit_index(raft)
+        return raft is not None and self._backlog.is_behind and raft.applied_index < known_commit_index(raft)
 
     def step_aside(self, why: str) -> None:
         """Plan a transfer if this server leads and another may take over. `why` follows the word "because"."""
