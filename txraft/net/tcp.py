@@ -58,6 +58,7 @@ TLS_HANDSHAKE = b"\x16"
 _PERSIST_TIMEOUT, _TCP_RXT_CONNDROPTIME = 0x40, 0x80  # From macOS's netinet/tcp.h. Python has no names for them.
 
 _NO_TLS = "Perhaps the peer doesn't encrypt: set tls_dir in its raft.conf"
+_GAVE_UP = "Or it has stopped waiting, because this process was paused or busy"
 
 _TLS_ERRORS = (
     ("alert", "The peer refuses our certificate, and its log says why"),
@@ -350,7 +351,7 @@ def why_lost(reason: Failure, transport: Any = None) -> str:
     if not details or not isinstance(details[0], list):
         encrypted: Any = transport if ISSLTransport.providedBy(transport) else None
         if encrypted is not None and encrypted.getHandle().get_peer_finished() is None:
-            return f"the peer has closed the connection during the TLS handshake. {_NO_TLS}"
+            return f"the peer has closed the connection during the TLS handshake. {_NO_TLS}. {_GAVE_UP}"
         return reason.getErrorMessage()
     # This is an error of TLS, a list of (library, function, text).
     text = ", ".join(str(each[-1]) for each in details[0])
