@@ -329,20 +329,21 @@ def test_a_machine_that_is_always_busy_is_behind_only_if_its_entries_wait_long(c
     assert {*codes(cluster.verdict(cluster.leader_id))} == expected
 
 
-def test_a_follower_is_not_ready_for_as_long_as_it_lags():
+def test_a_follower_reports_its_whole_lag_for_as_long_as_it_lasts_and_stays_ready():
     cluster = Watched()
-    slow, other = cluster.followers
+    slow = cluster.followers[0]
     call_in_loops(cluster, 1, 0.02)
     cluster.servers[slow].apply_seconds = 0.06
     cluster.run(15)
     lags_s = []
     for _ in range(30):
         cluster.run(1)
-        assert [cluster.why_not_ready(each) for each in (cluster.leader_id, other)] == ["", ""]
-        lags_s += map(int, re.findall(r"is (\d+) s behind the leader", cluster.why_not_ready(slow)))
+        assert cluster.why_not_ready(slow) == ""
+        sentences = " ".join(problem.sentence for problem in cluster.verdict(slow).problems)
+        lags_s += map(int, re.findall(r"is (\d+) s behind the leader", sentences))
     assert len(lags_s) == 30 and lags_s[-1] > lags_s[0] + 10
     cluster.servers[slow].apply_seconds = 0
-    assert cluster.run_until(lambda: not cluster.why_not_ready(slow), 5)
+    assert cluster.run_until(lambda: "lagging" not in codes(cluster.verdict(slow)), 5)
 
 
 def test_a_follower_has_the_load_and_the_events_of_the_whole_cluster():

@@ -186,9 +186,9 @@ class Health:
         """Return why this server can't serve clients; empty if it can. Anybody may ask, so it has no users' data."""
         health = self.look()
         for problem in self.public_verdict().problems if health.verdict.problems else ():
-            keeps_clients_waiting = problem.code in (reason_codes.VOTERS_DOWN, reason_codes.LAGGING)
+            is_down = problem.code == reason_codes.VOTERS_DOWN
             if problem.code == reason_codes.NO_MAJORITY or (
-                health.server_id in problem.server_ids and (problem.is_out or keeps_clients_waiting)
+                health.server_id in problem.server_ids and (problem.is_out or is_down)
             ):
                 return problem.sentence
         server = self.node.inspector.server

@@ -169,7 +169,6 @@ class Node(Service):
         self._proposals, self._reads = Proposals(self.meters), Reads(self.meters)
         self._forwarder = Forwarder(server, self._proposals, self._reads, self.reserve, rng)
         self.pace = Pace(server, self._proposals, self._reads, self._forwarder.outbox)
-        self.admission: Any = None  # The queue of a typed class's ports; see `txraft.frontend.admission`.
         self._changes = PendingChanges(transport.link_status)
         self._state = state = self._make_state()
         self.query = partial(state.run, machine.query)  # type: ignore[call-arg]
@@ -216,6 +215,7 @@ class Node(Service):
         slice_s = self.settings.apply_slice_ms / 1000
         self.applier = Applier(state, self._proposals, self._clock, slice_s, extension.on_applied)
         self.succession = Succession(server, state, self.applier, extension.excluded_leaders, self._transfer)
+        self.admission: Any = None  # The queue of a typed class's ports; see `txraft.frontend.admission`.
         self.inspector = Inspector(
             server, store, self.sessions, snapshots, upgrades, self.meters, lambda: self.admission
         )
