@@ -23,7 +23,7 @@ wine:
 all:
 	bash .ci/run
 
-# Fresh seeds, the other long tests, planted bugs, fuzzing and the lowest versions. Needs: pip install -e '.[test,fuzz,hosts]'
+# Fresh seeds, the other long tests, planted bugs, fuzzing and the lowest versions. Needs: pip install -e '.[test,fuzz,hosts,benchmarks]'
 soak:
 	@$(PYTHON) -m tests.rig.soak --minutes $(MINUTES)
 

@@ -59,6 +59,12 @@ def in_format(source, name):
     return source + _METHODS.format(imports=imports, write=FORMATS[name][0], read=FORMATS[name][1])
 
 
+def _last_command_index(host):
+    """Return the index of the host's last command. If its log has been compacted since, return how far."""
+    log = json.loads(host.get("/v1/log")[1])
+    return max((each["index"] for each in log["entries"] if each["kind"] == "command"), default=log["first_index"] - 1)
+
+
 def await_timed_checks(cluster):
     """Place an order, and wait until each server has it in a snapshot, and no repetition of the check is under way."""
     hosts = [host for host in cluster.hosts if host.process.poll() is None]
@@ -67,7 +73,8 @@ def await_timed_checks(cluster):
         return [json.loads(host.get("/v1/status")[1]) for host in hosts]
 
     cluster.order(1)
-    index, seen = max(each["applied_index"] for each in statuses()), []
+    # Not the applied index: a check may follow the order at once, and no snapshot has the reports after that check.
+    index, seen = max(map(_last_command_index, hosts)), []
 
     def is_calm():
         found = statuses()

@@ -1,5 +1,6 @@
 """Some benchmarks still run. Their figures depend on the host, so only counts and the encryption are checked."""
 
+import importlib.util
 import os
 import re
 import shutil
@@ -49,8 +50,9 @@ def test_the_encryption_benchmark_gives_the_ratio_and_the_cpu_times_of_both_clus
     assert re.search(r"TLS: [\d.]+ times plain", output)
 
 
-def rival(arguments: str, name: str, program: str):
-    is_missing = pytest.mark.skipif(not shutil.which(program), reason=f"{name} isn't installed")
+def rival(arguments: str, name: str, program: str, *modules: str):
+    is_there = shutil.which(program) and all(map(importlib.util.find_spec, modules))
+    is_missing = pytest.mark.skipif(not is_there, reason=f"needs {' and '.join([program, *modules])}")
     return pytest.param(arguments, {"txraft", name}, marks=[pytest.mark.soak, is_missing], id=name)
 
 
@@ -59,7 +61,7 @@ def rival(arguments: str, name: str, program: str):
     ("arguments", "encrypted"),
     [
         pytest.param("call --alone", {"txraft"}, id="alone"),
-        rival("order", "Postgres", "pg_ctlcluster"),
+        rival("order", "Postgres", "pg_ctlcluster", "asyncpg"),
         rival("read", "etcd", "etcd"),
     ],
 )
