@@ -6,6 +6,7 @@ import pytest
 
 from txraft.core.change import Change
 from txraft.errors import ChangeFailed, Stopped
+from txraft.node.report_kinds import ReportKind
 from txraft.seams import LinkDiagnosis, LinkState
 from txraft.testing.world.cluster import Cluster
 
@@ -156,3 +157,20 @@ def test_a_near_cluster_waits_longer_only_for_a_new_server_that_tcp_has_found_di
     network._send = send
     cluster.run(2)
     assert leader.raft.membership.is_voter("s4") == is_added
+
+
+@pytest.mark.parametrize(
+    ("command_s", "read_after_s", "is_answered"),
+    [(0.5, 0.05, False), (0.5, 0.2, True), (0.05, 0.005, False), (0.05, 0.02, True)],
+)
+def test_a_ping_gets_no_answer_if_a_busy_host_reads_it_soon_after_a_slow_command(
+    monkeypatch, command_s, read_after_s, is_answered
+):
+    cluster, leader_id, (follower_id, _) = started()
+    node, sent = cluster.node(follower_id), []
+    server = node.inspector.server
+    server.after_commands(node.raft, server.clock.seconds() - command_s)
+    cluster.run(read_after_s)
+    monkeypatch.setattr(server.transport, "send", lambda receiver, report: sent.append(report.payload))
+    node._round_trips.receive(leader_id, ReportKind.PING.prefix + b"its time")
+    assert sent == [ReportKind.PONG.prefix + b"its time"] * is_answered

@@ -110,12 +110,21 @@ class RoundTrips:
     def receive(self, sender: str, payload: bytes) -> bool:
         """Take the payload of a `Report` if it is a ping or its answer, and return whether it is."""
         if payload.startswith(_PING):
-            # A ping that may have waited for a slow command gets no answer.
-            if self._clock.seconds() > self._server.was_busy_at + self._server.settings.tick_s:
+            if not self._may_have_waited():
                 broadcast(self._server, _PONG + payload[1:], [sender])
         elif payload.startswith(_PONG):
             self._answered(sender, payload[1:])
         return payload.startswith((_PING, _PONG))
+
+    def _may_have_waited(self) -> bool:
+        """
+        Return whether a ping that arrives now may have waited for a slow command, so that it must get no answer.
+
+        A busy host may read the ping well after the command's end. So the margin grows with the harm of a wrong answer:
+        it is a tick, or about a fifth of the command's time.
+        """
+        server, now = self._server, self._clock.seconds()
+        return now <= server.was_busy_at + max(server.settings.tick_s, (server.patient_until - now) / 8)
 
     def _answered(self, server_id: str, mark: bytes) -> None:
         raft, peer, now = self._server.live, self._peers.get(server_id), self._clock.seconds()
