@@ -17,6 +17,7 @@ from tests.support.lone_parts import seconds
 from tests.support.processes import DEADLINE_S, free_ports
 from txraft import Machine, command, serve
 from txraft.client import Remote
+from txraft.core.log import EntryKind
 from txraft.errors import Unavailable
 from txraft.parts import Claimed, Jobs, Locks, Schedule, leases
 from txraft.parts.jobs import working
@@ -120,7 +121,9 @@ class Server:
 
     @property
     def entries(self) -> int:
-        return self.embedded.node.raft.log.last_index
+        """How many entries the log has, without the comparisons of the state, which come every few seconds."""
+        log = self.embedded.node.raft.log
+        return sum(log.kind(index) != EntryKind.CHECK for index in range(log.first_index, log.last_index + 1))
 
 
 Run = Callable[[Callable[[Any], Awaitable[Any]]], Any]
