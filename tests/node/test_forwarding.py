@@ -92,6 +92,17 @@ def test_a_command_that_a_dead_leader_has_appended_is_not_sent_again():
     assert [server.machine.commands for server in servers.values()] == [[b"a"]] * 3
 
 
+def test_a_follower_that_is_late_does_not_call_a_committed_command_uncommitted():
+    cluster, leader, follower = led()
+    late = cluster.servers[follower.settings.server_id]
+    late.disk_seconds = lambda: 60
+    written = outcome(follower.propose(b"a"))
+    assert cluster.run_until(lambda: bool(written), 30)
+    assert (cluster.servers[leader.settings.server_id].machine.commands, late.machine.commands) == ([b"a"], [])
+    assert isinstance(written[0], OutcomeUnknown)
+    assert "this server has not applied it in time" in str(written[0])
+
+
 def test_without_a_leader_requests_fail_after_the_timeout():
     cluster = Cluster(seed=1, forward_timeout=500)
     cluster.start("s1")
