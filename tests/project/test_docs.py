@@ -18,28 +18,42 @@ admin.md api.rst backup.md clients.md configure.md coordinator.md embed.md encry
 locks.md lost-servers.md manhole.md monitoring.md operate.md pitfalls.md promises.md raftcore.md redis.md replicas.md
 sessions.md simulation.md snapshots.md speed.md start.md state-machine.md troubleshoot.md typed-machine.md users.md
 database.md deploy.md erase.md http.md import.md json.md migrations.md containers.md debugging.md tutorial.md
+deploy-reference.md keys.md members.md
 """
 """The pages of txraft 0.3, and each page that a message or a docstring of a release names."""
 
 RELEASED_ANCHORS = [
-    "typed-machine.md#change-the-class",
-    "lost-servers.md#two-histories",
-    "database.md#migrations",
-    "database.md#update-sqlite",
-    "deploy.md#migrations",
-    "deploy.md#roll-back",
-    "migrations.md#remove-the-old-file",
+    "configure.md#change-a-key-of-a-plugin",
+    "configure.md#keys-of-the-service",
     "containers.md#run-your-own-class",
     "database.md#change-the-schema",
+    "database.md#migrations",
+    "database.md#update-sqlite",
     "debugging.md#get-dropped-data-back",
+    "deploy-reference.md#a-release-that-fails",
+    "deploy-reference.md#after-a-crash",
+    "deploy-reference.md#calls-on-a-standby",
+    "deploy-reference.md#if-the-cluster-refuses-to-serve",
+    "deploy-reference.md#if-the-source-archive-cant-run",
+    "deploy-reference.md#the-past-may-have-changed",
+    "deploy-reference.md#what-a-replay-can-hide",
     "deploy.md#add-something",
+    "deploy.md#migrations",
     "deploy.md#plugins",
+    "deploy.md#roll-back",
     "import.md#warnings",
+    "lost-servers.md#most-servers-have-new-addresses",
+    "lost-servers.md#two-histories",
     "migrations.md#if-it-fails",
+    "migrations.md#remove-the-old-file",
     "migrations.md#the-copy",
     "migrations.md#without-a-data-directory",
     "migrations.md#write-a-migration",
     "replicas.md#a-machine-of-bytes",
+    "replicas.md#plugins",
+    "snapshots.md#timed-snapshots",
+    "state-machine.md#push-to-subscribers",
+    "typed-machine.md#change-the-class",
     "typed-machine.md#decorators",
 ]
 """The sections that messages of these releases send their readers to."""
