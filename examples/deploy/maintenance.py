@@ -46,18 +46,20 @@ def make_idle(template: Any) -> None:
 
 
 def replace_pods(selector: str) -> None:
-    """Delete these pods, and wait until all pods run."""
+    """Delete these pods, and wait until they are gone and all pods run."""
     applied = json.loads(kubectl("get", "statefulset", NAME, "-o", "json"))
     # Until Kubernetes has seen the change, a new pod would get the old template.
     seen = f"--for=jsonpath={{.status.observedGeneration}}={applied['metadata']['generation']}"
     kubectl("wait", "statefulset", NAME, seen)
     print("Replacing the pods. `kubectl get pods` shows the progress.", flush=True)
-    kubectl("delete", "pods", "-l", f"app={NAME},{selector}")
+    old = "pods", "-l", f"app={NAME},{selector}", "-o", "name"
+    # kubectl's own wait can mistake a new pod for the old one, and then never ends.
+    kubectl("delete", *old, "--wait=false")
     deadline = time.monotonic() + PATIENCE_S
     running = "get", "pods", "-l", f"app={NAME}", "--field-selector=status.phase=Running", "-o", "name"
-    while len(kubectl(*running).split()) < applied["spec"]["replicas"]:
+    while kubectl("get", *old).strip() or len(kubectl(*running).split()) < applied["spec"]["replicas"]:
         if time.monotonic() > deadline:
-            sys.exit(f"Not all pods run after {PATIENCE_S} s. See `kubectl describe pods`, and run this again.")
+            sys.exit(f"Not all new pods run after {PATIENCE_S} s. See `kubectl describe pods`, and run this again.")
         time.sleep(2)
 
 

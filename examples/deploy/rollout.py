@@ -138,7 +138,8 @@ def wait_for_step() -> str:
 def main() -> None:
     while name := wait_for_step():
         print(f"Replacing {name}", flush=True)
-        output("delete", "pod", name)
+        # kubectl's own wait can mistake the new pod for the old one, and then never ends.
+        output("delete", "pod", name, "--wait=false")
     print("All pods are up to date, and the cluster is healthy.")
 
 

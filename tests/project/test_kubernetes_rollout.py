@@ -54,6 +54,13 @@ def test_each_pod_is_replaced_once_and_learners_come_first(pods):
     assert pods.deleted == ["txraft-1", "txraft-2", "txraft-0"]
 
 
+def test_no_other_pod_is_deleted_while_one_takes_long_to_stop(pods):
+    stopped = []
+    pods.stop_s, pods.replace = 300, lambda name: stopped.append([*pods.deleted])
+    pods.roll_out()
+    assert stopped == [ALL[:1], ALL[:2], ALL]
+
+
 FAULTS = {
     "not ready": lambda pods, name: pods.unready.add(name),
     "crashed": lambda pods, name: pods.crashed.add(name),

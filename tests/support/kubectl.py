@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import importlib.util
 import json
+import math
 import subprocess
 from types import SimpleNamespace
 
@@ -12,12 +13,23 @@ import yaml
 from tests.support.containers import DEPLOY
 
 
+def load_script(name, *arguments):
+    """Return a new module for a script of examples/deploy, which sees this command line."""
+    spec = importlib.util.spec_from_file_location(name, DEPLOY / f"{name}.py")
+    spec.loader.exec_module(script := importlib.util.module_from_spec(spec))
+    script.sys = SimpleNamespace(argv=[f"{name}.py", *arguments], exit=script.sys.exit)
+    return script
+
+
 class Kubectl:
     """
     All pods begin with an old template. A subclass has `is_ready(name)`, `execute(name, command)` and `replace(name)`.
 
     :ivar now_s: the script's time, which passes only while it sleeps.
+    :ivar stop_s: how long a deleted pod takes to stop.
     """
+
+    stop_s = 0
 
     def __init__(self):
         self.stateful_set = next(yaml.safe_load_all((DEPLOY / "kubernetes.yaml").read_text()))
@@ -28,11 +40,9 @@ class Kubectl:
         self.deleted, self.now_s = [], 0
 
     def roll_out(self):
-        spec = importlib.util.spec_from_file_location("rollout", DEPLOY / "rollout.py")
-        spec.loader.exec_module(script := importlib.util.module_from_spec(spec))
+        script = load_script("rollout", "-n", "shop")
         script.subprocess = SimpleNamespace(run=self._run)
         script.time = SimpleNamespace(monotonic=lambda: self.now_s, sleep=self.sleep)
-        script.sys = SimpleNamespace(argv=["rollout.py", "-n", "shop"], exit=script.sys.exit)
         script.main()
 
     def sleep(self, seconds):
@@ -40,6 +50,11 @@ class Kubectl:
 
     def _run(self, command, **_options):
         assert command[:3] == ["kubectl", "-n", "shop"]
+        for name, pod in self.pods.items():
+            if pod.get("stopped_at_s", math.inf) <= self.now_s:
+                del pod["stopped_at_s"], pod["deletionTimestamp"]
+                pod["labels"]["controller-revision-hash"] = self.stateful_set["status"]["updateRevision"]
+                self.replace(name)
         match command[3:]:
             case ["get", "statefulset", "txraft", "-o", "json"]:
                 answer = self.stateful_set
@@ -47,10 +62,11 @@ class Kubectl:
                 answer = {"items": [*map(self._pod, self.pods)]}
             case ["exec", name, "--", *inside]:
                 return self.execute(name, inside)
-            case ["delete", "pod", name]:
+            # Without the flag, kubectl may wait for the pod's successor to be deleted.
+            case ["delete", "pod", name, "--wait=false"]:
+                assert "deletionTimestamp" not in self.pods[name]
                 self.deleted.append(name)
-                self.pods[name]["labels"]["controller-revision-hash"] = self.stateful_set["status"]["updateRevision"]
-                answer = self.replace(name)
+                answer = self.pods[name].update(deletionTimestamp="now", stopped_at_s=self.now_s + self.stop_s)
             case _:
                 raise AssertionError(command)
         return subprocess.CompletedProcess(command, 0, json.dumps(answer), "")
