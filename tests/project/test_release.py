@@ -1,13 +1,14 @@
 """What the project says about its Pythons, its releases and its tests is the same in each place."""
 
 import configparser
+import itertools
 import re
 
 import yaml
 
 import txraft
 from tests.support.processes import ROOT
-from tests.support.releases import RELEASES
+from tests.support.releases import RELEASES, numbers_of
 
 
 def test_each_python_that_the_package_names_is_tested():
@@ -23,6 +24,14 @@ def test_the_changelog_has_the_date_and_the_commit_of_each_release():
     text = (ROOT / "CHANGELOG.md").read_text()
     assert dict(re.findall(r"(?m)^## (\S+)\n\nReleased on \d{4}-\d\d-\d\d, as commit `(\w+)`", text)) == RELEASES
     assert txraft.__version__.startswith(re.search(r"(?m)^## (\S+)$", text)[1] + ".")
+
+
+def test_the_changelog_and_the_upgrade_steps_have_each_release_in_the_order_of_its_numbers():
+    releases = sorted({*RELEASES, txraft.__version__.rpartition(".")[0]}, key=numbers_of)
+    assert [*RELEASES] == releases[: len(RELEASES)], "the gate upgrades from the last one"
+    assert re.findall(r"(?m)^## (\S+)$", (ROOT / "CHANGELOG.md").read_text()) == releases[::-1]
+    steps = re.findall(r"(?m)^## From (\S+) to (\S+)$", (ROOT / "docs" / "upgrade.md").read_text())
+    assert steps[::-1] == [*itertools.pairwise(releases[releases.index("0.6") :])]
 
 
 def test_each_departure_from_the_paper_names_a_test_that_exists():

@@ -95,7 +95,7 @@ for job in cluster.jobs.work("old"):
     with job:
         if job.payload == "bad":
             raise OSError("as asked")
-        cluster.jobs.put([txraft.__version__[:3], job.payload], queue="answers")
+        cluster.jobs.put([txraft.__version__.rpartition(".")[0], job.payload], queue="answers")
     if job.payload == "last":
         break
 errors = [each.error for each in cluster.jobs.failed("old")]

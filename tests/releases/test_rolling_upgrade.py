@@ -32,7 +32,7 @@ from tests.support.processes import (
     wait_until,
 )
 from tests.support.real_servers import Writer, assert_all_is_there, three_servers
-from tests.support.releases import RELEASES, check_out, post_with_key, server_command
+from tests.support.releases import RELEASES, check_out, numbers_of, post_with_key, server_command
 from tests.support.rollouts import LOGGED_ALARM
 from txraft.client import connect
 from txraft.parts import Coordinator
@@ -67,7 +67,7 @@ class Servers:
         self.all = three_servers(directory, "log_keep_entries=0", *settings, port_key=port_key)
         self._admin_ports = dict(zip((server.rpc_port for server in self.all), free_ports(3), strict=True))
         self._stack, self._release = stack, release
-        self.old_snapshot_format = 4 if release.name >= "0.4" else 3
+        self.old_snapshot_format = 4 if numbers_of(release.name) >= (0, 4) else 3
         for server in self.all:
             path = server.directory / "raft.conf"
             path.write_text(path.read_text().replace("_port=off", f"_port={self._admin_ports[server.rpc_port]}"))
@@ -341,7 +341,7 @@ def test_rows_jobs_and_idempotency_keys_count_once_during_an_upgrade(tmp_path, s
 def test_an_installed_project_stays_active_in_an_upgrade_and_its_next_deployment_keeps_the_past(
     tmp_path, stack, release, kind
 ):
-    has_lease = release.name >= "0.8"
+    has_lease = numbers_of(release.name) >= (0, 8)
     settings = [f"state_machine={bakery.MACHINES[kind]}", *["read_lease=100ms"] * has_lease]
     servers = Servers(tmp_path, stack, release, *settings, port_key=bakery.port_key(kind))
     for server in servers.all:

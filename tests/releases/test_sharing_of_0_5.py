@@ -28,7 +28,7 @@ def test_reads_never_go_back_during_slow_commands_and_an_upgrade(tmp_path, tmp_p
     releases = (ROOT, old, old) if leader_is == "new" else (old, old, ROOT)
     cluster = Sleepers(tmp_path, stack, "min_election_timeout=700", "max_election_timeout=1200", releases=releases)
     (leader, upgraded, _), client = cluster.servers, cluster.client()
-    assert sum(member["version"].startswith("0.5") for member in leader.admin("status")["members"]) == 2
+    assert sum(member["version"].startswith("0.5.") for member in leader.admin("status")["members"]) == 2
     written, seen, readers = [], [0], set()
 
     def write(seconds):

@@ -28,7 +28,7 @@ from datetime import timedelta
 import txraft
 from txraft.client import connect
 from txraft.parts import Coordinator, Holder, LockLost
-assert txraft.__version__.startswith("0.3") and "release" in txraft.__file__
+assert txraft.__version__.startswith("0.3.") and "release" in txraft.__file__
 client = connect(Coordinator, sys.argv[1], timeout=60)
 """
 

@@ -23,7 +23,13 @@ RELEASES = {
     "0.6": "cad3048b",
     "0.7": "2e80059b",
     "0.8": "d5d291b7",
+    "0.9": "d9cb5ba9",
 }
+
+
+def numbers_of(release: str) -> tuple[int, ...]:
+    """Return (0, 10) for "0.10". Compare releases by these numbers, because as a text or a float 0.10 is below 0.9."""
+    return tuple(map(int, release.split(".")))
 
 
 def check_out(release: str, directory: pathlib.Path) -> pathlib.Path:
