@@ -309,6 +309,33 @@ async def loops(cluster: Cluster, seconds: float) -> Figures:
     return {"rate, % of the capacity": 100 * rate / CAPACITY}
 
 
+async def beside_loops(is_http: bool, cluster: Cluster, seconds: float) -> Figures:
+    """Let a batch with the default timeout, or 40 HTTP callers, compete with four clients that call in a loop."""
+    clients = [await cluster.client() for _ in range(4)]
+    if is_http:
+        send = await over_http(cluster)
+    else:
+        send = functools.partial((await cluster.client(1.5 * seconds)).call, Mill.grind)
+    callers, calls_each = (40, 3) if is_http else (round(25 * seconds), 1)
+    kinds: Counter[str] = Counter()
+    waits = []
+
+    async def call() -> None:
+        for _ in range(calls_each):
+            kinds.update([(await _outcome(send, 0)).kind])
+
+    async def loop(client: Any) -> None:
+        while kinds.total() < callers * calls_each:
+            began = time.monotonic()
+            await client.call(Mill.grind, 0)
+            waits.append(time.monotonic() - began)
+
+    await clients[0].call(Mill.grind, 0)
+    async with cluster.observed():
+        await asyncio.gather(*map(loop, clients), *(call() for _ in range(callers)))
+    return {"outcomes": kinds, "longest command of a loop, s": max(waits)}
+
+
 async def point(load: float, cluster: Cluster, seconds: float) -> Figures:
     send = await with_timeout(cluster)
     async with cluster.observed():
@@ -327,6 +354,8 @@ SCENARIOS: dict[str, tuple[str, Callable[[Cluster, float], Awaitable[Figures]]]]
     "leases": ("a lock and a job with leases of 10 s, during the spike", leases),
     "kill": ("kill -9 of the leader during a batch", kill),
     "loops": ("eight clients call in a loop", loops),
+    "batch-loops": ("a batch, beside four clients in a loop", functools.partial(beside_loops, False)),
+    "http-loops": ("40 HTTP callers, beside four clients in a loop", functools.partial(beside_loops, True)),
 }
 CURVE = {f"curve-{load}": (f"{load} times the capacity", functools.partial(point, load)) for load in LOADS}
 SCENARIOS |= CURVE

@@ -29,12 +29,14 @@ class Tempted(Client):
         super().__init__("a:1")
         self.silent.update(MEMBERS)
         self.reason = reason
+        self.was_stalled = False
         self.sent = {}
         self._term = 1
         self._seen = []
         self._greeted = None
 
     def _welcome(self, address, **more):
+        more["was_stalled"] = self.was_stalled
         return Welcome(VERSION, MEMBERS, more.pop("leader", ""), 1000, term=self._term, address=address, **more)
 
     def greet(self):
@@ -135,6 +137,17 @@ def test_other_calls_leave_a_frozen_second_server_and_only_the_repeated_query_fa
     assert isinstance(client.outcomes[query], Unavailable)
     assert "isn't sent a third time" in str(client.outcomes[query])
     assert len(client.sent[query]) == 2
+
+
+def test_a_query_is_sent_again_only_while_slow_commands_explain_the_silence():
+    client = Tempted()
+    client.was_stalled = True
+    query = client.query()
+    client.watch()
+    assert client.wait(lambda: len(client.sent[query]) == 4, 3 * GIVEN_UP_S)
+    client.was_stalled = False
+    assert client.wait(lambda: client.outcomes, GIVEN_UP_S)
+    assert (type(client.outcomes[query]), len(client.sent[query])) == (Unavailable, 4)
 
 
 def test_a_server_that_never_greets_the_client_does_not_count_as_the_second_one():

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 from collections import deque
 from types import SimpleNamespace
 
@@ -112,13 +113,35 @@ def test_new_connections_do_not_starve_an_old_one(server):
     assert {*range(10)} <= {*server.admitted}
 
 
-@pytest.mark.parametrize(("others", "count"), [(1, 50), (40, 100)])
-def test_a_slow_call_waits_for_its_fair_turn_but_not_much_longer_than_two_seconds(server, others, count):
+@pytest.mark.parametrize("others", [1, 40])
+def test_a_slow_call_waits_for_its_fair_turn_but_not_much_longer_than_two_seconds(server, others):
     for number in range(others):
-        server.ask(server.line(), [(number, each) for each in range(100)])
+        server.ask(server.line(), [(number, each) for each in range(200)])
     server.ask(server.line(), ["slow"], 10**6)
-    assert "slow" not in server.answer(count // 2)
-    assert "slow" in server.answer(count)
+    assert "slow" not in server.answer(50)
+    assert "slow" in server.answer(100)
+
+
+@pytest.mark.parametrize(("waiting", "shares"), [(1, 1), (3, 3), (8, 8), (100, 8)])
+def test_the_share_of_a_line_grows_with_its_waiting_requests_up_to_eight(server, waiting, shares):
+    wanted = {server.line(): ("many", waiting), server.line(): ("single", 1)}
+    serial = itertools.count()
+    for _ in range(400):
+        for line, (name, size) in wanted.items():
+            while len(line.tickets) < size:
+                server.ask(line, [(name, next(serial))])
+        server.answer()
+    names = [name for name, _ in server.admitted]
+    assert names.count("many") / names.count("single") == pytest.approx(shares, abs=1.1)
+
+
+@pytest.mark.parametrize("batches", [1, 4, 20])
+def test_all_batches_together_delay_a_quiet_caller_by_about_seven_further_turns(server, batches):
+    for number in range(batches):
+        server.ask(server.line(), [(number, each) for each in range(300)])
+    server.answer(100)
+    server.ask(server.line(), ["quiet"])
+    assert "quiet" in server.answer(batches + 8)
 
 
 def test_only_a_request_that_still_waits_is_refused(server):
@@ -147,6 +170,16 @@ def test_each_request_that_is_given_up_gives_one_turn_to_the_newest(server, wait
     server.clock.advance(waited_s)
     server.admission.give_up(line, [3, 4])
     assert server.answer(3) == then
+
+
+def test_a_query_that_is_given_up_gives_its_turn_only_to_a_query(server):
+    line = server.line()
+    server.ask(line, range(10))
+    server.ask(line, "abc", kind=QUERIES)
+    server.ask(line, range(10, 20))
+    server.clock.advance(1)
+    server.admission.give_up(line, "ab")
+    assert server.answer(3) == ["c", 3, 4]
 
 
 def test_one_turn_in_ten_goes_to_the_oldest(server):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
+from functools import partial
 
 import msgspec
 import pytest
@@ -17,6 +18,7 @@ from txraft.machine_extras import Unfinished
 from txraft.server.embedded.direct import OwnPort
 from txraft.typed.calls.methods import encode_call
 from txraft.typed.calls.wire import VERSION, Hello, encode
+from txraft.util.histogram import Histogram
 
 CAPACITY = 1 / SECONDS["grind"]
 
@@ -207,22 +209,46 @@ def test_a_goodbye_runs_although_its_caller_has_left(site):
     assert site.cluster.run_until(lambda: goodbye.number in site.done(), 0.5)
 
 
-@pytest.mark.parametrize("cancelled", [1, 20])
-def test_a_pack_is_dropped_if_all_its_callers_have_left_and_admitted_if_some_have(site, cancelled):
+@pytest.mark.parametrize("cancelled", [1, 19, 20])
+def test_only_the_wanted_calls_of_a_queued_pack_run_and_they_pass_nobody(site, cancelled):
     client = site.client()
     site.finish(batch(site, client, 3, Mill.note))
-    batch(site, client, 100)
+    earlier = batch(site, client, 100)
     site.cluster.run(0.01)
     packed = batch(site, client, 20, Mill.note)
     site.cluster.run(0.1)
     assert client.protocol.calls.by_id[packed[0].id].pack is not None
     for call in packed[:cancelled]:
         site.cancel(client, call)
-    site.cluster.run(0.5)
-    early = [number for number in numbers(packed) if number in site.done()]
     site.finish(site.calls)
-    assert early == [number for number in numbers(packed) if number in site.done()]
-    assert early == (numbers(packed) if cancelled == 1 else [])
+    assert site.done()[4:] == numbers(earlier + packed[cancelled:])
+    assert all(each.is_answered for each in packed[cancelled:])
+
+
+def test_the_other_calls_of_a_pack_lose_their_place_only_once(site):
+    client = site.client()
+    site.finish(batch(site, client, 3, Mill.note))
+    batch(site, client, 40)
+    packed = batch(site, client, 5, Mill.note)
+    site.cluster.run(0.1)
+    site.cancel(client, packed[0])
+    site.cluster.run(0.2)
+    later = batch(site, client, 5)
+    site.cluster.run(0.01)
+    site.cancel(client, packed[1])
+    site.finish(site.calls)
+    assert site.done()[44:] == numbers(packed[2:] + later)
+
+
+def test_a_pack_that_is_withdrawn_too_late_runs_once(site):
+    client = site.client()
+    site.finish(batch(site, client, 3, Mill.note))
+    packed = batch(site, client, 2, Mill.note)
+    assert site.cluster.run_until(lambda: any(site.admission().counts), 1)
+    assert client.protocol.calls.by_id[packed[0].id].pack is not None
+    site.cancel(client, packed[0])
+    assert site.finish(packed)[1].is_answered
+    assert site.done()[4:] == numbers(packed)
 
 
 def test_a_repeated_pack_is_admitted_at_once_if_one_of_its_callers_has_left(site):
@@ -244,23 +270,107 @@ def test_the_calls_of_a_pack_that_times_out_did_nothing(site):
     assert {type(each.outcome) for each in packed} == {Unavailable}
 
 
-def test_at_a_stop_the_programs_own_commands_run_and_the_others_are_refused(site):
+def test_at_a_stop_the_programs_own_commands_run_and_other_python_clients_are_refused(site):
     node, factory = site.cluster.servers[site.leader].node, site.network.factories[site.leader]
     own = site.network.client(machine=Mill, servers=f"{site.leader}:1")
     OwnPort(node, factory, f"{site.leader}:1", succeed(None)).attach(own)
     other = site.client()
     site.network.unreachable = {*site.cluster.servers}
     own_calls, other_calls = batch(site, own, 30), batch(site, other, 30)
-    posts = [site.post()[0] for _ in range(30)]
     site.cluster.run(0.3)
     own.close()
     factory.finish()
-    site.network.http[site.leader].finish()
     site.cluster.run(2)
     assert {*numbers(own_calls)} <= {*site.done()}
     assert other_calls[-1].number not in site.done()
-    assert posts[-1].outcome.args == (503,)
     other.close()
+
+
+@pytest.mark.parametrize("is_leader", [True, False])
+@pytest.mark.parametrize(("count", "fitting"), [(40, 40), (150, 70)])
+def test_at_a_stop_the_http_commands_that_fit_into_stop_timeout_run_and_stall_nobody(is_leader, count, fitting):
+    site = BusySite(seconds={"grind": 0.05}, stop_timeout=5000, forward_timeout=1000)
+    stopping = site.leader if is_leader else site.follower
+    posts = [site.post(at=stopping)[0] for _ in range(count)]
+    site.cluster.run(0.1)
+    site.network.http[stopping].finish()
+    stopped = []
+    site.cluster.node(stopping).stopService().addCallback(stopped.append)
+    site.cluster.run(0.3)
+    assert site.finish([site.post("count", at=site.third)[0]], within_s=0.7)[0].is_answered
+    site.finish(posts, within_s=5)
+    assert all(each.is_answered for each in posts[:fitting])
+    assert all(each.is_answered or each.outcome.args == (503,) for each in posts)
+    assert site.cluster.run_until(lambda: stopped, 0.5)
+    site.cluster.run(1)
+    assert site.done(site.third) == [each.number for each in posts if each.is_answered]
+
+
+def call_in_loops(site, begins, is_done):
+    """Let each function begin a call whenever its last one is over, until the condition holds. Return their calls."""
+    loops = [[begin()] for begin in begins]
+    while not is_done():
+        site.cluster.run(0.005)
+        for begin, calls in zip(begins, loops, strict=True):
+            if calls[-1].ended is not None:
+                calls.append(begin())
+    return [site.finish(calls) for calls in loops]
+
+
+def test_a_batch_gets_most_of_the_time_beside_clients_that_call_in_a_loop(site):
+    begins = [partial(site.call, site.client()) for _ in range(4)]
+    calls = batch(site, site.client(timeout_s=6), 150)
+    loops = call_in_loops(site, begins, lambda: calls[-1].ended)
+    assert all(each.is_answered for each in calls)
+    assert max(each.seconds for loop in loops for each in loop) < 0.5
+
+
+def test_forty_http_callers_are_served_in_time_beside_clients_that_call_in_a_loop(site):
+    begins = [partial(site.call, site.client()) for _ in range(4)]
+    call_in_loops(site, begins + [lambda: site.post(close_after_s=3)[0]] * 40, lambda: len(site.calls) > 250)
+    assert all(each.is_answered for each in site.calls)
+
+
+@pytest.mark.parametrize("is_leader", [True, False])
+@pytest.mark.parametrize("is_http", [False, True])
+@pytest.mark.parametrize(("method", "name"), [(Mill.grind, "applied"), (Mill.weigh, "reads")])
+def test_the_histograms_include_the_time_in_the_queue(method, name, is_http, is_leader):
+    site = BusySite(seconds={"grind": 0.02, "weigh": 0.02}, check_percent=0)
+    at = site.leader if is_leader else site.follower
+    client = site.client(at=at)
+    histogram = Histogram()
+    setattr(site.cluster.node(at).meters, name, histogram)
+    calls = [site.post(method.__name__, at=at)[0] if is_http else site.call(client, method) for _ in range(100)]
+    site.finish(calls)
+    calls += [site.finish([site.call(client, method)])[0] for _ in range(10)]
+    assert histogram.count == 110
+    assert histogram.sum_s == pytest.approx(sum(each.seconds for each in calls), rel=0.05)
+
+
+def test_a_query_that_is_given_up_leaves_the_commands_in_order(site):
+    client = site.client()
+    calls = batch(site, client, 100)
+    query = site.call(client, Mill.count, cancel_after_s=1.2)
+    site.finish(calls)
+    assert isinstance(query.outcome, TimeoutError)
+    assert site.done()[1:] == numbers(calls)
+
+
+def test_a_quick_query_outlasts_slow_commands():
+    site = BusySite(seconds={"grind": 7})
+    client = site.client(timeout_s=60)
+    calls = batch(site, client, 3)
+    site.cluster.run(0.5)
+    calls.append(site.call(client, Mill.count))
+    assert all(each.is_answered for each in site.finish(calls))
+
+
+@pytest.mark.parametrize(("command_s", "later_s", "was_stalled"), [(3, 0, True), (3, 11, False), (0.5, 0, False)])
+def test_a_server_tells_its_clients_of_a_recent_command_that_took_seconds(command_s, later_s, was_stalled):
+    site = BusySite(seconds={"grind": command_s})
+    site.finish([site.call(site.client())])
+    site.cluster.run(later_s)
+    assert site.client().protocol._connection.welcome.was_stalled is was_stalled
 
 
 def test_queries_pass_the_commands_that_a_leader_holds_also_at_a_follower(site):

@@ -393,8 +393,6 @@ class HttpConnection(Connection):
         exchange, self.is_last = self._exchange, True
         if exchange is not None and exchange.is_streaming:
             exchange.fail(Problem(Kind.NOT_DONE, "this server is stopping"))
-        elif exchange is not None and exchange.queued_in is not None:
-            admission_of(self.host).refuse(exchange.queued_in[0], [exchange], Stopped("this server is stopping"))
         if exchange is None or exchange.is_over:
             super().finish()
 

@@ -133,8 +133,19 @@ def _cause_of(call: Call, is_leaving: bool) -> Cause:
         return Cause.MUST_RUN
     if call.is_over or call.is_due:
         return Cause.GIVEN_UP
-    # Otherwise this is a pack, and only some of its callers have left.
-    return Cause.MOVES if is_leaving else Cause.MUST_RUN
+    if is_leaving:
+        return Cause.MOVES
+    # This is a pack, and only some of its callers have left. If it may be in the log, it can't be taken apart.
+    return Cause.MUST_RUN if call.may_have_run else Cause.MOVES
+
+
+def _is_better_apart(pack: Call, refused: Refused) -> bool:
+    """Return whether to send the calls of a refused pack one by one, without a pause."""
+    if refused.reason is Reason.OVERLOADED:
+        # It was withdrawn for a caller that has left. Alone, the others can't lose their place in the queue again.
+        return pack.wanted < len(pack.members)
+    # They may be welcome, for example if the leader has a lower `max_command_bytes`.
+    return refused.reason is Reason.REFUSED
 
 
 class CallTable:
@@ -172,6 +183,8 @@ class CallTable:
         self._is_opening = False
         # The ids of the queries and watches that a move has repeated, until a server answers them.
         self._repeats: set[int] = set()
+        # Until the next `Welcome`: the queries that a second server has left unanswered, with that server's address.
+        self._suspects: dict[Call, str] = {}
 
     # -- what callers do
 
@@ -420,8 +433,7 @@ class CallTable:
             self._end(call, AnswerNotKept(refused.text))
         elif refused.reason is Reason.OVERLOADED and call.is_due:
             self._fail(call, Unavailable(refused.text))
-        elif refused.reason is Reason.REFUSED and call.members and not call.may_have_run:
-            # Its calls alone may be welcome, for example if the leader has a lower `max_command_bytes`.
+        elif call.members and not call.may_have_run and _is_better_apart(call, refused):
             members = unpack(call)
             for member in members:
                 member.is_alone = True
@@ -480,16 +492,24 @@ class CallTable:
 
         - The client doesn't move early. Only a timeout of the connection makes it leave.
         - It even stays longer if nothing else waits, because only this server can still answer.
-        - If it leaves for the sake of other calls, the query fails.
+        - If it leaves for the sake of other calls, the query fails, unless a slow command explains the silence. The
+          next server knows that, since each server runs all commands. See `judge_suspects`.
 
         Only the first point holds for a watch, which must outlive any number of failed servers. After a lost connection
         or a refusal, all calls are sent again.
         """
         for call in [*self.in_flight.pending.values(), *self.in_flight.watches.values()]:
             if call.kind is QUERY and call.id in self._repeats:
-                self._end(call, Unavailable(f"{address}: {_NOT_AGAIN}"))
+                self._suspects[call] = address
             elif call.kind in (QUERY, WATCH) and not call.is_over:
                 self._repeats.add(call.id)
+
+    def judge_suspects(self, welcome: Welcome) -> None:
+        """Fail the queries that may have blocked two servers, before the server that has just greeted gets them."""
+        if not welcome.was_stalled:
+            for call, address in self._suspects.items():
+                self._end(call, Unavailable(f"{address}: {_NOT_AGAIN}"))
+        self._suspects.clear()
 
     @property
     def forbids_early_move(self) -> bool:

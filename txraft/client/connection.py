@@ -195,6 +195,7 @@ class ServerConnection:
             return why
         before, self.welcome = self.welcome, welcome
         self.dead_at, self.excuses = inf, 0
+        self._calls.judge_suspects(welcome)
         in_flight = self._calls.in_flight
         self.hello_at = now + (self.check_s if in_flight.pending or in_flight.watches else REFRESH_S)
         has_better = self._choice.find_better(self.address, home(), now) or welcome.is_cut_off

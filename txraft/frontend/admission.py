@@ -5,7 +5,8 @@ Raft commits much faster than Python applies, and a committed entry can't be dro
 
 1. A server admits only a little work at a time, by the estimated time of the requests that it hasn't answered yet.
 2. Callers take turns, by the time that they have used (weighted fair queueing). A cheap call of a quiet caller, such as
-   the renewal of a lease, therefore goes first.
+   the renewal of a lease, therefore goes first. A caller with several waiting requests gets a larger share of the time,
+   since it may stand for many threads or HTTP clients.
 3. A request that its caller gives up is dropped from the queue.
 4. For each request that is given up, one turn goes to the caller's newest request instead of its oldest. Otherwise,
    each request would be admitted just before its caller leaves.
@@ -25,8 +26,9 @@ from typing import Any, Protocol
 import msgspec
 from twisted.internet.interfaces import IDelayedCall, IReactorTime
 
-from txraft.errors import Overloaded, Refusal
+from txraft.errors import Overloaded, Refusal, Stopped
 from txraft.frontend.host import Host
+from txraft.node.meters import Meters
 from txraft.node.requests.pace import Pace
 
 BUDGET_US = 50_000
@@ -39,9 +41,19 @@ ROUND_US = 2_000_000
 """A slow request waits for about this much work of other callers at most, although its fair turn would come later."""
 TURN_US = 1000
 """A turn admits cheap requests until they take this long together."""
+EXTRA_SHARES = 7
+"""
+A line has one share of the time, and claims another for each further request, up to this many.
+
+If all lines together claim more, they divide these. So any number of batches delays a quiet caller by only seven turns.
+"""
 
 REORDER_S = 1.0
-"""An ordered line keeps its order until its caller gives up a request that has waited for this long."""
+"""
+An ordered line keeps its order until its caller gives up a request that has waited for this long.
+
+If that is a query, only queries lose their order.
+"""
 OLDEST_EVERY = 10
 """At least one turn in so many goes to the oldest request."""
 GIVEN_UP_S = 0.2
@@ -49,6 +61,8 @@ GIVEN_UP_S = 0.2
 
 TICK_S = 0.02
 """While requests wait, the queue looks this often whether there is a leader, and whether commands are held."""
+STOP_SHARE = 0.9
+"""A server that stops plans work for this share of `stop_timeout`. The rest is for errors of the estimates."""
 
 QUERIES, COMMANDS = range(2)
 
@@ -135,6 +149,9 @@ class Line:
     :param is_ordered: False if the requests don't come from one program.
     :ivar used_us: the virtual time at which its next turn begins.
     :ivar turn: its entry in the heap of turns; None if it has none.
+    :ivar claim: how many of the `EXTRA_SHARES` it asks for.
+    :ivar may_reorder: whether a request that is given up earns the newest request a turn.
+    :ivar may_reorder_commands: whether that turn may go to a command.
     :ivar newest_turns: how many turns are due to its newest requests.
     """
 
@@ -148,7 +165,8 @@ class Line:
         self.tickets: OrderedDict[Hashable, Ticket] = OrderedDict()
         self.used_us = 0.0
         self.turn: tuple[float, int, Line] | None = None
-        self.may_reorder = False
+        self.claim = 0
+        self.may_reorder = self.may_reorder_commands = False
         self.newest_turns = 0
         self.turns = 0
 
@@ -158,7 +176,14 @@ class Line:
 
     def next_key(self, only_queries: bool) -> Any:
         """Return the key of the request whose turn it is, or None."""
-        for key in reversed(self.tickets) if self.is_newest_next else self.tickets:
+        if self.is_newest_next:
+            key = self._first_of(reversed(self.tickets), only_queries or not self.may_reorder_commands)
+            if key is not None:
+                return key
+        return self._first_of(self.tickets, only_queries)
+
+    def _first_of(self, keys: Iterable[Hashable], only_queries: bool) -> Hashable | None:
+        for key in keys:
             if not only_queries or self.tickets[key].kind == QUERIES:
                 return key
         return None
@@ -175,7 +200,7 @@ class Admission:
     :ivar given_up: how many requests were given up after they had waited, and `given_up_at` when the last one was.
     """
 
-    def __init__(self, clock: IReactorTime, pace: Pace) -> None:
+    def __init__(self, clock: IReactorTime, pace: Pace, meters: Meters | None = None) -> None:
         self.times: CallTimes = _NoTimes()
         self.load_us = [0, 0]
         self.counts = [0, 0]
@@ -184,7 +209,9 @@ class Admission:
         self.given_up = 0
         self.given_up_at = -inf
         self._clock, self._pace = clock, pace
+        self._meters = meters or Meters()
         self._budget_us = BUDGET_US
+        self._claims = 0  # The sum of `Line.claim`.
         self._virtual_us = 0.0
         self._turns: list[tuple[float, int, Line]] = []  # A heap, by when the turn would end. Some entries are stale.
         self._arrivals = count()
@@ -192,6 +219,8 @@ class Admission:
         self._hopeless_since = inf
         self._timer: IDelayedCall | None = None
         self._is_due = False
+        self._stop_at = inf
+        self._on_drained: Callable[[], None] | None = None
 
     @property
     def waiting(self) -> int:
@@ -206,6 +235,15 @@ class Admission:
     def busiest(self) -> str:
         """See `CallTimes`."""
         return self.times.busiest()
+
+    def drain(self, timeout_s: float, then: Callable[[], None]) -> None:
+        """The server stops. Admit in turn what it can answer in this time, refuse the rest, and call `then`."""
+        if not self.lines:
+            then()
+            return
+        self._stop_at = self._clock.seconds() + STOP_SHARE * timeout_s
+        self._on_drained = then
+        self.go_on()
 
     # -- what the ports do
 
@@ -227,7 +265,8 @@ class Admission:
             line.tickets[key] = Ticket(request, call, kind, now)
         if line not in self.lines:
             self.lines[line] = None
-            line.may_reorder, line.newest_turns = not line.is_ordered, 0
+            line.may_reorder = line.may_reorder_commands = not line.is_ordered
+            line.newest_turns = 0
         if line.turn is None:
             line.used_us = max(line.used_us, self._virtual_us)
             self._plan(line)
@@ -240,7 +279,9 @@ class Admission:
             if (ticket := line.tickets.pop(key, None)) is not None:
                 dropped.append(ticket.request)
                 longest_s = max(longest_s, waited_s := now - ticket.arrived_at)
-                line.may_reorder |= waited_s >= REORDER_S
+                if waited_s >= REORDER_S:
+                    line.may_reorder = True
+                    line.may_reorder_commands |= ticket.kind == COMMANDS
                 # Without a leader, or while commands are held, callers give up however little work there is.
                 if waited_s >= GIVEN_UP_S and not (self._is_held or self._pace.lacks_leader()):
                     self.given_up, self.given_up_at = self.given_up + 1, now
@@ -251,36 +292,44 @@ class Admission:
 
     def admit_now(self, line: Line, keys: Iterable[Hashable]) -> None:
         """Admit these commands in this order, whatever the load. Their callers have left, and expect them to run."""
-        if requests := self._take_out(line, keys):
-            line.admit(requests, self.free)
+        if tickets := self._take_out(line, keys):
+            self._pass_to_port(line, tickets, self.free)
 
     def refuse(self, line: Line, keys: Iterable[Hashable], refusal: Refusal) -> None:
         """Drop and refuse the requests that still wait, although their callers haven't given up."""
-        if requests := self._take_out(line, keys):
-            line.refuse(requests, refusal)
+        if tickets := self._take_out(line, keys):
+            line.refuse([each.request for each in tickets], refusal)
 
-    def _take_out(self, line: Line, keys: Iterable[Hashable]) -> list[Any]:
-        requests = [line.tickets.pop(key).request for key in keys if key in line.tickets]
+    def _take_out(self, line: Line, keys: Iterable[Hashable]) -> list[Ticket]:
+        tickets = [line.tickets.pop(key) for key in keys if key in line.tickets]
         self._plan(line)
-        return requests
+        return tickets
 
     # -- turns
 
     def _plan(self, line: Line) -> None:
         """Give a line its place among the turns, after a change of its requests."""
         line.turn = None
+        claim = min(max(0, len(line.tickets) - 1), EXTRA_SHARES)
+        self._claims += claim - line.claim
+        line.claim = claim
         if not line.tickets:
             self.lines.pop(line, None)
             if not self.lines:
                 self._rest()
         elif (key := line.next_key(self._is_held)) is not None:
-            end_us = line.used_us + self._weight(self.times.estimate_us(line.tickets[key].call))
+            end_us = line.used_us + self._weight(line, self.times.estimate_us(line.tickets[key].call))
             line.turn = end_us, next(self._arrivals), line
             heappush(self._turns, line.turn)
 
-    def _weight(self, cost_us: int) -> float:
+    def _weight(self, line: Line, cost_us: int) -> float:
         """Return the virtual time that a request uses. Each other line may use as much before its turn."""
-        return cost_us if cost_us <= BUDGET_US else min(cost_us, max(BUDGET_US, ROUND_US / len(self.lines)))
+        shares = 1 + line.claim * EXTRA_SHARES / max(self._claims, EXTRA_SHARES)
+        weight_us = cost_us / shares
+        if weight_us <= BUDGET_US:
+            return weight_us
+        all_shares = len(self.lines) + min(self._claims, EXTRA_SHARES)
+        return min(weight_us, max(BUDGET_US, ROUND_US / all_shares))
 
     def _rest(self) -> None:
         """The queue is empty."""
@@ -288,6 +337,10 @@ class Admission:
         self._hopeless_since = inf
         self._budget_us = self._usual_budget_us()
         self._fill_after(TICK_S)
+        if self._on_drained is not None:
+            # Not at once, since the last requests have yet to reach the node.
+            self._clock.callLater(0, self._on_drained)
+            self._on_drained = None
 
     def go_on(self) -> None:
         """Admit further requests after this reactor turn, so that those for which it makes room travel together."""
@@ -305,6 +358,8 @@ class Admission:
         """Admit requests until the budget is used."""
         self._fill_after(TICK_S)
         self._expire()
+        if self._stop_at < inf:
+            self._refuse_beyond_stop()
         # Work that passes the queue, here or at another server, would otherwise leave these callers almost no time.
         self._budget_us = max(self._usual_budget_us(), int(1e6 * self._pace.share_of_backlog_s()))
         is_held = self._pace.are_commands_held()
@@ -332,8 +387,8 @@ class Admission:
         return sum(self.load_us) < self._budget_us or sum(self.counts) < MIN_ADMITTED
 
     def _take_turn(self, line: Line, admitted: list[tuple[Ticket, int]]) -> None:
-        end_us = line.used_us + TURN_US
-        while line.used_us < end_us and (key := line.next_key(self._is_held)) is not None:
+        left_us = TURN_US
+        while left_us > 0 and (key := line.next_key(self._is_held)) is not None:
             line.newest_turns -= line.is_newest_next
             line.turns += 1
             ticket = line.tickets.pop(key)
@@ -342,7 +397,8 @@ class Admission:
             admitted.append((ticket, cost_us))
             self.load_us[ticket.kind] += cost_us
             self.counts[ticket.kind] += 1
-            line.used_us += self._weight(cost_us)
+            left_us -= cost_us
+            line.used_us += self._weight(line, cost_us)
         # The virtual time follows the lines without passing them. So a caller that begins to wait now neither starves
         # the others, nor waits for a whole round of them.
         self._virtual_us += max(0.0, line.used_us - self._virtual_us) / len(self.lines)
@@ -358,8 +414,30 @@ class Admission:
                 each_us, rest_us = divmod(group_us, stop - first)
                 self.load_us[ticket.kind] -= rest_us
                 charge = Charge(self, ticket.kind, each_us, stop - first)
-                line.admit([each.request for each, _ in charged[first:stop]], charge)
+                self._pass_to_port(line, [each for each, _ in charged[first:stop]], charge)
                 first, group_us = stop, 0
+
+    def _pass_to_port(self, line: Line, tickets: list[Ticket], charge: Charge) -> None:
+        """Let the port submit a group. The node's histograms then include the group's average time in the queue."""
+        arrived_at = sum([each.arrived_at for each in tickets]) / len(tickets)
+        self._meters.queued_s = max(0.0, self._clock.seconds() - arrived_at)
+        try:
+            line.admit([each.request for each in tickets], charge)
+        finally:
+            self._meters.queued_s = 0.0
+
+    def _refuse_beyond_stop(self) -> None:
+        """Refuse the requests that would get no answer before the stop, so that their callers can go elsewhere."""
+        ahead_us = max(sum(self.load_us), 1e6 * self.backlog_s) + 1e6 * self._pace.commit_s()
+        left_us = 1e6 * (self._stop_at - self._clock.seconds()) - ahead_us
+        for line in [*self.lines]:
+            late = []
+            for key, ticket in line.tickets.items():
+                if (cost_us := self.times.estimate_us(ticket.call)) <= left_us:
+                    left_us -= cost_us
+                else:
+                    late.append(key)
+            self.refuse(line, late, Stopped("this server is stopping"))
 
     def _expire(self) -> None:
         """Refuse the requests that have waited too long for a leader."""
@@ -377,6 +455,6 @@ class Admission:
 def admission_of(host: Host) -> Admission:
     """Return the queue of a server. Its first port makes it."""
     node = host._node
-    admission: Admission = node.admission or Admission(host.reactor, node.pace)
+    admission: Admission = node.admission or Admission(host.reactor, node.pace, node.meters)
     node.admission = admission
     return admission

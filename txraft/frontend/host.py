@@ -211,6 +211,10 @@ class Host(MultiService):
         is_cut_off = self.isolation.is_cut_off or (leader != "" and self._node.succession.has_backlog)
         return cluster_id, servers, leader, term, server.addresses.client, was_busy, is_cut_off
 
+    def _seconds_since_stall(self) -> float:
+        """Return how long ago a command has blocked this server for seconds; infinity if none has."""
+        return float(self.reactor.seconds() - self._node.inspector.server.stalled_at)
+
     def elapsed_ms(self) -> int:
         """Return the cluster's elapsed time, by which timers are due. It is 0 before the start."""
         raft = self._node.raft

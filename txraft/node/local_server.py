@@ -20,6 +20,9 @@ from txraft.node.settings import TICKS_PER_HEARTBEAT, NodeSettings
 from txraft.seams import Addresses, Identity, ITransport
 from txraft.util.clock import unstoppable_clock
 
+STALL_S = 2.0
+"""Commands of this duration can keep a server silent until its clients leave."""
+
 _NOT_A_MEMBER = "this server is not a member of a cluster; run `raftctl add` on a member to make it one"
 
 
@@ -104,6 +107,7 @@ class LocalServer:
     :ivar wake: brings the core's timers and clocks up to date, if this server sleeps. See `txraft.node.ticker`.
     :ivar lease_clock: returns seconds for `Raft.lease_clock_ms`.
     :ivar was_busy_at: when the last slow command has ended here, or with a lease the last slow query.
+    :ivar stalled_at: when the last command of at least `STALL_S` has ended here.
     :ivar patient_until: until then, other servers may be busy with a command that was slow here.
     :ivar query_s: how long this server has evaluated queries and watches since its start, not counting its children.
     """
@@ -137,7 +141,7 @@ class LocalServer:
         self.may_owe_floor = False
         self.planned_transfer: PlannedTransfer | None = None
         self.found_level = Level.V0_1
-        self.was_busy_at = self.patient_until = self._slow_began = -inf
+        self.was_busy_at = self.stalled_at = self.patient_until = self._slow_began = -inf
         self.query_s = 0.0
         self._time_holds: dict[object, bool] = {}
 
@@ -274,6 +278,8 @@ class LocalServer:
             self.was_busy_at, until = now, now + raft.liveness.patience_ticks(ticks) * tick_s
             if until > self.patient_until:
                 self._slow_began, self.patient_until = began, until
+            if now - began >= STALL_S:
+                self.stalled_at = now
 
     def request_time(self, raft: Raft) -> float:
         """

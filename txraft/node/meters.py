@@ -19,6 +19,8 @@ class Meters:
     :ivar refused: proposals for which nothing was done.
     :ivar unknown: proposals that failed with `OutcomeUnknown`.
     :ivar reads: answered reads, by the time since the end of the turn in which they arrived.
+    :ivar queued_s: while the queue of a busy server submits requests, how long they have waited there; else 0.
+        `applied` and `reads` add this time.
     :ivar reads_confirmed: how often this server has confirmed reads as the leader, by a round or by its lease.
     :ivar applying: the time that the state machine took for each batch.
     :ivar busy_share: the share of the last seconds, from 0 to 1, in which the state machine ran. `Monitor` sets it.
@@ -35,6 +37,7 @@ class Meters:
         self.refused = 0
         self.unknown = 0
         self.reads = Histogram()
+        self.queued_s = 0.0
         self.reads_refused = 0
         self.reads_confirmed = 0
         self.applying = Histogram()

@@ -612,13 +612,21 @@ class Node(Service):
             return succeed(None)
         if self._server.live is None:
             return self._close()
-        self._server.enter(Phase.DRAINING)
         drained = self._within_timeout(self._drained)
-        # Not a flush now: the caller may be a callback inside of a flush that still has something to write and to send.
-        self._server.arm_flush()
+        if self.admission is None:
+            self._refuse_new_requests()
+        else:
+            self.admission.drain(self.settings.stop_timeout / 1000, self._refuse_new_requests)
         return drained.addCallback(self._stop)
 
+    def _refuse_new_requests(self) -> None:
+        if self._server.phase is Phase.RUNNING:
+            self._server.enter(Phase.DRAINING)
+            # Not a flush now: the caller may be a callback inside of a flush that has yet to write and to send.
+            self._server.arm_flush()
+
     def _stop(self, _: None) -> Deferred[None]:
+        self._refuse_new_requests()
         self._end_pending("this server is stopping")
         return self._extension.save_state().addCallback(self._saved)
 

@@ -80,6 +80,9 @@ REASSURE_S = 1
 HELLO_S = 10
 """How long a client may take to say `Hello`."""
 
+RECENT_STALL_S = 10
+"""For `Welcome.was_stalled`. A client may need so long to leave a silent server, and to find one that answers."""
+
 CLOSE_INTERVALS = 5
 """Of `Isolation`: about 2 s. A client that is disconnected may lose that long on each server that it can't reach."""
 
@@ -482,6 +485,7 @@ class ClientConnection(Connection):
         welcome = Welcome(VERSION, servers, leader, max_bytes, True, no_commands, no_queries, cluster_id, True)
         welcome.is_cut_off = is_cut_off
         welcome.term, welcome.address, welcome.was_busy = term, address, was_busy
+        welcome.was_stalled = self.host._seconds_since_stall() < RECENT_STALL_S
         return welcome
 
     # -- replies

@@ -38,11 +38,28 @@ class Relayed(msgspec.Struct):
 
 
 class Many(msgspec.Struct, eq=False):
-    """The waiter for several commands that were proposed together. `results` grows as they are applied."""
+    """
+    The waiter for several commands that were proposed together. `results` grows as they are applied.
+
+    :ivar queued_s: see `Meters`.
+    """
 
     missing: int
     deferred: Waiter
     results: list[object] = msgspec.field(default_factory=list)
+    queued_s: float = 0.0
+
+
+class _Single(msgspec.Struct):
+    """Lets the waiter for one command be that of a `Many`."""
+
+    waiter: Waiter
+
+    def callback(self, results: list[object]) -> None:
+        self.waiter.callback(results[0])
+
+    def errback(self, error: Exception) -> None:
+        self.waiter.errback(error)
 
 
 _Waiter = Waiter | Many
@@ -140,6 +157,9 @@ class _Appended(msgspec.Struct, eq=False):
                 waiter.results += part
                 waiter.missing -= len(part)
                 at += len(part)
+                if waiter.queued_s:
+                    self._meters.applied.add(waited_s + waiter.queued_s, len(part))
+                    start += len(part)  # So that they don't count again below.
                 self.next_index = first_index + at
                 if not waiter.missing:
                     waiters.popleft()
@@ -207,6 +227,9 @@ class Proposals:
             self._began = self.meters.seconds()
         self._commands += commands
         self.gathered_count += len(commands)
+        if self.meters.queued_s:
+            waiter = waiter if isinstance(waiter, Many) else Many(1, _Single(waiter))
+            waiter.queued_s = self.meters.queued_s
         self._gathered.append(waiter)
 
     def _begin(self, kind: EntryKind) -> None:

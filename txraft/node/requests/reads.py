@@ -84,12 +84,14 @@ class _Read(msgspec.Struct, eq=False):
     """
     A pending read.
 
+    :ivar queued_s: see `Meters`.
     :ivar begun: the applied index and the answers so far, if the slice of time ended before the last query.
     """
 
     requests: Sequence[bytes]
     is_many: bool
     waiter: Waiter
+    queued_s: float
     begun: tuple[int, list[object]] | None = None
 
     def evaluate(self, applied_index: int, query: Callable[[bytes], object], is_over: Callable[[], bool]) -> list[Any]:
@@ -160,7 +162,7 @@ class Reads:
         In such a list, an exception that the query raised takes the place of its answer.
         """
         self.count += len(requests)
-        self.new.append(_Read(requests, is_many, waiter))
+        self.new.append(_Read(requests, is_many, waiter, self._meters.queued_s))
 
     def require_round(self) -> None:
         """Let no lease confirm the new reads. Nor may it confirm later ones meanwhile, as that would confirm these."""
@@ -263,7 +265,8 @@ class Reads:
         while not is_late and self.confirmed and self.confirmed[0][0] <= applied_index:
             batch = self.confirmed[0][1]
             reads, answered = batch.reads, 0
-            while reads and not is_late:
+            queued_s = reads[0].queued_s if reads else 0.0
+            while reads and not is_late and reads[0].queued_s == queued_s:
                 read = reads[0]
                 if len(reads) > 1 and hasattr(read.waiter, "txraft_only_replies"):
                     answered += self._answer_together(reads, query, is_over)
@@ -283,7 +286,7 @@ class Reads:
                         waiter = read.waiter
                         tell(waiter.errback if isinstance(answers[0], Exception) else waiter.callback, answers[0])
                 is_late = self.count > 0 and is_over()
-            self._meters.reads.add(self._meters.seconds() - batch.began, answered)
+            self._meters.reads.add(self._meters.seconds() - batch.began + queued_s, answered)
             if self.confirmed and not self.confirmed[0][1].reads:
                 self.confirmed.popleft()
 

@@ -131,7 +131,7 @@ class Cause(IntEnum):
     MUST_RUN = 1
     """A caller has left, but the command is still wanted. If it waits, the server admits it at once."""
     MOVES = 2
-    """The client will send the command to another server."""
+    """The client will send the command again: to another server, or without the other calls of its pack."""
 
 
 class Forget(_Message, tag=5):
@@ -175,6 +175,7 @@ class Welcome(_Message, tag=0):
     The other fields help a client whose server is silent; see `txraft.client.silence`. `term` is that of the leader, 0
     if the server knows none, and None if it runs a release before 0.8. `address` is its own among `servers`.
     `was_busy`: it has just applied a slow command, so other servers may be silent for the same reason.
+    `was_stalled`: a recent command has even taken seconds, so a client needn't blame its query for a long silence.
     """
 
     version: int
@@ -190,6 +191,7 @@ class Welcome(_Message, tag=0):
     term: int | None = None
     address: str = ""
     was_busy: bool = False
+    was_stalled: bool = False
 
 
 class Opened(_Message, tag=1):
