@@ -24,6 +24,7 @@ from txraft._proto import raft_pb2
 from txraft.admin.operations.relay import RelayedRequest
 from txraft.api import passing
 from txraft.client import wire
+from txraft.compat.sentences import NO_DIGEST
 from txraft.core import messages as m
 from txraft.core.chain import Mark, encode_marks
 from txraft.core.log import EntryKind, EntryRun, LogSlice
@@ -31,7 +32,6 @@ from txraft.core.membership import Membership
 from txraft.core.snapshot import SnapshotMeta
 from txraft.deploy import plugin_relay
 from txraft.deploy.checksums import Checkpoints, Mismatch
-from txraft.deploy.replicas.confirmation import NO_DIGEST
 from txraft.deploy.rules.peer_status import DeploymentStatus
 from txraft.errors import OutcomeUnknown, Overloaded
 from txraft.formats import codec

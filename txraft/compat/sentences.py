@@ -1,7 +1,8 @@
 """
 Finds facts in the sentences of earlier releases, which have no other way to say them.
 
-Today's code passes an enum or a type instead. Don't change these texts: they are those of the releases.
+Don't change these texts: they are those of the releases, and logs and snapshots store some of them. For a new fact,
+pass an enum or a type instead.
 """
 
 from __future__ import annotations
@@ -29,6 +30,19 @@ SNAPSHOTS_DIFFER = "the snapshots differ"
 
 IN_SNAPSHOTS = "the snapshots"
 """The only one of a comparison's `parts` if just the snapshots of a machine without digests are known to differ."""
+
+NO_DIGEST = "the state machine doesn't provide IComparedMachine"
+"""The stored problem of a comparison if the machine has no digests. It doesn't count as a failure."""
+
+BESIDE_STANDBY = "snapshots aren't compared while a server is on standby"
+"""The stored problem of a timed check whose hashes were left out. The check is repeated when the standby is gone."""
+
+CHECKS_PAUSED = "a deployment or a rebuild is under way"
+"""The stored problem of a timed check for which a server took no snapshot. That check is repeated, too."""
+
+TIMED_SNAPSHOT_FAILED = "a timed snapshot has failed; see its log"
+NO_CHILD = "no child process writes its snapshots"
+"""These two stored problems of a timed check won't go away by themselves."""
 
 DIGEST_FAILED = "its digest failed: "
 """In the stored problem of a comparison, the exception follows these words."""

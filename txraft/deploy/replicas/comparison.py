@@ -11,11 +11,12 @@ from typing import Any
 from twisted.internet.defer import Deferred, fail
 from twisted.logger import Logger
 
+from txraft.compat.sentences import NO_DIGEST
 from txraft.core.leader import Leader
 from txraft.core.log import EntryRun
 from txraft.core.raft import Raft
 from txraft.deploy.replicas.checks import DELAY_S, POLL_S, Checks
-from txraft.deploy.replicas.confirmation import NO_DIGEST, is_up_to_date
+from txraft.deploy.replicas.confirmation import is_up_to_date
 from txraft.deploy.replicas.digests import Digester
 from txraft.deploy.replicas.own_digest import PATIENCE_S, OwnDigest
 from txraft.deploy.replicas.quarantine import Quarantine, directories_of, rebuilds_in

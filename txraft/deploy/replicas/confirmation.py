@@ -17,12 +17,11 @@ from enum import Enum
 
 import attrs
 
+from txraft.compat.sentences import NO_DIGEST
 from txraft.core.log import EntryKind
 from txraft.core.raft import Raft
 from txraft.sessions.active_code import Activate
 from txraft.sessions.comparisons import Check, Entry, Findings, Report, decode, differing_parts
-
-NO_DIGEST = "the state machine doesn't provide IComparedMachine"
 
 _SCANNED_ENTRIES = 4096
 

@@ -20,12 +20,11 @@ import msgspec
 from twisted.internet.defer import CancelledError, Deferred
 from twisted.python.failure import Failure
 
-from txraft.compat.sentences import DIGEST_FAILED
+from txraft.compat.sentences import DIGEST_FAILED, NO_DIGEST
 from txraft.core.leader import Leader
 from txraft.core.raft import Raft
 from txraft.deploy.checksums import Mismatch
 from txraft.deploy.replicas.confirmation import (
-    NO_DIGEST,
     Confirmation,
     Result,
     confirm,

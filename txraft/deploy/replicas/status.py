@@ -9,8 +9,8 @@ from itertools import chain, zip_longest
 import attrs
 
 from txraft import reason_codes
-from txraft.compat.sentences import IN_SNAPSHOTS, SNAPSHOTS_DIFFER
-from txraft.deploy.replicas.timed_checks import BESIDE_STANDBY, METHOD
+from txraft.compat.sentences import BESIDE_STANDBY, IN_SNAPSHOTS, SNAPSHOTS_DIFFER
+from txraft.deploy.replicas.timed_checks import METHOD
 from txraft.node.diagnosis.machine_status import DIFFERS, EQUAL, NOT_CHECKED, ComparisonStatus
 from txraft.node.reason import Reason
 from txraft.sessions.comparisons import Findings, Point, Report, Round

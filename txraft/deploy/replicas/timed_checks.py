@@ -25,11 +25,12 @@ from twisted.logger import Logger
 from twisted.python.failure import Failure
 
 from txraft import reason_codes
+from txraft.compat.sentences import BESIDE_STANDBY, CHECKS_PAUSED, NO_CHILD, NO_DIGEST, TIMED_SNAPSHOT_FAILED
 from txraft.core.leader import Leader
 from txraft.core.levels import Level
 from txraft.core.log import EntryKind
 from txraft.core.raft import Raft
-from txraft.deploy.replicas.confirmation import NO_DIGEST, unapplied
+from txraft.deploy.replicas.confirmation import unapplied
 from txraft.deploy.replicas.digests import Digester
 from txraft.deploy.replicas.snapshot_hash import SnapshotHash, SnapshotHasher
 from txraft.deploy.tracked_state import TrackedState
@@ -60,13 +61,8 @@ METHOD = "unordered"
 Fields = dict[str, Any]
 """The fields of a `Report` that say what a server has found."""
 
-BESIDE_STANDBY = "snapshots aren't compared while a server is on standby"
-
-_PAUSED = "a deployment or a rebuild is under way"
 _STOPPING = "it was stopping"
-_FAILED = "a timed snapshot has failed; see its log"
-_NO_CHILD = "no child process writes its snapshots"
-_LASTING = _FAILED, _NO_CHILD
+_LASTING = TIMED_SNAPSHOT_FAILED, NO_CHILD
 _EMPTY = (
     "The state machine's `snapshot` has returned no bytes. Unless the state really is empty, it will be lost at the "
     "next clean stop, backup or deployment; see docs/snapshots.md#timed-snapshots."
@@ -168,7 +164,7 @@ class TimedChecks:
     def _owes_comparison(self, raft: Raft, findings: Findings) -> bool:
         """Return whether a standby has kept the last check from comparing, and is gone."""
         own = findings.current.reports.get(raft.server_id)
-        if own is None or own.problem not in (BESIDE_STANDBY, _PAUSED):
+        if own is None or own.problem not in (BESIDE_STANDBY, CHECKS_PAUSED):
             return False
         # Later commands have their own timer, which gives replayed ones more time.
         return self._state.changed_index <= self._snapshots.newest_index and not self._is_rolling(raft)
@@ -202,13 +198,13 @@ class TimedChecks:
         """Return why this server can't take a timed snapshot now; empty if it can."""
         snapshots = self._snapshots
         if self._has_failed or snapshots.cannot_restore:
-            return _FAILED
+            return TIMED_SNAPSHOT_FAILED
         if self._is_stopping:
             return _STOPPING
         if snapshots.taker.would_stall:
-            return _NO_CHILD
+            return NO_CHILD
         if not self.is_on or self._server.is_quarantined or self._is_paused(raft):
-            return _PAUSED
+            return CHECKS_PAUSED
         if snapshots.taker.status().way or snapshots.newest_index >= raft.applied_index:
             return "it was busy with another snapshot"
         try:
@@ -240,7 +236,7 @@ class TimedChecks:
                 "commands after a crash: {why}",
                 why=failure.getErrorMessage(),
             )
-        return {"problem": _FAILED}
+        return {"problem": TIMED_SNAPSHOT_FAILED}
 
     # -- for operators
 
@@ -290,7 +286,7 @@ def _without_hashes(fields: Fields) -> Fields:
 
 def _fields_of(summary: bytes | None, own_ms: int) -> Fields:
     if summary is None:
-        return {"method": METHOD, "problem": _NO_CHILD, "cost_ms": own_ms}
+        return {"method": METHOD, "problem": NO_CHILD, "cost_ms": own_ms}
     found = msgspec.msgpack.decode(summary, type=SnapshotHash)
     fields = {"method": METHOD, "problem": found.problem, "cost_ms": own_ms + found.cost_ms}
     if found.problem:
