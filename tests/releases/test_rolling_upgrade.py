@@ -32,7 +32,7 @@ from tests.support.processes import (
     wait_until,
 )
 from tests.support.real_servers import Writer, assert_all_is_there, three_servers
-from tests.support.releases import RELEASES, check_out, numbers_of, post_with_key, server_command
+from tests.support.releases import check_out, numbers_of, post_with_key, server_command, since
 from tests.support.rollouts import LOGGED_ALARM
 from txraft.client import connect
 from txraft.parts import Coordinator
@@ -42,14 +42,6 @@ pytestmark = [pytest.mark.process, pytest.mark.long]
 DEPOT = pathlib.Path(__file__).parent / "data" / "0.3" / "depot.py"
 WORKS = pathlib.Path(__file__).parent / "data" / "0.4" / "works.py"
 YARDS = pathlib.Path(__file__).parent / "data" / "0.5"
-
-
-def since(first):
-    """
-    Return the releases from this one on, as parameters. The gate upgrades from the last, and the soak from the rest.
-    """
-    *earlier, last = [*RELEASES][[*RELEASES].index(first) :]
-    return [*(pytest.param(each, marks=pytest.mark.soak) for each in earlier), last]
 
 
 @pytest.fixture(scope="module")
@@ -68,6 +60,7 @@ class Servers:
         self._admin_ports = dict(zip((server.rpc_port for server in self.all), free_ports(3), strict=True))
         self._stack, self._release = stack, release
         self.old_snapshot_format = 4 if numbers_of(release.name) >= (0, 4) else 3
+        self.old_shows_versions = numbers_of(release.name) >= (0, 3)
         for server in self.all:
             path = server.directory / "raft.conf"
             path.write_text(path.read_text().replace("_port=off", f"_port={self._admin_ports[server.rpc_port]}"))
@@ -170,6 +163,8 @@ def upgrade(servers, writer, while_mixed=lambda: None):
     while_mixed()
     members = run([*RAFTCTL, "members", "--config", "raft.conf"], c.directory)
     assert (members.returncode, members.stderr) == (0, ""), "today's raftctl understands an old server"
+    if servers.old_shows_versions:
+        assert members.stdout.count(f" {txraft.__version__} ") == 1, "an old server understands today's version"
     servers.let_lead(a)
     servers.restart_behind_the_log(b, servers.start_old, writer)
     while_mixed()

@@ -29,6 +29,7 @@ def timed_comparison(cluster, host):
     return found
 
 
+@pytest.mark.soak
 @pytest.mark.long
 def test_each_release_leads_a_timed_check_that_finds_no_difference(tmp_path, tmp_path_factory, stack):
     new = Release({"app/shop.py": plugin_shop(top=QUICK_CHECKS, is_ordered=False)})

@@ -32,6 +32,14 @@ def numbers_of(release: str) -> tuple[int, ...]:
     return tuple(map(int, release.split(".")))
 
 
+def since(first):
+    """
+    Return the releases from this one on, as parameters. The gate upgrades from the last, and the soak from the rest.
+    """
+    *earlier, last = [*RELEASES][[*RELEASES].index(first) :]
+    return [*(pytest.param(each, marks=pytest.mark.soak) for each in earlier), last]
+
+
 def check_out(release: str, directory: pathlib.Path) -> pathlib.Path:
     """Put the packages of a release into a directory, and return that."""
     command = ["git", "-C", str(ROOT), "archive", RELEASES[release], "txraft", "twisted"]
