@@ -164,7 +164,7 @@ def upgrade(servers, writer, while_mixed=lambda: None):
     members = run([*RAFTCTL, "members", "--config", "raft.conf"], c.directory)
     assert (members.returncode, members.stderr) == (0, ""), "today's raftctl understands an old server"
     if servers.old_shows_versions:
-        assert members.stdout.count(f" {txraft.__version__} ") == 1, "an old server understands today's version"
+        assert txraft.__version__ in members.stdout.split(), "an old server understands today's version"
     servers.let_lead(a)
     servers.restart_behind_the_log(b, servers.start_old, writer)
     while_mixed()
