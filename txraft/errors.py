@@ -114,7 +114,9 @@ class OutcomeUnknown(Refusal):
     """
     The command may be in the log, but this server can't tell whether it will be committed, or what its result was.
 
-    Repeat it only if it does no harm twice, or if it belongs to a session.
+    It can still commit after a query has found no trace of it. Repeat it only if it does no harm twice, for example
+    because it has an id, or with its sequence number in its session. A client's next call is a new command; see
+    docs/clients.md#repeat-a-command-safely.
 
     :ivar index: the command's index in the log; 0 if this server doesn't know it.
     """

@@ -184,7 +184,7 @@ def test_command_without_an_answer_is_not_repeated(site):
     site.addresses.append(f"{site.other.settings.server_id}:29998")
     site.servers.lose_answer_of = "/v1/call"
     status, _, err = site.raftctl("call deposit ann 20")
-    assert (status, err.startswith("Outcome of a command unknown"), "Look at the state before" in err) == (
+    assert (status, err.startswith("Outcome of a command unknown"), "safe to run twice" in err) == (
         1,
         True,
         True,

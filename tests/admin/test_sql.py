@@ -352,7 +352,7 @@ def test_rows_whose_answer_is_lost_are_named(site, tmp_path, monkeypatch):
     words = ["sql", "--write", "UPDATE orders SET amount = amount + ?", "--from", str(tmp_path / "good"), "--select"]
     site.servers.lose_answer_of = "/v1/sql/write"
     status, _, err = site.raftctl(*words, "SELECT * FROM t")
-    assert status == 1 and "Rows 1 to 2 may be written" in err and "`LIMIT -1 OFFSET 2` if they are." in err
+    assert status == 1 and "Rows 1 to 2 may be written" in err and "`LIMIT -1 OFFSET 2` once you see them." in err
     site.raftctl(*words, "SELECT * FROM t LIMIT -1 OFFSET 2")
     assert site.amounts() == [[27]] * 3
 

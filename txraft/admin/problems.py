@@ -181,7 +181,10 @@ _MAJORITY_MOVED = (
 
 _FROZEN = "Nothing was done. The server took the connection, but is busy or frozen."
 _NO_SERVER = "Nothing was done. A load balancer closes connections if it has no server to offer."
-_MAY_HAVE_RUN = "The command may have run, or may still run, but only once. Look at the state before you repeat it."
+_MAY_HAVE_RUN = (
+    "The command may have run, or may still run, even after a query. Repeat it only if it is safe to run twice, for "
+    "example because it has an id; see docs/clients.md#repeat-a-command-safely."
+)
 
 KINDS: dict[type[BaseException], Kind] = {
     # 421, Misdirected Request: the request is fine, but another server must answer it.

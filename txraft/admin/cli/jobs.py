@@ -90,7 +90,9 @@ def run(options: argparse.Namespace) -> int:
                 raise BadRequest(f"{error}; this needs a later release of txraft on the server") from None
             if code not in ("no_answer", "outcome_unknown") or action not in ("put", "cancel") or options.json:
                 raise
-            screen.say(f"It is unknown whether this has happened: {error}. `raftctl jobs waiting` lists the jobs.")
+            screen.say(f"It is unknown whether this has happened: {error}. It may still happen.")
+            if action == "put":
+                screen.say("Another put may add a second job, unless both have the same --key and the job isn't over.")
             return 1
 
     return client_port.run(options, work)

@@ -251,8 +251,9 @@ def _way_on(done: int, unsure: int, total: int, entries: str) -> Iterator[str]:
     if done:
         yield f"The first {done:,} of {_rows(total)} are written{entries}, and stay."
     if unsure:
-        yield f"Rows {done + 1:,} to {done + unsure:,} may be written, either all or none. Look at one of them first."
+        yield f"Rows {done + 1:,} to {done + unsure:,} may be written, either all or none, even after a query."
     if done or unsure:
-        either = f" if they aren't written, or with `LIMIT -1 OFFSET {done + unsure}` if they are" if unsure else ""
+        skip = f"`LIMIT -1 OFFSET {done + unsure}` once you see them"
+        either = f" if they are safe to write twice, as with unique ids, or with {skip}" if unsure else ""
         yield f"To go on, end --select with `LIMIT -1 OFFSET {done}`{either}. If it has an OFFSET already, add to that."
         yield "The last batch has ended like this:"

@@ -145,6 +145,8 @@ class Machine:
         """
         The time of the command, in UTC. It is the same on every server, and never decreases.
 
+        It is when the leader puts the command into the log, after any wait in the queue of a busy server.
+
         In a query, it is the time of the last command, or of a later log entry. In a test, you can set it.
         """
         return EPOCH + MS * self._position[1]

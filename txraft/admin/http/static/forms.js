@@ -223,7 +223,9 @@ class Call {
       const notes = [...problem.notes, ...(isCommand ? [problem.advice] : [])].map((note) => text(note, "quiet"));
       this.show("down", `Raised ${problem.exception} at ${now()}`, text(problem.text, "lines"), ...notes);
     } else if (!problem && isCommand) {
-      const advice = "The server hasn't answered. The command may have run, so look at the state before you repeat it.";
+      const advice =
+        "The server hasn't answered. The command may have run, or may still run. " +
+        "Repeat it only if it is safe to run twice, for example because it has an id.";
       this.show("warning", "Outcome unknown", text(advice));
     } else if (!problem) {
       this.show("warning", "No answer", text("The server hasn't answered."));
