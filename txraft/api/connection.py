@@ -246,7 +246,7 @@ class HttpConnection(Connection):
         super().connectionLost(reason)
 
     def _leave_queue(self, is_gone: bool) -> None:
-        """The client has closed its side, or `is_gone`. It may repeat a command next, so that must not stay queued."""
+        """The client has closed its side, or `is_gone`. Its command must not stay queued, and run much later."""
         exchange = self._exchange
         if exchange is None or exchange.is_over or exchange.queued_in is None:
             return

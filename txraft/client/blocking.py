@@ -48,7 +48,8 @@ def connect(
     the servers, and:
 
     - `Unavailable`: no server answered in time. The command was not executed.
-    - `OutcomeUnknown`: the same, but the command may have been executed.
+    - `OutcomeUnknown`: the same, but the command may have been executed, or may still be, even after a query. Repeat
+      it only if it is safe to run twice; see docs/clients.md#repeat-a-command-safely.
     - `NotAllowed`: the user may not do this, or the password is wrong.
 
     Threads may share the object. Their calls are under way at the same time, on one connection. Other processes can use
