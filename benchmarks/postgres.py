@@ -39,6 +39,7 @@ class Cluster:
     url: str
     processes: list[subprocess.Popen[bytes]]
     directory: pathlib.Path
+    ports: list[int]
 
     def prove_encryption(self) -> None:
         """Check that the primary's clients and standbys all use TLS with a certificate, and print what was agreed."""
@@ -58,14 +59,14 @@ def programs() -> pathlib.Path:
     return found[-1].parent
 
 
-def _account() -> dict[str, Any]:
+def account() -> dict[str, Any]:
     """Return the arguments of `Popen` that choose the user. Postgres refuses to run as root."""
     return {"user": USER, "group": USER, "extra_groups": []} if os.geteuid() == 0 else {}
 
 
 def _run(directory: pathlib.Path, program: str, *arguments: str) -> str:
     command = [programs() / program, *arguments]
-    done = subprocess.run(command, cwd=directory, capture_output=True, text=True, **_account())
+    done = subprocess.run(command, cwd=directory, capture_output=True, text=True, **account())
     if done.returncode:
         raise RuntimeError(f"{program} has failed: {done.stderr}")
     return done.stdout.strip()
@@ -97,7 +98,7 @@ def _running(directory: pathlib.Path, host: str, port: int, encrypts: bool) -> I
         command += [f"--ssl_cert_file={own / 'server.pem'}", f"--ssl_key_file={own / 'server.key'}"]
     with (
         open(directory / "output", "ab") as output,
-        subprocess.Popen(command, cwd=directory, stdout=output, stderr=output, **_account()) as process,
+        subprocess.Popen(command, cwd=directory, stdout=output, stderr=output, **account()) as process,
     ):
         try:
             yield process
@@ -118,10 +119,10 @@ def cluster(network: servers.Network, encrypts: bool = False) -> Iterator[Cluste
         parameters = _certify(directory / "certs", members) if encrypts else {"sslmode": "disable"}
         query = urllib.parse.urlencode(parameters, quote_via=urllib.parse.quote)
         url = f"postgresql://{USER}:{password}@{members[0]}/postgres?{query}"
-        if _account():
+        if account():
             for path in (directory, *directory.rglob("*")):
                 shutil.chown(path, USER, USER)
-            if subprocess.run(["test", "-w", directory], **_account()).returncode:
+            if subprocess.run(["test", "-w", directory], **account()).returncode:
                 raise SystemExit(f"the user {USER} can't enter {directory.parent}; run this in another directory")
         # The locale C compares texts as bytes, like SQLite, and is the fastest.
         options = f"--username={USER}", "--auth=scram-sha-256", "--pwfile=password", "--locale=C", "--encoding=UTF8"
@@ -139,4 +140,4 @@ def cluster(network: servers.Network, encrypts: bool = False) -> Iterator[Cluste
             with network.inside(number):
                 processes.append(stack.enter_context(_running(directory, network.address(number), port, encrypts)))
         _wait_for(directory, url, "count(*) = 2 FROM pg_stat_replication WHERE sync_state = 'quorum'")
-        yield Cluster(url, processes, directory)
+        yield Cluster(url, processes, directory, [primary, *standbys])

@@ -50,10 +50,14 @@ def test_the_encryption_benchmark_gives_the_ratio_and_the_cpu_times_of_both_clus
     assert re.search(r"TLS: [\d.]+ times plain", output)
 
 
-def rival(arguments: str, name: str, program: str, *modules: str):
+def needs(program: str, *modules: str) -> list[pytest.MarkDecorator]:
     is_there = shutil.which(program) and all(map(importlib.util.find_spec, modules))
     is_missing = pytest.mark.skipif(not is_there, reason=f"needs {' and '.join([program, *modules])}")
-    return pytest.param(arguments, {"txraft", name}, marks=[pytest.mark.soak, is_missing], id=name)
+    return [pytest.mark.soak, is_missing]
+
+
+def rival(arguments: str, name: str, program: str, *modules: str):
+    return pytest.param(arguments, {"txraft", name}, marks=needs(program, *modules), id=name)
 
 
 @pytest.mark.long
@@ -69,3 +73,43 @@ def test_a_comparison_with_tls_proves_that_each_side_encrypts(arguments, encrypt
     output = shortest_run("compare.py", "--tls", *arguments.split())
     assert set(re.findall(r"(\w+) speaks TLSv1", output)) == encrypted
     assert set(re.findall(r"(\w+) +[\d,]+ ops/s", output)) == encrypted
+
+
+def young_recovery(directory, *arguments: str) -> subprocess.CompletedProcess[str]:
+    command = [sys.executable, ROOT / "benchmarks" / "recovery.py", *arguments, "--ages=young", "--turns=1"]
+    return subprocess.run(command, cwd=directory, capture_output=True, text=True)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    "workload",
+    [
+        "bank",
+        *(pytest.param(each, marks=pytest.mark.soak) for each in ("quiet", "database", "packs", "plugin", "kv")),
+        pytest.param("etcd", marks=needs("etcd")),
+        pytest.param("postgres", marks=needs("pg_ctlcluster", "asyncpg")),
+    ],
+)
+def test_the_recovery_benchmark_measures_each_server_after_both_stops(workload):
+    with tempfile.TemporaryDirectory() as directory:
+        # The user postgres can't enter pytest's own directories.
+        os.chmod(directory, 0o755)
+        done = young_recovery(directory, workload)
+        assert done.returncode == 0, done.stderr
+        assert os.listdir(directory) == []
+    assert re.findall(r"(\w+) +answered .* CPU(?: +[\d.]+){3} s +memory(?: +\d+){3} MiB", done.stdout) == [
+        "kill",
+        "clean",
+    ]
+
+
+@pytest.mark.long
+@pytest.mark.soak
+def test_the_recovery_benchmark_reuses_kept_data_and_notices_a_wrong_state(tmp_path):
+    arguments = "bank", "--stops=kill", "--keep=aged", f"--against={ROOT}"
+    first = young_recovery(tmp_path, *arguments)
+    assert re.findall(r"(\w+): [\d.]+ times", first.stdout) == ["answered", "CPU", "memory"], first.stderr
+    (tmp_path / "aged" / "bank-100-kill" / "balances.json").write_text(str([2] * 100))
+    second = young_recovery(tmp_path, *arguments)
+    assert (second.returncode, second.stdout) == (1, "")
+    assert "but should be [2, " in second.stderr
