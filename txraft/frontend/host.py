@@ -26,6 +26,9 @@ from txraft.util.presence import presence_of, with_presence
 
 _DEFAULT_LIMITS = ConnectionLimits()
 
+_RECENT_STALL_S = 10
+"""For `Welcome.was_stalled`. A client may need so long to leave a silent server, and to find one that answers."""
+
 
 class Host(MultiService):
     """
@@ -200,20 +203,18 @@ class Host(MultiService):
         """Return this server's role, the leader and the members. Cheap."""
         return self._node.status()
 
-    def _about_servers(self) -> tuple[str, tuple[str, ...], str, int, str, bool, bool]:
-        """Return `cluster_id`, `servers`, `leader`, `term`, `address`, `was_busy` and `is_cut_off` for a `Welcome`."""
+    def _about_servers(self) -> tuple[str, tuple[str, ...], str, int, str, bool, bool, bool]:
+        """Return the fields of a `Welcome` that describe this server and its cluster."""
         inspector = self._node.inspector
         server = inspector.server
         term = 0 if (raft := server.live) is None or raft.leader_id is None else raft.term
-        was_busy = self.reactor.seconds() < server.patient_until
+        now = self.reactor.seconds()
+        was_busy = now < server.patient_until
+        was_stalled = now < server.stalled_at + _RECENT_STALL_S
         cluster_id, servers, leader = inspector.client_addresses()
         # A follower answers from its own state. A leader keeps its clients, because no other server is ahead for long.
         is_cut_off = self.isolation.is_cut_off or (leader != "" and self._node.succession.has_backlog)
-        return cluster_id, servers, leader, term, server.addresses.client, was_busy, is_cut_off
-
-    def _seconds_since_stall(self) -> float:
-        """Return how long ago a command has blocked this server for seconds; infinity if none has."""
-        return float(self.reactor.seconds() - self._node.inspector.server.stalled_at)
+        return cluster_id, servers, leader, term, server.addresses.client, was_busy, was_stalled, is_cut_off
 
     def elapsed_ms(self) -> int:
         """Return the cluster's elapsed time, by which timers are due. It is 0 before the start."""

@@ -80,9 +80,6 @@ REASSURE_S = 1
 HELLO_S = 10
 """How long a client may take to say `Hello`."""
 
-RECENT_STALL_S = 10
-"""For `Welcome.was_stalled`. A client may need so long to leave a silent server, and to find one that answers."""
-
 CLOSE_INTERVALS = 5
 """Of `Isolation`: about 2 s. A client that is disconnected may lose that long on each server that it can't reach."""
 
@@ -477,7 +474,7 @@ class ClientConnection(Connection):
             self._send(self._reply(outcome, watch_id))
 
     def _welcome(self, refusal: str = "") -> Welcome:
-        cluster_id, servers, leader, term, address, was_busy, is_cut_off = self.host._about_servers()
+        cluster_id, servers, leader, term, address, was_busy, was_stalled, is_cut_off = self.host._about_servers()
         no_commands = no_queries = refusal
         if self.knows_users and not refusal:
             no_commands, no_queries = self.why_not_allowed(True), self.why_not_allowed(False)
@@ -485,7 +482,7 @@ class ClientConnection(Connection):
         welcome = Welcome(VERSION, servers, leader, max_bytes, True, no_commands, no_queries, cluster_id, True)
         welcome.is_cut_off = is_cut_off
         welcome.term, welcome.address, welcome.was_busy = term, address, was_busy
-        welcome.was_stalled = self.host._seconds_since_stall() < RECENT_STALL_S
+        welcome.was_stalled = was_stalled
         return welcome
 
     # -- replies
