@@ -18,6 +18,9 @@ of calls, or `young` (100 calls), `tenth` or `full`. A full log is almost due fo
 single calls, and about an hour, so use --keep. `quiet` is full after 76,000 calls, and `packs` ends at 1.9 million.
 etcd and Postgres keep their own schedule of snapshots and checkpoints, so they replay only a part of these calls.
 
+With --quick, a full log of single calls takes minutes. The client makes only the first and the last 100 calls. The
+others are copies, which get their own records in the logs of the stopped servers, and no comparisons between them.
+
 The stop `kill` copies the files while all servers are suspended, which leaves the same data as `kill -9`. The stop
 `clean` shuts all servers down at once. Each measurement starts a new copy, whose files are in the page cache.
 
@@ -116,14 +119,14 @@ def save(cluster: Cluster, case: Case, balances: list[int]) -> None:
     partial.rename(case.directory)
 
 
-def age(case: Case, earlier: Iterable[int], checkout: pathlib.Path) -> None:
+def age(case: Case, earlier: Iterable[int], checkout: pathlib.Path, is_quick: bool) -> None:
     """Age a new cluster, and keep its data for both stops. On the way, keep that for `kill` at the `earlier` calls."""
     with scratch_cluster(case.workload, checkout) as cluster:
         cluster.create()
         with cluster.running(is_ageing=True):
             done, began = 0, time.monotonic()
             for calls in sorted({*earlier, case.calls}):
-                cluster.work(range(done, calls))
+                (cluster.work_quickly if is_quick else cluster.work)(range(done, calls))
                 done = calls
                 balances = cluster.balances()
                 # The sum may be higher, since a client without a session may repeat a call after an election.
@@ -142,11 +145,11 @@ def age(case: Case, earlier: Iterable[int], checkout: pathlib.Path) -> None:
             save(cluster, attrs.evolve(case, stop="clean"), balances)
 
 
-def age_missing(cases: Sequence[Case], checkout: pathlib.Path) -> None:
+def age_missing(cases: Sequence[Case], checkout: pathlib.Path, is_quick: bool) -> None:
     """Write the data that these cases of one workload lack."""
     for case in sorted(cases, key=lambda case: case.calls, reverse=True):
         if not case.directory.exists():
-            age(case, [each.calls for each in cases if each.calls < case.calls], checkout)
+            age(case, [each.calls for each in cases if each.calls < case.calls], checkout, is_quick)
 
 
 # -- measuring
@@ -229,6 +232,7 @@ def parse_arguments() -> argparse.Namespace:
     add("--ages", nargs="+", default=AGES[:2], metavar="AGE", help="(default: young tenth)")
     add("--stops", nargs="+", choices=STOPS, default=STOPS, help="(default: both)")
     add("--keep", type=pathlib.Path, metavar="DIR", help="keep aged data here, and reuse it, whichever txraft wrote it")
+    add("--quick", action="store_true", help="age by writing most of the single calls straight into txraft's logs")
     add("--age-only", action="store_true", help="write the data for --keep, and measure nothing")
     add("--checkout", type=checkout_in, default=ROOT, metavar="DIR", help="measure the txraft in this checkout")
     add("--against", type=checkout_in, metavar="DIR", help="compare with the txraft in this checkout")
@@ -270,7 +274,7 @@ def main() -> None:
         for workload in arguments.workloads:
             ages = [calls_at(text, workload) for text in arguments.ages]
             cases = [Case(parent, workload, calls, stop) for calls in ages for stop in arguments.stops]
-            age_missing(cases, against or checkout)
+            age_missing(cases, against or checkout, arguments.quick)
             if not arguments.age_only:
                 for case in cases:
                     measure(case, checkout, against, arguments.turns)

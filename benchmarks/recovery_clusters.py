@@ -25,6 +25,7 @@ from typing import Any, TypeVar
 
 import postgres
 import psutil
+import recovery_log
 import stores
 from recovery_machines import SqlBank
 from servers import BANK, DEADLINE_S, LOOPBACK, ROOT, Server, free_ports, launch, leader_of
@@ -109,18 +110,25 @@ class Cluster(abc.ABC):
     @contextlib.contextmanager
     def running(self, is_ageing: bool = False) -> Iterator[None]:
         """Start the servers without waiting for them, and kill them after the block."""
-        ports = json.loads((self.directory / "ports.json").read_text())
-        for port in (port for own in ports for port in own):
+        for port in (port for own in self.ports for port in own):
             try:
                 socket.create_server(("127.0.0.1", port)).close()
             except OSError:
                 raise SystemExit(f"port {port} is in use; stop any other copy of this cluster first") from None
         try:
-            for name, own in zip(NAMES, ports, strict=True):
-                self.servers.append(self.launch(self.directory / name, own, is_ageing))
+            self.start(is_ageing)
             yield
         finally:
             self.stop(self.kill_signal)
+
+    @property
+    def ports(self) -> list[list[int]]:
+        return json.loads((self.directory / "ports.json").read_text())
+
+    def start(self, is_ageing: bool) -> None:
+        self.servers = []
+        for name, own in zip(NAMES, self.ports, strict=True):
+            self.servers.append(self.launch(self.directory / name, own, is_ageing))
 
     def stop(self, signal_number: int) -> list[int]:
         """Send the signal to all servers at once, and return their exit statuses."""
@@ -185,6 +193,10 @@ class Cluster(abc.ABC):
         for number in numbers:
             self.retry(self.deposit, ACCOUNTS[number % len(ACCOUNTS)])
 
+    def work_quickly(self, numbers: range) -> None:
+        """Leave the same data as `work`, by a quicker way if there is one."""
+        self.work(numbers)
+
     def balances(self) -> list[int]:
         return [self.retry(self.balance, account) for account in ACCOUNTS]
 
@@ -218,6 +230,23 @@ class Txraft(Cluster):
         config.write_text(config.read_text().removesuffix(NO_FSYNC) + (NO_FSYNC if is_ageing else ""))
         process = launch(directory, PRELUDE.format(checkout=str(self.checkout)), self.checkout)
         return Server(ports[0], directory, process, admin_port=ports[2])
+
+    def work_quickly(self, numbers: range) -> None:
+        """Make the first and the last calls, and write the others into the logs of the stopped servers."""
+        real = len(ACCOUNTS)
+        self.work(numbers[:real])
+        if copied := numbers[real:-real]:
+            # After this comparison, no entry is under way, so all logs have the same end.
+            self.retry(self.compare_replicas)
+            self.retry(self.require_caught_up)
+            self.stop(self.kill_signal)
+            for name in NAMES:
+                recovery_log.repeat_last_calls(self.directory / name, real, len(copied))
+            self.start(is_ageing=True)
+            self.balances()
+            self.retry(self.require_caught_up)
+        self.work(numbers[real + len(copied) :])
+        self.retry(self.compare_replicas)
 
     def leader(self) -> Server:
         return leader_of(self.servers, Server.reports_leading)
@@ -274,6 +303,7 @@ class QuietBank(TypedBank):
     """
 
     tenth_calls = 8_000
+    work_quickly = Cluster.work_quickly
 
     def work(self, numbers: range) -> None:
         for number in numbers:
@@ -292,6 +322,7 @@ class PackedDatabaseBank(DatabaseBank):
 
     tenth_calls = 200_000
     in_flight = 256
+    work_quickly = Cluster.work_quickly
 
     def work(self, numbers: range) -> None:
         asyncio.run(self._work(iter(numbers)))

@@ -113,3 +113,12 @@ def test_the_recovery_benchmark_reuses_kept_data_and_notices_a_wrong_state(tmp_p
     second = young_recovery(tmp_path, *arguments)
     assert (second.returncode, second.stdout) == (1, "")
     assert "but should be [2, " in second.stderr
+
+
+@pytest.mark.long
+@pytest.mark.soak
+@pytest.mark.parametrize("workload", ["bank", "plugin", "kv"])
+def test_the_quick_ageing_leaves_the_balances_of_real_calls(workload, tmp_path):
+    arguments = workload, "--quick", "--ages=1000", "--age-only", "--keep=aged"
+    subprocess.run([sys.executable, ROOT / "benchmarks" / "recovery.py", *arguments], cwd=tmp_path, check=True)
+    assert (tmp_path / "aged" / f"{workload}-1000-kill" / "balances.json").read_text() == str([10] * 100)
