@@ -115,3 +115,24 @@ class TestLog:
             if entries.last_index < log.last_index:
                 longer = LogSlice(first, log.runs(first, entries.stop_index + 1))
                 assert log.weight(longer) > most
+
+
+def test_the_entries_of_a_kind_are_found_after_any_change_of_the_log():
+    rng, log, expected = random.Random(0), Log(), {}
+    for step in range(400):
+        index = rng.randint(log.base_index, log.last_index)
+        action = rng.random()
+        if action < 0.06:
+            log.truncate(index)
+        elif action < 0.12 and index > log.base_index:
+            log.made_durable(log.last_index, 1)
+            log.compact(index)
+        elif action < 0.13:
+            log.reset(index, 1, 0)
+        else:
+            kind, new = rng.choice([*EntryKind]), [rng.randbytes(4) for _ in range(rng.randint(1, 3))]
+            expected.update(enumerate(((kind, each) for each in new), log.append(1, kind, step // 3, new)))
+        indexes = range(rng.randint(log.first_index, log.last_index + 1), log.last_index + 1)
+        for kind in EntryKind:
+            wanted = [(at, expected[at][1]) for at in indexes if expected[at][0] is kind]
+            assert [*log.entries_of(kind, indexes.start)] == wanted

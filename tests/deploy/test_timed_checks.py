@@ -310,6 +310,14 @@ def test_the_log_stands_in_for_one_that_cannot_be_restored(size):
     assert (world.snapshots_of("s1"), world.node("s1").raft.log.base_index) == ([], 0)
 
 
+def test_the_log_stands_in_however_few_entries_a_start_would_keep():
+    world = TimedWorld(size=1, log_keep_entries=0)
+    for _ in range(3):
+        world.sell_and_save(20)
+    restart_without_restore(world)
+    assert world.sell(1) == 61
+
+
 def test_the_replay_gets_into_no_snapshot_before_it_has_reached_the_skipped_one():
     world, outcomes = TimedWorld(size=1), []
     for _ in range(3):

@@ -5,7 +5,7 @@ import re
 import pytest
 
 from tests.support.simulated_deployments import World, show_code
-from tests.support.tills import priced, reordered, stamped
+from tests.support.tills import extended, priced, reordered, stamped
 from txraft.deploy import texts
 from txraft.deploy.rules import recovery
 from txraft.errors import SnapshotRefused
@@ -60,6 +60,35 @@ def sell_unseen_by_followers(world):
     for name, slots in behind.items():
         world.notes[name].slots = slots
     return leader, [*behind]
+
+
+# -- when a replay evaluates the rules
+
+
+def test_a_server_refuses_clients_from_the_very_entry_at_which_its_replay_differs():
+    world, seen = shop(1), []
+    world.sell(20)
+    restart(world, RAISES)
+    node = world.node("s1")
+    answer = node._proposals.answer
+
+    def look(run, results):
+        """A plugin's callback may read the machine here, in the middle of a slice."""
+        seen.append((node._state.is_trusted, node._server.refuses_clients))
+        answer(run, results)
+
+    node._proposals.answer = look
+    world.wait(world.all_refuse, 10)
+    assert {*seen} == {(True, False), (False, True)}
+
+
+def test_a_server_serves_after_the_slice_that_completes_a_switch_without_waiting_for_a_tick():
+    world = World(size=1)
+    world.sell(20)
+    world.stop("s1")
+    world.start("s1", extended)
+    world.wait(lambda: world.cluster.servers["s1"].machine.version_in_force == 2)
+    assert not world.node("s1")._server.refuses_clients
 
 
 # -- unchanged code

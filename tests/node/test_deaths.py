@@ -63,6 +63,25 @@ def test_an_early_entry_is_named_one_start_later(tmp_path):
     assert "applied entry 100:" in start(tmp_path, 100)
 
 
+def test_single_calls_share_a_mark_but_an_exception_names_its_entry(tmp_path, monkeypatch):
+    def apply(first_index, commands, time_ms):
+        if first_index == 1500:
+            raise KeyError
+        return commands
+
+    raft, writes, pwrite = raft_with([b"x"]), [], os.pwrite
+    for time_ms in range(1, COUNT):
+        raft.log.append(1, EntryKind.COMMAND, time_ms, [b"x"])
+    monkeypatch.setattr(os, "pwrite", lambda *arguments: writes.append(pwrite(*arguments)))
+    applier = Applier(State(SimpleNamespace(apply=apply)), Proposals(), Clock(), 0.01)
+    applier.watch = ReplayWatch(str(tmp_path), COUNT)
+    with pytest.raises(MachineError):
+        applier.apply_until(raft, COUNT, 1)
+    applier.watch.stop()
+    assert len(writes) < 10
+    assert "applied entry 1500:" in start(tmp_path, 0)
+
+
 def test_a_complete_replay_leaves_nothing(tmp_path):
     start(tmp_path, 2990)
     start(tmp_path, 0)

@@ -73,7 +73,7 @@ class Server:
         self.store = self.writer = self.snapshot_writer = None
         self.acknowledged = (HardState(), [])
 
-    def make_store(self, server_id="s1", cluster_id="c", machine=""):
+    def make_store(self, server_id="s1", cluster_id="c", machine="", needs=None):
         """Return the store of a new process, not yet open."""
         self.writer, self.snapshot_writer = FakeWriter(self.clock), FakeWriter(self.clock)
         self.store = LogStore(
@@ -90,6 +90,7 @@ class Server:
             monotonic=self.clock.seconds,
             snapshots=SnapshotStore(self.disk, SNAPSHOTS, 2, self.fsync, self.snapshot_writer),
             machine=machine,
+            needs=needs,
         )
         return self.store
 

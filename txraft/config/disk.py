@@ -13,7 +13,7 @@ from txraft.storage.history import History
 from txraft.storage.snapshots import SnapshotStore
 from txraft.storage.state_file import StateFile
 from txraft.storage.stopped import ReadOnlyFiles
-from txraft.storage.store import LogStore
+from txraft.storage.store import LogStore, StartNeeds
 from txraft.storage.writer import IWriter
 
 
@@ -24,6 +24,7 @@ def make_store(
     machine: str = "",
     files: FileSystem | None = None,
     history: History | None = None,
+    needs: StartNeeds | None = None,
 ) -> LogStore:
     """
     Return the store in `data_dir`. It isn't open yet.
@@ -31,6 +32,7 @@ def make_store(
     :param machine: the id of the configured state machine, see `txraft.core.machine_id`.
     :param files: None for those of this process's user.
     :param history: takes the old files. None: they are deleted.
+    :param needs: what a server reads of the log. None: all entries, as a tool needs them.
     """
     files = files or FileSystem()
     return LogStore(
@@ -49,6 +51,7 @@ def make_store(
             files, config.snapshot_dir, config.snapshot_keep, config.fsync, snapshot_writer, history
         ),
         machine=machine,
+        needs=needs,
     )
 
 

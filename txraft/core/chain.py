@@ -12,9 +12,9 @@ entries, and from the state of the chain in its snapshot.
 from __future__ import annotations
 
 import struct
+from array import array
 from bisect import bisect_right
-from collections.abc import Sequence
-from functools import reduce
+from collections.abc import Iterable
 from operator import attrgetter
 from typing import TYPE_CHECKING, NamedTuple
 from zlib import crc32
@@ -59,16 +59,20 @@ def extended(checksum: int, run: EntryRun) -> int:
     return crc32(stamp, crc32(stamp.join(commands), checksum & ~_PRESENT)) | _PRESENT
 
 
-def unwound(checksum: int, runs: Sequence[EntryRun]) -> int:
+def unwound(checksum: int, runs: Iterable[EntryRun]) -> int:
     """
     Return the checksum of the entry before `runs`, from that at their end. It is 0 if the chain begins among them.
 
     A CRC can be undone. As polynomials, the end is the CRC of the entries alone, plus the start times x for each bit.
     """
-    if reduce(extended, runs, 0):
-        return 0
-    start = checksum ^ reduce(extended, runs, _PRESENT)
-    bits = 8 * sum(sum(map(len, run.commands)) + 4 * len(run.commands) for run in runs)
+    of_entries = _PRESENT
+    bits = 0
+    for run in runs:
+        if extended(0, run):
+            return 0
+        of_entries = extended(of_entries, run)
+        bits += 8 * (sum(map(len, run.commands)) + 4 * len(run.commands))
+    start = checksum ^ of_entries
     # The powers of x repeat after 2 ** 32 - 1, so one of them divides by x ** bits.
     power, exponent = _X, -bits % (2**32 - 1)
     while exponent:
@@ -118,8 +122,8 @@ class Chain:
         marks = decode_marks(state)
         self.term_starts = marks[:-1]
         self.last = marks[-1].checksum if marks else 0
-        self._indexes = [mark.at_index for mark in marks[-1:]]
-        self._checksums = [mark.checksum for mark in marks[-1:]]
+        self._indexes = array("Q", [mark.at_index for mark in marks[-1:]])
+        self._checksums = array("Q", [mark.checksum for mark in marks[-1:]])
 
     def extend(self, run: EntryRun, begins_term: bool) -> None:
         """Add the run that follows the last entry."""

@@ -8,8 +8,9 @@ entry".
 
 from __future__ import annotations
 
+from array import array
 from bisect import bisect_right
-from collections.abc import Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from enum import IntEnum
 from functools import reduce
@@ -123,14 +124,12 @@ def is_contiguous(entries: LogSlice, prev_log_index: int, prev_log_term: int) ->
 
 
 _Stamp = tuple[int, int, int, int]
-"""
-The term, kind, `time_ms` and `elapsed_ms` of a run of the log.
-
-Each single write adds one. Python's garbage collector soon ignores a tuple of plain numbers, unlike an object.
-"""
+"""The term, kind, `time_ms` and `elapsed_ms` of a run of the log."""
 
 _TERM, _KIND, _TIME_MS, _ELAPSED_MS = range(4)
 _KINDS = tuple(EntryKind)
+
+_SCANNED_ENTRIES = 256
 
 
 class Log:
@@ -155,9 +154,14 @@ class Log:
         """The size of all entries that were ever added, as `bytes_between` counts it."""
         self.chain = Chain()
         self._commands: list[bytes] = []
-        self._stamps: list[_Stamp] = []
-        self._firsts: list[int] = []
-        """Where the entries with each stamp begin."""
+        # One item for each run. A single write adds a run, and as objects its numbers would outweigh its command.
+        self._firsts = array("Q")
+        self._terms = array("Q")
+        self._kinds = bytearray()
+        self._times_ms = array("Q")
+        self._elapsed_ms = array("Q")
+        self._last = self._base
+        """The stamp of the entry at `last_index`."""
         self._cached_slice: tuple[LogSlice, int, int] | None = None
         """The entries that were last appended or sliced, their `weight`, and the limit that cut them short, or 0."""
         self._received: list[EntryRun] = []
@@ -170,15 +174,15 @@ class Log:
 
     @property
     def last_term(self) -> int:
-        return self._stamps[-1][_TERM] if self._stamps else self.base_term
+        return self._last[_TERM]
 
     @property
     def last_time_ms(self) -> int:
-        return (self._stamps[-1] if self._stamps else self._base)[_TIME_MS]
+        return self._last[_TIME_MS]
 
     @property
     def last_elapsed_ms(self) -> int:
-        return (self._stamps[-1] if self._stamps else self._base)[_ELAPSED_MS]
+        return self._last[_ELAPSED_MS]
 
     def term(self, index: int) -> int | None:
         """Return the term of the entry at `index`; 0 at index 0, None if the log doesn't have it. Cost: one bisect."""
@@ -187,7 +191,7 @@ class Log:
         firsts = self._firsts
         # Most questions are about the last two runs. A bisect would touch memory all over a long log.
         at = -1 if index >= firsts[-1] else -2 if index >= firsts[-2] else bisect_right(firsts, index) - 1
-        return self._stamps[at][_TERM]
+        return self._terms[at]
 
     def time_ms(self, index: int) -> int:
         """Return when a leader appended the entry at `index`, in ms since 1970. It must be here or at `base_index`."""
@@ -202,8 +206,8 @@ class Log:
         return _KINDS[self._stamp_at(index)[_KIND]]
 
     def has_commands(self) -> bool:
-        """Return whether a client's command is in memory. Cost: one step per run before it."""
-        return any(stamp[_KIND] in (EntryKind.COMMAND, EntryKind.SESSION) for stamp in self._stamps)
+        """Return whether a client's command is in memory. Cost: a search in C."""
+        return EntryKind.COMMAND in self._kinds or EntryKind.SESSION in self._kinds
 
     def command(self, index: int) -> bytes:
         """Return the command of the entry at `index`, which must be here."""
@@ -222,7 +226,7 @@ class Log:
             return 0
         known_index, checksum = self.chain.nearest(index)
         if known_index < index:
-            checksum = reduce(extended, self.runs(known_index + 1, index + 1), checksum)
+            checksum = reduce(extended, self.scan(known_index + 1, index + 1), checksum)
             self.chain.remember(index, checksum)
         return checksum
 
@@ -236,13 +240,27 @@ class Log:
         self.chain, term = Chain(state), self.term(index)
         if state and self.base_index < index:
             # Without a checksum, a follower with another history would take these entries.
-            self.chain.remember(self.base_index, unwound(self.chain.last, self.runs(self.base_index + 1, index + 1)))
-        for run in self.runs(index + 1, self.last_index + 1):
+            self.chain.remember(self.base_index, unwound(self.chain.last, self.scan(self.base_index + 1, index + 1)))
+        for run in self.scan(index + 1, self.last_index + 1):
             self.chain.extend(run, begins_term=run.term != term)
             term = run.term
 
     def _stamp_at(self, index: int) -> _Stamp:
-        return self._base if index == self.base_index else self._stamps[bisect_right(self._firsts, index) - 1]
+        if index == self.base_index:
+            return self._base
+        at = bisect_right(self._firsts, index) - 1
+        return self._terms[at], self._kinds[at], self._times_ms[at], self._elapsed_ms[at]
+
+    def _drop_runs(self, start: int, stop: int) -> None:
+        for column in (self._firsts, self._terms, self._kinds, self._times_ms, self._elapsed_ms):
+            del column[start:stop]
+
+    def load(self, runs: Iterable[EntryRun]) -> None:
+        """Append the runs that a start has found on disk. They count as durable."""
+        for run in runs:
+            self.extend(run)
+            self._received.clear()
+        self.written_index = self.durable_index = self.last_index
 
     def append(self, term: int, kind: EntryKind, time_ms: int, commands: Sequence[bytes], elapsed_ms: int = 0) -> int:
         """
@@ -251,7 +269,7 @@ class Log:
         If a time is before the last entry's, they get that one, so that time never goes back.
         Cost: list.extend; a new run only if term, kind or times differ from the last entry's.
         """
-        first_index, last = self.last_index + 1, self._stamps[-1] if self._stamps else self._base
+        first_index, last = self.last_index + 1, self._last
         time_ms, elapsed_ms = max(time_ms, last[_TIME_MS]), max(elapsed_ms, last[_ELAPSED_MS])
         run = EntryRun(first_index, term, kind, time_ms, list(commands), elapsed_ms)
         # Peers and the disk ask for just these entries next.
@@ -263,7 +281,7 @@ class Log:
     def extend(self, run: EntryRun) -> int:
         """Append a run, which must begin right after the last entry. Return its size, as `bytes_between` counts it."""
         self._received.append(run)
-        last = self._stamps[-1] if self._stamps else self._base
+        last = self._last
         if run.elapsed_ms < last[_ELAPSED_MS]:
             # Tools that change a stopped server's log append entries with 0.
             run = EntryRun(run.first_index, run.term, run.kind, run.time_ms, run.commands, last[_ELAPSED_MS])
@@ -272,9 +290,13 @@ class Log:
         assert run.term >= last[_TERM], (run.term, last[_TERM])
         self.chain.extend(run, run.term != last[_TERM])
         stamp = (run.term, int(run.kind), run.time_ms, run.elapsed_ms)
-        if stamp != last or not self._stamps:
-            self._stamps.append(stamp)
+        if stamp != last or not self._firsts:
+            self._last = stamp
             self._firsts.append(first_index)
+            self._terms.append(run.term)
+            self._kinds.append(run.kind)
+            self._times_ms.append(run.time_ms)
+            self._elapsed_ms.append(run.elapsed_ms)
         self._commands.extend(commands)
         self.last_index += len(commands)
         size = sum(map(len, commands)) + ENTRY_OVERHEAD_BYTES * len(commands)
@@ -286,8 +308,8 @@ class Log:
         assert self.base_index <= last_index <= self.last_index, (self.base_index, last_index, self.last_index)
         self.chain.truncate(last_index, self.checksum(last_index))
         del self._commands[last_index - self.base_index :]
-        keep = bisect_right(self._firsts, last_index)
-        del self._stamps[keep:], self._firsts[keep:]
+        self._drop_runs(bisect_right(self._firsts, last_index), len(self._firsts))
+        self._last = self._stamp_at(last_index)
         self.last_index = last_index
         self.durable_index = min(self.durable_index, last_index)
         self.written_index = min(self.written_index, last_index)
@@ -300,10 +322,10 @@ class Log:
         self.checksum(index)
         self.chain.compact(index)
         at = bisect_right(self._firsts, index) - 1
-        stamp = self._stamps[at]
-        stop = self._firsts[at + 1] if at + 1 < len(self._stamps) else self.last_index + 1
+        stamp = self._stamp_at(index)
+        stop = self._firsts[at + 1] if at + 1 < len(self._firsts) else self.last_index + 1
         gone = at if index + 1 < stop else at + 1
-        del self._stamps[:gone], self._firsts[:gone]
+        self._drop_runs(0, gone)
         if gone == at:
             self._firsts[0] = index + 1
         del self._commands[: index - self.base_index]
@@ -315,10 +337,11 @@ class Log:
     def reset(self, base_index: int, base_term: int, base_time_ms: int, base_elapsed_ms: int = 0) -> None:
         """Drop the whole log, and continue after a snapshot that ends with this entry."""
         self.chain = Chain()
-        self._commands, self._stamps, self._firsts = [], [], []
+        self._commands = []
+        self._drop_runs(0, len(self._firsts))
         self._cached_slice, self._received = None, []
         self.base_index, self.base_term = base_index, base_term
-        self._base = (base_term, 0, base_time_ms, base_elapsed_ms)
+        self._last = self._base = (base_term, 0, base_time_ms, base_elapsed_ms)
         self.last_index = self.durable_index = self.written_index = base_index
 
     def matches(self, index: int, term: int) -> bool:
@@ -346,7 +369,7 @@ class Log:
                 if self.term(index) != run.term:
                     return index
                 at = bisect_right(self._firsts, index)
-                index = self._firsts[at] if at < len(self._stamps) else self.last_index + 1
+                index = self._firsts[at] if at < len(self._firsts) else self.last_index + 1
         return None
 
     def merge(self, entries: LogSlice, commit_index: int) -> int | None:
@@ -387,7 +410,7 @@ class Log:
             return index, 0
         while index > self.base_index:
             at = bisect_right(self._firsts, index) - 1
-            if (term := self._stamps[at][_TERM]) <= prev_log_term:
+            if (term := self._terms[at]) <= prev_log_term:
                 return index, term
             index = self._firsts[at] - 1
         return self.base_index, self.base_term
@@ -411,7 +434,7 @@ class Log:
     def _stop_within(self, first_index: int, max_bytes: int) -> int:
         index, at = first_index, bisect_right(self._firsts, first_index)
         while index <= self.last_index:
-            stop = self._firsts[at] if at < len(self._stamps) else self.last_index + 1
+            stop = self._firsts[at] if at < len(self._firsts) else self.last_index + 1
             size = self.bytes_between(index, stop)
             if size > max_bytes:
                 return max(first_index + 1, index + self._count_within(index, stop, max_bytes))
@@ -441,16 +464,39 @@ class Log:
         """Return the entries `[first_index, stop_index)` as new runs. All of them must be here."""
         assert self.base_index < first_index <= stop_index <= self.last_index + 1, (first_index, stop_index)
         runs: list[EntryRun] = []
-        at = bisect_right(self._firsts, first_index) - 1
+        firsts = self._firsts
+        last_at = len(firsts) - 1
+        at = last_at if firsts and first_index >= firsts[-1] else bisect_right(firsts, first_index) - 1
+        offset = self.base_index + 1
         index = first_index
         while index < stop_index:
-            term, kind, time_ms, elapsed_ms = self._stamps[at]
-            at += 1
-            stop = min(stop_index, self._firsts[at]) if at < len(self._stamps) else stop_index
-            commands = self._commands[index - self.base_index - 1 : stop - self.base_index - 1]
-            runs.append(EntryRun(index, term, _KINDS[kind], time_ms, commands, elapsed_ms))
+            stop = min(stop_index, firsts[at + 1]) if at < last_at else stop_index
+            commands = self._commands[index - offset : stop - offset]
+            kind = _KINDS[self._kinds[at]]
+            runs.append(EntryRun(index, self._terms[at], kind, self._times_ms[at], commands, self._elapsed_ms[at]))
             index = stop
+            at += 1
         return runs
+
+    def scan(self, first_index: int, stop_index: int) -> Iterator[EntryRun]:
+        """Like `runs`, with only a few of them in memory at a time. The log must not change meanwhile."""
+        for index in range(first_index, stop_index, _SCANNED_ENTRIES):
+            yield from self.runs(index, min(index + _SCANNED_ENTRIES, stop_index))
+
+    def entries_of(self, kind: EntryKind, first_index: int) -> Iterator[tuple[int, bytes]]:
+        """
+        Yield the index and the command of each entry of this kind, from `first_index` on, which is after `base_index`.
+
+        The log must not change meanwhile. Cost: for the other kinds, only a search in C through one byte for each run.
+        """
+        assert first_index > self.base_index, (first_index, self.base_index)
+        firsts = self._firsts
+        at = max(0, bisect_right(firsts, first_index) - 1)
+        while (at := self._kinds.find(kind, at)) >= 0:
+            stop_index = firsts[at + 1] if at + 1 < len(firsts) else self.last_index + 1
+            for index in range(max(first_index, firsts[at]), stop_index):
+                yield index, self._commands[index - self.base_index - 1]
+            at += 1
 
     def take_unwritten(self, max_bytes: int = UNREACHABLE) -> list[EntryRun]:
         """

@@ -722,12 +722,8 @@ class Raft:
         return True
 
     def _record_memberships(self, first_index: int) -> None:
-        if first_index > self.log.last_index:
-            return
-        for run in self.log.runs(first_index, self.log.last_index + 1):
-            if run.kind is EntryKind.CONFIGURATION:
-                for offset, membership in enumerate(decode_memberships(run.commands)):
-                    self.memberships.append(run.first_index + offset, membership)
+        for index, command in self.log.entries_of(EntryKind.CONFIGURATION, first_index):
+            self.memberships.append(index, decode_memberships([command])[0])
 
     def commit_to(self, index: int) -> None:
         """

@@ -48,7 +48,7 @@ class Deployments:
 
     :ivar is_wanted: whether the plugin wants the protection. None: only in a new cluster. Set it before `start`.
     :ivar has_minority_code: whether this server has activated its code without a majority, and still lacks one.
-    :ivar is_busy: whether this server refuses or delays commands. Then call `evaluate` after each applied batch.
+    :ivar is_busy: whether this server refuses or delays commands. Then call `evaluate` after each slice.
     :ivar is_leaving: whether this server is about to stop.
     :ivar was_compared: whether this standby's state was compared with its peers' since it caught up, and didn't differ.
     :ivar replaced_difference: how this standby's state differed before an operator's request replaced that state.
@@ -91,6 +91,8 @@ class Deployments:
         """The leadership that has last appended an entry for a switch, and the index of that entry."""
         self._is_handing_over = self.was_compared = self._needs_snapshot = False
         self.changed_past = ""
+        self._followed_trust: object = None
+        """`TrackedState.trust` at the last evaluation."""
         self.on_evaluated: Callable[[Raft, Facts], None] = lambda raft, facts: None
         self.explain_outage: Callable[[], str] = lambda: ""
 
@@ -323,11 +325,17 @@ class Deployments:
 
     # -- what this server may do
 
+    @property
+    def has_trust_changed(self) -> bool:
+        """Whether the state has become more or less trustworthy since the last evaluation."""
+        return self._state.trust != self._followed_trust
+
     def evaluate(self, raft: Raft) -> None:
         """
         Decide anew whether this server may answer clients and lead, so that it stops before it gives a wrong result.
 
-        Call this when the Raft role changes. While `is_busy` is set, also call it after each batch of applied entries.
+        Call this when the Raft role changes, after an entry of the kind CHECK, and if `has_trust_changed`. While
+        `is_busy` is set, also call it after each slice of applied entries.
         """
         if self._table.no_code is not None:
             self._upgrades.found(Level.V0_7)
@@ -356,6 +364,7 @@ class Deployments:
     def _follow(self, raft: Raft, facts: Facts) -> None:
         """Set whether this server may answer clients and lead. As the leader, append the deployment's next entry."""
         server, state, leader = self._server, self._state, raft.role if isinstance(raft.role, Leader) else None
+        self._followed_trust = state.trust
         self._table_check.require_fit(raft, facts)
         if not state.unconfirmed:
             self._replays.forget()

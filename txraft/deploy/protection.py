@@ -39,6 +39,8 @@ from txraft.seams import ILogStore, Snapshot
 from txraft.sessions.active_code import Activate
 from txraft.user_code.fingerprint import Code
 
+_CHECK = EntryKind.CHECK
+
 
 class Protection(Extension):
     """The node's hooks that keep clients from seeing a wrong state, after a code change or when replicas diverge."""
@@ -110,21 +112,32 @@ class Protection(Extension):
         return any(each.receive(sender, payload) for each in (self.deployments, self.verifier, self.migrations))
 
     def on_applied(self, raft: Raft, run: EntryRun) -> bool:
-        if self.verifier.is_starting and run.kind is not EntryKind.NOOP and run.term == raft.term:
+        if self.verifier.is_starting and run.term == raft.term and run.kind is not EntryKind.NOOP:
             self.verifier.is_starting = False
         if self.verifier.is_enabled:
             self.verifier.applied(raft, run)
         is_trusted = self._state.is_trusted
-        if run.kind is EntryKind.CHECK:
+        is_check = run.kind is _CHECK
+        if is_check:
             self.replicas.applied(raft, run)
         elif self._server.is_quarantined:
             self._proposals.end("the state of this server differs from the others'", kept_index=0)
         elif self._state.unconfirmed_index:
             self._proposals.end("this server is on standby during a deployment", kept_index=0)
-        if is_trusted and run.kind is not EntryKind.CHECK and not self.deployments.is_busy:
+        if is_trusted and not is_check and not self.deployments.is_busy:
             return False
+        # The new leader's first entry is the last chance to compare tentative entries with the peers' evidence.
+        ends_replay = self.verifier.is_starting and run.term == raft.term
+        if is_check or ends_replay or self.deployments.has_trust_changed:
+            self.deployments.evaluate(raft)
+            return self.holds_state()
+        # An evaluation takes longer than most commands.
+        self.needs_after_slice = True
+        return False
+
+    def after_slice(self, raft: Raft) -> None:
+        self.needs_after_slice = False
         self.deployments.evaluate(raft)
-        return self.holds_state()
 
     def on_role_change(self, raft: Raft) -> None:
         self.deployments.evaluate(raft)

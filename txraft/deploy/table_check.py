@@ -51,8 +51,7 @@ class TableCheck:
         self._leaderless_s = self._leaderless_s + tick_s if is_waiting else 0.0
         if self._leaderless_s > max(LEADERLESS_S, 4 * raft.liveness.longest_timeout_s()):
             self._leaderless_s = 0.0
-            runs = raft.log.runs(raft.applied_index + 1, raft.log.last_index + 1)
-            entries = (entry for run in runs if run.kind is EntryKind.COMMAND for entry in run.commands)
+            entries = (entry for _, entry in raft.log.entries_of(EntryKind.COMMAND, raft.applied_index + 1))
             if not any(map(self._extras.changes_tables, entries)):
                 raise WrongVersion(
                     f"{self._extras.table_refusal}. If this server has missed that script, start the others first"

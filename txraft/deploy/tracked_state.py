@@ -140,6 +140,11 @@ class TrackedState(State):
     # -- confirmation
 
     @property
+    def trust(self) -> object:
+        """A value that changes whenever `is_trusted` does, or the reason why it is false."""
+        return self.has_inactive_code, self.unconfirmed, self.dispute
+
+    @property
     def unequal_index(self) -> int:
         """The first entry that may have been applied wrongly since the state last matched a trusted peer's; or 0."""
         return self._since_equal.first_index

@@ -28,11 +28,13 @@ class Extension:
     :ivar preferred_leaders: functions that return the servers which should lead. See `Succession.preferred`.
     :ivar checks: functions that report problems to operators. See `Node.checks`.
     :ivar may_convert_state: whether `is_converting_state` can ever return True. If not, it isn't called.
+    :ivar needs_after_slice: whether to call `after_slice`. `on_applied` may set this.
     """
 
     preferred_leaders: Sequence[Callable[[], Collection[str] | None]] = ()
     checks: Sequence[Check] = ()
     may_convert_state = False
+    needs_after_slice = False
 
     # -- events
 
@@ -49,6 +51,9 @@ class Extension:
     def on_applied(self, raft: Raft, run: EntryRun) -> bool:
         """Called after each run of entries, before clients get its results. Return True to pause applying."""
         return False
+
+    def after_slice(self, raft: Raft) -> None:
+        """Called after the entries of one slice of time, before reads are answered. See `needs_after_slice`."""
 
     def on_role_change(self, raft: Raft) -> None:
         """Called when this server has become a follower, a candidate or the leader."""

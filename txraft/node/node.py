@@ -949,6 +949,8 @@ class Node(Service):
         deadline = began + self.settings.apply_slice_ms / 1000
         if raft.applied_index < self._apply_index and not (reads.confirmed and reads.holds_state):
             self.applier.apply_until(raft, self._apply_index, deadline, self._server.diversion)
+            if self._extension.needs_after_slice:
+                self._extension.after_slice(raft)
             if self.applier.is_paused:
                 self._server.after_commands(raft, began)
             if reads.confirmed:

@@ -43,10 +43,7 @@ def raft_from_disk(settings: NodeSettings, core: RaftSettings, rng: random.Rando
     is_at_base = snapshot is not None and snapshot.last_index == recovered.base_index
     times = (snapshot.time_ms, snapshot.elapsed_ms) if snapshot and is_at_base else ()
     log = Log(recovered.base_index, recovered.base_term, *times)
-    for run in recovered.runs:
-        log.extend(run)
-    log.take_unwritten()
-    log.made_durable(log.last_index, log.last_term)
+    log.load(recovered.runs)
     term = recovered.hard_state.term
     if term < log.last_term:
         raise StorageError(

@@ -30,6 +30,7 @@ from txraft.config.plugins import command_from_text, id_of
 from txraft.config.reading import check_client_port
 from txraft.config_values import build_with
 from txraft.deploy.checksum_file import ChecksumFile
+from txraft.deploy.replicas.timed_checks import ends_timed_snapshot
 from txraft.errors import CannotStart, ConfigError, WrongVersion
 from txraft.frontend import ConnectionFactory, Host, Plugin
 from txraft.frontend.port import tls_of
@@ -64,6 +65,7 @@ from txraft.server.service import (
     Part,
 )
 from txraft.storage.history import History
+from txraft.storage.store import StartNeeds
 from txraft.storage.writer import WriterThread
 from txraft.user_code.fingerprint import code_of
 from txraft.util import development
@@ -579,9 +581,10 @@ def make_node(
     )
     silence_s, files = config.snapshot_child_timeout / 1000, files_of(machine)
     forker = Forker(reactor, silence_s) if files is None else HoldingForker(reactor, silence_s, files)
+    needs = StartNeeds(config.log_keep_entries, ends_timed_snapshot)
     node = RaftNode(
         settings=node_settings(config),
-        log_store=make_store(config, log_writer, snapshot_writer, machine_id, history=history),
+        log_store=make_store(config, log_writer, snapshot_writer, machine_id, history=history, needs=needs),
         transport=transport,
         machine=machine,
         clock=reactor,

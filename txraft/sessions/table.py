@@ -231,6 +231,12 @@ class _Session:
 
     def raise_lowest(self, lowest: int) -> int:
         """Drop the answers below `lowest`. Return how many bytes they took."""
+        if lowest == self.lowest + 1:
+            # The same as below, for a client that makes one call at a time.
+            self.lowest = lowest
+            if self.checksums:
+                self.checksums.pop(lowest - 1, 0)
+            return len(self.answers.pop(lowest - 1, b""))
         # Mostly `lowest` rises by a few. Then this is quick, however many answers there are.
         is_near = lowest - self.lowest <= len(self.answers)
         dropped = range(self.lowest, lowest) if is_near else [each for each in self.answers if each < lowest]

@@ -18,7 +18,9 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Callable, Iterator, Sequence
+from bisect import bisect_right
+from collections.abc import Callable, Sequence
+from operator import attrgetter
 
 import attrs
 from twisted.logger import Logger
@@ -28,6 +30,7 @@ from txraft.errors import DamagedLog, DamagedSnapshot, ProtocolError
 from txraft.formats import codec
 from txraft.storage import segment as layout
 from txraft.storage.files import IFileSystem, Syncs, closing_handle, directory_of, other_format
+from txraft.storage.run_list import RunList
 from txraft.storage.segment import BadHeader, OtherFormat, SegmentHeader
 from txraft.storage.snapshots import last_entry_of
 
@@ -48,7 +51,7 @@ class Segment:
     A segment on disk.
 
     `stop_offset` is where its last record ends. `last_index` is the highest index ever written to it, even if a later
-    record replaced that entry.
+    record replaced that entry. Only the records that a start skips don't count; the same segment has later ones.
     """
 
     path: str
@@ -66,13 +69,13 @@ class RecoveredLog:
     The next record goes to the last segment, and refers to the `checksum` of the record before it.
     """
 
-    runs: list[EntryRun]
+    runs: RunList
     segments: list[Segment]
     checksum: int
     base_index: int
     """Index of the entry before the first one in `runs`."""
     commit_index: int
-    """The highest commit index in any record. More may be committed. 0 if unknown."""
+    """The highest commit index in any record that was decoded. More may be committed. 0 if unknown."""
 
     @property
     def last_index(self) -> int:
@@ -84,9 +87,8 @@ class RecoveredLog:
 
         The index before the first entry counts as a match, since its term isn't known.
         """
-        for run in reversed(self.runs):
-            if run.first_index <= index:
-                return index <= self.last_index and run.term == term
+        if count := bisect_right(self.runs, index, key=attrgetter("first_index")):
+            return index <= self.last_index and self.runs[count - 1].term == term
         return index == self.base_index
 
     def require_entries_of(self, damaged_snapshot: str) -> None:
@@ -146,7 +148,7 @@ def _read(files: IFileSystem, path: str) -> tuple[bytes, int]:
         return files.pread(handle, 0, stop + -stop % layout.ALIGNMENT), size
 
 
-def replay(runs: list[EntryRun], base_index: int, new_runs: Sequence[EntryRun]) -> None:
+def replay(runs: RunList, base_index: int, new_runs: Sequence[EntryRun]) -> None:
     """
     Add `new_runs` to the log `runs`, which starts after `base_index`.
 
@@ -162,7 +164,6 @@ def replay(runs: list[EntryRun], base_index: int, new_runs: Sequence[EntryRun]) 
             runs.pop()
         if runs and runs[-1].last_index >= run.first_index:
             runs.append(runs.pop().before(run.first_index))
-        run.encoded = None  # saves half of the memory; recovered entries are rarely sent
         runs.append(run)
 
 
@@ -172,11 +173,19 @@ class Recovery:
 
     :param first_index: the first index that the log must have. Earlier entries are in a snapshot.
     :param repair: False changes nothing on disk.
+    :param wanted_index: the first entry that the caller needs. Earlier records are verified, but mostly not decoded.
     :ivar torn_bytes: the length of an incomplete record at the end of the log, or 0.
     """
 
     def __init__(
-        self, files: IFileSystem, syncs: Syncs, log_path: str, log_id: int, first_index: int, repair: bool = True
+        self,
+        files: IFileSystem,
+        syncs: Syncs,
+        log_path: str,
+        log_id: int,
+        first_index: int,
+        repair: bool = True,
+        wanted_index: int = 0,
     ) -> None:
         self.torn_bytes = 0
         self._repair = repair
@@ -185,7 +194,8 @@ class Recovery:
         self._log_path = log_path
         self._log_id = log_id
         self._first_index = first_index
-        self._runs: list[EntryRun] = []
+        self._wanted_index = wanted_index
+        self._runs = RunList()
         self._segments: list[Segment] = []
         self._unsealed: list[tuple[Segment, int]] = []
         self._checksum = 0
@@ -211,7 +221,7 @@ class Recovery:
             self._write(segment, segment.stop_offset, seal)
         return RecoveredLog(self._runs, self._segments, self._checksum, self._base_index, self._commit_index)
 
-    def peek(self, sequences: Sequence[int]) -> list[EntryRun]:
+    def peek(self, sequences: Sequence[int]) -> RunList:
         """
         Return the entries from `first_index` on, while a server may write the log. Earlier ones may come with them.
 
@@ -224,9 +234,7 @@ class Recovery:
         while start > 0 and self._first_index_of(sequences[start]) > self._first_index:
             start -= 1
         for sequence in sequences[start:]:
-            segment, data = self._open_segment(sequence)
-            for payload in self._payloads(segment, data):
-                self._replay(segment, payload)
+            self._read_records(*self._open_segment(sequence))
         self._require_first_index()
         return self._runs
 
@@ -255,8 +263,7 @@ class Recovery:
         segment, data = self._open_segment(sequence)
         if is_last:
             self._require_first_index()
-        for payload in self._payloads(segment, data):
-            self._replay(segment, payload)
+        self._read_records(segment, data)
         if is_last:
             self._check_end(segment, data)
         elif len(data) > segment.stop_offset + layout.SEAL_BYTES:
@@ -286,7 +293,7 @@ class Recovery:
         if not self._segments:
             self._checksum = header.previous_checksum
         if not self._segments or header.begins_anew:
-            self._runs.clear()
+            self._runs = RunList()
             self._base_index = header.first_index - 1
         return header
 
@@ -305,28 +312,54 @@ class Recovery:
             return f"records are missing between the end of {last.path} and this segment"
         return ""
 
-    def _payloads(self, segment: Segment, data: bytes) -> Iterator[bytes]:
-        """Yield the payloads of the intact records, in order. `segment.stop_offset` is then where they end."""
-        while record := layout.decode_record_header(segment.header, data, segment.stop_offset):
-            if record.previous_checksum != self._checksum:
-                raise self._damaged(segment, "this record doesn't belong after the one before it")
-            if record.is_seal:
-                return
-            payload = layout.decode_payload(segment.header, data, segment.stop_offset, record)
-            if payload is None:
-                return
-            yield payload
-            segment.stop_offset += layout.extent(record.length)
-            self._checksum = record.checksum
-
-    def _replay(self, segment: Segment, payload: bytes) -> None:
+    def _read_records(self, segment: Segment, data: bytes) -> None:
+        """Verify the intact records, and add the wanted ones to the log. `segment.stop_offset` is then their end."""
+        offsets, stop_offset, checksum = layout.verify_records(segment.header, data, self._checksum)
         try:
-            runs, commit_index = codec.decode_record(payload)
-            replay(self._runs, self._base_index, runs)
+            for offset in offsets[self._skip_unwanted(segment, data, offsets) :]:
+                self._replay(segment, self._decode(segment, data, offset))
         except (ProtocolError, ValueError) as error:
             raise self._damaged(segment, str(error)) from None
-        segment.last_index = max(segment.last_index, *(run.last_index for run in runs))
-        self._commit_index = max(self._commit_index, commit_index)
+        segment.stop_offset = stop_offset
+        self._checksum = checksum
+        record = layout.decode_record_header(segment.header, data, stop_offset)
+        if record is not None and record.previous_checksum != self._checksum:
+            raise self._damaged(segment, "this record doesn't belong after the one before it")
+
+    def _skip_unwanted(self, segment: Segment, data: bytes, offsets: Sequence[int]) -> int:
+        """
+        Let the log begin with a late record of this segment, if that loses no wanted entry. Return its position, or 0.
+
+        A record replaces the log from its first entry on. So any record that begins at or before `wanted_index` will
+        do. A bisection ends at such a record even if the indexes go back in between, as after a change of the leader.
+        """
+
+        def first_index_at(offset: int) -> int:
+            return min(run.first_index for run in self._decode(segment, data, offset))
+
+        at = bisect_right(offsets, self._wanted_index, key=first_index_at) - 1 if self._wanted_index else 0
+        if at <= 0:
+            return 0
+        self._runs = RunList()
+        self._base_index = first_index_at(offsets[at]) - 1
+        return at
+
+    def _decode(self, segment: Segment, data: bytes, offset: int) -> list[EntryRun]:
+        segment.stop_offset = offset  # An error names this place.
+        runs, commit_index = codec.decode_record(layout.payload_at(data, offset))
+        if commit_index > self._commit_index:
+            self._commit_index = commit_index
+        return runs
+
+    def _replay(self, segment: Segment, runs: Sequence[EntryRun]) -> None:
+        log = self._runs
+        for run in runs:
+            if run.first_index == log.stop_index:
+                log.append(run)
+            else:
+                replay(log, self._base_index, [run])
+            if log.stop_index > segment.last_index:
+                segment.last_index = log.stop_index - 1
 
     def _check_end(self, segment: Segment, data: bytes) -> None:
         """

@@ -45,6 +45,8 @@ in the next segment, which is already durable. If that file is missing later, th
 from __future__ import annotations
 
 import struct
+from array import array
+from collections.abc import Sequence
 
 import attrs
 import google_crc32c
@@ -204,13 +206,48 @@ def decode_record_header(segment: SegmentHeader, data: bytes, offset: int) -> Re
 
 def decode_payload(segment: SegmentHeader, data: bytes, offset: int, record: RecordHeader) -> bytes | None:
     """Return the payload of the record at `offset`, or None if the record is damaged or incomplete."""
-    body = data[offset + RECORD_HEADER_BYTES : offset + extent(record.length)]
-    if record.checksum != _body_checksum(segment, offset, record.length, record.previous_checksum, body):
-        return None
-    mask, end_mark = _TRAILER.unpack_from(body, len(body) - _TRAILER.size)
-    if end_mark != _END_MARK:
-        return None
-    payload = body[: record.length]
+    is_intact = _end_of_intact(segment, data, offset, record.length, record.previous_checksum, record.checksum)
+    return payload_at(data, offset) if is_intact else None
+
+
+def _end_of_intact(segment: SegmentHeader, data: bytes, offset: int, length: int, previous: int, checksum: int) -> int:
+    """Return where the record with these fields in its header ends, or 0 if it is damaged or incomplete."""
+    stop = offset + extent(length)
+    body = data[offset + RECORD_HEADER_BYTES : stop]
+    if checksum != _body_checksum(segment, offset, length, previous, body):
+        return 0
+    return stop if body.endswith(_END_MARK) else 0
+
+
+def verify_records(segment: SegmentHeader, data: bytes, previous_checksum: int) -> tuple[Sequence[int], int, int]:
+    """
+    Verify a segment's records, up to a seal, or up to the first one that is damaged or doesn't follow the one before.
+
+    Return (their offsets; where they end; the last one's checksum, or `previous_checksum` if there is none).
+    """
+    offsets = array("Q")
+    offset = HEADER_BYTES
+    last_offset = len(data) - RECORD_HEADER_BYTES
+    while offset <= last_offset:
+        length, check, previous, checksum = _RECORD_HEADER.unpack_from(data, offset)
+        if not length or previous != previous_checksum:
+            break
+        if check != _header_check(segment, offset, length, previous, checksum):
+            break
+        if not (stop := _end_of_intact(segment, data, offset, length, previous, checksum)):
+            break
+        offsets.append(offset)
+        offset = stop
+        previous_checksum = checksum
+    return offsets, offset, previous_checksum
+
+
+def payload_at(data: bytes, offset: int) -> bytes:
+    """Return the payload of a record that is known to be intact."""
+    length = _RECORD_HEADER.unpack_from(data, offset)[0]
+    mask = _TRAILER.unpack_from(data, offset + extent(length) - _TRAILER.size)[0]
+    start = offset + RECORD_HEADER_BYTES
+    payload = data[start : start + length]
     return _mask(payload, mask) if mask else payload
 
 

@@ -25,6 +25,7 @@ from txraft.storage.bar import refuse_if_barred, set_bar
 from txraft.storage.clean_stop import take_served, write_served
 from txraft.storage.files import IFileSystem, Syncs, directory_of, make_directory
 from txraft.storage.recovery import REMEDY, find_segments, is_untouched, segment_path
+from txraft.storage.run_list import RunList
 from txraft.storage.snapshots import SnapshotStore
 from txraft.storage.state_file import VOTE_REMEDY, StateFile
 from txraft.storage.wal import WriteAheadLog
@@ -34,6 +35,32 @@ from txraft.util.space import FULL
 _log = Logger()
 
 _Result = TypeVar("_Result")
+
+
+@attrs.frozen
+class StartNeeds:
+    """
+    Which entries a starting server needs, although its newest snapshot has them. It would drop the others at once.
+
+    :ivar keep_entries: `log_keep_entries`.
+    :ivar is_timed: gets a snapshot's last entry if that is of the kind CHECK, and returns whether it is a timed one.
+    """
+
+    keep_entries: int
+    is_timed: Callable[[bytes], bool]
+
+    def first_index(self, meta: SnapshotMeta) -> int:
+        """Return the first entry to decode, or 0 for all."""
+        # This entry only gives the log's base its term. The server drops the next one, and so releases the old files.
+        index = meta.last_index - self.keep_entries - 1
+        # After a recent change, only the log has the earlier members. A removed server needs them to know its fate.
+        return index if meta.membership_index <= index else 0
+
+    def may_skip_snapshot(self, meta: SnapshotMeta, runs: Sequence[EntryRun]) -> bool:
+        """Return whether the server may replay the log in place of this snapshot. It needs all entries then."""
+        index = meta.last_index
+        run = next((each for each in runs if each.first_index <= index <= each.last_index), None)
+        return run is not None and run.kind is EntryKind.CHECK and self.is_timed(run.commands[index - run.first_index])
 
 
 @implementer(ILogStore, IPurgeableStore)
@@ -50,6 +77,7 @@ class LogStore:
     :param fsync: False leaves out all syncs. A crash of the host may then lose or damage anything.
     :param new_incarnation: returns a random number below 2**64 that identifies a new data directory.
     :param monotonic: returns seconds, for `status`.
+    :param needs: None: `open` returns all entries on disk.
     :ivar full: see `ILogStore`. Set on the writer, and read on the reactor's thread.
     """
 
@@ -68,7 +96,9 @@ class LogStore:
         monotonic: Callable[[], float],
         snapshots: SnapshotStore,
         machine: str = "",
+        needs: StartNeeds | None = None,
     ) -> None:
+        self._needs = needs
         self.snapshots = snapshots
         self._history = snapshots.history
         self.full = ""
@@ -166,18 +196,24 @@ class LogStore:
         based = _with_base(self.snapshots.kept(), runs)
         return Recovered(identity, hard_state, *based, commit_index=wal.commit_index)
 
-    def _recover_log(self, wal: WriteAheadLog, snapshot: Snapshot | None) -> list[EntryRun]:
-        if snapshot is None:
-            first_index, previous_term = 1, None
-        else:
-            first_index, previous_term = snapshot.meta.last_index + 1, snapshot.meta.last_term
+    def _recover_log(self, wal: WriteAheadLog, snapshot: Snapshot | None) -> RunList:
         try:
-            return wal.recover(first_index, previous_term, self.snapshots.skipped)
+            if snapshot is None:
+                return wal.recover(1, None, self.snapshots.skipped)
+            return self._recover_after(wal, snapshot.meta)
         except DamagedLog as error:
             if not self.snapshots.problem:
                 raise
             # The newer snapshot may have had the missing entries.
             raise StorageError(f"{error}. A newer snapshot can't be used: {self.snapshots.problem}") from error
+
+    def _recover_after(self, wal: WriteAheadLog, meta: SnapshotMeta) -> RunList:
+        needs = self._needs
+        wanted_index = needs.first_index(meta) if needs else 0
+        runs = wal.recover(meta.last_index + 1, meta.last_term, self.snapshots.skipped, wanted_index)
+        if needs and wanted_index and needs.may_skip_snapshot(meta, runs):
+            return wal.read_all(meta.last_index + 1)
+        return runs
 
     def _start_new(self, sequences: Sequence[int], snapshot: Snapshot | None) -> Recovered:
         """
@@ -499,7 +535,7 @@ class LogStore:
             _log.warn("{path}: a file could not be closed: {error}", path=self._data_dir, error=error)
 
 
-def _with_base(kept: Sequence[Snapshot], runs: list[EntryRun]) -> tuple[list[EntryRun], Snapshot | None, int, int]:
+def _with_base(kept: Sequence[Snapshot], runs: RunList) -> tuple[RunList, Snapshot | None, int, int]:
     """Return the last four fields of `Recovered`: runs, snapshot, base index and base term."""
     if not kept:
         return runs, None, 0, 0
@@ -509,6 +545,6 @@ def _with_base(kept: Sequence[Snapshot], runs: list[EntryRun]) -> tuple[list[Ent
     if base_index in terms:
         return runs, snapshot, base_index, terms[base_index]
     # The term before the first entry isn't known. So the first entry itself becomes the base, and leaves the runs.
-    base, *later = runs
-    rest = [base.starting_at(base.first_index + 1)] if len(base.commands) > 1 else []
-    return [*rest, *later], snapshot, base.first_index, base.term
+    base = runs[0]
+    runs.drop_first_entry()
+    return runs, snapshot, base.first_index, base.term

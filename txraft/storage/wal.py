@@ -28,6 +28,7 @@ from txraft.formats import codec
 from txraft.storage import segment as layout
 from txraft.storage.files import IFileSystem, Syncs, directory_of, make_directory, unlink_if_there
 from txraft.storage.recovery import RecoveredLog, Recovery, Segment, find_segments, segment_path
+from txraft.storage.run_list import RunList
 from txraft.storage.segment import SegmentHeader
 
 _MIN_FILL_BYTES = 1 << 14
@@ -96,18 +97,21 @@ class WriteAheadLog:
         self._add_segment(1, self._next_index, needed=0)
 
     def recover(
-        self, first_index: int = 1, previous_term: int | None = None, damaged_snapshot: str = ""
-    ) -> list[EntryRun]:
+        self, first_index: int = 1, previous_term: int | None = None, damaged_snapshot: str = "", wanted_index: int = 0
+    ) -> RunList:
         """
         Read an existing log and return its entries. They may begin before `first_index`, but not after it.
 
         :param previous_term: the term of the last entry in the snapshot, which is at `first_index - 1`. None if there
             is no snapshot. If the log doesn't agree with the snapshot, it is deleted, and this returns [].
         :param damaged_snapshot: see `RecoveredLog.require_entries_of`.
+        :param wanted_index: see `Recovery`. It must be below `first_index`.
         :raises txraft.errors.DamagedLog: a part of the log is damaged or missing. Nothing was changed.
         """
         unlink_if_there(self._files, self._syncs, self._spare_path)
-        recovery = Recovery(self._files, self._syncs, self._log_path, self._log_id, first_index)
+        recovery = Recovery(
+            self._files, self._syncs, self._log_path, self._log_id, first_index, wanted_index=wanted_index
+        )
         recovered: RecoveredLog = recovery.run(find_segments(self._files, self._log_path))
         recovered.require_entries_of(damaged_snapshot)
         self.segments, self._checksum = recovered.segments, recovered.checksum
@@ -118,9 +122,14 @@ class WriteAheadLog:
             with suppress(NoSpace):
                 self.reset(first_index)
                 self.release(0)
-            return []
+            return RunList()
         self._committed_on_disk = min(recovered.commit_index, recovered.last_index)
         return recovered.runs
+
+    def read_all(self, first_index: int) -> RunList:
+        """Return all entries on disk, and change nothing. They may begin before `first_index`, but not after it."""
+        recovery = Recovery(self._files, self._syncs, self._log_path, self._log_id, first_index, repair=False)
+        return recovery.run([segment.header.sequence for segment in self.segments]).runs
 
     def append(self, runs: Sequence[EntryRun], commit_index: int = 0) -> None:
         """
@@ -348,8 +357,7 @@ class WriteAheadLog:
         if self.segments[0].header.sequence < self._cut_sequence:
             # It once had later entries, which a new leader has replaced. The log can't begin with the next segment.
             self._remove_torn_record()
-            recovery = Recovery(self._files, self._syncs, self._log_path, self._log_id, first_index, repair=False)
-            runs = recovery.run([segment.header.sequence for segment in self.segments]).runs
+            runs = self.read_all(first_index)
             self.replace(first_index, [run.starting_at(first_index) for run in runs if run.last_index >= first_index])
         if self._spare is not None and not self._spare.is_new:
             # This is an old segment. It has its records until it is filled with zeros.

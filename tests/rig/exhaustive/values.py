@@ -8,6 +8,7 @@ refused.
 from __future__ import annotations
 
 import random
+from array import array
 from collections import deque
 from collections.abc import Mapping, Sequence
 from enum import EnumType
@@ -37,7 +38,7 @@ class Root:
 
 
 _ATOMS = frozenset((NoneType, bool, int, float, str, bytes, type, Membership, RaftSettings, LongestTimeouts))
-_SEQUENCES = frozenset((tuple, list, deque))
+_SEQUENCES = frozenset((tuple, list, deque, bytearray))
 
 
 def freeze(root: object) -> Value:
@@ -57,6 +58,8 @@ def _freeze(value: Any, root: object) -> Value:
         return value
     if kind in _SEQUENCES:
         return (kind, *[_freeze(item, root) for item in value])
+    if kind is array:
+        return (array, value.typecode, *value)
     if kind is dict:
         return _frozen_dict([(_freeze(key, root), _freeze(item, root)) for key, item in value.items()])
     return Root if value is root else _freeze_object(value, root)
@@ -99,6 +102,8 @@ def _thaw(value: Value, root: object) -> Any:
     kind = value[0]
     if kind in _SEQUENCES:
         return kind([_thaw(item, root) for item in value[1:]])
+    if kind is array:
+        return array(value[1], value[2:])
     if kind is dict:
         return {_thaw(key, root): _thaw(item, root) for key, item in value[1:]}
     target = kind.__new__(kind)

@@ -23,8 +23,6 @@ from txraft.core.raft import Raft
 from txraft.sessions.active_code import Activate
 from txraft.sessions.comparisons import Check, Entry, Findings, Report, decode, differing_parts
 
-_SCANNED_ENTRIES = 4096
-
 
 class Result(Enum):
     """The outcome of comparing the hash of a state that new code has computed with the hash of a trusted state."""
@@ -108,8 +106,11 @@ def confirm(
 
 def last_own_digest(raft: Raft, first_index: int, last_index: int) -> Report | None:
     """Return the last state hash that this server has logged for an index in this inclusive range, or None."""
-    own = [each for each in _digests(raft, first_index, last_index) if each.server_id == raft.server_id]
-    return own[-1] if own else None
+    last = None
+    for report in _digests(raft, first_index, last_index):
+        if report.server_id == raft.server_id:
+            last = report
+    return last
 
 
 def last_digest(raft: Raft, first_index: int, last_index: int, findings: Findings | None) -> Report | None:
@@ -118,16 +119,16 @@ def last_digest(raft: Raft, first_index: int, last_index: int, findings: Finding
 
     Servers that are known to have diverged don't count. If the others disagree, the most common hash is returned.
     """
-    reports = _digests(raft, first_index, last_index)
-    reports = [each for each in reports if not (findings and findings.is_quarantined(each.server_id))]
+    logged = _digests(raft, first_index, last_index)
+    reports = [each for each in logged if not (findings and findings.is_quarantined(each.server_id))]
     index = max((each.index for each in reports), default=0)
     last = {each.server_id: each for each in reports if each.index == index}.values()
     return max(last, key=lambda each: (sum(map(each.says_same, last)), each.server_id == raft.server_id), default=None)
 
 
-def _digests(raft: Raft, first_index: int, last_index: int) -> list[Report]:
+def _digests(raft: Raft, first_index: int, last_index: int) -> Iterator[Report]:
     reports = (entry for _, entry in checks_from(raft, first_index) if isinstance(entry, Report))
-    return [each for each in reports if first_index <= each.index <= last_index and not each.problem]
+    return (each for each in reports if first_index <= each.index <= last_index and not each.problem)
 
 
 def is_up_to_date(raft: Raft) -> bool:
@@ -142,8 +143,5 @@ def unapplied(raft: Raft) -> Iterator[tuple[int, Entry | None]]:
 
 def checks_from(raft: Raft, index: int) -> Iterator[tuple[int, Entry | None]]:
     """Like `unapplied`, from this index on. The log must reach back to it."""
-    log = raft.log
-    for first_index in range(index, log.last_index + 1, _SCANNED_ENTRIES):
-        for run in log.runs(first_index, min(first_index + _SCANNED_ENTRIES, log.last_index + 1)):
-            if run.kind is EntryKind.CHECK:
-                yield from enumerate(map(decode, run.commands), run.first_index)
+    for at, data in raft.log.entries_of(EntryKind.CHECK, index):
+        yield at, decode(data)

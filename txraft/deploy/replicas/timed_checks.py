@@ -38,7 +38,7 @@ from txraft.errors import SnapshotRefused
 from txraft.node.local_server import LocalServer
 from txraft.node.reason import Reason
 from txraft.node.snapshots.keeper import SnapshotKeeper
-from txraft.sessions.comparisons import Check, Entry, Findings, Report, Round, decode
+from txraft.sessions.comparisons import Check, Findings, Report, Round, decode
 
 DELAY_S = 10.0
 """A check comes this long after a command, if its cost allows that."""
@@ -116,8 +116,7 @@ class TimedChecks:
         """Call this before the log is replayed or compacted."""
         log, index = raft.log, self._snapshots.newest_index
         self._replayed = log.term(log.last_index) or 0, log.last_index
-        last = _check_entry(raft, index)
-        self.is_found = _is_timed(last) or (isinstance(last, Report) and last.method == METHOD)
+        self.is_found = ends_timed_snapshot(_check_entry(raft, index))
         if self.is_found:
             self._snapshots.found_timed()
 
@@ -260,14 +259,20 @@ class TimedChecks:
 
 def is_timed_check(raft: Raft, index: int) -> bool:
     """Return whether the log has a timed check at this index."""
-    return _is_timed(_check_entry(raft, index))
+    return _is_timed(decode(_check_entry(raft, index)))
 
 
-def _check_entry(raft: Raft, index: int) -> Entry | None:
-    """Return the entry at this index, if the log has it and it is of the kind CHECK."""
+def ends_timed_snapshot(data: bytes) -> bool:
+    """Return whether a snapshot counts as timed if it ends with this entry of the kind CHECK."""
+    entry = decode(data)
+    return _is_timed(entry) or (isinstance(entry, Report) and entry.method == METHOD)
+
+
+def _check_entry(raft: Raft, index: int) -> bytes:
+    """Return the entry at this index, if the log has it and it is of the kind CHECK; else empty bytes."""
     log = raft.log
     is_check = log.base_index < index <= log.last_index and log.kind(index) is EntryKind.CHECK
-    return decode(log.command(index)) if is_check else None
+    return log.command(index) if is_check else b""
 
 
 def _is_timed(entry: object) -> bool:

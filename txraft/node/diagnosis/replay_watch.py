@@ -40,12 +40,14 @@ class ReplayWatch:
     :param directory: the data directory, which this process has locked.
     :param last_index: the end of the log at the start.
     :param last_term: the term of that entry.
+    :ivar marked_index: the last of the entries that are marked now; 0 if none are.
     """
 
     _log = Logger()
 
     def __init__(self, directory: str, last_index: int, last_term: int = 0) -> None:
         self.last_index, self.last_term = last_index, last_term
+        self.marked_index = 0
         self._path = os.path.join(directory, FILE_NAME)
         self._descriptor: int | None = None
         first, last, self._deaths = self._read()
@@ -84,12 +86,15 @@ class ReplayWatch:
         return stop_index
 
     def begin(self, first_index: int, last_index: int) -> None:
-        """Record that the state machine gets these entries now."""
+        """Record that the state machine gets these entries now. They may be many, since a mark costs a system call."""
+        self.marked_index = last_index
         self._write(first_index, last_index, self._deaths + 1 if first_index in self._suspects else 1)
 
     def end(self) -> None:
         """Record that the state machine has returned."""
-        self._write(0, 0, 0)
+        if self.marked_index:
+            self.marked_index = 0
+            self._write(0, 0, 0)
 
     def _write(self, *mark: int) -> None:
         with suppress(OSError):

@@ -8,7 +8,7 @@ from twisted.internet.interfaces import IReactorTime
 
 from txraft.core.log import EntryKind, EntryRun
 from txraft.core.raft import Raft
-from txraft.errors import DatabaseFailed, WrongVersion
+from txraft.errors import DatabaseFailed, FatalError, WrongVersion
 from txraft.node.diagnosis.replay_watch import ReplayWatch
 from txraft.node.extension import Diversion
 from txraft.node.machine.state import State
@@ -20,6 +20,8 @@ MAX_CHUNK = 4096
 
 FIRST_CHUNK = 16
 """The size of the first call, when nothing is known of the machine's speed. A chunk grows by this factor at most."""
+
+_CHECK = EntryKind.CHECK
 
 
 class Applier:
@@ -80,17 +82,21 @@ class Applier:
             stop_index = min(index, raft.applied_index + self._chunk) + 1
             if stops := self._state.stops:
                 stop_index = min(stop_index, stops[0] + 1)
-            if self.watch is not None:
-                stop_index = self.watch.stop_index(raft.applied_index + 1, stop_index)
+            if (watch := self.watch) is not None:
+                stop_index = watch.stop_index(raft.applied_index + 1, stop_index)
+                watch.begin(raft.applied_index + 1, stop_index - 1)
+            count, seconds = 0, 0.0
             for run in raft.log.runs(raft.applied_index + 1, stop_index):
-                began = self._clock.seconds()
-                results = self._apply(run, is_late)
+                began = seconds_now()
+                results = self._state.apply(run, is_late) if watch is None else self._replay(watch, run, is_late)
                 is_cut = 0 < len(results) < len(run.commands)
                 if is_cut:
                     run = run.before(run.first_index + len(results))
-                if results and run.kind is not EntryKind.CHECK:
-                    seconds = self._clock.seconds() - began
-                    self._adapt(len(results), seconds)
+                if results and run.kind is not _CHECK:
+                    count = len(results)
+                    seconds = seconds_now() - began
+                    self.command_count += count
+                    self._busy_s += seconds
                     self._proposals.meters.applying.add(seconds)
                 raft.applied(run.last_index)
                 if diversion is not None:
@@ -99,38 +105,45 @@ class Applier:
                 # Call this even without results: another leader's entry may have replaced one that a proposal waits
                 # for.
                 self._proposals.answer(run, results)
-                if is_cut or must_stop or is_late():
+                if is_cut or must_stop or seconds_now() >= deadline:
                     self.is_paused = True
                     self._clock.callLater(0, self._resume)
-                    return
+                    break
+            if count:
+                self._adapt(count, seconds)
+            if watch is not None:
+                self._end_chunk(watch, raft.applied_index)
 
     def _resume(self) -> None:
         self.is_paused = False
 
-    def _apply(self, run: EntryRun, is_late: Callable[[], bool]) -> Sequence[object]:
-        watch = self.watch
-        if watch is None:
-            return self._state.apply(run, is_late)
-        watch.begin(run.first_index, run.last_index)
+    def _replay(self, watch: ReplayWatch, run: EntryRun, is_late: Callable[[], bool]) -> Sequence[object]:
+        last_index = run.last_index
         # A later leader may have replaced the end of the log with new entries.
-        replay.is_on = run.last_index <= watch.last_index and run.term <= watch.last_term
+        replay.is_on = last_index <= watch.last_index and run.term <= watch.last_term
         try:
             results = self._state.apply(run, is_late)
         except (WrongVersion, DatabaseFailed):
             # The class or the disk is to blame, and not the entry.
             watch.close()
             raise
+        except FatalError:
+            # The mark may cover several runs, and this one is known to be the cause.
+            watch.begin(run.first_index, last_index)
+            raise
         finally:
             replay.is_on = False
-        watch.end()
-        if run.last_index >= watch.last_index:
-            watch.close()
-            self.watch = None
+        if last_index == watch.marked_index:
+            watch.end()
         return results
 
+    def _end_chunk(self, watch: ReplayWatch, applied_index: int) -> None:
+        watch.end()
+        if applied_index >= watch.last_index:
+            watch.close()
+            self.watch = None
+
     def _adapt(self, count: int, seconds: float) -> None:
-        """Count a run. Choose the next chunk so that it takes half a slice, if it is as fast as this run."""
-        self.command_count += count
-        self._busy_s += seconds
+        """Choose the next chunk so that it takes half a slice, if it is as fast as the last run."""
         fitting = int(count * self._slice_s / 2 / seconds) if seconds > 0 else MAX_CHUNK
         self._chunk = max(1, min(fitting, self._chunk * FIRST_CHUNK, MAX_CHUNK))

@@ -31,7 +31,10 @@ from txraft.sessions.idempotency import KeyedCommand
 from txraft.sessions.table import CARRY_OUT, PENDING, Opening, SessionCommand, SessionPack, SessionTable, decode_entry
 from txraft.sessions.users import UserChange
 
-_CALLS = (EntryKind.COMMAND, EntryKind.SESSION)
+# Python finds a constant much faster than a member of an enum.
+_COMMAND = EntryKind.COMMAND
+_SESSION = EntryKind.SESSION
+_CALLS = (_COMMAND, _SESSION)
 
 _SEQUENCES = (list, Sequence)
 """`list` comes first, since the test for an abstract class is slow."""
@@ -98,16 +101,19 @@ class State:
         """
         if self._timed is not None and run.elapsed_ms > self.elapsed_ms:
             self._advance(run)
-        if run.kind is EntryKind.COMMAND:
+        if run.kind is _COMMAND:
             self._comparisons.is_stale = True
             results = self._apply_commands(
                 run.first_index, run.commands, run.time_ms, is_late if self._is_sliced else None
             )
             self._after_commands(run.first_index)
-        elif run.kind is EntryKind.SESSION:
+        elif run.kind is _SESSION:
             self._comparisons.is_stale = True
             self._before_change(run.first_index)
-            results = self._apply_session_entries(run, is_late)
+            if len(run.commands) == 1:
+                results = [self._apply_alone(_decode(run.first_index, run.commands[0]), run.first_index, run)]
+            else:
+                results = self._apply_session_entries(run, is_late)
         else:
             return self._apply_check_entries(run) if run.kind is EntryKind.CHECK else ()
         self.changed_index = run.first_index + len(results) - 1
@@ -189,17 +195,14 @@ class State:
     def _apply_session_entries(self, run: EntryRun, is_late: Callable[[], bool] | None) -> Sequence[object]:
         """Give the machine the new commands, as many in one call as follow each other in the log."""
         table = self.sessions
-        has_room = len(run.commands) == 1 or table.has_room(len(run.commands))
+        has_room = table.has_room(len(run.commands))
         new = table.admit_all(run.commands) if has_room else None
         if new is not None:
             return table.answer_all(new, self._apply_commands(run.first_index, new.commands, run.time_ms))
         results: list[object] = []
         admitted: list[SessionCommand] = []
         for index, data in enumerate(run.commands, run.first_index):
-            try:
-                entry = decode_entry(data)
-            except ValueError as error:
-                raise FatalError(f"entry {index} can't be applied: {error}") from None
+            entry = _decode(index, data)
             outcome = PENDING
             if has_room and type(entry) is SessionCommand:
                 outcome = table.admit(entry)
@@ -224,16 +227,16 @@ class State:
     ) -> object:
         """Apply one entry of the kind SESSION, and return its result. All earlier entries must have been applied."""
         table = self.sessions
+        if isinstance(entry, SessionCommand):
+            outcome = table.admit(entry)
+            if outcome is CARRY_OUT:
+                return table.answer(entry, self._apply_commands(index, [entry.command], run.time_ms)[0])
+            return outcome
         if isinstance(entry, Opening):
             return table.open(index, entry)
         if isinstance(entry, UserChange):
             return table.change_user(entry)
-        if isinstance(entry, KeyedCommand):
-            return table.idempotency.apply(entry, run.elapsed_ms, partial(self._apply_one, index, run.time_ms))
-        outcome = table.admit(entry)
-        if outcome is CARRY_OUT:
-            return table.answer(entry, self._apply_one(index, run.time_ms, entry.command))
-        return outcome
+        return table.idempotency.apply(entry, run.elapsed_ms, partial(self._apply_one, index, run.time_ms))
 
     def _apply_one(self, index: int, time_ms: int, command: bytes) -> object:
         return self._apply_commands(index, [command], time_ms)[0]
@@ -245,6 +248,13 @@ class State:
             made = self._apply_commands(first_index, [entry.command for entry in admitted], run.time_ms)
             results += map(self.sessions.answer, admitted, made)
             admitted.clear()
+
+
+def _decode(index: int, data: bytes) -> Opening | SessionCommand | KeyedCommand | UserChange:
+    try:
+        return decode_entry(data)
+    except ValueError as error:
+        raise FatalError(f"entry {index} can't be applied: {error}") from None
 
 
 def _entries(first_index: int, commands: Sequence[bytes]) -> str:

@@ -21,13 +21,14 @@ from txraft.core.membership import Membership
 from txraft.core.messages import AppendEntriesResponse, HardState, Message
 from txraft.core.quorum import is_quorum
 from txraft.core.raft import Raft
+from txraft.deploy.replicas.timed_checks import ends_timed_snapshot
 from txraft.errors import StorageError
 from txraft.interfaces import SnapshotWay
 from txraft.node import RaftNode
 from txraft.node.settings import NodeSettings
 from txraft.node.startup import raft_from_disk
 from txraft.storage.snapshots import SnapshotStore
-from txraft.storage.store import LogStore
+from txraft.storage.store import LogStore, StartNeeds
 from txraft.testing.checks.bootstrap import SecondCluster
 from txraft.testing.checks.invariants import ClusterInvariants, SentMessages, require
 from txraft.testing.checks.machine_truth import Record, Witness
@@ -242,6 +243,7 @@ class Cluster:
             monotonic=self.clock.seconds,
             snapshots=SnapshotStore(disk, "/data/snapshots", keep=2, fsync=True, writer=snapshot_writer),
             machine=server.machine_id,
+            needs=StartNeeds(self._node_settings(server).log_keep_entries, ends_timed_snapshot),
         )
 
     def _wall_ms(self) -> int:

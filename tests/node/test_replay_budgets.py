@@ -1,0 +1,86 @@
+"""What a restart costs for each entry, in Python calls and in memory. Neither may grow with the length of the log."""
+
+from __future__ import annotations
+
+import tracemalloc
+
+import pytest
+
+from tests.support.counting_calls import counted, is_in, node_of
+from tests.support.simulated_deployments import World, show_code
+from tests.support.storage_cases import Server, run
+from tests.support.tills import first
+from tests.support.timed_worlds import CALM
+from txraft.core.chain import CHAIN_START
+from txraft.core.log import EntryKind, Log
+
+
+def account_of(frame):
+    if is_in(frame, "txraft.storage", "txraft.formats"):
+        return "reading"
+    return "replaying" if node_of(frame) else None
+
+
+def start_all(world):
+    for name in world.ids:
+        world.start(name)
+    world.wait(lambda: all(node.raft.has_applied_own_term and node.raft.leader_id for node in world.cluster.running()))
+
+
+def calls_of_a_restart(count, is_quiet, is_clean):
+    """Age a cluster by single calls. If it `is_quiet`, a comparison follows each call. Count until all serve again."""
+    world = World(log_keep_entries=5, **CALM)
+    world.kill(*world.ids)
+    world.cluster.segment_bytes = 1 << 18
+    start_all(world)
+    client = world.client()
+    for _ in range(count):
+        number = world.begin_sale(client, 1)
+        world.wait(lambda: number in world.told)  # noqa: B023
+        world.run(0.002)
+        if is_quiet:
+            checked = []
+            world.cluster.leader().replicas.check().addCallback(checked.append)
+            world.wait(checked.__len__)
+    client.close()
+    (world.stop if is_clean else world.kill)(*world.ids)
+    with counted(account_of) as calls:
+        start_all(world)
+    world.check(first)
+    return calls
+
+
+@pytest.mark.parametrize(
+    ("is_quiet", "is_clean", "budgets"),
+    [(False, False, [15, 19]), (True, False, [82, 325]), (False, True, [4, 0])],
+    ids=["crash", "quiet", "clean"],
+)
+def test_a_restart_stays_within_its_calls_for_each_command(is_quiet, is_clean, budgets, monkeypatch):
+    """The budgets are for reading and replaying, on one server. A gain must lower them, as in `test_budgets.py`."""
+    show_code(monkeypatch)
+    few, *counts = (10, 30, 70) if is_quiet else (50, 150, 350)
+    young = calls_of_a_restart(few, is_quiet, is_clean)
+    for count in counts:
+        aged = calls_of_a_restart(count, is_quiet, is_clean)
+        found = [(aged[account] - young[account]) / (count - few) / 3 for account in ("reading", "replaying")]
+        assert found == pytest.approx(budgets, abs=2, rel=0.06)
+
+
+def test_an_entry_takes_less_than_100_bytes_beside_its_command_and_a_start_little_more():
+    server, count, size = Server(segment_bytes=1 << 14), 5000, 60
+    server.open()
+    server.write(None, [run(1, [CHAIN_START], kind=EntryKind.NOOP)])
+    for start in range(2, count + 2, 100):
+        runs = [run(index, [b"x" * size], time_ms=10**12 + index) for index in range(start, start + 100)]
+        server.finish(server.store.write(None, runs))
+    server.crash()
+    log = Log()
+    tracemalloc.start()
+    try:
+        log.load(server.open().runs)
+        kept_bytes, peak_bytes = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert log.last_index == count + 1
+    assert size < kept_bytes / count < size + 100
+    assert peak_bytes / count < size + 160
