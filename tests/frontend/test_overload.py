@@ -240,14 +240,33 @@ def test_the_other_calls_of_a_pack_lose_their_place_only_once(site):
     assert site.done()[44:] == numbers(packed[2:] + later)
 
 
-def test_a_pack_that_is_withdrawn_too_late_runs_once(site):
+@pytest.mark.parametrize("gap_s", [None, 0.0005, 0.2])
+def test_the_other_calls_of_a_pack_run_although_their_client_closes_right_after_the_withdrawal(site, gap_s):
+    client = site.client()
+    site.finish(batch(site, client, 3, Mill.note))
+    earlier = batch(site, client, 40)
+    packed = batch(site, client, 5, Mill.note)
+    site.cluster.run(0.1)
+    site.cancel(client, packed[0])
+    if gap_s is not None:
+        site.cluster.run(gap_s)
+    client.close()
+    site.cluster.run(2)
+    assert site.done()[4:] == numbers(earlier + packed[1:])
+
+
+@pytest.mark.parametrize("closes", [False, True])
+def test_a_pack_that_is_withdrawn_too_late_runs_once(site, closes):
     client = site.client()
     site.finish(batch(site, client, 3, Mill.note))
     packed = batch(site, client, 2, Mill.note)
     assert site.cluster.run_until(lambda: any(site.admission().counts), 1)
     assert client.protocol.calls.by_id[packed[0].id].pack is not None
     site.cancel(client, packed[0])
-    assert site.finish(packed)[1].is_answered
+    if closes:
+        client.close()
+    site.cluster.run(0.5)
+    assert packed[1].is_answered is not closes
     assert site.done()[4:] == numbers(packed)
 
 
@@ -304,6 +323,17 @@ def test_at_a_stop_the_http_commands_that_fit_into_stop_timeout_run_and_stall_no
     assert site.cluster.run_until(lambda: stopped, 0.5)
     site.cluster.run(1)
     assert site.done(site.third) == [each.number for each in posts if each.is_answered]
+
+
+def test_a_stop_does_not_keep_its_queue_waiting_for_a_leader():
+    site = BusySite(seconds={"grind": 0.05}, stop_timeout=5000)
+    posts = [site.post(at=site.follower)[0] for _ in range(40)]
+    site.cluster.run(0.1)
+    site.network.crash(site.leader)
+    site.network.crash(site.third)
+    site.network.http[site.follower].finish()
+    site.cluster.node(site.follower).stopService()
+    assert {each.outcome.args for each in site.finish(posts[10:], within_s=1)} == {(503,)}
 
 
 def call_in_loops(site, begins, is_done):

@@ -22,7 +22,7 @@ from math import inf
 import attrs
 
 from txraft.client.calls import COMMAND, OPEN, QUERY, WATCH, Call, Narrow, Session, margin_s, request_of
-from txraft.client.packing import CallCosts, close_pack, exhaust, make_pack, must_unpack, unpack
+from txraft.client.packing import CallCosts, close_pack, exhaust, make_pack, must_unpack, rest_of, unpack
 from txraft.client.server_choice import pause_s
 from txraft.errors import (
     AnswerNotKept,
@@ -243,13 +243,21 @@ class CallTable:
             self._end(self.by_id[call_id], TimeoutError("the query hasn't had the result in time"))
         self.expire(call_id, f"no answer within {timeout_s:g} s; last problem: {problem}")
 
-    def close(self, why: str) -> None:
-        """End all calls, also later ones, with an error that says `why`. A script may send commands, and exit."""
+    def close(self, why: str) -> bytes:
+        """
+        End all calls, also later ones, with an error that says `why`. A script may send commands, and exit.
+
+        Return the last frames for the server: the wanted calls of withdrawn packs, whose refusals will come too late.
+        """
         self.why_closed = why
+        frames = []
         for call in self.in_flight.pending.values():
             call.is_withdrawn = True
+            if call.wanted < len(call.members) and not (call.may_have_run or call.is_due):
+                frames.append(encode(rest_of(call, next(self._ids))))
         for call in list(self.by_id.values()):
             self._stop_waiting(call, why)
+        return b"".join(frames)
 
     # -- sending
 

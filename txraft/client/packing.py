@@ -17,7 +17,7 @@ import attrs
 from txraft.client.calls import COMMAND, Call
 from txraft.typed.calls import packs
 from txraft.typed.calls.methods import name_of_call
-from txraft.typed.calls.wire import Welcome
+from txraft.typed.calls.wire import Pack, Welcome
 
 exhaust: Callable[[Iterable[object]], None] = deque[object](maxlen=0).extend
 """Exhausts an iterator, much faster than a loop."""
@@ -83,6 +83,17 @@ def must_unpack(pack: Call, welcome: Welcome) -> bool:
     """
     is_unfit = pack.wanted < len(pack.members) or len(pack.body) > welcome.max_command_bytes
     return is_unfit and not pack.may_have_run
+
+
+def rest_of(pack: Call, request_id: int) -> Pack:
+    """
+    Return a request with the calls of a sent pack that are still wanted.
+
+    It has the pack's sequence. So if the whole pack runs after all, the session keeps this one from running, too.
+    """
+    assert pack.session is not None
+    body = packs.encode_pack([call.body for call in pack.members if not call.is_over])
+    return Pack(request_id, pack.session.id, pack.sequence, pack.session.lowest, body)
 
 
 def unpack(pack: Call) -> Sequence[Call]:

@@ -152,9 +152,10 @@ class ClientProtocol:
 
     def close(self, now: float, why: str = "the client was closed") -> None:
         """End the connection and all calls, also later ones. `ready` returns their errors, which say `why`."""
-        self.calls.close(why)
+        last_requests = self.calls.close(why)
         if self._connection is not None:
             self._leave(why, now)
+            self._last_words += last_requests
 
     def connected(self, now: float) -> None:
         """The connection that `Ready.connect` asked for is made."""

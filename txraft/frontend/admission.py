@@ -430,6 +430,8 @@ class Admission:
         """Refuse the requests that would get no answer before the stop, so that their callers can go elsewhere."""
         ahead_us = max(sum(self.load_us), 1e6 * self.backlog_s) + 1e6 * self._pace.commit_s()
         left_us = 1e6 * (self._stop_at - self._clock.seconds()) - ahead_us
+        if self._pace.lacks_leader():
+            left_us = -inf  # A server that is stopping doesn't wait for a new leader.
         for line in [*self.lines]:
             late = []
             for key, ticket in line.tickets.items():
