@@ -82,6 +82,18 @@ def test_single_calls_share_a_mark_but_an_exception_names_its_entry(tmp_path, mo
     assert "applied entry 1500:" in start(tmp_path, 0)
 
 
+def test_an_error_outside_of_the_machine_blames_no_entry(tmp_path):
+    raft = raft_with([b"x"])
+    raft.log.append(1, EntryKind.COMMAND, 1, [b"x"] * COUNT)
+    state = State(SimpleNamespace(apply=lambda first_index, commands, time_ms: commands))
+    applier = Applier(state, Proposals(), Clock(), 0.01, on_applied=lambda raft, run: 1 / 0)
+    applier.watch = ReplayWatch(str(tmp_path), COUNT)
+    with pytest.raises(ZeroDivisionError):
+        applier.apply_until(raft, COUNT, 1)
+    applier.watch.stop()
+    assert start(tmp_path, 0) == ""
+
+
 def test_a_complete_replay_leaves_nothing(tmp_path):
     start(tmp_path, 2990)
     start(tmp_path, 0)

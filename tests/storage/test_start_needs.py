@@ -77,7 +77,7 @@ def test_all_entries_are_read_before_a_timed_snapshot(kind, command, base_index)
 
 
 def test_all_entries_are_read_after_a_recent_change_of_the_members():
-    assert [NEEDS.first_index(meta(100, membership_index=index)) for index in (1, 89, 90, 100)] == [89, 89, 0, 0]
+    assert [NEEDS.wanted_index(meta(100, membership_index=index)) for index in (1, 89, 90, 100)] == [89, 89, 0, 0]
 
 
 @pytest.mark.parametrize("seed", range(30))

@@ -334,8 +334,7 @@ class Deployments:
         """
         Decide anew whether this server may answer clients and lead, so that it stops before it gives a wrong result.
 
-        Call this when the Raft role changes, after an entry of the kind CHECK, and if `has_trust_changed`. While
-        `is_busy` is set, also call it after each slice of applied entries.
+        Call this when the Raft role changes. `Protection.on_applied` decides when applied entries need it.
         """
         if self._table.no_code is not None:
             self._upgrades.found(Level.V0_7)

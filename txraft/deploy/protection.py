@@ -175,7 +175,9 @@ class Protection(Extension):
         if self.replicas.rebuild_index:
             # Our own snapshot would be mistaken for the one that is to replace this state.
             raise SnapshotRefused("this server is being rebuilt, and takes no snapshot until then")
-        if state.unconfirmed_index or (state.code and awaits_other_code(raft, state.code, state.changed_index)):
+        # A replay that is being verified is refused below, and needn't search the rest of its log at each attempt.
+        code = None if self.verifier.is_verifying else state.code
+        if state.unconfirmed_index or (code and awaits_other_code(raft, code, state.changed_index)):
             raise SnapshotRefused(
                 "changed code has made this server's state, and nothing has confirmed it yet; ask a server with the "
                 "active code, or finish the deployment"

@@ -20,7 +20,6 @@ import os
 import re
 from bisect import bisect_right
 from collections.abc import Callable, Sequence
-from operator import attrgetter
 
 import attrs
 from twisted.logger import Logger
@@ -87,8 +86,9 @@ class RecoveredLog:
 
         The index before the first entry counts as a match, since its term isn't known.
         """
-        if count := bisect_right(self.runs, index, key=attrgetter("first_index")):
-            return index <= self.last_index and self.runs[count - 1].term == term
+        if self.runs and index >= self.runs[0].first_index:
+            run = self.runs.run_at(index)
+            return run is not None and run.term == term
         return index == self.base_index
 
     def require_entries_of(self, damaged_snapshot: str) -> None:

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+from bisect import bisect_right
 from collections.abc import Iterator, Sequence
+from operator import attrgetter
 from struct import Struct
 from typing import overload
 
@@ -48,6 +50,11 @@ class RunList(Sequence[EntryRun]):
         del self._commands[0]
         if not self._rows:
             self.stop_index = 0
+
+    def run_at(self, index: int) -> EntryRun | None:
+        """Return the run that has the entry at `index`, or None."""
+        count = bisect_right(self, index, key=attrgetter("first_index"))
+        return self[count - 1] if count and index < self.stop_index else None
 
     def __len__(self) -> int:
         return len(self._rows) // _ROW.size

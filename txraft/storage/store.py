@@ -49,17 +49,17 @@ class StartNeeds:
     keep_entries: int
     is_timed: Callable[[bytes], bool]
 
-    def first_index(self, meta: SnapshotMeta) -> int:
+    def wanted_index(self, meta: SnapshotMeta) -> int:
         """Return the first entry to decode, or 0 for all."""
         # This entry only gives the log's base its term. The server drops the next one, and so releases the old files.
         index = meta.last_index - self.keep_entries - 1
         # After a recent change, only the log has the earlier members. A removed server needs them to know its fate.
         return index if meta.membership_index <= index else 0
 
-    def may_skip_snapshot(self, meta: SnapshotMeta, runs: Sequence[EntryRun]) -> bool:
+    def may_skip_snapshot(self, meta: SnapshotMeta, runs: RunList) -> bool:
         """Return whether the server may replay the log in place of this snapshot. It needs all entries then."""
         index = meta.last_index
-        run = next((each for each in runs if each.first_index <= index <= each.last_index), None)
+        run = runs.run_at(index)
         return run is not None and run.kind is EntryKind.CHECK and self.is_timed(run.commands[index - run.first_index])
 
 
@@ -209,7 +209,7 @@ class LogStore:
 
     def _recover_after(self, wal: WriteAheadLog, meta: SnapshotMeta) -> RunList:
         needs = self._needs
-        wanted_index = needs.first_index(meta) if needs else 0
+        wanted_index = needs.wanted_index(meta) if needs else 0
         runs = wal.recover(meta.last_index + 1, meta.last_term, self.snapshots.skipped, wanted_index)
         if needs and wanted_index and needs.may_skip_snapshot(meta, runs):
             return wal.read_all(meta.last_index + 1)

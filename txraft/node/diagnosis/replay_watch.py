@@ -40,7 +40,7 @@ class ReplayWatch:
     :param directory: the data directory, which this process has locked.
     :param last_index: the end of the log at the start.
     :param last_term: the term of that entry.
-    :ivar marked_index: the last of the entries that are marked now; 0 if none are.
+    :ivar marked_index: the last of the entries whose mark `end` will remove; 0 if there are none.
     """
 
     _log = Logger()
@@ -96,6 +96,11 @@ class ReplayWatch:
             self.marked_index = 0
             self._write(0, 0, 0)
 
+    def blame(self, first_index: int, last_index: int) -> None:
+        """Narrow the mark to the entries at which the state machine has raised. `end` leaves it for the next start."""
+        self.begin(first_index, last_index)
+        self.marked_index = 0
+
     def _write(self, *mark: int) -> None:
         with suppress(OSError):
             if self._descriptor is None:
@@ -114,3 +119,4 @@ class ReplayWatch:
             if self._descriptor is not None:
                 os.close(self._descriptor)
         self._descriptor = None
+        self.marked_index = 0

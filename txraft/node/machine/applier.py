@@ -8,7 +8,7 @@ from twisted.internet.interfaces import IReactorTime
 
 from txraft.core.log import EntryKind, EntryRun
 from txraft.core.raft import Raft
-from txraft.errors import DatabaseFailed, FatalError, WrongVersion
+from txraft.errors import DatabaseFailed, WrongVersion
 from txraft.node.diagnosis.replay_watch import ReplayWatch
 from txraft.node.extension import Diversion
 from txraft.node.machine.state import State
@@ -73,46 +73,58 @@ class Applier:
         :param deadline: in seconds of the clock.
         :raises FatalError: see `State.apply`.
         """
-        seconds_now = self._clock.seconds
-
-        def is_late() -> bool:
-            return seconds_now() >= deadline
-
         while raft.applied_index < index and not self.is_paused:
             stop_index = min(index, raft.applied_index + self._chunk) + 1
             if stops := self._state.stops:
                 stop_index = min(stop_index, stops[0] + 1)
-            if (watch := self.watch) is not None:
-                stop_index = watch.stop_index(raft.applied_index + 1, stop_index)
-                watch.begin(raft.applied_index + 1, stop_index - 1)
-            count, seconds = 0, 0.0
-            for run in raft.log.runs(raft.applied_index + 1, stop_index):
-                began = seconds_now()
-                results = self._state.apply(run, is_late) if watch is None else self._replay(watch, run, is_late)
-                is_cut = 0 < len(results) < len(run.commands)
-                if is_cut:
-                    run = run.before(run.first_index + len(results))
-                if results and run.kind is not _CHECK:
-                    count = len(results)
-                    seconds = seconds_now() - began
-                    self.command_count += count
-                    self._busy_s += seconds
-                    self._proposals.meters.applying.add(seconds)
-                raft.applied(run.last_index)
-                if diversion is not None:
-                    diversion.on_results(run.first_index, results)
-                must_stop = self._on_applied(raft, run)
-                # Call this even without results: another leader's entry may have replaced one that a proposal waits
-                # for.
-                self._proposals.answer(run, results)
-                if is_cut or must_stop or seconds_now() >= deadline:
-                    self.is_paused = True
-                    self._clock.callLater(0, self._resume)
-                    break
-            if count:
-                self._adapt(count, seconds)
-            if watch is not None:
-                self._end_chunk(watch, raft.applied_index)
+            if (watch := self.watch) is None:
+                self._apply_chunk(raft, stop_index, deadline, diversion)
+                continue
+            stop_index = watch.stop_index(raft.applied_index + 1, stop_index)
+            watch.begin(raft.applied_index + 1, stop_index - 1)
+            try:
+                self._apply_chunk(raft, stop_index, deadline, diversion)
+            finally:
+                watch.end()
+            if raft.applied_index >= watch.last_index:
+                watch.close()
+                self.watch = None
+
+    def _apply_chunk(self, raft: Raft, stop_index: int, deadline: float, diversion: Diversion | None) -> None:
+        """Apply the entries before `stop_index`, unless the slice ends sooner."""
+        seconds_now = self._clock.seconds
+        watch = self.watch
+        count = 0
+        seconds = 0.0
+
+        def is_late() -> bool:
+            return seconds_now() >= deadline
+
+        for run in raft.log.runs(raft.applied_index + 1, stop_index):
+            began = seconds_now()
+            results = self._state.apply(run, is_late) if watch is None else self._replay(watch, run, is_late)
+            is_cut = 0 < len(results) < len(run.commands)
+            if is_cut:
+                run = run.before(run.first_index + len(results))
+            if results and run.kind is not _CHECK:
+                count = len(results)
+                seconds = seconds_now() - began
+                self.command_count += count
+                self._busy_s += seconds
+                self._proposals.meters.applying.add(seconds)
+            raft.applied(run.last_index)
+            if diversion is not None:
+                diversion.on_results(run.first_index, results)
+            must_stop = self._on_applied(raft, run)
+            # Call this even without results: another leader's entry may have replaced one that a proposal waits
+            # for.
+            self._proposals.answer(run, results)
+            if is_cut or must_stop or seconds_now() >= deadline:
+                self.is_paused = True
+                self._clock.callLater(0, self._resume)
+                break
+        if count:
+            self._adapt(count, seconds)
 
     def _resume(self) -> None:
         self.is_paused = False
@@ -127,21 +139,14 @@ class Applier:
             # The class or the disk is to blame, and not the entry.
             watch.close()
             raise
-        except FatalError:
-            # The mark may cover several runs, and this one is known to be the cause.
-            watch.begin(run.first_index, last_index)
+        except BaseException:
+            watch.blame(run.first_index, last_index)
             raise
         finally:
             replay.is_on = False
         if last_index == watch.marked_index:
             watch.end()
         return results
-
-    def _end_chunk(self, watch: ReplayWatch, applied_index: int) -> None:
-        watch.end()
-        if applied_index >= watch.last_index:
-            watch.close()
-            self.watch = None
 
     def _adapt(self, count: int, seconds: float) -> None:
         """Choose the next chunk so that it takes half a slice, if it is as fast as the last run."""
