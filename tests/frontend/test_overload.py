@@ -359,6 +359,7 @@ def test_forty_http_callers_are_served_in_time_beside_clients_that_call_in_a_loo
     begins = [partial(site.call, site.client()) for _ in range(4)]
     call_in_loops(site, begins + [lambda: site.post(close_after_s=3)[0]] * 40, lambda: len(site.calls) > 250)
     assert all(each.is_answered for each in site.calls)
+    assert max(each.seconds for each in site.calls) < 2 * 40 / CAPACITY, "they get at least half of the time"
 
 
 @pytest.mark.parametrize("is_leader", [True, False])
