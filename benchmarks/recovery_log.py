@@ -22,7 +22,7 @@ def repeat_last_calls(directory: pathlib.Path, period: int, count: int) -> None:
     files = FileSystem()
     syncs = Syncs(files, enabled=False)
     with contextlib.chdir(directory):
-        config = load_config(None)
+        config = load_config(None)  # The servers keep their files in the default places.
         identity, _ = StateFile(files, syncs, config.core_map_file).read()
         log = WriteAheadLog(files, syncs, config.log_file, config.log_segment_bytes, identity.incarnation)
         with contextlib.closing(log):

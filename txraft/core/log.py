@@ -42,6 +42,9 @@ class EntryKind(IntEnum):
     CHECK = 4
 
 
+_NOOP = EntryKind.NOOP
+
+
 @dataclass(slots=True)
 class EntryRun:
     """
@@ -67,7 +70,7 @@ class EntryRun:
 
     @property
     def is_noop(self) -> bool:
-        return self.kind == EntryKind.NOOP
+        return self.kind == _NOOP
 
     def starting_at(self, index: int) -> EntryRun:
         """Return the part from `index` on, or `self` if that is the whole run."""

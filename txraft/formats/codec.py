@@ -203,9 +203,10 @@ def decode_run(data: Payload, max_overhead_bytes: int = MAX_MESSAGE_BYTES) -> En
     :param max_overhead_bytes: with `ENTRY_OVERHEAD_BYTES` for each, the entries may take this much.
     """
     parsed = _parse(raft_pb2.EntryRun, data)
-    if len(parsed.data) * ENTRY_OVERHEAD_BYTES > max_overhead_bytes:
-        raise ProtocolError(f"{len(parsed.data)} entries in one run")
-    first_index, term, commands = parsed.first_index, parsed.term, parsed.data[:]
+    entries = parsed.data  # Each access would make a new object.
+    if len(entries) * ENTRY_OVERHEAD_BYTES > max_overhead_bytes:
+        raise ProtocolError(f"{len(entries)} entries in one run")
+    first_index, term, commands = parsed.first_index, parsed.term, entries[:]
     if first_index < 1 or term < 1 or not commands:
         raise ProtocolError(f"invalid run: first index {first_index}, term {term}, {len(commands)} entries")
     kind = _KINDS.get(parsed.kind)
@@ -460,7 +461,8 @@ def decode_record(payload: Payload) -> tuple[list[EntryRun], int]:
     There is at least one run. The caller must check that the runs follow the log before them.
     """
     parsed = _parse(raft_pb2.LogRecord, payload)
-    return [decode_run(data) for data in parsed.runs], parsed.commit_index
+    # To iterate over protobuf's own list would cost an exception at its end.
+    return [*map(decode_run, parsed.runs[:])], parsed.commit_index
 
 
 def encode_state(identity: Identity, hard_state: HardState, join_mark: bytes = b"") -> bytes:
