@@ -336,6 +336,12 @@ def test_a_stop_does_not_keep_its_queue_waiting_for_a_leader():
     assert {each.outcome.args for each in site.finish(posts[10:], within_s=1)} == {(503,)}
 
 
+def four_clients(site):
+    """Return a function for each that begins a command. A large budget would hide the shares, so keep it small."""
+    site.cluster.node(site.leader).pace.commit_s = lambda: 0.005
+    return [partial(site.call, site.client()) for _ in range(4)]
+
+
 def call_in_loops(site, begins, is_done):
     """Let each function begin a call whenever its last one is over, until the condition holds. Return their calls."""
     loops = [[begin()] for begin in begins]
@@ -348,7 +354,7 @@ def call_in_loops(site, begins, is_done):
 
 
 def test_a_batch_gets_most_of_the_time_beside_clients_that_call_in_a_loop(site):
-    begins = [partial(site.call, site.client()) for _ in range(4)]
+    begins = four_clients(site)
     calls = batch(site, site.client(timeout_s=6), 150)
     loops = call_in_loops(site, begins, lambda: calls[-1].ended)
     assert all(each.is_answered for each in calls)
@@ -356,7 +362,7 @@ def test_a_batch_gets_most_of_the_time_beside_clients_that_call_in_a_loop(site):
 
 
 def test_forty_http_callers_are_served_in_time_beside_clients_that_call_in_a_loop(site):
-    begins = [partial(site.call, site.client()) for _ in range(4)]
+    begins = four_clients(site)
     call_in_loops(site, begins + [lambda: site.post(close_after_s=3)[0]] * 40, lambda: len(site.calls) > 250)
     assert all(each.is_answered for each in site.calls)
     assert max(each.seconds for each in site.calls) < 2 * 40 / CAPACITY, "they get at least half of the time"
