@@ -20,6 +20,7 @@ etcd and Postgres keep their own schedule of snapshots and checkpoints, so they 
 
 With --quick, a full log of single calls takes minutes. The client makes only the first and the last 100 calls. The
 others are copies, which get their own records in the logs of the stopped servers, and no comparisons between them.
+etcd then gets 32 clients, and Postgres runs its transactions in a loop of its own.
 
 The stop `kill` copies the files while all servers are suspended, which leaves the same data as `kill -9`. The stop
 `clean` shuts all servers down at once. Each measurement starts a new copy, whose files are in the page cache.

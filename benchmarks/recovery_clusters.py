@@ -21,6 +21,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any, TypeVar
 
 import postgres
@@ -410,6 +411,14 @@ class Etcd(Cluster):
     def deposit(self, account: str) -> None:
         self._ask("put", account)
 
+    def work_quickly(self, numbers: range) -> None:
+        """Use several clients, which share their syncs. Each write still has its own entry."""
+        clients = [Etcd(self.directory, self.checkout) for _ in range(32)]
+        for client in clients:
+            client.servers = self.servers
+        with ThreadPoolExecutor(len(clients)) as pool:
+            list(pool.map(Etcd.work, clients, [numbers[at :: len(clients)] for at in range(len(clients))]))
+
     def balance(self, account: str) -> int:
         return sum(int(each["version"]) for each in self._ask("range", account).get("kvs", ()))
 
@@ -466,6 +475,15 @@ class Postgres(Cluster):
 
     def deposit(self, account: str) -> None:
         self._value("SELECT deposit($1, 1)", account)
+
+    def work_quickly(self, numbers: range) -> None:
+        """Let the server run the loop, with a transaction for each call. Only the last one waits for the disks."""
+        call = f"PERFORM deposit(lpad((number % {len(ACCOUNTS)})::text, 2, '0'), 1)"
+        body = f"SET LOCAL synchronous_commit = off; {call}; COMMIT"
+        loop = f"DO $$ BEGIN FOR number IN {numbers[0]}..{numbers[-1] - 1} LOOP {body}; END LOOP; END $$"
+        self.retry(self.require_caught_up)
+        self._run(self._client.execute(loop))
+        self.work(numbers[-1:])
 
     def balance(self, account: str) -> int:
         return self._value("SELECT balance FROM accounts WHERE name = $1", account)
