@@ -3,7 +3,8 @@ What a server keeps on disk: the log, its term and vote, its identity, and snaps
 
 `store` is what the node uses. It puts the other modules together:
 
-- `segment` describes the log's files, `wal` writes them, and `recovery` reads them at a start.
+- `segment` describes the log's files, `wal` writes them, and `recovery` reads them at a start, into a
+  `run_list`.
 - `state_file` has term, vote and identity.
 - `snapshot_file` describes, writes and reads one snapshot. `snapshots` manages their directory.
 - `history` keeps the files that compaction no longer needs, and `history_reader` reads them with the live ones.
@@ -16,6 +17,8 @@ Each module with a file format also lists what a crash can leave, and what the n
 - Each write of the log is one record, so a crash can tear only the last record. Segments are filled with zeros in
   advance, or only reserved while records are large. A torn record thus has sectors that were never written, and can be
   told from damage, which is refused.
+- A start verifies the checksums of all records, since an older snapshot may need them one day. It decodes only those
+  that the server keeps in memory (`StartNeeds`).
 - A snapshot counts only after the server has read it back, renamed it and synced the directory. Then the log may
   shrink. The next start discards a log that doesn't fit the newest snapshot, so a crash in between needs no special
   case.
