@@ -298,12 +298,12 @@ def milliseconds(maximum: int = 3_600_000, minimum: int = 1, plausible_ms: int =
     return Kind(f"A time from {allowed}", parse, plausible_ms)
 
 
-def or_off(kind: Kind) -> Kind:
-    """Return the kind whose values are those of `kind`, or None for `off`."""
+def or_off(kind: Kind, off: int | None = None) -> Kind:
+    """Return the kind whose values are those of `kind`, or `off` for the word "off" and for 0."""
 
     def parse(text: str) -> Any:
         try:
-            return None if text.lower() in (*_NO, "none") or _amount(text, UNITS_MS) == 0 else kind.parse(text)
+            return off if text.lower() in (*_NO, "none") or _amount(text, UNITS_MS) == 0 else kind.parse(text)
         except ValueError as error:
             raise ValueError(f"{error}, or off") from None
 

@@ -190,6 +190,8 @@ def status(found: Answer) -> list[str]:
         *((f"snapshot {each['direction']}", _transfer(each)) for each in snapshots["transfers"]),
         ("uptime", duration(found["uptime_s"])),
     ]
+    if "replay_s" in snapshots:
+        pairs.insert(-1, ("replay", f"about {snapshots['replay_s']:.1f} s after a crash"))
     # Servers of earlier releases don't compare.
     if "comparison" in found:
         pairs.insert(-1, ("replicas", comparison(found["comparison"])))

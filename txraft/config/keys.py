@@ -168,7 +168,7 @@ class Config:
         "10000",
         "How many entries to keep in the log after a snapshot covers them. A server that is slightly behind then needs "
         "no snapshot. These entries stay in memory, so they are limited to a quarter of snapshot_log_bytes, or 1 MiB "
-        "if that is more.",
+        "if that is more. Unless you set this key, max_replay_time may keep fewer.",
     )
     fsync: bool = key(
         YES_NO,
@@ -193,7 +193,15 @@ class Config:
         size(4096),
         "64 MiB",
         "The server takes a snapshot when the log since the last one is larger than this, and also larger than "
-        "snapshot_ratio times the last snapshot. Lower it for faster restarts. Raise it for fewer snapshots.",
+        "snapshot_ratio times the last snapshot. Lower it to save disk space. Raise it for fewer snapshots.",
+    )
+    max_replay_time: int | None = key(
+        or_off(milliseconds(plausible_ms=100), off=0),
+        None,
+        "Keeps restarts short: the server takes a timed snapshot when a replay of its log would take longer than this, "
+        "and ten times as long as a snapshot. 0 turns that off. If it isn't set, typed classes and the built-in "
+        "machines use 3s, unless you have raised snapshot_log_bytes, snapshot_ratio or log_keep_entries. For a plugin, "
+        "set it once you have tested `snapshot` and `restore`.",
     )
     snapshot_ratio: int = key(
         whole(1, 1000),
@@ -553,6 +561,9 @@ class Config:
 
 KEYS: dict[str, Key] = keys_of(Config)
 """All keys by name, in the order of raft.conf."""
+
+REPLAY_HINT = "# With a plugin, this keeps restarts short. Set it once `restore` is tested.\n#max_replay_time=3s\n"
+"""A comment for the files that txraft writes."""
 
 
 def cluster_id_of(cluster_name: str, servers: Iterable[str]) -> str:

@@ -169,6 +169,11 @@ class MembershipHistory:
         """
         return self._memberships[max(0, bisect_right(self._indexes, index) - 1)]
 
+    @property
+    def first_index(self) -> int:
+        """The index of the oldest membership that is known; 0 if none is."""
+        return next(filter(None, self._indexes), 0)
+
     def index_at(self, index: int) -> int:
         """Return the index of the entry that holds `at(index)`."""
         return self._indexes[max(0, bisect_right(self._indexes, index) - 1)]

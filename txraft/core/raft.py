@@ -613,13 +613,37 @@ class Raft:
         """
         index = min(index, self.applied_index)
         index = max(self._last_unkept(index), min(index, self.unkept_index))
+        if not self._drop_entries(index):
+            return False
+        self.memberships.compact(self.log.base_index)
+        return True
+
+    def compact_early(self, index: int, keeps_entries: bool) -> bool:
+        """
+        Like `compact`, for a snapshot that the log's size hasn't called for. Peers that answer lose no entry by it.
+
+        The earlier memberships stay, since they show which servers were removed.
+
+        :param keeps_entries: whether `log_keep_entries` applies.
+        """
+        index = min(index, self.applied_index)
+        if keeps_entries:
+            index = self._last_unkept(index)
+        if isinstance(leader := self.role, Leader):
+            matched = [peer.match_index for name, peer in leader.progress.items() if not leader.is_silent(name)]
+            index = min([index, *matched])
+        if not self._drop_entries(index):
+            return False
+        self.memberships.compact(min(self.log.base_index, self.memberships.first_index))
+        return True
+
+    def _drop_entries(self, index: int) -> bool:
         if isinstance(self.role, Leader):
             index = self.role.snapshots.limit(index)
         if index <= self.log.base_index:
             return False
         index = min(index, self.log.base_index + self.settings.max_dropped_entries)
         self.log.compact(index)
-        self.memberships.compact(index)
         return True
 
     def _last_unkept(self, index: int) -> int:

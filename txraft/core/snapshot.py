@@ -21,6 +21,19 @@ if TYPE_CHECKING:
 
 
 @dataclass(frozen=True, slots=True)
+class Extra:
+    """
+    Marks a snapshot that only shortens the replay. The store keeps it beside the regular ones, until the next snapshot.
+
+    :ivar previous_index: the last entry of the snapshot before it; 0 if there was none.
+    :ivar log_bytes: the size of the log between the newest regular snapshot and this one.
+    """
+
+    previous_index: int
+    log_bytes: int
+
+
+@dataclass(frozen=True, slots=True)
 class SnapshotMeta:
     """
     What a snapshot stands for: the log up to `last_index`. Paper §7, Figure 12.
@@ -31,8 +44,8 @@ class SnapshotMeta:
     is empty if they hadn't begun; see `Log.chain_state`. A snapshot never has a server's term or vote.
 
     All members are known to have `level`, so the file may have the format of that release. It says nothing about the
-    state: equality ignores it, and the offer of a snapshot leaves it out. The same holds for `replaced_index`:
-    once this snapshot is durable, the store may delete the one that ends there, instead of its oldest.
+    state: equality ignores it, and the offer of a snapshot leaves it out. The same holds for `extra`, and for
+    `replaced_index`: once this snapshot is durable, the store may delete the one that ends there, not its oldest.
     """
 
     cluster_id: str
@@ -46,6 +59,7 @@ class SnapshotMeta:
     chain: bytes = b""
     level: Level = field(default=Level.V0_1, compare=False, repr=False)
     replaced_index: int = field(default=0, compare=False, repr=False)
+    extra: Extra | None = field(default=None, compare=False, repr=False)
 
     def marks(self) -> list[Mark]:
         """

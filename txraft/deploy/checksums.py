@@ -45,6 +45,11 @@ class Checkpoints(msgspec.Struct, frozen=True, array_like=True, tag=1):
     index: int
     sums_at: dict[int, Sums]
 
+    @property
+    def has_calls(self) -> bool:
+        """Whether any call lies between these checkpoints."""
+        return len({*self.sums_at.values()}) > 1
+
 
 _decoder = msgspec.msgpack.Decoder(Checkpoints)
 

@@ -13,6 +13,7 @@ from txraft.core.levels import Level
 from txraft.core.log import EntryKind
 from txraft.core.raft import Raft
 from txraft.deploy import texts
+from txraft.deploy.probation import Probation
 from txraft.deploy.replays import Replays
 from txraft.deploy.replicas.comparison import Replicas
 from txraft.deploy.replicas.confirmation import Confirmation, Result, unapplied
@@ -83,6 +84,7 @@ class Deployments:
         self._accepted_entry = int(entry or 0)
         self._served_under: Activate | None = None
         self.verifier, self._table_check = verifier, TableCheck(state)
+        self.probation = Probation(server, state, verifier, self.statuses)
         self._equal_s = 0.0
         """See `recording.has_host_files`."""
         self._is_new = False
@@ -145,6 +147,7 @@ class Deployments:
         if self.is_enabled:
             self._replicas.start(raft)
         self.verifier.start(raft)
+        self.probation.start(raft)
         self.evaluate(raft)
 
     # -- the facts
@@ -307,6 +310,7 @@ class Deployments:
             is_verifying=self.verifier.is_verifying,
             dispute=facts.dispute if recovery.is_disputed(facts) else None,
             has_failed=facts.has_failed,
+            is_on_probation=self.probation.is_on,
         )
 
     def wants(self, offer: Snapshot) -> bool:

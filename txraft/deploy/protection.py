@@ -26,6 +26,7 @@ from txraft.deploy.rules.own_code import id_of
 from txraft.deploy.stopping import Stopping
 from txraft.deploy.tracked_state import TrackedState
 from txraft.deploy.verifier import ReplayVerifier
+from txraft.deploy.vouching import Vouching
 from txraft.errors import Refusal, SnapshotRefused, Stopped
 from txraft.node.diagnosis.machine_status import ComparisonStatus, MemberCode
 from txraft.node.extension import Extension
@@ -73,6 +74,7 @@ class Protection(Extension):
         self.deployments = deployments = Deployments(
             server, state, replicas, snapshots, upgrades, replays, verifier, end_reads
         )
+        self.vouching = Vouching(server, state, replicas, deployments)
         self.reporter = Reporter(server, state, deployments, replicas, replays)
         self.migrations = Migrations(server, state, snapshots, forker)
         self.may_convert_state = self.migrations.switching is not None
@@ -105,6 +107,8 @@ class Protection(Extension):
     def tick(self, raft: Raft) -> None:
         self.replicas.tick(raft)
         self.deployments.tick(raft)
+        if self.deployments.probation.is_on:
+            self.deployments.probation.tick(raft, self.deployments.is_enabled)
         if (switching := self.migrations.switching) is not None:
             self.migrations.tick(raft, switching)
 
@@ -112,14 +116,19 @@ class Protection(Extension):
         return any(each.receive(sender, payload) for each in (self.deployments, self.verifier, self.migrations))
 
     def on_applied(self, raft: Raft, run: EntryRun) -> bool:
-        if self.verifier.is_starting and run.term == raft.term and run.kind is not EntryKind.NOOP:
-            self.verifier.is_starting = False
+        if self.verifier.is_starting and run.term == raft.term:
+            if run.kind is EntryKind.NOOP:
+                self.deployments.probation.after_election(raft)
+            else:
+                self.verifier.is_starting = False
         if self.verifier.is_enabled:
             self.verifier.applied(raft, run)
         is_trusted = self._state.is_trusted
         is_check = run.kind is _CHECK
         if is_check:
             self.replicas.applied(raft, run)
+            if self.replicas.own.report is not None:
+                self.vouching.applied(raft)
         elif self._server.is_quarantined:
             self._proposals.end("the state of this server differs from the others'", kept_index=0)
         elif self._state.unconfirmed_index:
@@ -195,6 +204,15 @@ class Protection(Extension):
         if self.verifier.is_verifying or self.deployments.awaits_evidence(raft):
             raise SnapshotRefused("this server has yet to compare its replay with what was computed before")
 
+    def why_no_extra_snapshot(self) -> str:
+        return self.vouching.obstacle()
+
+    def is_check_near(self) -> bool:
+        return self.vouching.is_check_near()
+
+    def vouches_for(self, raft: Raft, index: int) -> bool:
+        return self.vouching.vouches_for(raft, index)
+
     def before_taking(self, meta: SnapshotMeta) -> None:
         self.verifier.before_snapshot(meta)
 
@@ -217,6 +235,7 @@ class Protection(Extension):
 
     def on_restored(self, raft: Raft) -> None:
         self.replicas.restored()
+        self.vouching.restored()
         self.deployments.evaluate(raft)
 
     # -- the status

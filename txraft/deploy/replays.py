@@ -188,8 +188,9 @@ class Replays:
         archive.keep_only(self.codes_needed(raft))
 
     def _earliest_start(self) -> int:
-        """Return the entry after the second newest snapshot. A replay begins there if the newest one is damaged."""
-        return min((each.meta.last_index for each in self._store.kept()[:2]), default=0) + 1
+        """Return the entry after the second newest regular snapshot. A replay begins there if others are damaged."""
+        regular = [each.meta.last_index for each in self._store.kept() if not each.meta.extra]
+        return min(regular[:2], default=0) + 1
 
     def codes_needed(self, raft: Raft) -> list[Activate]:
         """Return the versions of the code that a replay of the log may need."""
@@ -206,7 +207,7 @@ class Replays:
         Start a child process that replays the log from the newest snapshot with the source archive. Do nothing while
         a snapshot is being taken.
         """
-        if self._snapshots.taker.status().way:
+        if self._snapshots.taker.is_busy:
             return
         state, snapshot = self._state, next(iter(self._store.kept()), None)
         first_index, tolerance = self._snapshots.newest_index + 1, self._tolerance

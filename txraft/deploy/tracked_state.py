@@ -78,6 +78,11 @@ class TrackedState(State):
         return own_code.id_of(self.code, self._comparisons.code)
 
     @property
+    def has_users_code(self) -> bool:
+        """Whether commands run the user's code, which may read its environment."""
+        return self.code is not None or self.extras.running_class is not None
+
+    @property
     def has_inactive_plugin(self) -> bool:
         """Whether the code isn't active, and is a plugin's, whose `apply` and snapshots txraft can't vouch for."""
         return self.has_inactive_code and self.extras.running_class is None

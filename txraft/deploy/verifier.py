@@ -57,6 +57,7 @@ class ReplayVerifier:
     :ivar is_rolling: whether a rollout is under way. New checksums are then sent to the peers, too.
     :ivar is_starting: whether the current leader has yet to take a command or a check, as far as this process has seen.
     :ivar mismatch: how the last replay differed; None if it didn't, or once that is repaired or reported.
+    :ivar has_differed: whether this server's own replay has differed, even if that is settled.
     :ivar disputed: the checksums from before a replay that differed, for the peers to compare with their own. None if
         they cover no command since the replicas' states were last found equal.
     :ivar unproven: the range (after, last) of entries that this server caught up on without checksums to verify them.
@@ -67,6 +68,7 @@ class ReplayVerifier:
         self.is_enabled = state.checksums.is_kept and state.code is not None
         self.is_rolling = self.is_starting = False
         self.mismatch: Mismatch | None = None
+        self.has_differed = False
         self.disputed: Checkpoints | None = None
         self.unproven = 0, 0
         self._server, self._state, self._checksums = server, state, state.checksums
@@ -177,8 +179,9 @@ class ReplayVerifier:
             "docs/deploy-reference.md#after-a-crash",
             found=str(found),
         )
+        self.has_differed = True
         self.mismatch, self._wrong_origin = found, self._state.origin
-        if self._own is not None and len({*self._own.sums_at.values()}) > 1:
+        if self._own is not None and self._own.has_calls:
             self.disputed = self._own
 
     def record_child_mismatch(self, found: Mismatch) -> None:

@@ -19,7 +19,7 @@ from txraft.admin.cli import connection
 from txraft.admin.cli.certs import write_certificates
 from txraft.admin.client.asking import Asker
 from txraft.admin.private_files import read_token
-from txraft.config.keys import KEYS
+from txraft.config.keys import KEYS, REPLAY_HINT
 from txraft.config.plugins import declared_keys, find_state_machine
 from txraft.config.reading import load_config
 from txraft.config.sources import plain_name
@@ -333,7 +333,14 @@ def config_text(
         f"state_machine={machine}\n"
         f"{port_key}={server.client_port}\n"
         f"{encryption}"
+        f"{REPLAY_HINT}"
     )
+
+
+def _defining_lines(text: str) -> list[str]:
+    """Return the lines of a raft.conf that identify a cluster. Comments differ between releases, and offer one key."""
+    lines = filter(None, map(str.strip, text.splitlines()[1:]))
+    return [line for line in lines if not line.startswith(("#", "max_replay_time"))]
 
 
 def write_configurations(
@@ -354,9 +361,8 @@ def write_configurations(
     texts = {
         server.config_path: config_text(server, servers, machine, plugin, encrypts, clients_too) for server in servers
     }
-    # The first line is a comment, which differs between releases.
-    settings = {path: text.partition("\n")[2] for path, text in texts.items()}
-    if any(pathlib.Path(path).read_text("utf-8").partition("\n")[2] != settings.get(path) for path in found):
+    settings = {path: _defining_lines(text) for path, text in texts.items()}
+    if any(_defining_lines(pathlib.Path(path).read_text("utf-8")) != settings.get(path) for path in found):
         raise ValueError(
             f"{directory} holds a cluster with other --machine, --nodes, --base-port or --tls; use the same "
             "options as before, remove the directory, or choose another --dir"

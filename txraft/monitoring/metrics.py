@@ -160,6 +160,7 @@ def _of_disk(status: NodeStatus, sync_times: Histogram | None) -> Iterator[Metri
     yield _gauge("snapshot_bytes", "The size of the newest snapshot.", snapshots.size)
     yield _gauge("snapshot_age_seconds", "The age of the newest snapshot's last entry.", snapshots.age_s)
     yield _gauge("snapshot_duration_seconds", "How long the last snapshot took.", snapshots.taking.seconds)
+    yield _gauge("replay_seconds", "How long a replay of the log would take after a crash now.", snapshots.replay_s)
     counts = {"taken": snapshots.taking.taken, "sent": snapshots.sent, "received": snapshots.received}
     yield _labelled(CounterMetricFamily, "snapshots_total", "Snapshots taken, sent and received.", "action", counts)
 

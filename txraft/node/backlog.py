@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections import deque
 from collections.abc import Iterator
 
 from txraft import reason_codes
@@ -14,6 +15,9 @@ from txraft.node.reason import USUAL_WAIT_S, Reason
 
 BEHIND_S = 1.0
 """A server is behind if it needs longer than this to apply what is committed, or three election timeouts if more."""
+
+FORECAST_S = 10
+"""The end of a replay is estimated from its progress in so many seconds."""
 
 
 class Backlog:
@@ -33,6 +37,8 @@ class Backlog:
         self._origin = 0
         self._goal_index: int | None = None
         self._began_at, self._last_round_s = 0.0, math.inf
+        self._lags: deque[tuple[float, int]] = deque(maxlen=FORECAST_S + 1)
+        """During a replay, once a second: the time, and how many entries were still to be applied."""
 
     def start(self, raft: Raft) -> None:
         self._began_at = self._server.clock.seconds()
@@ -44,6 +50,9 @@ class Backlog:
             # A snapshot has replaced the state. The entries after it are still to be applied.
             self._origin, self._goal_index, self._last_round_s = self._state.origin, None, math.inf
             server.is_replaying = True
+            self._lags.clear()
+        if server.is_replaying:
+            self._measure_lag(raft, now)
         if raft.role.leader_id is None or not raft.is_restored:
             self._goal_index = None
             if not self._has_caught_up:
@@ -63,6 +72,22 @@ class Backlog:
             if not self.is_behind or round_s >= self._last_round_s:
                 server.is_replaying, self._has_caught_up = False, True
             self._goal_index, self._began_at, self._last_round_s = known_commit_index(raft), now, round_s
+
+    def _measure_lag(self, raft: Raft, now: float) -> None:
+        if raft.leader_id is None or not raft.is_restored:
+            self._lags.clear()
+        elif not self._lags or now >= self._lags[-1][0] + 1:
+            self._lags.append((now, max(known_commit_index(raft), raft.log.last_index) - raft.applied_index))
+
+    def forecast(self) -> str:
+        """Return a space and a sentence on how long the replay will last; empty if it is too early to tell."""
+        if len(self._lags) < 2:
+            return ""
+        began_at, first_lag = self._lags[0]
+        ended_at, lag = self._lags[-1]
+        if lag >= first_lag:
+            return " It gains nothing on the leader."
+        return f" The rest takes about {math.ceil(lag * (ended_at - began_at) / (first_lag - lag))} s."
 
     def reasons(self, raft: Raft) -> Iterator[Reason]:
         """Report a state machine whose entries wait too long. A busy one always has some entries that wait briefly."""

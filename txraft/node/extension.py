@@ -92,6 +92,18 @@ class Extension:
     def check_snapshot(self, raft: Raft) -> None:
         """Raise `SnapshotRefused` if the present state must not get into a snapshot."""
 
+    def why_no_extra_snapshot(self) -> str:
+        """Return why `max_replay_time` must cause no snapshot now, to follow the word "because"; else ""."""
+        return ""
+
+    def is_check_near(self) -> bool:
+        """Return False if a snapshot of the present state would wait long for `vouches_for`."""
+        return True
+
+    def vouches_for(self, raft: Raft, index: int) -> bool:
+        """Return True once the state at this entry is known to have been right. A waiting snapshot asks each tick."""
+        return True
+
     def before_taking(self, meta: SnapshotMeta) -> None:
         """Called when the present state is about to become a snapshot."""
 

@@ -5,6 +5,7 @@ Each server tells its leader whether it is ready (see `backlog`), and its priori
 successor (`Leader.successors`). The leader transfers its leadership for the first of these reasons that holds:
 
 1. It is stopping, or can't serve: it replays its log, is quarantined, or has had no space for commands for a while.
+   Or it has just been elected, and is behind with the entries of earlier leaders.
 2. Other servers are preferred, such as those whose state a rebuild needs. The reasons below only choose among the
    preferred servers.
 3. It is much slower than a successor. If all are slow, nothing changes. See `slow_leader`.
@@ -230,7 +231,7 @@ class Succession:
             return
         if self._server.is_replaying and raft.is_restored and raft.leader_id is not None:
             sentence = "This server replays the log, and can't serve until it has caught up."
-            yield Reason(reason_codes.REPLAYING, f"{sentence} {_applied(raft)}", is_out=True)
+            yield Reason(reason_codes.REPLAYING, f"{sentence} {_applied(raft)}{self._backlog.forecast()}", is_out=True)
         if isinstance(leader := raft.role, Leader):
             # The leader reports this for its followers, too. A server's own report arrives later than its first answer,
             # and the cluster must not look healthy in between.
@@ -294,6 +295,8 @@ class Succession:
             # Don't wait for earlier entries: this server may never write or apply them.
             self._had_room_at = now
             self._begin(leader, PlannedTransfer(successors[0], why, now), now)
+        elif self.has_backlog and not raft.has_applied_own_term and (candidates := self._candidates(leader)):
+            self._begin(leader, PlannedTransfer(candidates[0], "its state machine is behind", now), now)
         elif raft.server_id not in (best := self._best([raft.server_id, *ready])):
             self._server.planned_transfer = PlannedTransfer(best[0], "the cluster needs the state of that server", now)
         elif now >= self._ordered_until:

@@ -86,6 +86,7 @@ from txraft.node.round_trips import RoundTrips
 from txraft.node.settings import NodeSettings
 from txraft.node.snapshots.keeper import SnapshotKeeper
 from txraft.node.snapshots.purging import Purger
+from txraft.node.snapshots.replay_limit import ReplayLimit
 from txraft.node.startup import raft_from_disk, without_stored_wish
 from txraft.node.ticker import REST_MS, Ticker
 from txraft.node.upgrades import Upgrades
@@ -210,6 +211,7 @@ class Node(Service):
         self.upgrades = upgrades = Upgrades(server, self.machine)
         self.keyed = KeyedCommands(server, self.sessions.idempotency, upgrades, self.submit_in_session)
         self.snapshots = snapshots = SnapshotKeeper(server, state, store, forker, self.snapshot_replaced_log)
+        self._replay_limit = ReplayLimit(server, snapshots)
         self.purger = Purger(server, snapshots, store, self.catch_up)
         self._extension = server.extension = extension = self._make_extension(forker)
         slice_s = self.settings.apply_slice_ms / 1000
@@ -237,7 +239,7 @@ class Node(Service):
         receiver.offered = lambda: self._cluster_identity.store_id() if self._cluster_identity else None
         receiver.before_receiving = extension.before_receiving
         self.succession.preferred += extension.preferred_leaders
-        self.checks += self.succession.reasons, *extension.checks
+        self.checks += self.succession.reasons, self._replay_limit.reasons, *extension.checks
 
     @property
     def identity(self) -> Identity:
@@ -788,6 +790,8 @@ class Node(Service):
         extras: Any = self._state.extras
         raft.is_patient = extras.is_unobserved and extras is self.machine and not self.watches.waiting
         self._extension.tick(raft)
+        if self.snapshots.taker.replay_s > self._replay_limit.limit_s:
+            self._replay_limit.tick(raft)
         self.keyed.tick()
         self.succession.tick(raft)
         self._round_trips.tick(raft)
@@ -953,8 +957,9 @@ class Node(Service):
                 self._extension.after_slice(raft)
             if self.applier.is_paused:
                 self._server.after_commands(raft, began)
-            if reads.confirmed:
-                began = seconds()
+            ended = seconds()
+            self.snapshots.taker.replay_s += ended - began
+            began = ended
         if reads.confirmed:
             reads.answer(raft.applied_index, self.query, lambda: seconds() >= deadline)
             self._server.after_queries(began)

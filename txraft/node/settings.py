@@ -9,6 +9,9 @@ from txraft.core.raft import RaftSettings
 
 TICKS_PER_HEARTBEAT = 8
 
+DEFAULT_REPLAY_MS = 3000
+"""`max_replay_time` for typed classes and the built-in machines."""
+
 MAX_MADE_UP_TICKS = 2
 """
 How many ticks a server makes up for when one was late.
@@ -55,6 +58,10 @@ class NodeSettings:
     snapshot_ratio: int = 1
     snapshot_log_limit: int = 4
     snapshot_slice_ms: int = 5
+    max_replay_time: int | None = None
+    """None is off, like 0. `twistd raftcore` has a default for txraft's own machines."""
+    insists_on_kept_entries: bool = False
+    """Whether the user has set `log_keep_entries`, so that `max_replay_time` doesn't override it."""
     check_percent: int = 2
     accept_changed_code: str | None = None
     leader_priority: int = DEFAULT_PRIORITY

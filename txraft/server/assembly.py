@@ -49,7 +49,7 @@ from txraft.node import RaftNode
 from txraft.node.forking import Forker
 from txraft.node.members.cluster_identity import outdated_list, restored_alone
 from txraft.node.reason import Reason
-from txraft.node.settings import NodeSettings
+from txraft.node.settings import DEFAULT_REPLAY_MS, NodeSettings
 from txraft.server.collector import COUNTING_S, Collector
 from txraft.server.full_ports import FullPorts, lack_of_files
 from txraft.server.history.service import HistoryService, make_history
@@ -583,7 +583,7 @@ def make_node(
     forker = Forker(reactor, silence_s) if files is None else HoldingForker(reactor, silence_s, files)
     needs = StartNeeds(config.log_keep_entries, ends_timed_snapshot)
     node = RaftNode(
-        settings=node_settings(config),
+        settings=attrs.evolve(node_settings(config), max_replay_time=max_replay_time(config, machine)),
         log_store=make_store(config, log_writer, snapshot_writer, machine_id, history=history, needs=needs),
         transport=transport,
         machine=machine,
@@ -602,6 +602,21 @@ def make_node(
     return node
 
 
+def max_replay_time(config: Config, machine: IStateMachine) -> int | None:
+    """
+    Return the value of that key, or its default for this machine.
+
+    A user's plugin has none: its `snapshot` may be a stub, and its `apply` may have effects that a transfer skips.
+    """
+    if config.max_replay_time is not None:
+        return config.max_replay_time
+    defaults = NodeSettings(server_id="")
+    keys = "snapshot_log_bytes", "snapshot_ratio", "log_keep_entries"
+    wants_long_log = any(getattr(config, key) > getattr(defaults, key) for key in keys)
+    is_ours = type(machine).__module__.startswith("txraft.")
+    return DEFAULT_REPLAY_MS if is_ours and not wants_long_log else None
+
+
 def node_settings(config: Config) -> NodeSettings:
     """
     Return the settings of the node. They have the same names as the keys in `config`.
@@ -609,6 +624,7 @@ def node_settings(config: Config) -> NodeSettings:
     :raises ConfigError: two timeouts are so close together that they have the same number of ticks.
     """
     shared = {name: getattr(config, name) for name in attrs.fields_dict(NodeSettings) if hasattr(config, name)}
+    shared["insists_on_kept_entries"] = "log_keep_entries" in config.places
     settings = NodeSettings(bootstrap=config.founders, **shared)
     try:
         settings.for_core()

@@ -4,6 +4,7 @@ A server's snapshots on disk: their directory, and the `ISnapshotStore` that use
     <index>-<term>.snapshot              a complete snapshot; index and term have 20 digits
     <index>-<term>.tmp                   a snapshot that this server is writing
     <index>-<term>-<size>-<digest>.part  a snapshot that another server is sending
+    .<index>-<previous>-<bytes>.timed    an empty file that marks the snapshot at this index as an `Extra`
     before-...-<index>/                  snapshots of a state that differed, or that can't be restored; never deleted
     .history/                            older snapshots; see `txraft.storage.history`
 
@@ -14,12 +15,16 @@ snapshots and the log are deleted after that. A crash can leave these states:
 - **It crashed while a snapshot was received.** A `.part` file is left. The transfer continues where it stopped.
 - **It crashed after renaming a snapshot.** More snapshots than `keep` may be there. The next start deletes them.
 
+An extra snapshot doesn't count towards `keep`, and is deleted as soon as there is a newer snapshot. Its marker is
+durable before the snapshot gets its name, and is deleted after it. Release 0.9 ignores markers.
+
 A start uses the newest intact snapshot. If the disk has damaged the newest one, it uses the one before. The log
 must then have the entries between the two, or the server doesn't start.
 """
 
 from __future__ import annotations
 
+import dataclasses
 import os
 import re
 import sys
@@ -32,7 +37,7 @@ from twisted.internet.defer import Deferred, succeed
 from twisted.logger import Logger
 from zope.interface import implementer
 
-from txraft.core.snapshot import SnapshotMeta
+from txraft.core.snapshot import Extra, SnapshotMeta
 from txraft.errors import DamagedSnapshot, ProtocolError, StorageError
 from txraft.seams import IPartialSnapshot, ISnapshotArchive, ISnapshotReader, ISnapshotStore, ISnapshotWriter, Snapshot
 from txraft.storage.files import IFileSystem, Syncs, make_directory, unlink_if_there
@@ -48,11 +53,30 @@ _NAME = re.compile(r"(\d{20})-(\d{20})\.snapshot")
 # The directory may have temporary files of the log or of the state, too.
 _TEMPORARY = re.compile(r"\d{20}-\d{20}\.tmp")
 _ASIDE = re.compile(r"before-\w+-\d+")
+_MARKER = re.compile(r"\.(\d+)-(\d+)-(\d+)\.timed")
 _PARTIAL_SYNC_BYTES = 1 << 23
+
+SPARE_SNAPSHOTS = 3
+"""An extra snapshot must leave room for so many of its size, so that the log and the next regular one still fit."""
 
 
 def _prefix(meta: SnapshotMeta) -> str:
     return f"{meta.last_index:020d}-{meta.last_term:020d}"
+
+
+def _marker_of(meta: SnapshotMeta) -> str:
+    """Return the name of an extra snapshot's marker; empty for a regular snapshot."""
+    return f".{meta.last_index}-{meta.extra.previous_index}-{meta.extra.log_bytes}.timed" if meta.extra else ""
+
+
+def _extras_in(names: Iterable[str]) -> dict[int, Extra]:
+    """Return what the markers among these file names say, by the index of their snapshots."""
+    markers = filter(None, map(_MARKER.fullmatch, names))
+    return {int(each[1]): Extra(int(each[2]), int(each[3])) for each in markers}
+
+
+def _marked(snapshot: Snapshot, extra: Extra | None) -> Snapshot:
+    return attrs.evolve(snapshot, meta=dataclasses.replace(snapshot.meta, extra=extra))
 
 
 def last_entry_of(path: str) -> tuple[int, int]:
@@ -75,7 +99,7 @@ class SnapshotDirectory:
     """
     The directory of a server's snapshots. Call `open` first. All methods block.
 
-    :ivar kept: the usable snapshots, newest first; at most `keep` after a new one was added.
+    :ivar kept: the usable snapshots, newest first; at most `keep` regular ones. Only the first can be an extra one.
     :ivar problem: why a newer snapshot can't be used, or an empty string.
     :ivar skipped: path of the newest snapshot if `open` found it damaged, otherwise an empty string.
     """
@@ -103,24 +127,41 @@ class SnapshotDirectory:
         :raises StorageError: the directory can't be read or changed.
         """
         names: Sequence[str] = self._files.list_directory(self.path)
+        extras = _extras_in(names)
         found: list[Snapshot] = []
         for name in sorted(filter(_NAME.fullmatch, names), reverse=True):
             try:
-                found.append(self._examine(name, whole=not found))
+                snapshot = self._examine(name, whole=not found)
+                found.append(_marked(snapshot, extras.get(snapshot.meta.last_index)))
             except DamagedSnapshot as error:
                 self.problem = self.problem or str(error)
                 if not found:
                     self.skipped = self.skipped or self._join(name)
                 _log.error("{error}. The server tries the snapshot before it, if there is one", error=error)
-        self.kept = tuple(found[: self._keep])
-        for snapshot in found[self._keep :]:
-            self._retire(self.path_of(snapshot.meta))
+        self.kept = self._worth_keeping(found)
+        for snapshot in found:
+            if snapshot not in self.kept:
+                self._retire(self.path_of(snapshot.meta), is_replaced=bool(snapshot.meta.extra))
+        self._remove_markers(names)
         newest = found[0] if found else None
         for name in names:
             is_outdated = newest and name.endswith(".part") and name <= _prefix(newest.meta) + "-~"
             if is_outdated or _TEMPORARY.fullmatch(name):
                 self._files.unlink(self._join(name))
         return newest
+
+    def _worth_keeping(self, newest_first: Sequence[Snapshot]) -> tuple[Snapshot, ...]:
+        extra = [each for each in newest_first[:1] if each.meta.extra]
+        regular = [each for each in newest_first if not each.meta.extra]
+        return (*extra, *regular[: self._keep])
+
+    def _remove_markers(self, names: Iterable[str]) -> None:
+        """Delete those markers among these file names whose snapshots are gone."""
+        stale = {*filter(_MARKER.fullmatch, names)} - {_marker_of(each.meta) for each in self.kept}
+        for name in sorted(stale):
+            # After a crash, a deleted snapshot must not be back without its marker.
+            self._syncs.directory_of(self._join(name))
+            self._files.unlink(self._join(name))
 
     def _retire(self, path: str, is_replaced: bool = False) -> None:
         # Replaced snapshots would crowd the history. But a backup that is being made may be about to open this one.
@@ -184,6 +225,10 @@ class SnapshotDirectory:
         for name in self._files.list_directory(self.path):
             if _TEMPORARY.fullmatch(name):
                 self._files.unlink(self._join(name))
+        if meta.extra:
+            size = self.kept[0].size if self.kept else 0
+            self._leave_spare_room(size, unwritten=size)
+            return SnapshotFileWriter(self._files, self._syncs, path, meta, self._leave_spare_room)
         if self.kept:
             self._need_room("the snapshot", self.kept[0].size * 5 // 4)
         return SnapshotFileWriter(self._files, self._syncs, path, meta, self._leave_room)
@@ -203,6 +248,12 @@ class SnapshotDirectory:
                 f"still free. Free some space on this disk"
             )
 
+    def _leave_spare_room(self, size: int, unwritten: int = 0) -> None:
+        """Refuse an extra snapshot unless the disk can spare its room. The history doesn't give way for it."""
+        needed = SPARE_SNAPSHOTS * size + unwritten
+        if self._files.free_bytes(self.path) < needed:
+            raise StorageError(f"{self.path}: a timed snapshot needs {needed} free bytes. Free some space on this disk")
+
     def _need_room(self, what: str, size: int) -> None:
         """Refuse a snapshot that doesn't fit. It would fill the disk, and the log couldn't continue."""
         free = self._free_bytes(size)
@@ -221,6 +272,10 @@ class SnapshotDirectory:
         snapshot = verify(self._files, path)
         if snapshot.meta != meta:
             raise damaged(path, f"it is for {snapshot.meta}, not for {meta}")
+        snapshot = _marked(snapshot, meta.extra)
+        if meta.extra:
+            self._files.close(self._files.create(self._join(_marker_of(meta))))
+            self._syncs.directory_of(path)
         self._make_newest(path, snapshot, meta.replaced_index)
         return snapshot
 
@@ -233,7 +288,7 @@ class SnapshotDirectory:
         self._syncs.directory_of(path)
         others = (each for each in self.kept if each.meta.last_index not in (snapshot.meta.last_index, replaced_index))
         newest_first = sorted([snapshot, *others], key=lambda each: each.meta.last_index, reverse=True)
-        self.kept = tuple(newest_first[: self._keep])
+        self.kept = self._worth_keeping(newest_first)
         self._move_aside()
         self.problem = ""
         self._remove_others(replaced_index)
@@ -286,9 +341,12 @@ class SnapshotDirectory:
         """Remove old and damaged snapshots. A failure only costs disk space."""
         wanted = {self.path_of(each.meta) for each in self.kept}
         try:
-            for name in self._files.list_directory(self.path):
+            names = self._files.list_directory(self.path)
+            replaced = {replaced_index, *_extras_in(names)}
+            for name in names:
                 if _NAME.fullmatch(name) and self._join(name) not in wanted:
-                    self._retire(self._join(name), is_replaced=last_entry_of(name)[0] == replaced_index)
+                    self._retire(self._join(name), is_replaced=last_entry_of(name)[0] in replaced)
+            self._remove_markers(names)
         except StorageError as error:
             _log.warn("can't delete old snapshots: {error}", error=error)
 
@@ -402,7 +460,7 @@ class PartialFile:
             )
             # The sender reads this, and has no business with our paths.
             raise ProtocolError("the received file is not the snapshot that was offered")
-        self._make_newest(self._path, self._offer)
+        self._make_newest(self._path, _marked(self._offer, None))
         return self._offer
 
     def _sync(self, sync: Callable[[Any], None]) -> None:

@@ -467,7 +467,7 @@ class LogStore:
                 count=len(missing),
                 path=missing[-1],
             )
-        kept = self.snapshots.kept()
+        kept = [each for each in self.snapshots.kept() if not each.meta.extra]
         return self._wal.segments[0].header.first_index > (kept[0].meta.last_index + 1 if kept else 1)
 
     def _restore_lock(self) -> list[str]:

@@ -231,6 +231,8 @@ class Simulation:
         if isinstance(self.workload, MachineWorkload):
             for server in self.cluster.servers.values():
                 server.machine_id = self.workload.machine_id
+        for server in self.cluster.servers.values():
+            server.apply_seconds = profile.apply_ms / 1000
         if options.seed % 8 == 0:
             # Its data directory and its snapshots don't name the state machine, as those of earlier versions.
             self.cluster.servers[self.cluster.ids[-1]].machine_id = ""

@@ -11,7 +11,7 @@ from collections.abc import Callable, Sequence
 from txraft.admin.cli import certs
 from txraft.admin.cli.init_settings import Others, bind_ip_of, unknown_names
 from txraft.admin.cli.mistakes import WrongUsage, checking_argument, writing_files
-from txraft.config.keys import KEYS
+from txraft.config.keys import KEYS, REPLAY_HINT
 from txraft.config.sources import DEFAULT_FILE, from_file, plain_name
 from txraft.config_values import unwrap
 from txraft.errors import ConfigError
@@ -245,6 +245,7 @@ def _common_lines(options: argparse.Namespace, metrics_port: str | None, place: 
         f"\n# A relative path starts at the directory of this file.\ndata_dir={shlex.quote(data_dir)}\n"
         "\n# What the cluster replicates: kv, the key-value store; coordinator, for locks and jobs; or module:Class.\n"
         f"state_machine={options.state_machine}\n"
+        f"\n{REPLAY_HINT}"
         f"\n# Give each of your clusters a name of its own.\ncluster_name={options.cluster_name}\n"
     )
 

@@ -17,6 +17,7 @@ from twisted.python.failure import Failure
 
 from txraft.core.leader import Leader
 from txraft.core.levels import Level
+from txraft.core.messages import Readiness
 from txraft.core.raft import Raft
 from txraft.deploy.replicas.confirmation import is_up_to_date
 from txraft.deploy.replicas.digests import Digester
@@ -109,6 +110,13 @@ class Checks:
         if raft.server_id in raft.membership.members and self.may_propose(raft):
             self.propose_quietly(own)
 
+    def ask_for_check(self, raft: Raft, findings: Findings) -> None:
+        """Have the leader append another check, unless a change of the state calls for one anyway."""
+        has_reported = raft.server_id in findings.current.reports
+        if has_reported and not self._table.is_stale and self.may_propose(raft):
+            index = findings.current.at.index
+            self.propose_quietly(self._own.new_report(index, problem="it has a newer snapshot", asks_again=True))
+
     def awaited(self, raft: Raft, findings: Findings) -> list[str]:
         """Return the running members that have yet to report the hash of their state for the last comparison."""
         own = self._own
@@ -143,7 +151,11 @@ class Checks:
         if pause_s is None or now < self._own.checked_at + pause_s or not self.may_propose(raft):
             return False
         # Only the last check takes reports. Without this wait, a slow server would never be compared.
-        return findings is None or not self.awaited(raft, findings)
+        awaited = {*self.awaited(raft, findings)} if findings else set()
+        if self._server.settings.max_replay_time and now >= self._hurried_until:
+            # A server that replays is compared afterwards. The others' snapshots must not wait that long.
+            awaited -= {name for name, peer in leader.progress.items() if peer.readiness == Readiness.REPLAYING}
+        return not awaited
 
     def _advance_timed(self, raft: Raft, findings: Findings | None) -> None:
         if findings and (spreading := self._spreading(raft, findings)) and self.may_propose(raft):

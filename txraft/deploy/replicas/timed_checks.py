@@ -38,6 +38,7 @@ from txraft.errors import SnapshotRefused
 from txraft.node.local_server import LocalServer
 from txraft.node.reason import Reason
 from txraft.node.snapshots.keeper import SnapshotKeeper
+from txraft.node.snapshots.taking import DISK_BYTES_PER_S
 from txraft.sessions.comparisons import Check, Findings, Report, Round, decode
 
 DELAY_S = 10.0
@@ -48,9 +49,6 @@ RESTART_DELAY_S = 600.0
 A check comes this long after a restart, if no command follows. The server may have replayed its log in the wrong
 environment. Until a snapshot keeps that state, a start in the right one still repairs it.
 """
-
-DISK_BYTES_PER_S = 5_000_000
-"""`check_percent` is a share of this rate, too: by default, timed snapshots write at most 100 kB a second."""
 
 STAGGER_S = 1.5
 """The time between two servers' calls of `snapshot` in the first repetition of a check. It doubles in the second."""
@@ -109,7 +107,7 @@ class TimedChecks:
 
     @property
     def disk_s(self) -> float:
-        """What a check costs the disk, in seconds at `DISK_BYTES_PER_S`."""
+        """What a check costs the disk, in seconds. So by default, timed checks write at most 100 kB a second."""
         return self._snapshots.newest_size / DISK_BYTES_PER_S if self.is_on else 0.0
 
     def start(self, raft: Raft) -> None:
@@ -204,7 +202,7 @@ class TimedChecks:
             return NO_CHILD
         if not self.is_on or self._server.is_quarantined or self._is_paused(raft):
             return CHECKS_PAUSED
-        if snapshots.taker.status().way or snapshots.newest_index >= raft.applied_index:
+        if snapshots.taker.is_busy or snapshots.newest_index >= raft.applied_index:
             return "it was busy with another snapshot"
         try:
             snapshots.require_savable()

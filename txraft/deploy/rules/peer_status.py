@@ -39,6 +39,7 @@ class DeploymentStatus(Struct, frozen=True):
     :ivar is_verifying: the sender's replay has yet to reach the evidence from before its restart.
     :ivar dispute: how the sender's replay went wrong, while `is_disputed` holds.
     :ivar has_failed: the sender's code has raised an exception while it wasn't active, so it counts for no majority.
+    :ivar is_on_probation: see `txraft.deploy.probation`. None: the sender runs a release before 0.10.
     """
 
     code: CodeId
@@ -58,6 +59,7 @@ class DeploymentStatus(Struct, frozen=True):
     is_verifying: bool = False
     dispute: Mismatch | None = None
     has_failed: bool = False
+    is_on_probation: bool | None = None
 
     @property
     def is_of_0_4(self) -> bool:
@@ -90,6 +92,7 @@ class _Sent(Struct, omit_defaults=True):
     next_dependencies: Hashes | None = field(default=None, name="next_further")
     has_failed: bool = False
     keys: Hashes | None = None
+    is_on_probation: bool | None = None
 
 
 _decoder = msgpack.Decoder(_Sent)

@@ -3,8 +3,9 @@ Everything that a node does with snapshots: it restores, takes, sends and receiv
 
 `taking` writes this server's own state. `transfer` exchanges snapshots with other servers.
 
-A timed snapshot only shortens the replay after a crash. The next snapshot replaces it, and the log is compacted as if
-it didn't exist. So followers and the history lose nothing, however often one is taken.
+A timed snapshot only shortens the replay after a crash. The next snapshot replaces it, and the log's files stay as if
+it didn't exist. So the history loses nothing, however often one is taken. With `max_replay_time`, the log in memory
+reaches back only to the snapshot before a timed one: a server that lacks more is quicker with a transfer.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ from txraft.core.leader import Leader
 from txraft.core.levels import Level
 from txraft.core.log import Log
 from txraft.core.raft import Raft
-from txraft.core.snapshot import SnapshotMeta
+from txraft.core.snapshot import Extra, SnapshotMeta
 from txraft.errors import SnapshotRefused
 from txraft.interfaces import IPreparedRestore
 from txraft.node.forking import IForker
@@ -66,6 +67,7 @@ class SnapshotsStatus:
     :ivar problem: what is wrong with a newer snapshot that was on disk at the start; empty if there was none.
     :ivar restore_stall_s: for how many seconds the server did nothing else when a snapshot last became its state; None
         if that hasn't happened since the start.
+    :ivar replay_s: how many seconds the entries after the newest snapshot took to apply. A replay takes about as long.
     """
 
     index: int
@@ -81,6 +83,7 @@ class SnapshotsStatus:
     transfers: tuple[TransferStatus, ...]
     problem: str
     restore_stall_s: float | None
+    replay_s: float = 0.0
 
 
 @attrs.frozen
@@ -132,6 +135,9 @@ class SnapshotKeeper:
         """The entries after the newest regular snapshot, up to the last timed one."""
         self._replaced_index = 0
         """The last entry of the timed snapshot that the next snapshot replaces; 0 if there is none."""
+        self._previous_index: int | None = None
+        """The log in memory need only reach back to this snapshot. None: it goes by the regular snapshots alone."""
+        self._released_for = 0, 0
         self._restore_stall_s: float | None = None
         self.look_at_bytes = 0
         self.cannot_restore = False
@@ -181,7 +187,7 @@ class SnapshotKeeper:
     @property
     def regular_index(self) -> int:
         """Like `newest_index`, but without timed snapshots."""
-        index = self.newest_index
+        index = next((each.meta.last_index for each in self._store.kept() if not each.meta.extra), 0)
         return self._timed.start - 1 if index in self._timed else index
 
     @property
@@ -207,8 +213,15 @@ class SnapshotKeeper:
         kept = self._store.kept()
         newest, newest_index = (kept[0], kept[0].meta.last_index) if kept else (None, 0)
         is_busy = self._waiters or self._sender.is_sending
-        regular_index = self.regular_index if self._timed else newest_index
-        self.look_at_bytes = 0 if is_busy else self._due_at(raft.log, newest_index, regular_index)
+        extra = newest.meta.extra if newest else None
+        regular_index = self.regular_index if self._timed or extra else newest_index
+        # The entries in an extra snapshot still count towards the next regular one, but may have left the memory.
+        counted_index = newest_index if extra else regular_index
+        counted_bytes = extra.log_bytes if extra else 0
+        if extra:
+            self._previous_index = extra.previous_index
+        self.look_at_bytes = 0 if is_busy else self._due_at(raft.log, newest_index, counted_index) - counted_bytes
+        self._log_bytes = counted_bytes + self._applied.measure(raft.log, counted_index, raft.applied_index)
         # Until a timed snapshot is restored, the log may be needed in its place.
         if newest is not None and (raft.is_restored or not self._timed):
             # Compact again only if one of these values has changed. `is_applied` is among them, since a received
@@ -218,18 +231,18 @@ class SnapshotKeeper:
             if key != self._compacted:
                 self._compacted = key
                 self._compact(raft, regular_index)
-        self._take_if_due(raft, newest_index, regular_index)
+        self._take_if_due(raft, newest_index)
         if self._waiters:
             self._end_waiters(lambda waiter: waiter.index <= raft.applied_index, None)
 
-    def _due_at(self, log: Log, newest_index: int, regular_index: int) -> int:
+    def _due_at(self, log: Log, newest_index: int, counted_index: int) -> int:
         """Return the `Log.added_bytes` before which no snapshot is due and no limit is reached."""
-        if regular_index != self._due_for[1]:
-            first_index = min(max(regular_index, log.base_index), log.last_index) + 1
+        if counted_index != self._due_for[1]:
+            first_index = min(max(counted_index, log.base_index), log.last_index) + 1
             self._bytes_before = log.added_bytes - log.bytes_between(first_index, log.last_index + 1)
-        if (newest_index, regular_index) != self._due_for:
+        if (newest_index, counted_index) != self._due_for:
             self._due_for, self._due_at_bytes = (
-                (newest_index, regular_index),
+                (newest_index, counted_index),
                 self._bytes_before + self.taker.due_bytes(),
             )
         return self._due_at_bytes
@@ -238,10 +251,26 @@ class SnapshotKeeper:
         before = raft.log.base_index
         if raft.compact(index):
             self._log_store.compact(raft.log.first_index).addErrback(self._server.on_failure)
-        if raft.log.base_index == before + raft.settings.max_dropped_entries:
+        elif self._previous_index is not None:
+            self._release_files(raft, index)
+            raft.compact_early(self._previous_index, self._server.settings.insists_on_kept_entries)
+        dropped = raft.log.base_index - before
+        if dropped == raft.settings.max_dropped_entries or (dropped and self._previous_index):
             # There may be more to drop.
             self._compacted = ()
             self._wake()
+
+    def _release_files(self, raft: Raft, regular_index: int) -> None:
+        """Delete the log's files as a regular snapshot would have, had their entries still been in memory."""
+        log = raft.log
+        if (regular_index, raft.unkept_index) == self._released_for:
+            return
+        self._released_for = regular_index, raft.unkept_index
+        # The sizes of those entries are forgotten, so the later ones stand in for them.
+        later_bytes = max(1, log.bytes_between(log.first_index, log.last_index + 1))
+        fitting = raft.settings.max_kept_bytes * (log.last_index - log.base_index) // later_bytes
+        last_index = max(regular_index - min(raft.settings.log_keep_entries, fitting), raft.unkept_index)
+        self._log_store.compact(min(last_index, regular_index, log.base_index) + 1).addErrback(self._server.on_failure)
 
     def stop(self) -> Deferred[None]:
         """Stop taking, sending and receiving. Fires with None when that is done. Never fails."""
@@ -278,11 +307,23 @@ class SnapshotKeeper:
         def taken(summary: bytes | None) -> bytes | None:
             if self.newest_index >= index:
                 self._replaced_index = index
+                if self._server.settings.max_replay_time:
+                    self._previous_index = previous_index
+                    self._compacted = ()
             return summary
 
         index = raft.applied_index
+        previous_index = self.newest_index
         self._timed = range(self.regular_index + 1, index + 1)
         return self.taker.take_timed(tap).addCallback(taken)
+
+    def take_extra(self, raft: Raft, vouched: Deferred[None]) -> Deferred[Snapshot]:
+        """Take an extra snapshot of the state as it is now. See `SnapshotTaker.take_extra`."""
+        kept = self._store.kept()
+        log_bytes = raft.log.bytes_between(max(self.newest_index, raft.log.base_index) + 1, raft.applied_index + 1)
+        if kept and kept[0].meta.extra:
+            log_bytes += kept[0].meta.extra.log_bytes
+        return self.taker.take_extra(Extra(self.newest_index, log_bytes), vouched)
 
     def found_timed(self) -> None:
         """
@@ -313,12 +354,11 @@ class SnapshotKeeper:
         level = Level(max(self._server.found_level, self._state.extras.txraft_level))
         return dataclasses.replace(raft.snapshot_meta(index), machine=self._server.identity.machine, level=level)
 
-    def _take_if_due(self, raft: Raft, newest_index: int, regular_index: int) -> None:
+    def _take_if_due(self, raft: Raft, newest_index: int) -> None:
         """Take a snapshot if one is due. Call this even if nothing was applied, so that a failed attempt is retried."""
-        log_bytes = self._log_bytes = self._applied.measure(raft.log, regular_index, raft.applied_index)
         # The newest snapshot was deleted or damaged, and there is a gap between the older one and the log.
         is_missing = newest_index < raft.log.base_index
-        if raft.is_restored and self.taker.is_due(log_bytes, is_missing):
+        if raft.is_restored and self.taker.is_due(self._log_bytes, is_missing):
             self._take_in_time()
         self.limit.update(raft, newest_index, self.taker.limit_bytes())
 
@@ -327,9 +367,8 @@ class SnapshotKeeper:
         self.take().addErrback(lambda _: None)
 
     def take_unless_kept(self, index: int) -> None:
-        """Begin a snapshot, unless a kept one includes this entry. After a failure, the usual pause applies."""
-        kept = self._store.kept()
-        if not (kept and kept[0].meta.last_index >= index) and self.taker.is_due(self._log_bytes, is_missing=True):
+        """Begin a snapshot, unless a regular one includes this entry. After a failure, the usual pause applies."""
+        if self.regular_index < index and self.taker.is_due(self._log_bytes, is_missing=True):
             self._take_in_time()
 
     def keep_nothing_before(self, index: int) -> None:
@@ -376,6 +415,7 @@ class SnapshotKeeper:
         """Replace the state by the one of a snapshot."""
         began = self._clock.seconds()
         restore()
+        self.taker.restored()
         assert self._server.raft is not None
         self._server.extension.on_restored(self._server.raft)
         self._restore_stall_s = stall_s = self._clock.seconds() - began
@@ -500,6 +540,7 @@ class SnapshotKeeper:
             transfers=(*self._sender.status(), *self.receiver.status()),
             problem=self._store.problem,
             restore_stall_s=self._restore_stall_s,
+            replay_s=self.taker.replay_s,
         )
 
 

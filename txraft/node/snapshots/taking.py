@@ -4,13 +4,16 @@ Taking a snapshot of this server's state: when one is due, and how it gets to di
 There are three ways; see `txraft.interfaces.SnapshotWay`. In each of them the state and its index are taken in the same
 turn of the reactor, so that nothing is applied between the two.
 
-A *timed* snapshot is one that the size of the log doesn't call for; see `txraft.deploy.replicas.timed_checks`. The
-server can do without it. So it gets one attempt, and its failure is no problem of the server's health. If the
-machine returns no bytes, the snapshot is discarded: `snapshot` may be a stub, and the log still has the state.
+A *timed* snapshot is one that the size of the log doesn't call for; see `replay_limit`, and
+`txraft.deploy.replicas.timed_checks`. The server can do without it. So it gets one attempt, and its failure is no
+problem of the server's health. If the machine returns no bytes, the snapshot is discarded: `snapshot` may be a stub,
+and the log still has the state.
 """
 
 from __future__ import annotations
 
+import dataclasses
+import struct
 from collections.abc import Callable, Iterable, Iterator
 from itertools import chain, repeat
 from typing import Any, Protocol
@@ -21,7 +24,7 @@ from twisted.internet.interfaces import IReactorTime
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 
-from txraft.core.snapshot import SnapshotMeta
+from txraft.core.snapshot import Extra, SnapshotMeta
 from txraft.errors import ChildFailed, NoSpace, SnapshotRefused, StorageError
 from txraft.interfaces import ISnapshotImage, IStreamedSnapshot, SnapshotWay
 from txraft.node.forking import IForker
@@ -32,6 +35,9 @@ from txraft.seams import ISnapshotStore, ISnapshotWriter, Snapshot
 
 _Write = tuple[Callable[[bytes], Deferred[None]], bytes]
 """A method of the writer, and the chunk for it."""
+
+_FROM_CHILD = struct.Struct("?d")
+"""What a child answers: whether the machine has returned any bytes, and the seconds since the fork."""
 
 SLICE_BYTES = 1 << 20
 """
@@ -61,6 +67,9 @@ its limit by `snapshot_log_bytes` divided by this.
 SMALL_BYTES = 256 << 10
 """A server that can't fork takes a timed snapshot only of a state up to this size, since that blocks the server."""
 
+DISK_BYTES_PER_S = 5_000_000
+"""A timed snapshot costs at least its size divided by this, so that a quick disk isn't worn out."""
+
 
 class Tap(Protocol):
     """Looks at the machine's chunks in the child that writes them."""
@@ -81,7 +90,7 @@ class TakingStatus:
     """
     How this server takes snapshots. The facts are about the last one that was taken since the start.
 
-    :ivar way: how the current one is being taken, such as "fork"; empty if none is.
+    :ivar way: how the current one is being taken, such as "fork"; empty if none is, or only an extra one.
     :ivar index: the index of its last entry; 0 if none was taken.
     :ivar seconds: how long it took; None if none was taken.
     :ivar stall_s: the longest time in which the server did nothing else for it; None if none was taken.
@@ -102,6 +111,8 @@ class SnapshotTaker:
     Takes snapshots of one server's state, one at a time.
 
     :ivar holds_state: whether a snapshot is being read from the live state. Nothing may be applied then.
+    :ivar replay_s: how long the entries after the newest snapshot took to apply. The node adds to it.
+    :ivar cost_s: how long the last snapshot took to write, without the time that it waited for commands.
     """
 
     _log = Logger()
@@ -127,6 +138,10 @@ class SnapshotTaker:
         # for that.
         self._is_state_on_disk = state.extras.txraft_files is not None
         self.holds_state = False
+        self.replay_s = 0.0
+        self._saved_s = 0.0
+        """The part of `replay_s` that the current snapshot saves."""
+        self.cost_s = 0.0
         self._log_bytes = self._repair_bytes = 0
         self._sessions = state.sessions
         self._store = store
@@ -137,8 +152,11 @@ class SnapshotTaker:
         self._waiters: list[Deferred[Snapshot]] = []
         self._running: Deferred[Any] | None = None
         self._is_stopped = False
+        self._is_timed = False
+        self._is_aborted = False
         self._tap: Tap | None = None
-        """Set while a timed snapshot is being taken."""
+        self._extra: Extra | None = None
+        self._vouched: Deferred[None] | None = None
         self._summary: bytes | None = None
         self._has_bytes = False
         """Whether the machine has returned any bytes for the current snapshot."""
@@ -163,7 +181,8 @@ class SnapshotTaker:
         :param is_missing: whether a snapshot was lost that other servers may need. Then the log's size doesn't matter.
         """
         self._log_bytes = log_bytes
-        if self._running is not None or self._is_stopped:
+        is_in_the_way = self._running is not None and (self._extra is None or self._is_aborted)
+        if is_in_the_way or self._is_stopped:
             return False
         is_small = log_bytes < self._settings.snapshot_log_bytes or log_bytes < self.due_bytes()
         if is_small and not is_missing:
@@ -181,8 +200,10 @@ class SnapshotTaker:
         return max(self._settings.snapshot_log_limit * self.due_bytes(), self._repair_bytes)
 
     def due_bytes(self) -> int:
-        """Return how large the log after the newest snapshot must be for the next one."""
+        """Return how large the log after the newest regular snapshot must be for the next one."""
         kept = self._store.kept()
+        if kept and kept[0].meta.extra:
+            kept = kept[1:]
         of_last = self._settings.snapshot_ratio * kept[0].size if kept and not self._is_state_on_disk else 0
         return max(self._settings.snapshot_log_bytes, of_last)
 
@@ -190,8 +211,8 @@ class SnapshotTaker:
         """
         Take a snapshot now. Fires with the snapshot when it is durable and verified.
 
-        If a snapshot is being taken, this waits for that one, and takes another if it was timed. If nothing was applied
-        since the newest snapshot, this fires with that snapshot, unless `anew` is set.
+        If a snapshot is being taken, this waits for that one, and takes another if it was timed. An extra one is
+        aborted. If nothing was applied since the newest regular snapshot, this fires with that, unless `anew` is set.
 
         Fails with `SnapshotRefused` if nothing was applied yet or the server is stopping, with `StorageError`, or with
         the exception of the machine.
@@ -203,15 +224,21 @@ class SnapshotTaker:
             meta, kept = self._describe(), self._store.kept()
             if meta.last_index == 0:
                 return fail(SnapshotRefused("nothing has been applied yet"))
-            if kept and kept[0].meta.last_index >= meta.last_index + anew:
+            if kept and not kept[0].meta.extra and kept[0].meta.last_index >= meta.last_index + anew:
                 return succeed(kept[0])
             self._waiters.append(done)
             self._begin()
         else:
             self._waiters.append(done)
-            if self._tap is not None:
+            if self._is_timed:
                 done.addBoth(lambda _: self.take(anew))
+            self.abort_extra()
         return done
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether a snapshot of any kind is being taken."""
+        return self._running is not None
 
     @property
     def would_stall(self) -> bool:
@@ -231,18 +258,43 @@ class SnapshotTaker:
         done.addErrback(lambda failure: failure.trap(_Empty))
         summarized: Deferred[bytes | None] = done.addCallback(lambda _: self._summary)
         self._waiters.append(done)
+        self._is_timed = True
         self._tap, self._summary = tap, None
         self._begin()
         return summarized
 
+    def take_extra(self, extra: Extra, vouched: Deferred[None]) -> Deferred[Snapshot]:
+        """Like `take_timed`, for an extra snapshot. It stays a temporary file until `vouched` has fired."""
+        assert self._running is None
+        done: Deferred[Snapshot] = Deferred()
+        self._waiters.append(done)
+        self._is_timed = True
+        self._extra = extra
+        self._vouched = vouched
+        self._begin()
+        return done
+
     def abort_timed(self) -> None:
         """Abort the current snapshot if it is a timed one. A `take` that waits for it then begins its own."""
-        if self._running is not None and self._tap is not None:
+        # A second cancellation would end the wait for the file's deletion, which could then hit the next snapshot.
+        if self._running is not None and self._is_timed and not self._is_aborted:
+            self._is_aborted = True
             self._running.cancel()
+
+    def abort_extra(self) -> None:
+        """Like `abort_timed`, but only for an extra snapshot."""
+        if self._extra is not None:
+            self.abort_timed()
+
+    def restored(self) -> None:
+        """Begin anew, since a snapshot has replaced the state."""
+        self.replay_s = 0.0
+        self._saved_s = 0.0
+        self.abort_extra()
 
     def status(self) -> TakingStatus:
         """Return how snapshots are taken here."""
-        return attrs.evolve(self._last, way=self._way.value if self._way else "")
+        return attrs.evolve(self._last, way=self._way.value if self._way and not self._extra else "")
 
     def stop(self) -> Deferred[None]:
         """Abort the current snapshot, and take no more. Fires with None when that is done. Never fails."""
@@ -274,7 +326,7 @@ class SnapshotTaker:
                     # For example, the disk is full. Another way would fail, too, and the log needs the space that is
                     # left.
                     raise StorageError(str(error)) from error
-                if error.raised not in ("", MemoryError.__name__) or self._tap is not None:
+                if error.raised not in ("", MemoryError.__name__) or self._is_timed:
                     # Don't retry in this process. The machine would raise the same error, and a large state would block
                     # the server meanwhile.
                     raise SnapshotRefused(str(error)) from error
@@ -287,7 +339,8 @@ class SnapshotTaker:
         """
         self._way = way
         self._has_bytes = False
-        writer = self._store.begin(self._describe())
+        self._saved_s = self.replay_s
+        writer = self._store.begin(dataclasses.replace(self._describe(), extra=self._extra))
         try:
             if way is SnapshotWay.FORK:
                 return await self._by_fork(writer)
@@ -317,25 +370,34 @@ class SnapshotTaker:
             self._has_bytes |= len(chunk) > 0
             yield chunk
 
-    def _discard_if_empty(self) -> None:
-        if self._tap is not None and not self._has_bytes:
-            raise _Empty
+    async def _before_keeping(self, child_s: float = 0.0) -> None:
+        """Once all chunks are written, discard an empty timed snapshot, and let an extra one wait for its check."""
+        if self._is_timed and not self._has_bytes:
+            raise _Empty("the state machine's `snapshot` has returned no bytes")
+        written_at = self._clock.seconds()
+        applying_s = self.replay_s - self._saved_s
+        self.cost_s = max(child_s, written_at - self._started - applying_s)
+        if self._vouched is not None:
+            self.holds_state = False
+            await self._vouched
+            self._started += self._clock.seconds() - written_at
 
     async def _by_fork(self, writer: ISnapshotWriter) -> Snapshot:
         def write(alive: Callable[[], None]) -> bytes | None:
             tap = self._tap
             sessions = self._sessions.chunks()
             writer.write_here(sessions, self._noted(tap.read(self._chunks, alive) if tap else self._chunks()), alive)
-            return bytes([self._has_bytes]) + tap.summary() if tap else None
+            return _FROM_CHILD.pack(self._has_bytes, self._clock.seconds() - started) + (tap.summary() if tap else b"")
 
         assert self._forker is not None, "no way to fork"
         started = self._clock.seconds()
         done = self._forker.run(write)
         self._record_stall(started)
+        child_s = 0.0
         if answer := await done:
-            self._has_bytes = bool(answer[0])
-            self._summary = answer[1:]
-        self._discard_if_empty()
+            self._has_bytes, child_s = _FROM_CHILD.unpack_from(answer)
+            self._summary = answer[_FROM_CHILD.size :]
+        await self._before_keeping(child_s)
         return await writer.adopt()
 
     async def _in_slices(self, writer: ISnapshotWriter, writes: Iterator[_Write], started: float) -> Snapshot:
@@ -350,7 +412,7 @@ class SnapshotTaker:
                 written.addErrback(lambda _: None)  # If one fails, the last one fails, too.
             await last
             started = self._clock.seconds()
-        self._discard_if_empty()
+        await self._before_keeping()
         return await writer.commit()
 
     def _slice(self, writes: Iterator[_Write], max_bytes: int) -> Iterator[_Write]:
@@ -367,11 +429,13 @@ class SnapshotTaker:
     # -- the end of an attempt
 
     def _as_refusal(self, failure: Failure) -> Failure:
-        return Failure(SnapshotRefused("this server is stopping")) if failure.check(CancelledError) else failure
+        is_for_stop = failure.check(CancelledError) and self._extra is None
+        return Failure(SnapshotRefused("this server is stopping")) if is_for_stop else failure
 
     def _succeeded(self, snapshot: Snapshot) -> None:
         seconds = self._clock.seconds() - self._started
-        if self._tap is None:
+        self.replay_s -= self._saved_s
+        if not self._is_timed:
             self._log.info(
                 "snapshot at {index}: {size} bytes in {seconds:.2f} s, {way}; the longest stall was {stall:.1f} ms",
                 index=snapshot.meta.last_index,
@@ -385,7 +449,7 @@ class SnapshotTaker:
         self._end(snapshot)
 
     def _failed(self, failure: Failure) -> None:
-        if self._tap is not None:
+        if self._is_timed:
             self._end(failure)
             return
         why = failure.getErrorMessage()
@@ -402,6 +466,10 @@ class SnapshotTaker:
 
     def _end(self, result: Snapshot | Failure) -> None:
         self._way = self._running = self._tap = None
+        self._extra = None
+        self._vouched = None
+        self._is_timed = False
+        self._is_aborted = False
         waiters, self._waiters = self._waiters, []
         for waiter in waiters:
             waiter.callback(result)  # Twisted turns a Failure into an errback.

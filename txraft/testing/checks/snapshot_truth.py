@@ -115,7 +115,7 @@ class TrueSnapshots(proxyForInterface(ISnapshotStore, "_store")):  # type: ignor
             self._checked = set(kept)
             # All other snapshot files must be gone, above all damaged ones.
             paths = sorted(_path(snapshot.meta) for snapshot in kept)
-            self._require(len(kept) <= KEEP, "too many snapshots", paths)
+            self._require(len(kept) <= KEEP + bool(kept[0].meta.extra), "too many snapshots", paths)
             found, failed = self._names(".snapshot"), self._disk.failed["unlink"] + self._disk.failed["readdir"]
             # Files that couldn't be removed are removed after the next snapshot.
             is_right = found == paths or (failed > self._failed and {*paths} < {*found})

@@ -41,6 +41,7 @@ class TrueStore(proxyForInterface(ILogStore, "_store")):  # type: ignore[misc]
         self._configurations: dict[int, bytes] = {}
         self._last_index = 0
         self._released_index = 0
+        self._base_index = 0
         self._is_closing = False
         self._server = server
         self._record = record
@@ -74,7 +75,7 @@ class TrueStore(proxyForInterface(ILogStore, "_store")):  # type: ignore[misc]
         return done.addCallback(written)
 
     def compact(self, first_index: int) -> Deferred[None]:
-        kept = self.snapshots.kept()
+        kept = [each for each in self.snapshots.kept() if not each.meta.extra]
 
         def given_up(_: None) -> None:
             # Otherwise, the next compaction deletes what is left. It may have begun, and may have deleted more.
@@ -124,11 +125,23 @@ class TrueStore(proxyForInterface(ILogStore, "_store")):  # type: ignore[misc]
         if index > base_index and self.terms.get(index) != log.term(index):
             facts = raft.server_id, index, log.term(index), self.terms.get(index)
             broken("an entry counts as durable but is not on disk", *facts)
-        if base_index > self._released_index:
-            broken("log entries were dropped, but their files were not released", raft.server_id, base_index)
+        if base_index > self._base_index:
+            self._check_release(raft)
         kept = self.snapshots.kept()
         self._forgetting.check(raft, kept[0].meta.last_index if kept else 0)
         self._check_sessions(raft)
+
+    def _check_release(self, raft: Raft) -> None:
+        """Dropped entries must leave the disk, too, unless only a timed snapshot has made the server drop them."""
+        node = self._server.node
+        self._base_index = raft.log.base_index
+        if node is None or node.raft is not raft:
+            return
+        index = self._base_index
+        if node.settings.max_replay_time:
+            index = min(index, node.snapshots.regular_index - raft.settings.log_keep_entries)
+        if index > self._released_index:
+            broken("log entries were dropped, but their files were not released", raft.server_id, index)
 
     def _check_sessions(self, raft: Raft) -> None:
         """:raises InvariantBroken: the session table differs from an earlier one at the same index."""

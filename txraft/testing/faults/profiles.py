@@ -61,6 +61,8 @@ class Profile:
     )
     may_lose_time: bool = False
     """Whether a run with leases restarts or pauses servers."""
+    apply_ms: int = 0
+    """How long each call of the machine's `apply` takes, until a fault changes that."""
 
     @property
     def has_rollbacks(self) -> bool:
@@ -80,6 +82,11 @@ class Profile:
 
 SESSION_LIMITS = {"max_sessions": 4, "max_session_answers": 3}
 """Fewer sessions than clients, so that some sessions are evicted, and few kept answers."""
+
+_AROUND_TIMED_SNAPSHOTS = (
+    "halt-snapshot=6 fail-snapshot=3 snapshot=3 garble=2 bounce=6 crash=2 crash-all=1 start=8 blip=4 isolate=1 heal=4 "
+    "hiccup=2 transfer=2 change=2 rot=1 fill-disk=1 reset=1"
+)
 
 PROFILES = {
     "standard": Profile(),
@@ -289,6 +296,28 @@ PROFILES = {
         at_leader=0.7,
         weights="configure=4 blip=10 oversleep=2 hiccup=2 transfer=4 change=2 bounce=1 network=1 replay=1 snapshot=1",
     ),
+    # Commands take time, so that timed snapshots are frequent. Servers crash while these wait for a check.
+    "replays": Profile(
+        seconds=20.0,
+        spares=(0, 1),
+        requests_per_s=30.0,
+        burst=2,
+        limits={"max_replay_time": 20, "log_keep_entries": 50, "snapshot_log_bytes": 8000},
+        faults_per_s=2.0,
+        weights=_AROUND_TIMED_SNAPSHOTS,
+        apply_ms=8,
+    ),
+    # The same without checks. Servers adopt these snapshots at once, and so take many more.
+    "quick-replays": Profile(
+        servers=(1, 3, 3, 5),
+        spares=(0, 1),
+        requests_per_s=60.0,
+        burst=2,
+        limits={"max_replay_time": 20, "log_keep_entries": 50, "snapshot_log_bytes": 8000, "check_percent": 0},
+        faults_per_s=5.0,
+        weights=_AROUND_TIMED_SNAPSHOTS,
+        apply_ms=8,
+    ),
     # A single server with large records, and crashes in the middle of many of them.
     "one": Profile(
         servers=(1,),
@@ -301,11 +330,13 @@ PROFILES = {
 
 
 ALL = "all"
-"""Stands for all profiles but `auto-join` and `read-leases`: each seed uses the next one."""
+"""Stands for all profiles but those in `ONLY_BY_NAME`: each seed uses the next one."""
+
+ONLY_BY_NAME = "auto-join", "quick-replays", "read-leases", "replays"
+"""Add each new profile here. As a part of `ALL`, it would give each seed another run than in earlier releases."""
 
 
 def profile_of(seed: int, profile: str = ALL) -> str:
     """Return the name of the profile that a seed uses."""
-    # A further name here would give each seed another run than in earlier releases.
-    names = sorted(name for name, each in PROFILES.items() if not each.has_auto_join and not each.has_read_lease)
+    names = sorted(PROFILES.keys() - ONLY_BY_NAME)
     return names[seed % len(names)] if profile == ALL else profile

@@ -1,0 +1,113 @@
+"""
+Lets an operator take back a start in the wrong environment, although `max_replay_time` causes frequent snapshots.
+
+A command that reads the environment may have another effect in a replay. Until a snapshot keeps that state, a start in
+the right environment repairs it. So a server with the user's code starts on *probation*, and takes no extra snapshot
+until one of these events:
+
+- Digests and result checksums have verified its replay.
+- A new check has agreed with a server that isn't on probation.
+- It has been a standby, and its code has become active. That takes a regular snapshot anyway.
+- `RESTART_DELAY_S` have passed since it began to serve.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Collection
+
+from txraft.core.log import EntryKind
+from txraft.core.raft import Raft
+from txraft.deploy.replicas.timed_checks import RESTART_DELAY_S
+from txraft.deploy.rules.peer_status import DeploymentStatus
+from txraft.deploy.statuses import PeerStatuses
+from txraft.deploy.tracked_state import TrackedState
+from txraft.deploy.verifier import ReplayVerifier
+from txraft.node.local_server import LocalServer
+
+
+class Probation:
+    """
+    Tracks whether anything has verified this server's replay.
+
+    :ivar is_on: whether nothing has yet. Then call `tick`.
+    """
+
+    def __init__(self, server: LocalServer, state: TrackedState, verifier: ReplayVerifier, peers: PeerStatuses) -> None:
+        self.is_on = False
+        self._server = server
+        self._state = state
+        self._verifier = verifier
+        self._peers = peers
+        self._ends_at = math.inf
+        self._last_entry = 0, 0
+        """The term and the index of the log's last entry at the start."""
+        self._had_commands = False
+        self._was_standby = False
+        self._evidence_index = 0
+        """Up to this entry, the server had digests or checksums at its start."""
+        self._verified_index = 0
+        """Up to this entry, checksums have verified the replay, but more calls followed; else 0."""
+        self._agreeing: Collection[str] = ()
+
+    def start(self, raft: Raft) -> None:
+        """Call this after `ReplayVerifier.start`."""
+        log = raft.log
+        self.is_on = self._state.has_users_code
+        self._last_entry = log.last_term, log.last_index
+        self._evidence_index = self._verifier.unproven[0]
+        kinds = EntryKind.COMMAND, EntryKind.SESSION
+        self._had_commands = any(any(log.entries_of(kind, raft.applied_index + 1)) for kind in kinds)
+
+    def after_election(self, raft: Raft) -> None:
+        """Judge the replay at the first entry of a leader who was elected after this server had stopped."""
+        state = self._state
+        verifier = self._verifier
+        has_differed = not state.is_trusted or verifier.has_differed
+        if has_differed or verifier.is_verifying or raft.term <= self._last_entry[0]:
+            return
+        findings = state.sessions.comparisons.last
+        agreed = findings.agreed.get(raft.server_id) if findings else None
+        digest_index = max(state.origin, agreed.index if agreed else 0)
+        # A checksum says nothing about a call that returns None.
+        if state.extras.last_none_index > digest_index:
+            return
+        if not verifier.tentative_index:
+            self.is_on = False
+        elif any(each.index > digest_index and each.has_calls for each in verifier.expected(raft)):
+            self._verified_index = verifier.unproven[0]
+
+    def after_agreement(self, raft: Raft, index: int, server_ids: Collection[str]) -> None:
+        """Record that these servers had this one's state at the check `index`. One from before the start is no news."""
+        if raft.log.term(index) == raft.term and (raft.term, index) > self._last_entry:
+            self._agreeing = server_ids
+
+    def tick(self, raft: Raft, is_protected: bool) -> None:
+        """End the probation if it is over. The servers of a machine that isn't protected know nothing of each other."""
+        if self._server.is_replaying or raft.leader_id is None:
+            return
+        self._was_standby |= self._state.has_inactive_code
+        if not self._state.is_trusted:
+            return
+        now = self._server.clock.seconds()
+        self._ends_at = min(self._ends_at, now + RESTART_DELAY_S)
+        is_cleared = self._is_cleared_by_peers(raft) if is_protected else not self._had_commands
+        if is_cleared or self._was_standby or now >= self._ends_at:
+            self.is_on = False
+
+    def _is_cleared_by_peers(self, raft: Raft) -> bool:
+        if not (self._agreeing or self._verified_index):
+            return False
+        peers = self._peers.others(raft)
+        if any(self._is_witness(peers[name]) for name in self._agreeing if name in peers):
+            return True
+        # A server stores checksums before it answers. If no member has later ones, no client has seen the later calls.
+        others = {*raft.membership.members} - {raft.server_id}
+        has_newest = all(name in peers and peers[name].unproven[0] <= self._verified_index for name in others)
+        return has_newest and self._verified_index > 0 and not self._verifier.has_differed
+
+    def _is_witness(self, peer: DeploymentStatus) -> bool:
+        if peer.is_on_probation is None:
+            # An earlier release counts if it has been running since before this server stopped.
+            return 0 < peer.unproven[1] <= self._evidence_index
+        return not peer.is_on_probation

@@ -1,0 +1,88 @@
+"""Decides up to which entry a server's state may get into an extra snapshot. See `node.snapshots.replay_limit`."""
+
+from __future__ import annotations
+
+from txraft.core.raft import Raft
+from txraft.deploy.deployments import Deployments
+from txraft.deploy.replicas.checks import DELAY_S
+from txraft.deploy.replicas.comparison import Replicas
+from txraft.deploy.rules import peer_codes
+from txraft.deploy.tracked_state import TrackedState
+from txraft.node.local_server import LocalServer
+from txraft.sessions.comparisons import Findings
+
+LEAD_SHARE = 0.1
+"""A snapshot begins in this last share of the pause between two checks. An earlier one would only age as it waits."""
+
+
+class Vouching:
+    """Remembers the last check at which the state of this process was found right."""
+
+    def __init__(self, server: LocalServer, state: TrackedState, replicas: Replicas, deployments: Deployments) -> None:
+        self._server = server
+        self._state = state
+        self._table = state.sessions.comparisons
+        self._replicas = replicas
+        self._deployments = deployments
+        self._agreed_index = 0
+
+    @property
+    def _findings(self) -> Findings | None:
+        return self._table.of(self._server.identity.cluster_id)
+
+    def restored(self) -> None:
+        """Forget the checks so far, since a snapshot has replaced the state."""
+        self._agreed_index = 0
+
+    def applied(self, raft: Raft) -> None:
+        """Look at the last check, after an entry of the kind CHECK."""
+        findings = self._findings
+        own = self._replicas.own.report
+        if findings is None or own is None or own.problem:
+            return
+        # The log may have a report from before a restart, so compare with the digest of this process.
+        current = findings.current
+        agreeing = current.like(own)
+        if raft.server_id not in agreeing or raft.server_id in findings.alarms:
+            return
+        self._deployments.probation.after_agreement(raft, own.index, agreeing)
+        if findings.agreed.get(raft.server_id) == current.at or self._is_last_with_active_code(raft):
+            self._agreed_index = own.index
+
+    def _is_last_with_active_code(self, raft: Raft) -> bool:
+        peers = self._deployments.statuses.others(raft).values()
+        return bool(peers) and not any(peer_codes.is_active(self._table.code, each) for each in peers)
+
+    def _has_checks(self, raft: Raft) -> bool:
+        if self._replicas.digester.machine is None or not self._server.settings.check_percent:
+            return False
+        return self._table.code is not None or not self._replicas.checks.why_not(raft, self._findings)
+
+    def vouches_for(self, raft: Raft, index: int) -> bool:
+        """Return whether a check after this entry has agreed, or there are no checks. If not, see that one comes."""
+        if self._agreed_index > index or not self._has_checks(raft):
+            return True
+        findings = self._findings
+        if findings is not None and findings.current.at.index <= index:
+            self._replicas.checks.ask_for_check(raft, findings)
+        return False
+
+    def is_check_near(self) -> bool:
+        """Return whether the cost of a digest allows the next check soon."""
+        pause_s = self._replicas.checks.pause_s(self._findings) or 0.0
+        waited_s = self._server.clock.seconds() - self._replicas.own.checked_at
+        return waited_s + DELAY_S >= (1 - LEAD_SHARE) * pause_s
+
+    def obstacle(self) -> str:
+        """Return why this server may have no extra snapshot now, to follow the word "because"; empty if it may."""
+        if not self._state.is_trusted or self._server.is_quarantined:
+            return "this server is on standby, or its state may be wrong"
+        if self._deployments.is_leaving:
+            return "this server is stopping"
+        if self._state.has_users_code and not self._server.settings.check_percent:
+            return "check_percent is 0"
+        if self._replicas.timed.is_on:
+            return "check_percent limits those of a plugin without digests"
+        if self._deployments.probation.is_on:
+            return "nothing has verified the last replay, so a start in the wrong environment can still be taken back"
+        return ""
