@@ -463,3 +463,18 @@ def test_the_token_for_monitoring_does_not_get_the_exception_of_a_migration():
 
     assert paths_with("cleopatra", "monitor") == set()
     assert paths_with("from version 1 to 2 failed", "monitor") == paths_with("cleopatra", "operator") >= {"/v1/health"}
+
+
+def test_no_timed_snapshot_stands_in_for_the_regular_one_after_a_switch():
+    world = World(max_replay_time=100)
+    world.deploy_all(NEW)
+    server = world.cluster.servers["s1"]
+    server.node.deployments.probation.is_on = False
+    server.disk.fail("create", under="/data/snapshots")
+    world.wait(lambda: world.versions() == {2})
+    server.apply_seconds = 0.02
+    for _ in range(40):
+        world.call(NEW.deposit, "eve", 1)
+        world.run(0.2)
+    assert server.node.snapshots.newest_index == 0
+    world.wait(lambda: server.node.snapshots.regular_index >= server.machine.switching.switched_index)

@@ -85,6 +85,17 @@ class PlanTests(SynchronousTestCase):
         write_configurations(self.directory, [server], "kv", KV)
         self.assertEqual(path.read_text(), text)
 
+    def test_a_cluster_is_reused_without_the_hint_on_replays_or_with_its_key(self) -> None:
+        [server] = plan_servers(self.directory, 1, 8877)
+        write_configurations(self.directory, [server], "kv", KV)
+        path = pathlib.Path(server.config_path)
+        written = path.read_text()
+        for text in written.partition("# With a plugin")[0], written.replace("#max_replay", "max_replay"):
+            self.assertNotEqual(text, written)
+            path.write_text(text)
+            write_configurations(self.directory, [server], "kv", KV)
+            self.assertEqual(path.read_text(), text)
+
     def test_the_directory_of_another_cluster_is_not_changed(self) -> None:
         write_configurations(self.directory, plan_servers(self.directory, 3, 8877), "kv", KV)
         for count, base_port, tls in ((2, 8877, False), (5, 8877, False), (3, 9000, False), (3, 8877, True)):

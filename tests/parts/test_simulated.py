@@ -17,7 +17,7 @@ from txraft.client.driver import result_of
 from txraft.errors import Refusal
 from txraft.parts import Jobs, Locks, Schedule
 from txraft.testing import pass_time
-from txraft.testing.faults.profiles import PROFILES
+from txraft.testing.faults.profiles import ONLY_BY_NAME, PROFILES
 from txraft.testing.simulation import Options, Simulation, run_options
 from txraft.testing.world.cluster import Cluster
 from txraft.typed.state_machine import TypedStateMachine
@@ -53,7 +53,7 @@ def test_the_ledger_holds_while_servers_crash_and_has_something_to_judge() -> No
 
 @pytest.mark.long
 @pytest.mark.parametrize(
-    ("seed", "profile"), [*enumerate(sorted(PROFILES, key=lambda name: (name in ("auto-join", "read-leases"), name)))]
+    ("seed", "profile"), [*enumerate(sorted(PROFILES, key=lambda name: (name in ONLY_BY_NAME, name)))]
 )
 def test_the_ledger_holds_under_all_faults(seed: int, profile: str) -> None:
     run_options(Options.expand(seed, profile, "tests.support.audited:plugin"))

@@ -35,7 +35,7 @@ Seed = tuple[str, int]
 """A profile, and a number."""
 
 FIRST = dict.fromkeys(PROFILES, 10) | {"calm": 3, "laggards": 6, "late": 25, "partitions": 25, "strangers": 30}
-FIRST |= {"auto-join": 3, "read-leases": 6}
+FIRST |= {"auto-join": 3, "quick-replays": 5, "read-leases": 6, "replays": 5}
 """How many first seeds of each profile run. Slow profiles have fewer, and those with the rarest outcomes have more."""
 
 LIKELY = {

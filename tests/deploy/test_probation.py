@@ -1,0 +1,152 @@
+"""A start in the wrong environment can be taken back, although `max_replay_time` causes frequent snapshots."""
+
+import msgspec
+import pytest
+
+from tests.support.simulated_deployments import show_code
+from tests.support.tills import capped, priced, stamped
+from tests.support.working_worlds import Hashed, Typed, Unprotected
+from txraft.deploy import probation
+from txraft.testing.world import server as simulated
+
+
+@pytest.fixture(autouse=True)
+def visible_code(monkeypatch):
+    show_code(monkeypatch)
+    monkeypatch.setattr(simulated, "DEATHS", 0)
+
+
+def saving(world):
+    """Work for two snapshots, and return the servers that have taken one."""
+    world.wait_for_service()
+    world.work(7)
+    return world.with_extras()
+
+
+def sell_after_a_digest(world):
+    world.sell(1)
+    world.run(4)
+    world.sell(1)
+    world.run(0.5)
+
+
+def crash_before_checksums(world, names):
+    """Kill all servers after a sale for which these have no checksums."""
+    behind = {name: {**world.notes[name].slots} for name in names}
+    world.sell(20)
+    world.run(0.1)
+    world.kill(*world.ids)
+    for name, slots in behind.items():
+        world.notes[name].slots = slots
+
+
+@pytest.mark.parametrize(("kind", "size"), [(Hashed, 1), (Hashed, 3), (Unprotected, 3)])
+def test_after_a_crash_of_all_a_plugin_waits_whatever_work_follows(kind, size, monkeypatch):
+    monkeypatch.setattr(probation, "RESTART_DELAY_S", 30)
+    world = kind(size=size)
+    sell_after_a_digest(world)
+    world.start_again(*world.ids)
+    assert not saving(world)
+    world.wait(lambda: len(world.with_extras()) == size, 30)
+
+
+@pytest.mark.parametrize("kind", [Typed, Hashed, Unprotected])
+def test_a_clean_restart_of_all_needs_none(kind):
+    world = kind()
+    sell_after_a_digest(world)
+    world.stop(*world.ids)
+    world.start_again(*world.ids)
+    assert len(saving(world)) == 3
+
+
+@pytest.mark.parametrize("size", [1, 3])
+@pytest.mark.parametrize("has_unanswered_call", [False, True])
+def test_checksums_that_match_end_it(size, has_unanswered_call):
+    world = Typed(size=size, code=priced)
+    sell_after_a_digest(world)
+    if has_unanswered_call:
+        crash_before_checksums(world, world.ids)
+    world.start_again(*world.ids)
+    assert len(saving(world)) == size
+
+
+@pytest.mark.parametrize("size", [1, 3])
+@pytest.mark.parametrize("has_checksums", [False, True])
+def test_a_wrong_replay_is_taken_back_after_much_work(size, has_checksums):
+    world = Typed(size=size, code=priced)
+    world.sell(0)
+    world.run(4)
+    crash_before_checksums(world, () if has_checksums else world.ids)
+    world.start_again(*world.ids, price="2")
+    assert world.sell(0) == 40
+    world.work(7, amount=0)
+    assert not world.with_extras()
+    world.start_again(*world.ids)
+    world.wait(world.all_refuse)
+    code = world.refusal("s1").partition("--set accept_changed_code=")[2].split()[0].strip("`.,")
+    world.kill("s1")
+    world.start("s1", accept_changed_code=code)
+    assert world.sell(0) == 20
+
+
+def test_a_call_without_a_result_verifies_nothing():
+    world, answers = Typed(size=1, code=stamped), []
+    sell_after_a_digest(world)
+    world.network.client(60, stamped.Till, servers="s1:1").call(stamped.Till.tip, (), {}, answers.append)
+    world.wait(lambda: answers)
+    world.start_again("s1", price="1")
+    assert not saving(world)
+
+
+def test_the_server_with_the_only_checksums_may_start_late():
+    world = Typed(code=priced)
+    sell_after_a_digest(world)
+    leader, *followers = world.roles()
+    crash_before_checksums(world, followers)
+    world.start_again(*followers, limit="10")
+    assert not saving(world)
+    world.start_again(leader, limit="10")
+    world.wait(lambda: world.refusal(leader))
+    world.work(5)
+    assert not world.with_extras()
+
+
+def as_release_0_9(world, name):
+    deployments = world.node(name).deployments
+    status = deployments.status
+    deployments.status = lambda *facts: msgspec.structs.replace(status(*facts), is_on_probation=None)
+
+
+@pytest.mark.parametrize("are_peers_old", [False, True])
+@pytest.mark.parametrize("have_peers_crashed", [False, True])
+def test_only_a_check_with_a_peer_that_has_kept_running_ends_it(are_peers_old, have_peers_crashed):
+    world = Hashed()
+    sell_after_a_digest(world)
+    *peers, crashed = world.roles()
+    world.start_again(crashed, *peers * have_peers_crashed)
+    for name in peers * are_peers_old:
+        as_release_0_9(world, name)
+    assert (crashed in saving(world)) != have_peers_crashed
+
+
+def test_a_check_from_before_the_crash_is_no_news():
+    world = Hashed()
+    sell_after_a_digest(world)
+    *_, crashed = world.roles()
+    world.node(world.roles()[0]).replicas.checks.append_if_due = lambda *facts: None
+    world.start_again(crashed)
+    world.wait_for_service()
+    world.run(3)
+    assert world.node(crashed).deployments.probation.is_on
+
+
+def test_a_deployment_that_changes_results_ends_it():
+    world = Typed()
+    for name in "s1", "s2":
+        world.stop(name)
+        world.work(0.4, amount=5000)
+        world.start(name, capped)
+        world.work(2, amount=5000)
+    world.kill("s3")
+    world.wait(lambda: world.all_serve(capped))
+    assert len(saving(world)) == 2

@@ -1,0 +1,401 @@
+"""`max_replay_time` in a simulated cluster: when a snapshot is due, when it counts, and what the log keeps."""
+
+import re
+
+import pytest
+
+from tests.support.simulated_deployments import show_code
+from tests.support.tills import capped, first, priced
+from tests.support.working_worlds import COMMAND_S, Hashed, Typed, Unhashed, Unprotected
+from txraft.core.change import Change
+from txraft.deploy.replicas import checks
+from txraft.interfaces import SnapshotWay
+from txraft.node.snapshots import replay_limit
+from txraft.testing.world import server as simulated
+
+
+@pytest.fixture(autouse=True)
+def visible_code(monkeypatch):
+    show_code(monkeypatch)
+    monkeypatch.setattr(simulated, "DEATHS", 0)
+
+
+def until_one_waits(world, name):
+    """Work until this server has written a snapshot that no check has followed yet."""
+    world.work(2.8)
+    world.run(3)
+    world.work(0.4)
+    world.wait(lambda: world.files_of(name, ".tmp"), 1)
+    world.run(0.2)
+
+
+# -- when one is due
+
+
+@pytest.mark.parametrize(("kind", "size"), [(Typed, 1), (Typed, 3), (Hashed, 3), (Unprotected, 3)])
+def test_the_restart_is_short_however_long_the_cluster_has_worked(kind, size):
+    world = kind(size=size)
+    for _ in range(16):
+        world.work(1)
+        assert world.replay_s() < 5.5
+    assert 3 <= world.node("s1").status().snapshots.taking.taken <= 5
+    world.start_again(*world.ids)
+    world.wait_for_service(9)
+    assert (world.sell(0), world.alarms()) == (80, [])
+
+
+def test_the_status_says_how_long_the_replay_would_take():
+    world = Typed(size=1)
+    world.work(2.6)
+    world.run(10)
+    assert world.replay_s() == pytest.approx(2.6) and not world.with_extras()
+    world.node("s1").take_snapshot()
+    world.run(1)
+    assert world.replay_s() == 0
+
+
+@pytest.mark.parametrize("cost", ["duration", "size"])
+def test_a_costly_snapshot_must_save_ten_times_its_cost(cost, monkeypatch):
+    world = Typed(size=1)
+    server = world.cluster.servers["s1"]
+    server.witness.snapshot_way = SnapshotWay.FORK
+    if cost == "duration":
+        monkeypatch.setattr(simulated, "HANG_S", 10)
+        server.snapshot_seconds = lambda: 1.0
+    world.work(2.8)
+    server.apply_seconds = 0.3
+    world.sell(1)
+    server.apply_seconds = COMMAND_S
+    world.wait(world.with_extras)
+    if cost == "size":
+        monkeypatch.setattr(replay_limit, "DISK_BYTES_PER_S", server.node.snapshots.newest_size)
+    before = world.extra_of("s1")
+    world.work(9)
+    world.run(5)
+    assert world.extra_of("s1") == before
+    world.work(2)
+    world.wait(lambda: world.extra_of("s1") != before, 9)
+
+
+def test_the_time_of_slow_commands_is_no_cost_of_the_snapshot():
+    world = Hashed(size=1)
+    world.cluster.servers["s1"].witness.snapshot_way = SnapshotWay.FORK
+    node = world.node("s1")
+
+    def sell(total):
+        node.propose(b"[%d, 1]" % total).addCallback(sell)
+
+    world.cluster.servers["s1"].snapshot_seconds = lambda: 0.02
+    sell(0)
+    world.wait(lambda: node.status().snapshots.taking.taken)
+    assert node.snapshots.taker.cost_s < COMMAND_S / 2 < node.status().snapshots.taking.seconds
+
+
+def test_it_waits_for_other_children_and_then_asks_an_idle_cluster_for_a_check(monkeypatch):
+    world = Typed()
+    monkeypatch.setattr(replay_limit, "has_children", lambda: True)
+    world.work(4)
+    world.run(5)
+    assert not world.files_of("s1", "/snapshots/")
+    monkeypatch.setattr(replay_limit, "has_children", lambda: False)
+    world.wait(lambda: len(world.with_extras()) == 3, 5)
+    world.run(5)
+    index = world.node("s1").raft.log.last_index
+    world.run(20)
+    assert world.node("s1").raft.log.last_index == index
+    assert world.node("s1").status().comparison.result == "equal"
+
+
+def test_with_rare_checks_it_is_written_just_before_one(monkeypatch):
+    world = Typed(size=1)
+    monkeypatch.setattr(checks, "_cost_s", lambda findings: 0.6)
+    world.work(15)
+    world.wait(world.with_extras)
+    world.wait(lambda: world.replay_s() == 0, 1)
+
+
+def test_a_failure_is_silent_and_a_later_attempt_makes_up_for_it(monkeypatch):
+    world = Typed(size=1)
+    world.cluster.servers["s1"].witness.snapshot_way = SnapshotWay.FORK
+    monkeypatch.setattr(replay_limit, "LONG_REPLAY_S", 1)
+    monkeypatch.setattr(simulated, "DEATHS", 1)
+    world.work(7)
+    world.run(20)
+    status = world.node("s1").status()
+    assert not (world.with_extras() or status.snapshots.taking.failure or status.waiting_for)
+    assert "the last one has failed" in world.sentences("s1", "long_replay")[0]
+    monkeypatch.setattr(simulated, "DEATHS", 0)
+    world.work(10)
+    world.wait(world.with_extras)
+
+
+@pytest.mark.parametrize(
+    ("settings", "words"),
+    [
+        ({"max_replay_time": None}, ["Set max_replay_time"]),
+        ({"check_percent": 0}, ["check_percent is 0"]),
+        ({"max_replay_time": 0}, []),
+    ],
+)
+def test_without_them_a_note_says_why_the_replay_takes_a_minute(settings, words):
+    world = Hashed(size=1, **settings)
+    world.cluster.servers["s1"].apply_seconds = 20
+    for count in range(1, 5):
+        assert count > 3 or not world.sentences("s1", "long_replay")
+        world.node("s1").propose(b"[%d, 1]" % count)
+        world.run(25)
+    notes = world.sentences("s1", "long_replay")
+    assert all(each in note and "about 80 s" in note for each, note in zip(words, notes, strict=True))
+    assert not (world.with_extras() or world.node("s1").status().waiting_for)
+
+
+# -- when it counts
+
+
+def test_it_is_a_temporary_file_until_a_later_check_has_agreed():
+    world = Typed()
+    until_one_waits(world, "s1")
+    assert not world.files_of("s1", ".snapshot")
+    world.wait(lambda: world.extra_of("s1"), 3)
+    assert world.node("s1").sessions.comparisons.last.agreed["s1"].index > world.extra_of("s1").last_index
+
+
+def test_a_server_whose_state_differs_keeps_none():
+    world = Typed()
+    *_, odd = world.roles()
+    until_one_waits(world, odd)
+    world.cluster.record.skews[odd] = b"differs"
+    world.run(5)
+    assert {*world.with_extras()} == {*world.ids} - {odd}
+    assert not world.files_of(odd, "/snapshots/")
+
+
+def test_a_digest_without_a_majority_vouches_for_nothing():
+    world = Typed()
+    for name in "s2", "s3":
+        world.cluster.servers[name].witness.digest_method = name
+    world.work(6)
+    assert not world.with_extras() and world.files_of("s1", ".tmp")
+
+
+def test_another_snapshot_aborts_the_one_that_waits():
+    world, taken = Typed(), []
+    until_one_waits(world, "s1")
+    for _ in range(2):
+        world.node("s1").take_snapshot().addBoth(taken.append)
+    world.wait(lambda: len(taken) == 2, 0.3)
+    world.run(5)
+    assert [*world.node("s1")._store.snapshots.kept()] * 2 == taken
+    assert len(world.files_of("s1", "/snapshots/")) == 1
+
+
+def test_an_operators_snapshot_is_regular_even_if_nothing_was_applied_since():
+    world = Unprotected(size=1, max_replay_time=100)
+    world.work(COMMAND_S)
+    world.wait(world.with_extras)
+    index = world.extra_of("s1").last_index
+    world.node("s1").take_snapshot()
+    world.run(1)
+    assert world.node("s1").snapshots.regular_index == index and not world.files_of("s1", ".timed")
+
+
+def test_the_last_server_with_the_active_code_vouches_for_itself_and_a_standby_takes_none():
+    world = Typed()
+    for name in "s2", "s3":
+        world.deploy(name, capped)
+    world.work(6, amount=5000)
+    assert world.with_extras() == ["s1"]
+
+
+def test_checks_do_not_wait_for_a_server_that_replays():
+    world = Typed(insists_on_kept_entries=True)
+    leader, _, late = world.roles()
+    world.kill(late)
+    world.work(10)
+    world.start(late)
+    world.work(10)
+    assert world.node(late)._server.is_replaying
+    assert world.node(leader).status().snapshots.replay_s < 5.5
+
+
+def test_a_wrong_replay_from_it_meets_a_digest():
+    world = Typed(code=priced)
+    world.work(5)
+    world.run(3)
+    world.start_again(*world.ids, price="2")
+    world.wait(world.all_refuse)
+    assert len(world.with_extras()) == 3
+    world.start_again(*world.ids)
+    assert (world.sell(0), world.alarms()) == (25, [])
+
+
+# -- the log
+
+
+@pytest.mark.parametrize("kind", [Typed, Hashed, Unhashed])
+def test_a_server_that_has_missed_much_gets_one_transfer(kind):
+    world = kind()
+    leader, follower, late = world.roles()
+    world.kill(late)
+    world.work(24 if kind is Unhashed else 10)
+    world.start(late)
+    world.wait(lambda: world.serves(late), 8)
+    world.work(8)
+    assert [world.node(name).status().snapshots.received for name in (leader, follower, late)] == [0, 0, 1]
+
+
+def test_a_new_server_gets_a_transfer_also_after_all_have_restarted():
+    world = Typed(passive=1)
+    world.work(12)
+    world.start_again(*world.ids)
+    world.wait_for_service()
+    assert all(world.node(each).raft.log.base_index == world.extra_of(each).extra.previous_index for each in world.ids)
+    world.start("s4", first)
+    world.cluster.elect().change_membership(Change(voters=("s4",)))
+    world.wait(lambda: world.node("s4").snapshots.regular_index and world.serves("s4"), 8)
+
+
+@pytest.mark.parametrize(
+    ("kind", "settings"), [(Typed, {"insists_on_kept_entries": True}), (Unhashed, {"max_replay_time": None})]
+)
+def test_the_log_stays_in_memory_for_a_user_who_has_chosen_so(kind, settings):
+    world = kind(size=1, **settings)
+    world.work(24)
+    assert world.node("s1").status().snapshots.taking.taken > 1
+    assert world.node("s1").raft.log.first_index == 1
+
+
+def test_a_connected_follower_with_a_slow_disk_gets_entries():
+    world = Unprotected(max_replay_time=100, max_append_bytes=50, max_inflight_bytes=100)
+    leader, _, slow = world.roles()
+    world.cluster.servers[slow].disk_seconds = lambda: 0.9
+    for _ in range(20):
+        world.sell(1, leader)
+        world.run(0.1)
+    assert world.node(slow).raft.log.last_index < world.extra_of(leader).extra.previous_index
+    assert world.totals() == [20] * 3
+    assert world.node(leader).status().snapshots.sent == 0 < world.node(leader).raft.log.base_index
+
+
+def test_the_snapshot_that_is_being_sent_stays_the_newest():
+    world = Typed()
+    leader, _, late = world.roles()
+    world.kill(late)
+    world.work(9)
+    world.cluster.servers[late].snapshot_seconds = lambda: 6.0
+    world.start(late)
+    world.wait(lambda: world.node(leader).status().snapshots.transfers)
+    sent = world.extra_of(leader)
+    world.work(7)
+    assert world.node(leader).status().snapshots.transfers and world.extra_of(leader) == sent
+    world.cluster.servers[late].snapshot_seconds = lambda: 0.0
+    world.wait(lambda: world.extra_of(leader) != sent)
+
+
+def files_and_regular_snapshots(**settings):
+    """Return, after each stretch of work and a crash, the newest regular snapshot and the oldest file of the log."""
+    world = Typed(size=1, snapshot_log_bytes=6000, log_keep_entries=60, **settings)
+    world.cluster.servers["s1"].apply_seconds = 0.1
+    found = []
+    for _ in range(8):
+        world.work(5)
+        world.run(3)
+        on_disk = world.node("s1")._store._store._wal.segments[0].header.first_index
+        found.append((world.node("s1").snapshots.regular_index, on_disk, bool(world.extra_of("s1"))))
+        world.start_again("s1")
+        world.wait_for_service()
+    return found
+
+
+def test_regular_snapshots_and_the_files_of_the_log_still_go_by_bytes_across_restarts():
+    found = files_and_regular_snapshots(max_replay_time=500)
+    regular = sorted({0, *(index for index, _, _ in found)})
+    assert len(regular) > 2 and sum(has_extra for _, _, has_extra in found) > 4, found
+    for index, on_disk, _ in found:
+        older = regular[regular.index(index) - 1] if index > regular[1] else index
+        assert on_disk <= max(1, min(older, index - 60) + 1), found
+    assert found[-1][1] > 1
+
+
+def test_a_server_whose_timed_snapshot_is_gone_replays_the_whole_log():
+    world = Typed(size=1, log_keep_entries=0)
+    world.work(12)
+    assert world.node("s1").raft.log.base_index > 30
+    [path] = world.files_of("s1", ".snapshot")
+    world.kill("s1")
+    world.cluster.servers["s1"].disk.remove_file(path)
+    world.start("s1")
+    assert not world.files_of("s1", ".timed")
+    assert world.sell(0) == 60
+
+
+def test_the_leader_still_knows_who_was_removed():
+    world = Typed()
+    leader, _, removed = world.roles()
+    world.node(leader).change_membership(Change(removed=(removed,)))
+    world.run(1)
+    world.kill(removed)
+    world.work(9)
+    raft = world.node(leader).raft
+    assert raft.log.base_index > raft.memberships.current_index
+    assert raft.memberships.index_at(0) == 1
+
+
+# -- who leads
+
+
+@pytest.mark.parametrize("has_ready_voter", [True, False])
+def test_a_new_leader_that_is_behind_gives_way(has_ready_voter):
+    world = Typed()
+    leader, other, slow = world.roles()
+    world.run(1)
+    for name, seconds in (leader, 0), (other, 0 if has_ready_voter else 0.1), (slow, 0.1):
+        world.cluster.servers[name].apply_seconds = seconds
+    client = world.client([leader])
+    for _ in range(150):
+        world.begin_sale(client, 1)
+        world.run(0.02)
+    world.sell(1, leader)
+    world.cluster.network.cut(leader, other)
+    world.sell(1, leader)
+    world.kill(leader)
+    world.wait(lambda: world.node(slow).raft.leader_id == slow)
+    world.run(4)
+    assert world.node(other).raft.leader_id == (other if has_ready_voter else slow)
+
+
+def test_a_leader_that_falls_behind_in_its_own_term_stays():
+    world = Hashed()
+    world.run(1)
+    leader = world.cluster.elect()
+    term = leader.raft.term
+    leader.succession.speed.update = lambda *facts: None
+    for name in world.roles()[1:]:
+        world.cluster.servers[name].apply_seconds = 0
+    session = []
+    leader.open_session().addCallback(session.append)
+    world.wait(lambda: session)
+    for number in range(30):
+        leader.propose(b"[%d, 1]" % number)
+        session[0].propose(b"[%d, 1]" % number)
+    world.wait(lambda: leader.succession.has_backlog)
+    world.run(3)
+    assert leader.raft.term == term
+
+
+@pytest.mark.parametrize("is_gaining", [True, False])
+def test_a_server_that_replays_says_how_long_that_will_last(is_gaining):
+    world = Typed(max_replay_time=0)
+    *_, late = world.roles()
+    world.work(12)
+    world.start_again(late)
+    if not is_gaining:
+        world.cluster.servers[late].apply_seconds = 0.5
+        world.work(5)
+        assert world.sentences(late, "replaying")[0].endswith("It gains nothing on the leader.")
+        return
+    world.run(6)
+    told_s = int(re.search(r"The rest takes about (\d+) s\.", world.sentences(late, "replaying")[0])[1])
+    began = world.cluster.clock.seconds()
+    world.wait(lambda: world.serves(late))
+    assert world.cluster.clock.seconds() - began == pytest.approx(told_s, abs=2.5)
