@@ -95,6 +95,12 @@ def test_greenlets_and_real_threads_share_a_client(options):
     assert output_with_gevent(f"gevent.monkey.patch_all({options})", GREENLETS_AND_THREADS) == ["True"]
 
 
+def test_they_also_do_without_the_private_function_of_gevent():
+    # gevent's own modules still need the name, so only the view from outside loses it.
+    patch = "gevent.monkey.patch_all(thread=False); gevent.hub = type('hub', (), {'Hub': gevent.hub.Hub})"
+    assert output_with_gevent(patch, GREENLETS_AND_THREADS) == ["True"]
+
+
 HANDLER = """
 import signal
 silent = socket.create_server(("127.0.0.1", 0))

@@ -23,7 +23,6 @@ from importlib.machinery import ModuleSpec
 import attrs
 import pytest
 from OpenSSL import SSL
-from sortedcontainers import SortedList
 from treq.client import HTTPClient
 from twisted.conch.manhole import ManholeInterpreter
 from twisted.web.client import Agent
@@ -44,7 +43,7 @@ DOCUMENTED = {
 UNDOCUMENTED = {
     "_thread:RLock": "a lock that gevent doesn't replace",
     "_socket:socket": "a socket that gevent doesn't replace",
-    "gevent.hub:_get_hub": "whether a thread has greenlets; the public `get_hub` would make a hub",
+    "gevent.hub:_get_hub": "whether a thread has greenlets; the fallback, `get_hub`, makes a hub",
     "_io:open": "the import system opens files with it, and a replay redirects that",
     "importlib._bootstrap_external:_os": "Python's finders must see the archived files",
     "importlib._bootstrap:_handle_fromlist": "a frame of this name means `from x import y`",
@@ -57,8 +56,6 @@ UNDOCUMENTED = {
     "hashed:_attrs_cached_hash": "a cached hash is no part of a value",
     "attr._make:_CountingAttr": "the class of `attrs.field()`, for advice in an error",
     "os:_Environ": "the class of `os.environ`, whose use in a command gives a warning",
-    "sorted_list:_lists": "frees a large sorted set in slices",
-    "twisted.internet.task:react(_reactor)": "`raftctl` passes a reactor with a monotonic clock",
     "twisted.internet.base:ReactorBase._registerAsIOThread": "an embedded reactor isn't the process's I/O thread",
     "asyncio_reactor:_asyncioEventloop": "restores the clock in the loop's next turn",
     "twisted.internet.tcp:Port._shouldShutdown": "frees an adopted port although forked children have it",
@@ -117,7 +114,6 @@ def samples() -> dict[str, object]:
         "spec": spec,
         "runner": runner,
         "hashed": attrs.make_class("Hashed", [], frozen=True, unsafe_hash=True, cache_hash=True)(),
-        "sorted_list": SortedList(),
         "asyncio_reactor": reactor,
         "descriptor": FileDescriptor(reactor),
         "treq_client": HTTPClient(Agent(reactor)),

@@ -46,19 +46,24 @@ def current_task() -> tuple[int, int]:
 
 def is_in_hub() -> bool:
     """Return whether gevent's event loop runs this. It runs the handler of a signal if all greenlets are waiting."""
-    return (gevent := _gevent()) is not None and gevent.getcurrent() is gevent.hub._get_hub()
+    return (gevent := _gevent()) is not None and isinstance(gevent.getcurrent(), gevent.hub.Hub)
 
 
 def acquire(lock: threading.Lock, timeout_s: float) -> bool:
     """Wait for a lock, and return whether it was acquired. Other greenlets run meanwhile, since one may release it."""
     gevent = _gevent()
-    # A thread without a hub has no other greenlets. A new hub would leave its files open when the thread ends.
-    if gevent is None or type(lock).__module__ != "_thread" or gevent.hub._get_hub() is None or is_in_hub():
+    # A thread without a hub has no other greenlets.
+    if gevent is None or type(lock).__module__ != "_thread" or not _has_hub(gevent) or is_in_hub():
         return lock.acquire(timeout=timeout_s)
     began_at = monotonic()
     while not (is_acquired := lock.acquire(False)) and (waited_s := monotonic() - began_at) < timeout_s:
         gevent.sleep(min(max(MIN_POLL_S, waited_s / 4), MAX_POLL_S))
     return is_acquired
+
+
+def _has_hub(gevent: Any) -> bool:
+    # The public function is only the fallback: it makes a hub, which leaves its files open when the thread ends.
+    return getattr(gevent.hub, "_get_hub", gevent.get_hub)() is not None
 
 
 def _gevent() -> Any:

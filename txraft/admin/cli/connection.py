@@ -307,7 +307,7 @@ def run_reactor(work: Callable[[Any], Deferred[int]], screen: Screen) -> int:
 
     use_monotonic_clock(reactor)
     try:
-        react(main, _reactor=reactor)
+        react(main)
     except SystemExit as end:
         if not ended and not end.code:
             screen.say(screen.if_interrupted)

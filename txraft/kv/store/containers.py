@@ -191,8 +191,7 @@ class SortedSet:
 
     def parts(self) -> list[Any]:
         """Return the dicts and lists that hold the members, for `Garbage`."""
-        # A SortedList has no public way to its short lists. `clear` would free them all at once.
-        return [self.scores, *self.order._lists]
+        return [self.scores, self.order]
 
 
 Collection = Hash | PlainSet | SortedSet
