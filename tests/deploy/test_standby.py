@@ -6,9 +6,10 @@ from twisted.python.failure import Failure
 from tests.support.manhole import Telnet
 from tests.support.simulated_deployments import World, show_code
 from tests.support.simulated_plugins import PluginWorld
-from tests.support.tills import capped, plain_capped
+from tests.support.tills import capped, first, plain, plain_capped
 from txraft.admin.operations.operations import Operations
 from txraft.admin.problems import problem_of
+from txraft.core.change import Change
 from txraft.deploy.rules.facts import Unconfirmed
 from txraft.errors import ChangeRefused, ChangeUnderWay
 
@@ -99,6 +100,25 @@ def test_a_standby_sends_clients_only_to_a_leader_that_serves():
     world.wait(world.cluster.leader)
     sentence = refusal_of(world.cluster.leader())
     assert sentence.startswith("The cluster can't answer yet") and sentence.endswith("again soon. Nothing was done.")
+
+
+@pytest.mark.parametrize(
+    ("kind", "previous", "active", "code"),
+    [(World, first, capped, "code_differs"), (PluginWorld, plain, plain_capped, "changed_code")],
+)
+def test_a_new_host_with_the_previous_code_is_told_to_install_the_active_code(kind, previous, active, code):
+    world = kind(size=1, passive=1, code=active)
+    world.sell(5000)
+    world.start("s2", previous)
+    world.node("s1").change_membership(Change(learners=("s2",)))
+    amounts = [5000]
+    world.keep_selling(amounts, pause_s=0.5)
+    world.wait(lambda: code in world.reasons("s2"))
+    amounts.clear()
+    sentence = world.reasons("s2")[code].sentence
+    assert "install the active code here" in sentence and "old code" not in sentence
+    world.deploy("s2", active)
+    world.check(active)
 
 
 def test_each_server_says_when_an_operator_must_act():

@@ -117,7 +117,7 @@ def failed(facts: Facts, changed: str, error: MachineError) -> Reason:
     sentence = (
         f"This server's changed code{changed} has failed before it became active: {error}{raised}. The server's log "
         f"has the traceback. {meanwhile}. Until it restarts, this server doesn't count towards the majority that the "
-        "new code needs. Undo the deployment here, or deploy corrected code. See "
+        "new code needs. Install the active code here, or deploy corrected code. See "
         "docs/deploy-reference.md#a-release-that-fails."
     )
     return Reason(reason_codes.CODE_DIFFERS, sentence, is_out=True)
@@ -205,7 +205,8 @@ def _standby(found: Found, risk: str) -> str:
     )
     return (
         f"This server's code differs from the active code{found.changes}, so another server answers its clients."
-        f"{differs if found.differs else ''} Finish the deployment on the other servers, or undo it here.{advice}"
+        f"{differs if found.differs else ''} Finish the deployment on the other servers, or install the active "
+        f"code here.{advice}"
     )
 
 
@@ -265,9 +266,10 @@ def _difference(found: Found) -> str:
     return (
         f"This server's changed code{found.changes} gives another state than the active code, in "
         f"{', '.join(found.parts)}. No client has seen that state. But this server couldn't take over after a crash, "
-        f"because {found.why_no_copy}. If the source archive is missing, start the old code here once. Otherwise, "
-        "deploy to the other servers although this one isn't ready, and stop the last old server with SIGTERM, so that "
-        "it passes its state on. See docs/deploy-reference.md#if-the-source-archive-cant-run."
+        f"because {found.why_no_copy}. If this host is new or has missed a deployment, install the active code here. "
+        "If its code is meant to become active, deploy to the other servers although this one isn't ready, and stop "
+        "the last old server with SIGTERM, so that it passes its state on. See "
+        "docs/deploy-reference.md#if-the-source-archive-cant-run."
     )
 
 
