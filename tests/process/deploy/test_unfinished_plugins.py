@@ -159,3 +159,24 @@ def test_new_code_that_cannot_restore_the_old_snapshot_stops_at_once(running):
     crash(cluster, release)
     assert host.process.wait(DEADLINE_S) == 1 and "cannot be restored from the snapshot" in host.output
     assert snapshots_of(host) == before
+
+
+@pytest.mark.parametrize("is_edited", [False, True])
+def test_the_log_stands_in_for_a_restore_that_is_still_pass(running, is_edited):
+    release = shop("Book.restore = lambda self, chunks: None\n")
+    cluster = running(release)
+    await_timed_checks(cluster)
+    crash(cluster, release.edited() if is_edited else release)
+    assert cluster.outcome() == KEPT
+    assert cluster.logs().count("`restore` has read no chunk") == 1
+
+
+def test_a_server_stops_if_a_failing_restore_has_filled_a_class_attribute(running):
+    shared = "del Book.__init__\nBook.orders = {}\n"
+    cluster = running(shop(shared + HALF_A_RESTORE))
+    [host] = cluster.hosts
+    await_timed_checks(cluster)
+    crash(cluster)
+    assert host.process.wait(DEADLINE_S) == 1 and "cannot be restored from the snapshot" in host.output
+    host.start(shop(shared))
+    assert cluster.outcome() == KEPT

@@ -8,22 +8,23 @@ enough, the server then starts from an older snapshot, or from entry 1.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import weakref
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
 from typing import Any
 
 from twisted.logger import Logger
 
 from txraft.core.raft import Raft
-from txraft.deploy.control_run import outline
 from txraft.deploy.replicas.confirmation import checks_from
-from txraft.deploy.replicas.digests import chunks_of
 from txraft.deploy.replicas.timed_checks import is_timed_check
+from txraft.deploy.replicas.untouched import Untouched
 from txraft.deploy.rules.own_code import id_of
 from txraft.deploy.tracked_state import TrackedState
 from txraft.errors import MachineError
 from txraft.interfaces import IStateMachine
 from txraft.node.local_server import LocalServer
-from txraft.node.machine.state import Restoring, read_snapshot
+from txraft.node.machine.state import Restoring, prepare, read_snapshot
 from txraft.node.snapshots.keeper import SnapshotKeeper
 from txraft.seams import ISnapshotStore, Snapshot
 from txraft.sessions.active_code import Activate
@@ -56,8 +57,14 @@ class TimedStart:
         :raises MachineError: `restore` has raised, and the log can't make up for that snapshot.
         """
         snapshot: Snapshot | None = newest
-        while snapshot is not None and not await self._try(raft, snapshot):
-            snapshot = await self._older(snapshot)
+        try:
+            while snapshot is not None and not await self._try(raft, snapshot):
+                snapshot = await self._older(snapshot)
+        except MachineError as failed:
+            if not isinstance(failed.__cause__, _Ignored):
+                raise
+            await self._start_anyway(raft, newest)
+            return
         if not self._skipped or not self._is_starting(raft):
             return
         if snapshot is None:
@@ -66,6 +73,21 @@ class TimedStart:
         first_index = raft.applied_index + 1
         for skipped, error in self._skipped:
             await self._withdraw(skipped, error, first_index)
+
+    async def _start_anyway(self, raft: Raft, newest: Snapshot) -> None:
+        """Start from a snapshot that `restore` ignores. The machine may have its state from elsewhere."""
+        # `restore` has had its call for this snapshot, unless an older one was tried since.
+        restore = await prepare(self._store, self._state, newest, has_state=lambda chunks: not self._skipped)
+        if not self._is_starting(raft):
+            return
+        raft.rewind(newest.meta.last_index)
+        self._keeper.become(restore)
+        _log.warn(
+            "the state machine's `restore` has read no chunk of the snapshot at entry {index}, and the log can't "
+            "replace that snapshot. So the state may lack all commands up to there. To get them back, stop this server "
+            "before the next command, and correct `restore`; see docs/snapshots.md#timed-snapshots",
+            index=newest.meta.last_index,
+        )
 
     def _is_starting(self, raft: Raft) -> bool:
         """Return False if the server has stopped meanwhile, or has got a newer snapshot from the leader."""
@@ -81,15 +103,24 @@ class TimedStart:
             return False
         if not self._is_starting(raft):
             return True
-        untouched = _Untouched(self._state.machine)
+        untouched = Untouched(self._state.machine, self._state.code.modules if self._state.code else ())
+        restoring.restore = partial(_restore_watched, self._state, untouched)
         raft.rewind(index)
         try:
             self._keeper.become(restoring.finish)
         except MachineError as error:
-            can_skip = await self._can_skip(raft, snapshot) and await self._has_own_code(raft, snapshot, restoring)
+            cause = error.__cause__
+            untouched.record_changes()
+            can_skip = await self._can_skip(raft, snapshot)
+            if isinstance(cause, _Ignored):
+                can_skip = can_skip and cause.is_untouched
+            elif can_skip and await self._has_own_code(raft, snapshot, restoring) and self._is_starting(raft):
+                can_skip = self.build is not None and self._state.run(untouched.bring_back, self.build, cause)
+            else:
+                can_skip = False
             if not self._is_starting(raft):
                 return True
-            if not (can_skip and self.build and self._state.run(untouched.bring_back, self.build, error.__cause__)):
+            if not can_skip:
                 raise
             self._skipped.append((snapshot, error))
             return False
@@ -134,75 +165,46 @@ class TimedStart:
             return
         self._keeper.cannot_restore = True
         _log.warn(
-            "the state machine's `restore` has raised {why!r} for the snapshot at entry {index}. Nothing is "
+            "the state machine's `restore` has {fault} the snapshot at entry {index}. Nothing is "
             "lost: this server replays the log from entry {first}, and takes no timed snapshots until its restart. "
             "Correct `restore`, since a later start needs it. Then delete {path}, where the snapshot is now",
-            why=error.__cause__,
+            fault="read no chunk of" if isinstance(error.__cause__, _Ignored) else f"raised {error.__cause__!r} for",
             index=index,
             first=first_index,
             path=await self._store.withdraw(snapshot, f"before-replay-{index}"),
         )
 
 
-class _Untouched:
-    """
-    Remembers a machine that has had no command yet, since a failing `restore` may leave it half changed.
+class _Ignored(Exception):
+    """`restore` has returned without reading its chunks, and the machine lacks their state."""
 
-    The node and the plugin's service hold that object, so it can't be replaced. It gets a new machine's attributes
-    instead, except for those that the service has set up.
-    """
-
-    def __init__(self, machine: IStateMachine) -> None:
-        self._machine = machine
-        self._attributes = _attributes_of(machine)
-        self._outlines = _outlines_of(machine)
-
-    def bring_back(self, build: Callable[[], IStateMachine], raised: BaseException | None) -> bool:
-        """
-        Make the machine a newly built one again. Return False if its snapshot shows that this hasn't worked.
-
-        :param raised: what `restore` has raised. After a stub, the machine usually keeps all its objects.
-        """
-        machine = self._machine
-        try:
-            new = build()
-            built = _outlines_of(new)
-            for name, value in self._attributes.items():
-                if built.get(name) != self._outlines[name] or isinstance(value, str | bytes):
-                    object.__setattr__(new, name, value)
-            _set_attributes(machine, self._attributes)
-            is_stub = isinstance(raised, NotImplementedError)
-            if is_stub and _outlines_of(machine) == self._outlines and _bytes_of(machine) == _bytes_of(new):
-                return True
-            _set_attributes(machine, _attributes_of(new))
-            if hasattr(new, "__dict__"):
-                # An attribute may be a table of the new machine's methods.
-                object.__setattr__(new, "__dict__", vars(machine))
-            # With a time stamp, even the same machine's snapshots differ.
-            before, own, after = map(_bytes_of, (new, machine, new))
-            return _outlines_of(machine) == self._outlines and (own == before or before != after)
-        except Exception:
-            # `build` and `snapshot` may raise anything.
-            return False
+    def __init__(self, is_untouched: bool) -> None:
+        self.is_untouched = is_untouched
 
 
-def _attributes_of(machine: object) -> dict[str, object]:
-    """Return the attributes of an instance, including those in slots."""
-    state: Any = object.__getstate__(machine)
-    in_dict, in_slots = state if isinstance(state, tuple) else (state, None)
-    return {**(in_dict or {}), **(in_slots or {})}
+class _Chunks(list[bytes]):
+    """The argument of `restore`, which records whether a chunk was taken."""
+
+    is_read = False
+
+    def __iter__(self) -> Iterator[bytes]:
+        self.is_read = True
+        return super().__iter__()
+
+    def __getitem__(self, key: Any) -> Any:
+        self.is_read = True
+        return super().__getitem__(key)
 
 
-def _set_attributes(machine: object, attributes: dict[str, object]) -> None:
-    for name in _attributes_of(machine).keys() - attributes.keys():
-        object.__delattr__(machine, name)
-    for name, value in attributes.items():
-        object.__setattr__(machine, name, value)
-
-
-def _outlines_of(machine: object) -> dict[str, str]:
-    return {name: outline(value) for name, value in _attributes_of(machine).items()}
-
-
-def _bytes_of(machine: IStateMachine) -> bytes:
-    return b"".join(chunks_of(machine))
+def _restore_watched(state: TrackedState, untouched: Untouched, chunks: Sequence[bytes]) -> None:
+    """Call the machine's `restore`, and raise `_Ignored` if that turns out to be a stub such as `pass`."""
+    watched = _Chunks(chunks)
+    state.machine.restore(watched)
+    if watched.is_read or watched != chunks or not any(chunks):
+        return
+    # A lazy `restore` keeps the chunks for later. A machine without a state, or with a file of its own, needs none.
+    kept = weakref.ref(watched)
+    del watched
+    is_untouched = untouched.looks_the_same()
+    if kept() is None and not state.run(untouched.has_state, chunks):
+        raise _Ignored(is_untouched)

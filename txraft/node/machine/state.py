@@ -319,10 +319,12 @@ class Restoring:
 
     :ivar is_empty: whether the snapshot has no bytes of the machine so far.
     :ivar sessions: the snapshot's table of sessions.
+    :ivar restore: if set, `finish` calls it instead of the machine's `restore`.
     """
 
     def __init__(self, state: State, snapshot: Snapshot, has_state: HasState | None = None) -> None:
         self.is_empty = True
+        self.restore: Callable[[Sequence[bytes]], None] | None = None
         self._machine: Any = state.machine
         self._state, self._has_state = state, has_state
         self.sessions = SessionTable()
@@ -371,7 +373,7 @@ class Restoring:
         if self._prepared is not None:
             self._prepared.finish()
         elif self._has_state is None or not self._has_state(self._chunks):
-            self._machine.restore(self._chunks)
+            (self.restore or self._machine.restore)(self._chunks)
 
     def _attempt(self, step: Callable[[], None]) -> None:
         """

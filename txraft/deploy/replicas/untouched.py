@@ -1,0 +1,172 @@
+"""
+Finds out what an unfinished `restore` has done to a new machine, so that a replay never begins on half a state.
+
+The state may also be in a class attribute or a global variable, which a newly built machine would share. So the server
+records what the machine's objects contain before each `restore`. It calls no method of the machine for that, because
+the start of a correct plugin must stay as it is.
+"""
+
+from __future__ import annotations
+
+import gc
+import sys
+import zlib
+from array import array
+from collections import deque
+from collections.abc import Callable, Collection, Iterable, Sequence
+from contextlib import suppress
+from types import FunctionType, ModuleType
+from typing import Any
+
+from txraft.deploy.control_run import outline
+from txraft.deploy.replicas.digests import chunks_of
+from txraft.interfaces import IStateMachine
+
+_MAX_OBJECTS = 50_000
+_MAX_FOLLOWED = 1000
+"""The search follows so many items of each container, so that a large constant table doesn't delay the start."""
+
+_PLAIN = (int, str, float, bool, bytes, type(None))
+_STATELESS = frozenset({"txraft", "twisted", "zope", "asyncio", "logging", "threading", "functools"})
+"""Objects of these packages hold no state of a plugin, but may change at any call, as loggers and caches do."""
+
+
+class Untouched:
+    """
+    Remembers a machine that has had no command yet, since a failing `restore` may leave it half changed.
+
+    The node and the plugin's service hold that object, so it can't be replaced. It gets a new machine's attributes
+    instead, except for those that the service has set up.
+    """
+
+    def __init__(self, machine: IStateMachine, modules: Iterable[str] = ()) -> None:
+        """:param modules: the names of the user's modules, whose variables and classes may hold state."""
+        self._machine = machine
+        self._attributes = _attributes_of(machine)
+        self._outlines = _outlines_of(machine)
+        self._modules = {*modules}
+        self._objects = self._find_objects()
+        self._damaged: set[int] = set()
+
+    def _find_objects(self) -> dict[int, tuple[object, list[object]]]:
+        """Return the objects that may hold state, nearest first, by id. Each comes with what it contains now."""
+        machine = self._machine
+        attributes = [*_attributes_of(machine).values()]
+        found: dict[int, tuple[object, list[object]]] = {id(machine): (machine, attributes)}
+        queue = deque([*attributes, type(machine), *map(sys.modules.get, sorted(self._modules))])
+        while queue and len(found) < _MAX_OBJECTS:
+            value = queue.popleft()
+            if id(value) not in found and type(value) not in _PLAIN:
+                contents = _contents_of(value, self._modules)
+                found[id(value)] = value, contents
+                if len(queue) < _MAX_OBJECTS:
+                    queue.extend(contents[:_MAX_FOLLOWED])
+        return found
+
+    def _changed(self, ids: Iterable[int]) -> set[int]:
+        """Return the ids of those of these objects whose contents have changed, apart from the machine itself."""
+        recorded = (self._objects[each] for each in ids if each != id(self._machine))
+        return {
+            id(value) for value, old in recorded if _marks(old, id) != _marks(_contents_of(value, self._modules), id)
+        }
+
+    def record_changes(self) -> None:
+        """Find the objects that `restore` has changed. Call this at once, before the service changes others."""
+        self._damaged = self._changed(self._objects)
+
+    def looks_the_same(self) -> bool:
+        """Return whether the machine still has its first values. A new empty dict is as good as the old one."""
+        before = [_marks(contents, type) for _, contents in self._objects.values()]
+        return before == [_marks(contents, type) for _, contents in self._find_objects().values()]
+
+    def has_state(self, chunks: Sequence[bytes]) -> bool:
+        """Return whether the machine's snapshot has the bytes of these chunks."""
+        try:
+            return _bytes_of(self._machine) == b"".join(chunks)
+        except Exception:
+            # `snapshot` may raise anything for an empty state.
+            return False
+
+    def bring_back(self, build: Callable[[], IStateMachine], raised: BaseException | None) -> bool:
+        """
+        Make the machine a newly built one again. Return False if a trace of `restore` remains.
+
+        :param raised: what `restore` has raised. After a stub, the machine usually keeps all its objects.
+        """
+        machine = self._machine
+        try:
+            new = build()
+            built = _outlines_of(new)
+            for name, value in self._attributes.items():
+                if built.get(name) != self._outlines[name] or isinstance(value, str | bytes):
+                    object.__setattr__(new, name, value)
+            _set_attributes(machine, self._attributes)
+            is_stub = isinstance(raised, NotImplementedError) and not self._damaged
+            if is_stub and _outlines_of(machine) == self._outlines and _bytes_of(machine) == _bytes_of(new):
+                return True
+            _set_attributes(machine, _attributes_of(new))
+            if hasattr(new, "__dict__"):
+                # An attribute may be a table of the new machine's methods.
+                object.__setattr__(new, "__dict__", vars(machine))
+            if self._changed(self._damaged & self._find_objects().keys()):
+                # The new machine shares these objects, so its snapshot would show no difference.
+                return False
+            # With a time stamp, even the same machine's snapshots differ.
+            before, own, after = map(_bytes_of, (new, machine, new))
+            return _outlines_of(machine) == self._outlines and (own == before or before != after)
+        except Exception:
+            # `build` and `snapshot` may raise anything.
+            return False
+
+
+def _contents_of(value: Any, modules: Collection[str]) -> list[object]:
+    """Return the values in an object. Classes, functions and modules have some only if they belong to `modules`."""
+    kind = type(value)
+    module = str(getattr(kind, "__module__", ""))
+    package = module.partition(".")[0]
+    if issubclass(kind, type | ModuleType):
+        # `vars` would trigger a lazy import.
+        space = {**object.__getattribute__(value, "__dict__")}
+        is_users = str(space.get("__module__", space.get("__name__"))) in modules
+        return [each for name, each in space.items() if _is_variable(str(name))] if is_users else []
+    if kind is FunctionType:
+        return [value.__defaults__, value.__kwdefaults__, value.__closure__] if value.__module__ in modules else []
+    if kind in (bytearray, array):
+        return [zlib.crc32(value)]
+    if package == "sqlite3":
+        # Only an open connection has this count.
+        with suppress(Exception):
+            return [value.total_changes]
+    return [] if package in _STATELESS and module not in modules else gc.get_referents(value)
+
+
+def _is_variable(name: str) -> bool:
+    """Return False for Python's own names, which it may add at any time. A default of `__init__` may hold state."""
+    return name == "__init__" or not name.endswith("__")
+
+
+def _marks(values: list[object], mark: Callable[[object], object]) -> list[object]:
+    """Make values comparable without calling a user's `__eq__`: `mark` stands in for all but numbers and texts."""
+    return [each if type(each) in _PLAIN else mark(each) for each in values]
+
+
+def _attributes_of(machine: object) -> dict[str, object]:
+    """Return the attributes of an instance, including those in slots."""
+    state: Any = object.__getstate__(machine)
+    in_dict, in_slots = state if isinstance(state, tuple) else (state, None)
+    return {**(in_dict or {}), **(in_slots or {})}
+
+
+def _set_attributes(machine: object, attributes: dict[str, object]) -> None:
+    for name in _attributes_of(machine).keys() - attributes.keys():
+        object.__delattr__(machine, name)
+    for name, value in attributes.items():
+        object.__setattr__(machine, name, value)
+
+
+def _outlines_of(machine: object) -> dict[str, str]:
+    return {name: outline(value) for name, value in _attributes_of(machine).items()}
+
+
+def _bytes_of(machine: IStateMachine) -> bytes:
+    return b"".join(chunks_of(machine))
