@@ -86,7 +86,8 @@ class Stopping:
         for _ in range(2):
             changed_index = state.changed_index
             is_unfit = state.unconfirmed_index or state.has_inactive_plugin or not self._server.may_share_state
-            if is_unfit or self._snapshots.cannot_restore or changed_index <= self._snapshots.newest_index:
+            doubts_restore = self._snapshots.cannot_restore or state.has_unverified_rebuild
+            if is_unfit or doubts_restore or changed_index <= self._snapshots.newest_index:
                 return
             try:
                 if (await self._snapshots.take()).meta.last_index >= changed_index:

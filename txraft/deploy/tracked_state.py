@@ -37,6 +37,9 @@ class TrackedState(State):
     :ivar other_state: how the state has first differed from a trusted digest, unless it has matched one since.
     :ivar dispute: how a replay by the active code went wrong, unless the state has been repaired since. Peers may have
         made the same mistake, see `recovery.is_disputed`.
+    :ivar has_unverified_rebuild: whether this state differed in timed checks, and none has agreed since its rebuild.
+        The cause may be a `restore` that keeps old data, which the rebuild has called again. A restart repairs that, so
+        the server avoids snapshots that would keep such data.
     :ivar on_failure: called when a plugin with inactive code has raised. If it is set, the state goes on without the
         machine, until this code is active and a snapshot has repaired the state.
     """
@@ -52,6 +55,7 @@ class TrackedState(State):
         self.unconfirmed, self.activations = Unconfirmed.NONE, list[Activate]()
         self.other_state: Mismatch | None = None
         self.dispute: Mismatch | None = None
+        self.has_unverified_rebuild = False
         self.ignored: Collection[Unconfirmed] = ()
         self.on_failure: Callable[[MachineError], None] | None = None
         self._difference = Unconfirmed.NONE

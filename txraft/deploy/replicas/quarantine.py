@@ -23,7 +23,13 @@ from txraft.node.local_server import LocalServer
 from txraft.node.reason import Reason
 from txraft.node.snapshots.keeper import SnapshotKeeper
 from txraft.seams import ISnapshotStore, Snapshot
-from txraft.sessions.comparisons import Alarm, Findings, Rebuild
+from txraft.sessions.comparisons import Alarm, Findings, Point, Rebuild
+
+_UNVERIFIED = (
+    "The state of {0} was rebuilt, but may still differ: a rebuild calls `restore`, which may keep old data. Restart "
+    "{0} first, before you stop another server, since a deployment could spread its state. This warning also ends when "
+    "a check finds no difference; `raftctl check` compares now."
+)
 
 
 class Quarantine:
@@ -50,6 +56,8 @@ class Quarantine:
         self._end_reads = end_reads
         self.rebuilder = Rebuilder(server, state, store, snapshots, forker)
         self._sender = RebuildSender(server, store, snapshots)
+        self._outlier_origin: int | None = None
+        """`State.origin` when this server's snapshots were last known to differ. None: a check has agreed since."""
 
     @property
     def _findings(self) -> Findings | None:
@@ -73,6 +81,17 @@ class Quarantine:
         self._server.is_quarantined = alarm is not None and alarm.is_quarantined
         if self._server.is_quarantined and not was_quarantined:
             self._end_reads(self.refusal(raft))
+        if (findings := self._findings) is not None:
+            self._track_outlier(raft, findings)
+
+    def _track_outlier(self, raft: Raft, findings: Findings) -> None:
+        """Remember that this server's snapshots have differed, since the table forgets that at a rebuild."""
+        state = self._state
+        if findings.outliers({raft.server_id: self._server.identity.incarnation}):
+            self._outlier_origin = state.origin
+        elif not self.rebuild_index and findings.agreed.get(raft.server_id, Point()).index > state.origin:
+            self._outlier_origin = None
+        state.has_unverified_rebuild = self._outlier_origin not in (None, state.origin)
 
     def refusal(self, raft: Raft) -> Quarantined:
         """Return the error for clients of a diverged server. It names the leader, unless that has diverged, too."""
@@ -113,9 +132,13 @@ class Quarantine:
             self.rebuilder.advance(raft, self._state.unconfirmed_index, lambda: bool(self._state.unconfirmed))
 
     def reasons(self) -> Iterator[Reason]:
-        """Yield a message for operators if a disk error delays this server's rebuild."""
+        """Yield a message for operators if a disk error delays this server's rebuild, or if it may have failed."""
         if self.rebuild_index and self.rebuilder.problem:
             yield Reason(reason_codes.DIVERGED, f"The rebuild of this server has to wait: {self.rebuilder.problem}.")
+        # A standby has had its restart, and won't be the last old server, whose state all others get.
+        if self._state.has_unverified_rebuild and not self._state.has_inactive_code:
+            server_id = self._server.identity.server_id
+            yield Reason(reason_codes.DIVERGED, _UNVERIFIED.format(server_id), server_id)
 
     # -- each poll
 

@@ -202,6 +202,8 @@ class TimedChecks:
             return NO_CHILD
         if not self.is_on or self._server.is_quarantined or self._is_paused(raft):
             return CHECKS_PAUSED
+        if self._state.has_unverified_rebuild and self._is_rolling(raft):
+            return CHECKS_PAUSED
         if snapshots.taker.is_busy or snapshots.newest_index >= raft.applied_index:
             return "it was busy with another snapshot"
         try:
