@@ -14,7 +14,7 @@ import difflib
 import ipaddress
 import os
 import re
-from collections.abc import Callable, Iterable, Iterator, Mapping, Set
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Set
 from contextvars import ContextVar
 from decimal import Decimal
 from typing import Any
@@ -198,6 +198,11 @@ def service_keys_of(plugin: Any) -> set[str]:
     names = listed if isinstance(listed, Set | list | tuple) else ()
     plain = {plain_key(name) for name in names if isinstance(name, str)}
     return {name for name in plain if name.startswith(plain_key(f"{plugin.name}_"))}
+
+
+def may_be_secret(name: str, service_keys: Container[str]) -> bool:
+    """Return whether messages must leave out this key's value. The address of a port is no secret."""
+    return plain_key(name) in service_keys and not re.search("_(port|interface)$", name)
 
 
 is_for_machine = ContextVar("is_for_machine", default=False)

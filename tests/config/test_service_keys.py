@@ -1,6 +1,11 @@
 """A plugin lists the keys that only its service gets."""
 
+import os
+import traceback
+
 import pytest
+from twisted.internet.testing import MemoryReactorClock
+from twisted.python.usage import UsageError
 from zope.interface import implementer
 from zope.interface.verify import verifyObject
 
@@ -10,10 +15,12 @@ from txraft.config.report import origins
 from txraft.config_values import build_with, service_keys_of
 from txraft.errors import CannotStart, ConfigError
 from txraft.frontend import Plugin
-from txraft.frontend.options import TEXT, YES_NO, Key, whole
+from txraft.frontend.options import TEXT, YES_NO, Key, Kind, parse_keys, whole
 from txraft.interfaces import IStateMachinePlugin, ITextPlugin
-from txraft.server.assembly import build_machine
+from txraft.kv.store.machine import KeyValueMachine
+from txraft.server.assembly import build_machine, make_server
 from txraft.server.plan import make_plan
+from txraft.server.tap import Options
 
 OPTIONS = {"seats_fee": "5", "seats_token": "hunter2"}
 
@@ -178,3 +185,82 @@ def test_a_property_that_works_only_later_is_ignored(plan):
         service_keys = property(lambda self: 1 / 0)
 
     assert build_machine(plan(Older())) == OPTIONS
+
+
+def refusal_without_secret(function, *arguments):
+    """Return the message. Neither it nor a cause may show the beginning or the end of a secret."""
+    with pytest.raises((CannotStart, UsageError)) as caught:
+        function(*arguments)
+    printed = "".join(traceback.format_exception(caught.value))
+    assert "Xy7" not in printed and "kq2" not in printed
+    return str(caught.value)
+
+
+def with_token(kind):
+    plugin = Declared({"seats_token"})
+    plugin.keys = {"seats_token": Key(kind, None, "")}
+    return plugin
+
+
+@pytest.mark.parametrize("text", ["'Xy7$kq2'", "Xy7${kq2}", "$kq2", "Xy7{kq2}", '"Xy7<kq2>" ; old'])
+def test_a_secret_that_looks_like_a_template_is_hidden_and_the_advice_works(plan, monkeypatch, text):
+    plugin = with_token(TEXT)
+    assert "write seats_token=$VARIABLE" in refusal_without_secret(plan, plugin, {"seats_token": text})
+    monkeypatch.setenv("VARIABLE", text)
+    assert plugin.parse(plan(plugin, {"seats_token": "$VARIABLE"}).config.machine_options) == {"seats_token": text}
+
+
+@pytest.mark.parametrize("text", ["Xy7", "Xy7kq2", "'Xy7 kq2'", "Xy7\\kq2", "Xy7\u200bäkq2", "$TOKEN"])
+@pytest.mark.parametrize("kind", [YES_NO, Kind("", int), Kind("", lambda text: {}[text.encode()])])
+def test_a_wrong_value_of_a_listed_key_is_hidden(plan, monkeypatch, kind, text):
+    monkeypatch.setenv("TOKEN", "Xy7äkq2")
+    assert "seats_token" in refusal_without_secret(plan, with_token(kind), {"seats_token": text})
+
+
+def test_a_short_value_does_not_garble_the_advice(plan):
+    message = refusal_without_secret(plan, with_token(whole(1, 9)), {"seats_token": "a"})
+    assert message == "--set seats_token: seats_token=... is not a whole number; use 1 to 9"
+
+
+def test_a_warning_hides_it_too(plan):
+    made = plan(with_token(Kind("", str.upper, doubt=lambda value: "is weak")), {"seats_token": "Xy7kq2"})
+    assert made.warnings() == ["--set seats_token: seats_token=... is weak"]
+
+
+def raise_with_cause(options):
+    raise RuntimeError("no login") from KeyError(options["seats_token"])
+
+
+def with_front_end(use):
+    plugin = Undeclared({"seats_token"}, lambda plugin, options: KeyValueMachine())
+    plugin.front_end = lambda host, machine, options: use(options)
+    return plugin
+
+
+@pytest.mark.parametrize(
+    "use",
+    [
+        lambda options: int(options["seats_token"]),
+        lambda options: os.stat(options["seats_token"]),
+        lambda options: parse_keys(Declared.keys, options),
+        raise_with_cause,
+    ],
+)
+def test_an_error_of_the_service_hides_it(plan, use):
+    refusal_without_secret(make_server, plan(with_front_end(use), {"seats_token": "Xy7$kq2"}), MemoryReactorClock())
+
+
+def test_another_error_of_the_service_keeps_its_traceback(plan):
+    with pytest.raises(ZeroDivisionError):
+        make_server(plan(with_front_end(lambda options: 1 / 0)), MemoryReactorClock())
+
+
+@pytest.mark.parametrize("rest", [":Xy7$kq2==", " Xy7kq2", " Xy7kq2==", "'Xy7kq2'"])
+def test_a_mistyped_setting_hides_it(rest):
+    message = refusal_without_secret(make_plan, None, [f"seats_token{rest}"], with_token(TEXT))
+    assert message.startswith("--set seats_token: ")
+
+
+@pytest.mark.parametrize("line", ["seats_token=Xy7kq2", "--set seats_token Xy7kq2", "--set seats_token=Xy7 kq2"])
+def test_a_stray_argument_hides_it(line):
+    assert "seats_token" in refusal_without_secret(Options().parseOptions, line.split())

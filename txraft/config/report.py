@@ -8,7 +8,7 @@ from collections.abc import Collection
 
 from txraft.config.keys import KEYS, Config
 from txraft.config.reading import show_value
-from txraft.config_values import plain_key
+from txraft.config_values import may_be_secret
 from txraft.net.addresses import format_address
 
 
@@ -52,8 +52,7 @@ def origins(config: Config, service_keys: Collection[str] = ()) -> list[str]:
 def _understood(config: Config, name: str, service_keys: Collection[str]) -> str:
     key, text = KEYS.get(name) or config.machine_keys.get(name), config.texts[name]
     # A plugin's key may hold a secret, and this line may go to the log of a deployment.
-    is_private = plain_key(name) in service_keys and not re.search("_(port|interface)$", name)
-    if is_private or (name not in KEYS and re.search("passw|secret|token", name.lower())):
+    if may_be_secret(name, service_keys) or (name not in KEYS and re.search("passw|secret|token", name.lower())):
         return "..."
     if key is None:
         return text

@@ -92,8 +92,13 @@ def from_overrides(overrides: Iterable[str], problems: list[ConfigError]) -> lis
     return [
         setting if override.partition("=")[2] else attrs.evolve(setting, value=None)
         for override in overrides
-        for setting in _setting(override.strip(), f"--set {override.partition('=')[0].strip()}", problems)
+        for setting in _setting(override.strip(), f"--set {key_in(override)}", problems)
     ]
+
+
+def key_in(line: str) -> str:
+    """Return the part of a setting that a message may show, even if its `=` is missing. The rest may be a secret."""
+    return re.split(r"""[\s=]|(?<=.)[:"']""", line.strip(), maxsplit=1)[0][:80]
 
 
 def plain_name(name: str) -> str:
@@ -104,8 +109,7 @@ def plain_name(name: str) -> str:
 def _setting(line: str, where: str, problems: list[ConfigError]) -> list[Setting]:
     match = _SETTING.fullmatch(line)
     if match is None:
-        # What follows the first word may be a secret.
-        shown = re.sub(r"(?s)\s.*|(?<=.{80}).+", " ...", line)
+        shown = line if key_in(line) == line else f"{key_in(line)} ..."
         problems.append(ConfigError(f"{shown!r} is not key=value", where))
         return []
     return [Setting(match[1] or match[2], _without_comment(match[3]), where)]

@@ -57,6 +57,7 @@ from txraft.server.machine_files import HoldingForker, IndexCheck, MachineFiles,
 from txraft.server.plain_ports import PlainPorts
 from txraft.server.plan import Plan, slow_checksums
 from txraft.server.renewal import Renewal
+from txraft.server.secret_values import hiding, secrets_of
 from txraft.server.service import (
     DeathWatch,
     FileCheck,
@@ -155,7 +156,7 @@ def make_server(plan: Plan, reactor: Any, max_wait_s: float = 0.0, machine: ISta
         (Greeting(report.ports(config, listens_on), functools.partial(_advice, config, node)), "data_dir"),
     )
     node.checks.append(FullPorts(services).reasons)
-    parts = _parts(config, services, front_end, front_end_maker(config, node, reactor, tls, plain))
+    parts = _parts(config, services, front_end, front_end_maker(plan, node, reactor, tls, plain))
     return Server(node, transport, http, tls, parts, warnings, renewal.effects, _hosts(config, plugin.name, front_end))
 
 
@@ -310,10 +311,10 @@ def make_operations(
 
 
 def front_end_maker(
-    config: Config, node: RaftNode, reactor: Any, tls: Tls | None, plain: PlainPorts
+    plan: Plan, node: RaftNode, reactor: Any, tls: Tls | None, plain: PlainPorts
 ) -> Callable[[str], FrontEnd]:
     """Return a function that makes the part for the state machine's ports. It gets the config line of their key."""
-    takes_passwords = config.accept_no_client_certificate and node.logins is not None
+    takes_passwords = plan.config.accept_no_client_certificate and node.logins is not None
     if tls is not None and takes_passwords:
         node.logins.on_open = tls.close_anonymous
     # Only a plugin's protocol may begin with the server's greeting. In production, a silent client may yet begin TLS.
@@ -331,7 +332,9 @@ def front_end_maker(
 
     # The plugin may open ports that it hasn't declared.
     check = functools.partial(plain.check, "state_machine")
-    return lambda where: FrontEnd(where, reactor, node, secure, check)
+    return lambda where: FrontEnd(
+        where, reactor, node, secure, check, secrets_of(plan.plugin, plan.config.machine_options)
+    )
 
 
 def _parts(
@@ -362,11 +365,13 @@ def make_front_end(
     host = Host(node, reactor, (config.rpc_bind_ip, config.client_port, config.interface))
     service: Any = None
     if isinstance(plugin, Plugin) and type(plugin).service is Plugin.service:
-        plugin.front_end(host, machine, config.machine_options)
+        with hiding(secrets_of(plugin, config.machine_options)):
+            plugin.front_end(host, machine, config.machine_options)
         service = host if any(host) else None
     elif host.has_installed_reactor:
         # Such a plugin listens on the installed reactor. Under asyncio, that one may never run.
-        service = plugin.service(node, machine, config.machine_options)
+        with hiding(secrets_of(plugin, config.machine_options)):
+            service = plugin.service(node, machine, config.machine_options)
     add_api_port(host, machine, config, plugin.name)
     key = f"{plugin.name}_port"
     ports = [(port.key or key, port.listens_on) for port in service.ports] if isinstance(service, Host) else []

@@ -14,11 +14,12 @@ from txraft.config.disk import stored_ids
 from txraft.config.keys import Config
 from txraft.config.plugins import check_service_keys, declared_keys, doubts_on_service_keys, find_state_machine
 from txraft.config.reading import load_config
-from txraft.config_values import Key, NotInDns
+from txraft.config_values import Key, NotInDns, may_be_secret, service_keys_of
 from txraft.errors import CannotStart, ConfigError
 from txraft.frontend import Plugin
 from txraft.interfaces import IStateMachinePlugin
 from txraft.server.late_addresses import LateAddress
+from txraft.server.secret_values import SecretKey
 from txraft.server.undeclared import undeclared_interfaces
 
 
@@ -65,7 +66,12 @@ def make_plan(
     find = functools.cache(lambda wanted: plugin or find_state_machine(wanted, directories))
 
     def keys(wanted: str) -> Mapping[str, Key] | None:
-        return declared_keys(find(wanted))
+        declared = declared_keys(find(wanted))
+        listed = service_keys_of(find(wanted))
+        return declared and {
+            name: SecretKey(key.kind, key.default, key.help, declared=key) if may_be_secret(name, listed) else key
+            for name, key in declared.items()
+        }
 
     try:
         config = load_config(path, overrides, lambda wanted: str(find(wanted).name), machine_keys=keys)

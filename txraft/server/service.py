@@ -9,7 +9,7 @@ from __future__ import annotations
 import atexit
 import os
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NoReturn, cast
 
 from twisted.application.service import MultiService, Service
@@ -35,6 +35,7 @@ from txraft.server.process.log_context import skip_log_context
 from txraft.server.process.signals import StopSignals
 from txraft.server.process.supervision import notify
 from txraft.server.process.user_logging import mark_replays
+from txraft.server.secret_values import hiding
 from txraft.util.clock import Periodic
 from txraft.util.patches import nothing_to_undo
 
@@ -222,6 +223,7 @@ class FrontEnd(Part):
 
     :param secure: wraps the factory of each port, so that its connections have TLS.
     :param check: gets the address of each port that was opened. Raises `TxraftError` if it must not be open.
+    :param secrets: the options whose values an error of the start must not show.
     :ivar accepting: fires when the ports accept connections.
     """
 
@@ -232,10 +234,12 @@ class FrontEnd(Part):
         node: RaftNode,
         secure: Callable[[IProtocolFactory], IProtocolFactory],
         check: Callable[[str, int], None] = lambda host, port: None,
+        secrets: Mapping[str, str] | None = None,
     ) -> None:
         super().__init__(where)
         self._secure = secure
         self._check = check
+        self._secrets = secrets or {}
         self._reactor = reactor
         self._node = node
         self._ports: list[IListeningPort] = []
@@ -271,7 +275,8 @@ class FrontEnd(Part):
         port.factory = LimitedFactory(self._secure(factory), Peers.CLIENTS)
 
     def _start_checked(self, start: Callable[[], None], before: set[Any]) -> None:
-        start()
+        with hiding(self._secrets):
+            start()
         opened = self._listening() - before
         try:
             for address in [port.getHost() for port in opened]:

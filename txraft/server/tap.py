@@ -31,7 +31,7 @@ from txraft.config.keys import Config
 from txraft.config.plugins import find_state_machine, installed_state_machines
 from txraft.config.reading import find_state_file, load_config
 from txraft.config.reference import render_reference
-from txraft.config.sources import DEFAULT_FILE, default_file
+from txraft.config.sources import DEFAULT_FILE, default_file, key_in
 from txraft.config_values import service_keys_of
 from txraft.errors import CannotStart, ConfigError
 from txraft.net.open_files import raise_open_files_limit
@@ -87,9 +87,9 @@ class Options(usage.Options):
     def parseArgs(self, *rest: str) -> None:
         """Called by Twisted with the arguments that belong to no option."""
         if rest:
-            raise usage.UsageError(
-                f"{rest[0]!r} is unexpected; use --config raft.conf, and --set key=value without spaces"
-            )
+            # After `--set`, the word may be the rest of a secret.
+            word = f"a word after --set {key_in(self.overrides[-1])}" if self.overrides else repr(key_in(rest[0]))
+            raise usage.UsageError(f"{word} is unexpected; use --config raft.conf, and --set key=value without spaces")
 
     def postOptions(self) -> None:
         """Read the configuration. For options that only print something, print it and exit."""
