@@ -67,6 +67,11 @@ class Garbage:
                         left -= 0 if parts else len(value)
             else:
                 count = min(len(part), left)
-                del part[len(part) - count :]
+                if isinstance(part, list):
+                    del part[len(part) - count :]
+                else:
+                    # For a slice, a `SortedList` would search the position of each item.
+                    for _ in range(count):
+                        part.pop()
                 left -= count
             self._parts += filter(None, [part, *nested])
