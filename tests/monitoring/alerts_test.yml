@@ -184,6 +184,57 @@ tests:
             exp_annotations: {summary: "No worker takes the jobs of the queue 'mails' of jobs in txraft"}
       - {eval_time: 9m, alertname: TxraftQueueUnattended}
 
+  - name: a worker that hangs fires; a large batch, slow workers, no workers and a server that is cut off don't
+    interval: 1m
+    input_series:
+      - {series: 'txraft_queue_overdue_seconds{job="txraft", instance="a", part="jobs", queue="mails"}', values: 0+60x70 0x10}
+      - {series: 'txraft_queue_jobs{job="txraft", instance="a", part="jobs", queue="mails", state="waiting"}', values: 1+1x70 0x10}
+      - {series: 'txraft_queue_jobs{job="txraft", instance="a", part="jobs", queue="mails", state="running"}', values: 1x80}
+      - {series: 'txraft_queue_overdue_seconds{job="txraft", instance="a", part="jobs", queue="batch"}', values: 0+60x80}
+      - {series: 'txraft_queue_jobs{job="txraft", instance="a", part="jobs", queue="batch", state="waiting"}', values: 900-1x80}
+      - {series: 'txraft_queue_jobs{job="txraft", instance="a", part="jobs", queue="batch", state="running"}', values: 1x80}
+      - {series: 'txraft_queue_overdue_seconds{job="txraft", instance="a", part="jobs", queue="slow"}', values: 9000+30x80}
+      - {series: 'txraft_queue_jobs{job="txraft", instance="a", part="jobs", queue="slow", state="waiting"}', values: 1+1x80}
+      - {series: 'txraft_queue_jobs{job="txraft", instance="a", part="jobs", queue="slow", state="running"}', values: 1x80}
+      - {series: 'txraft_queue_overdue_seconds{job="txraft", instance="a", part="jobs", queue="unattended"}', values: 0+60x80}
+      - {series: 'txraft_queue_jobs{job="txraft", instance="a", part="jobs", queue="unattended", state="waiting"}', values: 1x80}
+      - {series: 'txraft_queue_jobs{job="txraft", instance="a", part="jobs", queue="unattended", state="running"}', values: 0x80}
+      - {series: 'txraft_queue_overdue_seconds{job="txraft", instance="b", part="jobs", queue="old"}', values: 0+60x80}
+      - {series: 'txraft_queue_jobs{job="txraft", instance="b", part="jobs", queue="old", state="waiting"}', values: 1x80}
+      - {series: 'txraft_queue_jobs{job="txraft", instance="b", part="jobs", queue="old", state="running"}', values: 1x80}
+      - {series: 'txraft_verdict{job="txraft", instance="b", state="unavailable"}', values: 1x80}
+      - {series: 'txraft_jobs_total{job="txraft", instance="a", part="jobs", event="finished"}', values: 0+2x80}
+    alert_rule_test:
+      - {eval_time: 59m, alertname: TxraftQueueStuck}
+      - eval_time: 70m
+        alertname: TxraftQueueStuck
+        exp_alerts:
+          - exp_labels: {job: txraft, part: jobs, queue: mails, severity: warning}
+            exp_annotations:
+              summary: "A worker may hang in a job of the queue 'mails' of jobs in txraft"
+              description: "`raftctl jobs running` names the worker. If it hangs, restart it."
+      - {eval_time: 72m, alertname: TxraftQueueStuck}
+
+  - name: a job that hangs fires later if nothing waits behind it; a worker that is always busy doesn't
+    interval: 1m
+    input_series:
+      - {series: 'txraft_queue_overdue_seconds{job="txraft", instance="a", part="jobs", queue="mails"}', values: 0x380}
+      - {series: 'txraft_queue_jobs{job="txraft", instance="a", part="jobs", queue="mails", state="waiting"}', values: 0x380}
+      - {series: 'txraft_queue_jobs{job="txraft", instance="a", part="jobs", queue="mails", state="running"}', values: 1x370 0x10}
+      - {series: 'txraft_jobs_total{job="txraft", instance="a", part="jobs", event="finished"}', values: 7x380}
+      - {series: 'txraft_queue_jobs{job="txraft", instance="a", part="busy", queue="mails", state="running"}', values: 1x380}
+      - {series: 'txraft_jobs_total{job="txraft", instance="a", part="busy", event="finished"}', values: 0+1x380}
+    alert_rule_test:
+      - {eval_time: 359m, alertname: TxraftQueueStuck}
+      - eval_time: 370m
+        alertname: TxraftQueueStuck
+        exp_alerts:
+          - exp_labels: {job: txraft, part: jobs, queue: mails, severity: warning}
+            exp_annotations:
+              summary: "A worker may hang in a job of the queue 'mails' of jobs in txraft"
+              description: "`raftctl jobs running` names the worker. If it hangs, restart it."
+      - {eval_time: 372m, alertname: TxraftQueueStuck}
+
   - name: a timer that fails fires once, by its name, also if the leader changes
     interval: 1m
     input_series:
