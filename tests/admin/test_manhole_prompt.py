@@ -2,19 +2,25 @@
 
 from __future__ import annotations
 
+import functools
 import random
 import re
 
 import pytest
 from twisted.conch.telnet import DO, DONT, ECHO, IAC, NAWS, SB, SE, SGA, WILL, WONT
-from twisted.internet.defer import Deferred
+from twisted.internet.defer import Deferred, fail, succeed
+from twisted.internet.task import Clock
 
-from tests.support.manhole import PASSWORD, USER, Telnet, leading, log_texts, password_file, seen
-from txraft.admin.manhole.commands import MAX_LINE_CHARACTERS, MAX_RUNNING
+from tests.support.manhole import PASSWORD, USER, Telnet, leading, log_texts, password_file, same_text, seen
+from txraft.admin.http.api import run_relayed
+from txraft.admin.manhole.commands import MAX_LINE_CHARACTERS, MAX_RUNNING, ChangeQueue
 from txraft.admin.manhole.passwords import Gatekeeper
 from txraft.admin.manhole.python_mode import PythonTerminal, without_strings
 from txraft.admin.manhole.telnet import FAILURE_DELAY_S, LOGIN_S, MAX_AHEAD_BYTES, MAX_FAILURES
-from txraft.admin.manhole.terminal import MAX_HISTORY_LINES
+from txraft.admin.manhole.terminal import MAX_HISTORY_LINES, AdminTerminal
+from txraft.admin.operations.operations import Operations
+from txraft.admin.problems import Reported, problem_of
+from txraft.errors import NotLeader, OutcomeUnknown
 
 
 @pytest.fixture
@@ -251,6 +257,73 @@ class TestCommands:
         for _ in range(MAX_RUNNING):
             prompt.ask("add_server s3")
         assert "8 of your commands are still running" in prompt.ask("add_server s3")
+        prompt.wait("s3 is catching up")
+        prompt.ask("cancel")
+        prompt.wait("The change was cancelled.")
+
+
+class TestPastedChanges:
+    @pytest.mark.parametrize("mode", [AdminTerminal, PythonTerminal])
+    def test_they_run_in_order_before_a_final_quit(self, tmp_path, cluster, mode):
+        cluster.start("s3")
+        telnet = Telnet(tmp_path, cluster, mode=mode)
+        telnet.log_in()
+        telnet.type(b"add('s2')\r\nadd('s3')\r\nremove('s2')\r\nquit\r\nremove('s3')\r\n")
+        assert cluster.run_until(lambda: not telnet.is_open, 30)
+        assert len(re.findall("is done|called back", seen(telnet.transport.value()))) == 3
+        cluster.run(5)
+        assert cluster.leader().raft.membership.voters == ("s1", "s3")
+
+    @pytest.mark.parametrize("keys", [b"quit\r\n\x03", b"\x04\x04"])
+    def test_they_go_on_if_the_user_leaves_without_waiting(self, prompt, cluster, keys):
+        cluster.start("s3")
+        prompt.type(b"add s2\r\nadd s3\r\n" + keys)
+        assert not prompt.is_open
+        prompt.console.connectionLost()
+        assert cluster.run_until(lambda: cluster.leader().raft.membership.voters == ("s1", "s2", "s3"), 30)
+
+    def test_quit_does_not_wait_for_a_single_change(self, prompt):
+        prompt.type(b"add s3\r\nquit\r\n")
+        assert not prompt.is_open
+
+    def test_cancel_ends_the_running_one_and_the_next_begins(self, prompt):
+        assert "#2 waits for your earlier changes" in prompt.type(b"add s3\r\nadd s2\r\n")
+        prompt.wait("s3 is catching up")
+        assert "leader" in prompt.ask("members")
+        prompt.ask("cancel")
+        shown = prompt.wait("#2 is done:")
+        assert "The change was cancelled." in shown and "s2      voter" in shown
+
+    def test_a_server_stays_if_its_successor_could_not_be_added(self, prompt, cluster):
+        prompt.type(b"add s2\r\nadd s3\r\nremove s2\r\n")
+        assert "An earlier change has failed" in prompt.wait("#3 failed:")
+        assert cluster.leader().raft.membership.voters == ("s1", "s2")
+        prompt.ask("remove s2")
+        prompt.wait("#4 is done:")
+
+    @pytest.mark.parametrize("first", ["remove {leader}", "transfer {own}", "transfer {other}"])
+    def test_the_next_one_finds_the_new_leader(self, tmp_path, first):
+        cluster = leading(size=3, passive=1)
+        leader = cluster.leader().raft.server_id
+        own, other = sorted({"s1", "s2", "s3"} - {leader})
+        telnet = Telnet(tmp_path, cluster, own)
+        telnet.log_in()
+        everyone = [Operations(cluster.node(each), read_server_id=same_text) for each in (leader, other)]
+        for operations in (*everyone, telnet.console._screen.terminalProtocol.runner.commands.operations):
+            operations.relay.serve(functools.partial(run_relayed, operations), has_certificates=False)
+        telnet.type(first.format(leader=leader, own=own, other=other).encode() + b"\r\nadd s4\r\n")
+        assert "#1 is done:" in telnet.wait("#2 is done:")
+
+    @pytest.mark.parametrize(("error", "is_repeated"), [(NotLeader(None), True), (OutcomeUnknown(7, "lost"), False)])
+    def test_one_that_reached_the_former_leader_is_repeated_only_if_it_had_no_effect(self, error, is_repeated):
+        clock, first, ended = Clock(), Deferred(), []
+        answers = [succeed(["done"]), fail(Reported(problem_of(error)))]
+        queue = ChangeQueue(clock)
+        queue.run(lambda: first, is_removal=True)
+        queue.run(answers.pop, is_removal=False).addBoth(ended.append)
+        first.callback([])
+        clock.pump([1, 1])
+        assert (ended[0] == ["done"]) is is_repeated
 
 
 class TestRefusals:

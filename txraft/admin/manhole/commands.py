@@ -16,8 +16,9 @@ from collections.abc import Callable
 from typing import Any
 
 import attrs
-from twisted.internet.defer import Deferred, maybeDeferred
+from twisted.internet.defer import Deferred, DeferredLock, maybeDeferred
 from twisted.internet.interfaces import IReactorTime
+from twisted.internet.task import deferLater
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 
@@ -32,7 +33,10 @@ from txraft.util.clock import RepeatedCall
 MAX_LINE_CHARACTERS = 1000
 
 MAX_RUNNING = 8
-"""One user can run this many commands at a time."""
+"""One user can run this many commands at a time, including queued changes, and one `cancel` besides."""
+
+ELECTION_S = 10.0
+"""How long a queued change looks for a leader, since the change before it may have removed the leader."""
 
 PROGRESS_S = 1.0
 """The user sees the progress of a change this often, if there is any."""
@@ -165,6 +169,9 @@ _COMMANDS: dict[str, Command] = {}
 
 _RAFTCTL_NAMES = {"add": "add_server", "remove": "remove_server", "replace": "replace_server", "move": "move_server"}
 """raftctl's names work, too."""
+
+_CHANGES = {*_RAFTCTL_NAMES, *_RAFTCTL_NAMES.values(), "add_learner", "transfer"}
+"""The commands of which the cluster takes only one at a time."""
 
 
 def _command(usage: str, summary: str, *details: str) -> Callable[[Callable[..., Any]], None]:
@@ -340,6 +347,56 @@ class Outcome:
         return self.code == "ok"
 
 
+class ChangeQueue:
+    """Runs the changes of one login in order, so that a user can paste several lines."""
+
+    def __init__(self, clock: IReactorTime) -> None:
+        self._clock = clock
+        self._lock = DeferredLock()
+        self._failures = 0
+
+    @property
+    def waiting_count(self) -> int:
+        """How many changes have yet to begin."""
+        return len(self._lock.waiting)
+
+    def run(self, change: Callable[[], Deferred[Lines]], is_removal: bool) -> Deferred[Lines]:
+        """Run `change` after the earlier ones. If one fails, refuse a removal, which may rely on an addition."""
+        failures_before = self._failures
+        patience_s = ELECTION_S if self._lock.locked else 0
+
+        async def attempt() -> Lines:
+            if patience_s:
+                # Let the previous change show its result first.
+                await deferLater(self._clock, 0)
+            if is_removal and self._failures > failures_before:
+                raise BadRequest(
+                    "an earlier change has failed; check `members`, and repeat this removal if it is right"
+                )
+            try:
+                return await self._at_new_leader(change, self._clock.seconds() + patience_s)
+            except Exception:
+                self._failures += 1
+                raise
+
+        return self._lock.run(attempt)
+
+    async def _at_new_leader(self, change: Callable[[], Deferred[Lines]], deadline: float) -> Lines:
+        while self._clock.seconds() < deadline:
+            try:
+                return await change()
+            except TxraftError as error:
+                # The code also covers a refusal that the former leader has sent.
+                if problem_of(error).code != "not_leader":
+                    raise
+            await deferLater(self._clock, PROGRESS_S)
+        return await change()
+
+    def when_done(self) -> Deferred[None]:
+        """Fire when all changes so far have ended, and have shown their results."""
+        return self._lock.run(deferLater, self._clock, 0)
+
+
 class CommandRunner:
     """Runs commands for one user."""
 
@@ -349,6 +406,7 @@ class CommandRunner:
         """:param show: shows a line to the user. It may be called at any time, for progress."""
         self.user = user
         self.commands = attrs.evolve(commands, caller=f"{user.name}, by {user.way} from {user.peer}")
+        self.changes = ChangeQueue(clock)
         self._show = show
         self._running = 0
         self._last_progress = ""
@@ -369,14 +427,15 @@ class CommandRunner:
         The command goes on if the user disconnects.
         """
         try:
-            if self._running >= MAX_RUNNING:
+            if self._running >= MAX_RUNNING + (call.name == "cancel"):
                 raise BadRequest(f"{MAX_RUNNING} of your commands are still running; wait until one is done")
             run = self.commands.prepare(call)
         except BadRequest as error:
             return self._refuse(error)
         command = str(call)
         self.log(command)
-        done = run().addCallbacks(Outcome, self._fail).addCallback(self._log_outcome, command)
+        running = self.changes.run(run, is_removal=call.name.startswith("remove")) if call.name in _CHANGES else run()
+        done = running.addCallbacks(Outcome, self._fail).addCallback(self._log_outcome, command)
         at_once: list[Outcome] = []
         done.addCallback(_keep, at_once)
         if at_once:

@@ -70,6 +70,7 @@ class BoundedTerminal(HistoricRecvLine):
         super().__init__()
         self.runner = CommandRunner(user, commands, clock, self.say)
         self.is_lost = False
+        self._is_quitting = False
         self._decoder = codecs.getincrementaldecoder("utf-8")("replace")
 
     def connectionMade(self) -> None:
@@ -96,8 +97,10 @@ class BoundedTerminal(HistoricRecvLine):
 
     def keystrokeReceived(self, keyID: bytes, modifier: object) -> None:
         handler = self.keyHandlers.get(keyID)
-        if self.is_lost:
-            # The rest of what was typed or pasted after `quit`.
+        if self.is_lost or self._is_quitting:
+            # Ignore the rest of what was typed or pasted after `quit`.
+            if keyID in (_CTRL_C, _CTRL_D):
+                self._close()
             return
         if handler is not None:
             self._insert(self._decoder.decode(b"", final=True))
@@ -153,6 +156,17 @@ class BoundedTerminal(HistoricRecvLine):
         self.historyPosition = len(self.historyLines)
 
     def quit(self) -> None:
+        """Close the connection. If changes are queued, first show their results, since they may yet be refused."""
+        if not self.runner.changes.waiting_count:
+            self._close()
+            return
+        self._is_quitting = True
+        self.say("Waiting for your changes. Press Ctrl-C to leave now; they go on without you.")
+        self.runner.changes.when_done().addCallback(lambda _: self._close())
+
+    def _close(self) -> None:
+        if self.is_lost:
+            return
         self.is_lost = True
         self.terminal.nextLine()
         self.terminal.loseConnection()
@@ -205,16 +219,19 @@ class AdminTerminal(BoundedTerminal):
         if text.strip() in QUIT:
             self.quit()
             return
-        self._show(self.runner.run_line(text))
+        waiting_before = self.runner.changes.waiting_count
+        asked = self.runner.run_line(text)
+        self._show(asked, is_queued=self.runner.changes.waiting_count > waiting_before)
         self.terminal.write(self.ps[0])
 
-    def _show(self, asked: Outcome | Deferred[Outcome]) -> None:
+    def _show(self, asked: Outcome | Deferred[Outcome], is_queued: bool) -> None:
         if isinstance(asked, Outcome):
             self.print(asked.lines)
             return
         self._started += 1
         name = f"#{self._started}"
-        self.print([f"{name} started. The result will appear here."])
+        state = "waits for your earlier changes" if is_queued else "started"
+        self.print([f"{name} {state}. The result will appear here."])
         asked.addCallback(
             lambda outcome: self.say(f"{name} is done:" if outcome.is_ok else f"{name} failed:", *outcome.lines)
         )
