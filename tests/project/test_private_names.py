@@ -56,6 +56,9 @@ UNDOCUMENTED = {
     "hashed:_attrs_cached_hash": "a cached hash is no part of a value",
     "attr._make:_CountingAttr": "the class of `attrs.field()`, for advice in an error",
     "os:_Environ": "the class of `os.environ`, whose use in a command gives a warning",
+    "twisted.application.internet:StreamServerEndpointService._raiseSynchronously": (
+        "a plugin's port in use ends the start; txraft only sets it, so without it the error is merely logged"
+    ),
     "twisted.internet.base:ReactorBase._registerAsIOThread": "an embedded reactor isn't the process's I/O thread",
     "asyncio_reactor:_asyncioEventloop": "restores the clock in the loop's next turn",
     "twisted.internet.tcp:Port._shouldShutdown": "frees an adopted port although forked children have it",

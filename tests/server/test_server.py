@@ -9,15 +9,19 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
+from twisted.application.internet import StreamServerEndpointService
 from twisted.application.service import Service
 from twisted.internet import tcp
 from twisted.internet.address import IPv4Address
+from twisted.internet.defer import fail
+from twisted.internet.error import CannotListenError
 from twisted.internet.interfaces import IListeningPort
 from twisted.internet.protocol import Factory
 from twisted.internet.task import Clock
 from twisted.internet.testing import MemoryReactor
 from zope.interface import implementer
 
+from txraft.errors import CannotStart
 from txraft.net.listening import unchanged
 from txraft.net.open_files import LimitedFactory, Peers
 from txraft.node.settings import NodeSettings
@@ -134,3 +138,12 @@ def test_tls_gets_the_plugins_own_factory_if_another_service_contains_its_host()
     part.privilegedStartService()
     assert secured == [factory]
     assert port.factory.wrappedFactory is factory
+
+
+def test_an_endpoint_that_cannot_listen_ends_the_start():
+    endpoint = SimpleNamespace(listen=lambda factory: fail(CannotListenError("", 80, OSError("in use"))))
+    part = FrontEnd("till_port", Readers(), None, unchanged)
+    StreamServerEndpointService(endpoint, Factory()).setServiceParent(part)
+    with pytest.raises(CannotStart, match=r"till_port: .*in use"):
+        part.privilegedStartService()
+    assert not StreamServerEndpointService._raiseSynchronously, "the program's own services must stay as they were"

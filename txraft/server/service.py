@@ -7,9 +7,10 @@ A port in use is found before anything is created on disk.
 from __future__ import annotations
 
 import atexit
+import contextlib
 import os
 import sys
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, NoReturn, cast
 
 from twisted.application.service import MultiService, Service
@@ -29,6 +30,7 @@ from txraft.node import RaftNode
 from txraft.node.diagnosis.memory import recent_memory_reasons
 from txraft.node.diagnosis.replay_watch import SKIP_ADVICE, ReplayWatch
 from txraft.node.machine.state import RESTORE_FAILED
+from txraft.server.process.daemon import DaemonStart
 from txraft.server.process.debugger import Breakpoints
 from txraft.server.process.hangs import HangWatch
 from txraft.server.process.log_context import skip_log_context
@@ -115,11 +117,15 @@ class ServerService(MultiService):
         return outcome
 
     def _failed(self, error: FatalError) -> None:
-        advice = f". {SKIP_ADVICE}" if isinstance(error, MachineError) else ""
-        if str(error).startswith(RESTORE_FAILED):
-            advice = ". No data is lost. Start the code that has written it, or let `restore` read that format, too"
-        log.critical("this server has failed and stops: {error}{advice}", error=str(error), advice=advice)
+        log.critical("this server has failed and stops: {error}{advice}", error=str(error), advice=_advice(error))
         self._on_failure()
+
+
+def _advice(error: FatalError) -> str:
+    """Return what to do about a failure, to be appended to its message. Empty if the message says it."""
+    if str(error).startswith(RESTORE_FAILED):
+        return ". No data is lost. Start the code that has written it, or let `restore` read that format, too"
+    return f". {SKIP_ADVICE}" if isinstance(error, MachineError) else ""
 
 
 class ServerProcess(ServerService):
@@ -131,6 +137,7 @@ class ServerProcess(ServerService):
 
     :param join_process: called with the `Application` of the process, before `twistd` begins to log.
     :ivar handles_breakpoints: False if the process belongs to another program, or to a debugger.
+    :ivar becomes_daemon: whether `twistd` will fork before it starts this service.
     """
 
     def __init__(
@@ -141,17 +148,22 @@ class ServerProcess(ServerService):
         self._join_process = join_process
         self._is_bound = False
         self._restore_log_context = nothing_to_undo
+        self._daemon: DaemonStart | None = None
         self.handles_breakpoints = False
+        self.becomes_daemon = False
 
     def setServiceParent(self, parent: Any) -> None:
         """Become a part of `parent`. `twistd` calls this before it begins to log, or forks."""
         if isinstance(parent, Componentized):
             self._join_process(parent)
             self._hangs.signals = StopSignals()
+            self._daemon = DaemonStart() if self.becomes_daemon else None
         super().setServiceParent(parent)
 
     def privilegedStartService(self) -> None:
         """Bind the ports."""
+        if self._daemon is not None:
+            self._daemon.after_fork()
         self._try(super().privilegedStartService)
         self._is_bound = True
 
@@ -166,6 +178,22 @@ class ServerProcess(ServerService):
         self._restore_log_context = skip_log_context(self._reactor)
         accepting = [part.accepting for part in self if isinstance(part, FrontEnd)]
         gatherResults(accepting).addCallback(lambda _: self._reactor.callWhenRunning(notify, "READY=1"))
+        if self._daemon is not None:
+            self._daemon.tell("restoring")
+            self._node.when_failed().addCallback(self._report_failure, self._daemon)
+            self._report_restore(self._daemon)
+
+    def _report_restore(self, daemon: DaemonStart) -> None:
+        """Tell the `twistd` command when the machine has the state of its snapshot."""
+        raft = self._node.live_raft()
+        if raft is not None and not raft.is_restored:
+            self._reactor.callLater(LEADER_POLL_S, self._report_restore, daemon)
+        elif self._node.failure is None:
+            daemon.tell("over")
+
+    def _report_failure(self, error: FatalError, daemon: DaemonStart) -> None:
+        cause = f"\nThe cause: {type(error.__cause__).__name__}: {error.__cause__}" if error.__cause__ else ""
+        daemon.tell("failed", f"cannot start: {error}{_advice(error)}{cause}")
 
     def stopService(self) -> Deferred[Any]:
         notify("STOPPING=1")
@@ -175,7 +203,11 @@ class ServerProcess(ServerService):
     def _try(self, start: Callable[[], None]) -> None:
         try:
             start()
-        except CannotStart as error:
+        except Exception as error:
+            if self._daemon is not None:
+                self._daemon.tell("over", f"cannot start: {error}")
+            if not isinstance(error, CannotStart):
+                raise
             log.critical("cannot start: {problem}", problem=str(error))
             raise StartFailure(f"cannot start: {error}") from error
 
@@ -275,7 +307,7 @@ class FrontEnd(Part):
         port.factory = LimitedFactory(self._secure(factory), Peers.CLIENTS)
 
     def _start_checked(self, start: Callable[[], None], before: set[Any]) -> None:
-        with hiding(self._secrets):
+        with hiding(self._secrets), _endpoints_raising():
             start()
         opened = self._listening() - before
         try:
@@ -312,6 +344,18 @@ class FrontEnd(Part):
         for port in self._ports:
             self._reactor.addReader(port)
         self.accepting.callback(None)
+
+
+@contextlib.contextmanager
+def _endpoints_raising() -> Iterator[None]:
+    """In this block, a `StreamServerEndpointService` that can't listen raises the error. By default it only logs it."""
+    with contextlib.ExitStack() as undo:
+        # A plugin with such a service has imported this module, which is slow to load.
+        if internet := sys.modules.get("twisted.application.internet"):
+            # `strports.service` sets this flag, too. On the class, it also reaches a service that another one wraps.
+            internet.StreamServerEndpointService._raiseSynchronously = True
+            undo.callback(setattr, internet.StreamServerEndpointService, "_raiseSynchronously", False)
+        yield
 
 
 class DeathWatch(Service):

@@ -219,6 +219,8 @@ def makeService(options: Options) -> IService:
     parts = with_collector(server, options.plan.config, reactor, by_default=options.parent is not None)
     process = ServerProcess(reactor, server.node, parts, join)
     process.handles_breakpoints = options.parent is not None and not options.parent.get("debug")
+    # `twist` has no such option, and never forks.
+    process.becomes_daemon = options.parent is not None and not options.parent.get("nodaemon", True)
     return process
 
 

@@ -85,7 +85,7 @@ def test_a_plain_server_has_not_loaded_what_it_does_not_use(has_admin, tmp_path)
         wait_until(lambda: "OK" in ask(port, "SET colour red"), "a write")
         loaded = modules_of_server(server, tmp_path)
     assert "txraft.kv.server.protocol" in loaded
-    check(loaded, NEEDLESS_FOR_KV + ("" if has_admin else " twisted.web txraft.admin.http"), 340)
+    check(loaded, NEEDLESS_FOR_KV + ("" if has_admin else " twisted.web txraft.admin.http"), 342)
 
 
 def test_the_server_of_a_plugin_loads_no_other_machine_even_for_an_operator(tmp_path):

@@ -1,0 +1,157 @@
+"""What `twistd` without `-n` reports about a plugin's start: on the terminal, and by its exit status."""
+
+import contextlib
+import os
+import signal
+import socket
+
+import pytest
+
+from tests.support.processes import TWISTD, ask, free_ports, run, wait_until
+
+pytestmark = pytest.mark.process
+
+PLUGIN = """
+import ctypes, os, threading
+from twisted.application.internet import StreamServerEndpointService
+from twisted.application.service import Service
+from twisted.internet import endpoints, protocol
+from twisted.python.threadpool import ThreadPool
+from zope.interface import implementer
+from txraft.interfaces import IStateMachine, IStateMachinePlugin
+
+@implementer(IStateMachine)
+class Counter:
+    count = 0
+
+    def apply(self, first_index, commands, time_ms):
+        self.count += len(commands)
+        return [b"%d" % self.count] * len(commands)
+
+    def query(self, request):
+        return b""
+
+    def snapshot(self):
+        return [b"%d" % self.count]
+
+    def restore(self, chunks):
+        # in restore
+        self.count = int(b"".join(chunks))
+
+class Door(protocol.Protocol):
+    def dataReceived(self, data):
+        self.factory.node.propose(b"1").addCallback(lambda count: self.transport.write(count + b"\\r\\n"))
+
+class Wrapper(Service):
+    def __init__(self, inner):
+        self.inner = inner
+
+    def startService(self):
+        # in startService
+        self.inner.startService()
+
+def start_exporter():
+    threading.Thread(target=threading.Event().wait, name="exporter", daemon=True).start()
+
+@implementer(IStateMachinePlugin)
+class Plugin:
+    name = description = "till"
+    service_keys = {"till_token"}
+
+    def build(self, options):
+        return Counter()
+
+    def service(self, node, machine, options):
+        from twisted.internet import reactor
+
+        factory = protocol.Factory.forProtocol(Door)
+        factory.node = node
+        endpoint = endpoints.TCP4ServerEndpoint(reactor, int(options["till_port"]), interface="127.0.0.1")
+        service = StreamServerEndpointService(endpoint, factory)
+        # in service
+        return service
+
+plugin = Plugin()
+"""
+
+
+class Daemon:
+    def __init__(self, directory):
+        self.directory = directory
+        self.pid_file = directory / "twistd.pid"
+        rpc_port, self.port = free_ports(2)
+        (directory / "raft.conf").write_text(
+            f"servers=127.0.0.1\nstate_machine=till:plugin\ntill_port={self.port}\nrpc_port={rpc_port}\n"
+            "http_server_port=off\ntill_token=hunter2\n"
+        )
+
+    def start(self, **lines):
+        """Run `twistd`. Each argument adds a line to the plugin's method of that name."""
+        source = PLUGIN
+        for method, line in lines.items():
+            source = source.replace(f"# in {method}\n", f"{line}\n")
+        (self.directory / "till.py").write_text(source)
+        return run([*TWISTD, "raftcore"], self.directory)
+
+    def send(self, number):
+        os.kill(int(self.pid_file.read_text()), number)
+
+    def count_and_stop(self, expected):
+        started = self.start()
+        assert (started.returncode, started.stderr) == (0, "")
+        assert ask(self.port, "next") == expected
+        self.send(signal.SIGTERM)
+        wait_until(lambda: not self.pid_file.exists(), "the end of the daemon")
+
+    def log(self):
+        return (self.directory / "twistd.log").read_text()
+
+
+@pytest.fixture
+def daemon(tmp_path):
+    yield (made := Daemon(tmp_path))
+    with contextlib.suppress(OSError):
+        made.send(signal.SIGKILL)
+
+
+def test_lost_threads_are_named_unless_they_restart_after_the_fork(daemon):
+    restarts = "start_exporter(); os.register_at_fork(after_in_child=start_exporter)"
+    started = daemon.start(service=f"ThreadPool(1, name='mails').start(); {restarts}")
+    assert started.returncode == 0
+    for text in (started.stderr, daemon.log()):
+        assert "PoolThread-mails-0" in text and "startService" in text and "exporter" not in text
+
+
+def test_an_endpoint_whose_port_is_in_use_ends_the_start(daemon):
+    with socket.create_server(("127.0.0.1", daemon.port)):
+        started = daemon.start(service="service = Wrapper(service)")
+    assert started.returncode == 1
+    assert "raft.conf:3: Couldn't listen" in started.stderr and "Address already in use" in started.stderr
+
+
+def test_twistd_still_reports_its_own_errors(tmp_path):
+    started = run([*TWISTD, "--pidfile=missing/pid", "raftcore"], tmp_path)
+    assert started.returncode == 1 and "FileNotFoundError" in started.stderr
+
+
+def test_an_error_in_start_service_shows_no_secret(daemon):
+    started = daemon.start(service="service = Wrapper(options)", startService="{}[self.inner['till_token']]")
+    assert started.returncode == 1 and "'<till_token>' (KeyError at " in started.stderr
+    assert "hunter2" not in started.stderr + daemon.log()
+
+
+def test_an_unreadable_snapshot_gives_status_1_and_the_old_code_can_start_at_once(daemon):
+    daemon.count_and_stop("1")
+    started = daemon.start(restore="raise ValueError('unknown format')")
+    assert (started.returncode, daemon.pid_file.exists()) == (1, False)
+    assert "cannot be restored" in started.stderr and "ValueError: unknown format" in started.stderr
+    daemon.count_and_stop("2")
+
+
+def test_a_death_in_restore_gives_status_1_but_a_long_restore_keeps_no_script_waiting(daemon):
+    daemon.count_and_stop("1")
+    started = daemon.start(restore="os._exit(9)")
+    assert started.returncode == 1 and "died" in started.stderr
+    # Like `json.loads`, this call keeps the GIL, so that no thread of the daemon could end the wait.
+    started = daemon.start(restore="while True: ctypes.PyDLL(None).sleep(600)")
+    assert started.returncode == 0 and "still restoring" in started.stderr

@@ -1,0 +1,96 @@
+"""
+Reports a daemon's start to the operator who ran `twistd` without `-n`: on the terminal, and by the exit status.
+
+By itself, the command ends before the reactor runs, and so before the snapshot is restored. It also cuts an error to
+100 bytes. So the daemon sends its news through a pipe of its own. The time limit is kept in the command's process,
+because a `restore` may hold the daemon's GIL.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import select
+import threading
+from contextlib import suppress
+from typing import Literal
+
+from twisted.logger import Logger
+
+log = Logger()
+
+RESTORE_WAIT_S = 3.0
+"""How long the command waits for the restore, and then for the end of a daemon that has failed."""
+_MAX_TEXT = 2000
+_RESTARTED_ON_DEMAND = ("txraft", "sentry")
+"""The names of threads whose libraries notice a fork."""
+
+
+class DaemonStart:
+    """Both ends of that pipe. Make it just before `twistd` forks. The daemon calls the public methods."""
+
+    def __init__(self) -> None:
+        self._reader, self._writer = os.pipe()
+        self._is_open = True
+        self._forker: tuple[int, int] | None = (os.getpid(), threading.get_ident())
+        self._threads = {thread.name for thread in threading.enumerate()}
+        os.register_at_fork(after_in_parent=self._wait_in_command)
+
+    def after_fork(self) -> None:
+        """Warn about the threads that the fork has lost."""
+        # A program that only borrows the options of `twistd` hasn't forked. Its next fork makes no daemon.
+        self._forker = None
+        self.tell("starting")
+        lost = self._threads - {thread.name for thread in threading.enumerate()}
+        if names := sorted(name for name in lost if not name.startswith(_RESTARTED_ON_DEMAND)):
+            sentence = (
+                "threads that started before twistd forked are missing in the daemon, so work for them would hang. "
+                "Start them in your service's startService, or run `twistd -n`; see docs/state-machine.md#threads. "
+                f"The threads: {', '.join(names)}"
+            )
+            log.warn("{sentence}", sentence=sentence)
+            self.tell("starting", f"warning: {sentence}")
+
+    def tell(self, stage: Literal["starting", "restoring", "failed", "over"], text: str = "") -> None:
+        """Send the stage of the start, and a text for the terminal. After "over", `twistd` decides the exit status."""
+        if self._is_open:
+            os.write(self._writer, json.dumps([stage, text[:_MAX_TEXT]]).encode() + b"\n")
+            if stage == "over":
+                self._is_open = False
+                os.close(self._writer)
+                os.close(self._reader)
+
+    def _wait_in_command(self) -> None:
+        """Show the daemon's news. Exit with status 1 if it fails, and otherwise return to `twistd`."""
+        if self._forker != (os.getpid(), threading.get_ident()):
+            return
+        os.close(self._writer)
+        # Python would ignore a Ctrl-C in this hook, and the command would report success.
+        with suppress(KeyboardInterrupt):
+            if not self._has_failed():
+                return
+        os._exit(1)
+
+    def _has_failed(self) -> bool:
+        stage = "forking"
+        with open(self._reader, "rb", buffering=0) as pipe:
+            while stage != "over":
+                if stage in ("restoring", "failed") and not select.select([pipe], [], [], RESTORE_WAIT_S)[0]:
+                    if stage == "restoring":
+                        _show("the server is still restoring its snapshot; `raftctl health` shows when it is ready")
+                    return stage == "failed"
+                if not (line := pipe.readline()):
+                    if stage in ("starting", "restoring"):
+                        _show("the server died while it started; see its log, or run `twistd -n`")
+                    # twistd reports its own errors, such as a pid file that it can't write.
+                    return stage != "forking"
+                stage, text = json.loads(line)
+                if text:
+                    _show(text)
+        return False
+
+
+def _show(text: str) -> None:
+    # twistd has redirected `sys.stderr` to the log.
+    with suppress(OSError):
+        os.write(2, f"{text}\n".encode(errors="backslashreplace"))
