@@ -310,6 +310,37 @@ def test_the_log_stands_in_for_one_that_cannot_be_restored(size):
     assert (world.snapshots_of("s1"), world.node("s1").raft.log.base_index) == ([], 0)
 
 
+def restart_with_pass(world):
+    """Crash s1, and start it with a `restore` that does nothing."""
+    restart_without_restore(world)
+    world.cluster.servers["s1"].witness.restore = lambda chunks: None
+
+
+@pytest.mark.parametrize("size", [1, 3])
+def test_the_log_stands_in_for_one_that_restore_ignores(size, logged):
+    world = TimedWorld(size=size)
+    world.sell_and_save(20)
+    restart_with_pass(world)
+    assert (world.sell(1), world.totals()) == (21, [21] * size)
+    [line] = [line for line in map(formatEvent, logged) if "has read no chunk" in line]
+    assert "replays the log from entry 1" in line
+
+
+def test_a_server_starts_with_a_warning_if_the_log_cannot_stand_in_for_an_ignored_one(logged):
+    world = TimedWorld(size=1)
+    world.sell(20)
+    world.ask(lambda replicas: world.node("s1").purger.purge())
+    world.sell_and_save(20)
+    before = world.snapshots_of("s1")
+    # The simulation would report the loss that the warning is about.
+    world.cluster.record.require = lambda *facts: None
+    restart_with_pass(world)
+    world.wait(lambda: world.serves("s1"))
+    assert (world.snapshots_of("s1"), world.node("s1")._state.origin) == (before, before[0])
+    [line] = [line for line in map(formatEvent, logged) if "has read no chunk" in line]
+    assert "may lack all commands" in line
+
+
 def test_the_log_stands_in_however_few_entries_a_start_would_keep():
     world = TimedWorld(size=1, log_keep_entries=0)
     for _ in range(3):
@@ -664,3 +695,69 @@ def test_a_rebuild_that_has_not_helped_is_followed_by_another_warning():
     world.ask(lambda replicas: replicas.rebuild("s3"))
     world.wait(lambda: machine.total == 7 and world.serves("s3") and not world.differences())
     world.wait(world.differences, 30)
+
+
+RESTART_FIRST = "Restart s3 first"
+
+
+def rebuilt_by_a_deployment(keeps_old_data):
+    """Return a world in which s3 has differed by an old receipt, and the deployment to s1 has caused its rebuild."""
+    world = TimedWorld()
+    machine = world.cluster.servers["s3"].machine
+    machine.receipts["deleted"] = 0
+    if keeps_old_data:
+        restore = machine.restore
+        machine.restore = lambda chunks: (restore(chunks), machine.receipts.update(deleted=0))
+    world.sell(20)
+    world.wait(world.differences)
+    world.deploy("s1", plain_reworded)
+    world.wait(lambda: world.node("s3")._state.origin and world.serves("s3") and not world.differences())
+    return world
+
+
+@pytest.mark.parametrize("code", [plain, plain_reworded])
+def test_a_rebuilt_server_warns_until_a_restart_has_repaired_it(code):
+    world = rebuilt_by_a_deployment(keeps_old_data=True)
+    world.sell(1)
+    index = last_index(world)
+    world.wait(lambda: world.node("s2").snapshots.newest_index >= index)
+    world.ask(lambda replicas: replicas.check())
+    assert RESTART_FIRST in " ".join(world.node("s3").status().waiting_for)
+    world.deploy("s3", code)
+    assert RESTART_FIRST not in why(world, "s3")
+    for name in ("s2", "s3"):
+        world.deploy(name, plain_reworded)
+    world.wait(lambda: world.all_serve(plain_reworded))
+    assert [server.machine.receipts for server in world.cluster.servers.values()] == [world.told] * 3
+
+
+def test_a_check_that_agrees_ends_the_warning_of_a_rebuilt_server():
+    world = rebuilt_by_a_deployment(keeps_old_data=False)
+    assert RESTART_FIRST in why(world, "s3")
+    world.ask(lambda replicas: replicas.check())
+    world.wait(lambda: RESTART_FIRST not in why(world, "s3"), QUIET_S)
+
+
+def test_an_agreement_from_before_the_rebuild_does_not_end_its_warning():
+    world = TimedWorld(limits={"s3": 1000})
+    world.sell_and_save(20)
+    world.sell(5000)
+    world.wait(world.differences)
+    world.ask(lambda replicas: replicas.rebuild("s3"))
+    world.wait(lambda: RESTART_FIRST in why(world, "s3"), QUIET_S)
+    world.wait(lambda: not why(world, "s3"), 2 * QUIET_S)
+
+
+def test_a_server_that_gets_the_new_code_first_needs_no_second_restart():
+    world = diverged()
+    world.deploy("s3", plain_reworded)
+    world.wait(lambda: world.totals() == [5020] * 3 and not world.differences())
+    assert RESTART_FIRST not in why(world, "s3")
+
+
+def test_a_rebuild_leaves_no_warning_that_no_timed_check_could_end():
+    world = TimedWorld(extra=lambda name, now_s: pickle.dumps(name))
+    world.sell_and_save(20)
+    world.ask(lambda replicas: replicas.rebuild("s1", keep=True))
+    world.wait(lambda: world.node("s3")._state.origin and world.serves("s3"))
+    assert RESTART_FIRST not in why(world, "s3")
