@@ -212,7 +212,7 @@ def test_health_names_a_stale_index_until_a_migration_has_rebuilt_it():
 
 @pytest.mark.parametrize(("machine", "due_bytes"), [(Shop, 1 << 20), (Locks, 1 << 30)])
 def test_the_log_does_not_grow_with_a_database(machine, due_bytes):
-    store = SimpleNamespace(kept=lambda: [SimpleNamespace(size=1 << 30)])
+    store = SimpleNamespace(kept=lambda: [SimpleNamespace(size=1 << 30, meta=SimpleNamespace(extra=None))])
     settings = NodeSettings(server_id="", snapshot_log_bytes=1 << 20)
     assert (
         SnapshotTaker(State(TypedStateMachine(machine)), store, None, Clock(), None, settings).due_bytes() == due_bytes
