@@ -360,7 +360,7 @@ def test_a_new_leader_that_is_behind_gives_way(has_ready_voter):
     world.sell(1, leader)
     world.kill(leader)
     world.wait(lambda: world.node(slow).raft.leader_id == slow)
-    world.run(4)
+    world.run(1.5)
     assert world.node(other).raft.leader_id == (other if has_ready_voter else slow)
 
 
