@@ -2,6 +2,7 @@
 Measures how long a cluster needs to recover, by the work that it has done before.
 
     python benchmarks/recovery.py [WORKLOAD ...] [--ages AGE ...] [--stops kill clean] [--keep DIR] [--against DIR]
+    python benchmarks/recovery.py --events [EVENT ...] [--kinds KIND ...] [--work SECONDS] [--against DIR]
 
     bank       the README's bank
     quiet      the same, with a comparison of the replicas after each call, as when calls are seconds apart
@@ -21,6 +22,12 @@ etcd and Postgres keep their own schedule of snapshots and checkpoints, so they 
 With --quick, a full log of single calls takes minutes. The client makes only the first and the last 100 calls. The
 others are copies, which get their own records in the logs of the stopped servers, and no comparisons between them.
 etcd then gets 32 clients, and Postgres runs its transactions in a loop of its own.
+txraft may have no timed snapshot of the copies, so this is its worst case. With --tail, real calls follow. No digest
+verifies the copies, so a snapshot may have to wait for ten minutes of them. The ageing prints how many entries are
+in no snapshot.
+
+With --clients 64, all calls are real, and a full log takes about six minutes. Each call has its own entry, but many
+entries share a record on disk, so they replay several times faster than those of one client.
 
 The stop `kill` copies the files while all servers are suspended, which leaves the same data as `kill -9`. The stop
 `clean` shuts all servers down at once. Each measurement starts a new copy, whose files are in the page cache.
@@ -30,7 +37,8 @@ CPU time and the memory of each server at that point, with its children, and the
 Afterwards, all balances must be as before the stop, and txraft's replicas must be equal.
 
 With --against, both checkouts start the same data, in pairs. The other checkout ages it, so name the older one there.
-Ratios below 1 mean that this checkout needs less.
+Ratios below 1 mean that this checkout needs less. To compare the snapshots that two checkouts take while they work, run
+each with --checkout and a --keep of its own.
 """
 
 from __future__ import annotations
@@ -38,6 +46,7 @@ from __future__ import annotations
 import argparse
 import compileall
 import contextlib
+import itertools
 import json
 import os
 import pathlib
@@ -52,7 +61,9 @@ from collections.abc import Iterable, Iterator, Sequence
 import attrs
 import postgres
 import psutil
+import recovery_chart
 import recovery_clusters as clusters
+import recovery_events as events
 from compare import summary
 from recovery_clusters import Cluster
 from servers import ROOT, Server, checkout_in, scratch_directory
@@ -109,6 +120,23 @@ def scratch_cluster(workload: str, checkout: pathlib.Path) -> Iterator[Cluster]:
 # -- ageing
 
 
+@attrs.frozen
+class Ageing:
+    """How a cluster gets its calls: the options --quick, --clients and --tail."""
+
+    is_quick: bool
+    clients: int
+    tail: int
+
+    def work(self, cluster: Cluster, numbers: range) -> None:
+        bulk = numbers[: max(0, len(numbers) - self.tail)]
+        if self.clients > 1:
+            cluster.work_in_parallel(bulk, self.clients)
+        elif bulk:
+            (cluster.work_quickly if self.is_quick else cluster.work)(bulk)
+        cluster.work(numbers[len(bulk) :])
+
+
 def save(cluster: Cluster, case: Case, balances: list[int]) -> None:
     """Keep the cluster's files as the data of `case`, unless that exists. An interrupted copy is never used."""
     if case.directory.exists():
@@ -120,14 +148,14 @@ def save(cluster: Cluster, case: Case, balances: list[int]) -> None:
     partial.rename(case.directory)
 
 
-def age(case: Case, earlier: Iterable[int], checkout: pathlib.Path, is_quick: bool) -> None:
+def age(case: Case, earlier: Iterable[int], checkout: pathlib.Path, ageing: Ageing) -> None:
     """Age a new cluster, and keep its data for both stops. On the way, keep that for `kill` at the `earlier` calls."""
     with scratch_cluster(case.workload, checkout) as cluster:
         cluster.create()
         with cluster.running(is_ageing=True):
             done, began = 0, time.monotonic()
             for calls in sorted({*earlier, case.calls}):
-                (cluster.work_quickly if is_quick else cluster.work)(range(done, calls))
+                ageing.work(cluster, range(done, calls))
                 done = calls
                 balances = cluster.balances()
                 # The sum may be higher, since a client without a session may repeat a call after an election.
@@ -135,9 +163,11 @@ def age(case: Case, earlier: Iterable[int], checkout: pathlib.Path, is_quick: bo
                     raise RuntimeError(f"after {calls} deposits, the balances add up to only {sum(balances)}")
                 cluster.retry(cluster.require_caught_up)
                 log = cluster.retry(cluster.describe_log)
+                memory = " ".join(f"{server.rss_mib:.0f}" for server in cluster.servers)
                 with cluster.frozen():
                     save(cluster, attrs.evolve(case, calls=calls, stop="kill"), balances)
-                print(f"aged {case.workload} by {calls:,} calls in {time.monotonic() - began:.0f} s. {log}", flush=True)
+                print(f"aged {case.workload} by {calls:,} calls in {time.monotonic() - began:.0f} s. {log}")
+                print(f"    memory of the running servers: {memory} MiB", flush=True)
             # The suspension may have caused an election.
             cluster.verify(balances)
             statuses = cluster.stop(cluster.stop_signal)
@@ -146,11 +176,11 @@ def age(case: Case, earlier: Iterable[int], checkout: pathlib.Path, is_quick: bo
             save(cluster, attrs.evolve(case, stop="clean"), balances)
 
 
-def age_missing(cases: Sequence[Case], checkout: pathlib.Path, is_quick: bool) -> None:
+def age_missing(cases: Sequence[Case], checkout: pathlib.Path, ageing: Ageing) -> None:
     """Write the data that these cases of one workload lack."""
     for case in sorted(cases, key=lambda case: case.calls, reverse=True):
         if not case.directory.exists():
-            age(case, [each.calls for each in cases if each.calls < case.calls], checkout, is_quick)
+            age(case, [each.calls for each in cases if each.calls < case.calls], checkout, ageing)
 
 
 # -- measuring
@@ -199,11 +229,13 @@ def row(turns: Sequence[Recovery]) -> str:
     )
 
 
-def measure(case: Case, checkout: pathlib.Path, against: pathlib.Path | None, turns: int) -> None:
+def measure(case: Case, checkout: pathlib.Path, against: pathlib.Path | None, turns: int) -> list[Recovery]:
+    """Print the row of a case, and return the turns of `checkout`."""
     title = f"{case.workload:9}{case.calls:9,} {case.stop:7}"
     if against is None or not issubclass(WORKLOADS[case.workload], clusters.Txraft):
-        print(title + row([recover(case, checkout) for _ in range(turns)]), flush=True)
-        return
+        recoveries = [recover(case, checkout) for _ in range(turns)]
+        print(title + row(recoveries), flush=True)
+        return recoveries
     pairs = [(recover(case, checkout), recover(case, against)) for _ in range(turns)]
     print(title + row([ours for ours, _ in pairs]))
     print(f"    {against.name} ".ljust(len(title)) + row([theirs for _, theirs in pairs]))
@@ -214,6 +246,14 @@ def measure(case: Case, checkout: pathlib.Path, against: pathlib.Path | None, tu
     }
     for name, values in ratios.items():
         print(f"    {name}: {summary(values, against.name)}", flush=True)
+    return [ours for ours, _ in pairs]
+
+
+def record(path: pathlib.Path, label: str, case: Case, turns: Sequence[Recovery]) -> None:
+    """Keep the medians of these turns for the chart. The CPU time is that of the median server."""
+    answered_s = statistics.median(each.answered_s for each in turns)
+    cpu_s = statistics.median(statistics.median(each.cpu_s) for each in turns)
+    recovery_chart.record(path, label, case.calls, answered_s, cpu_s)
 
 
 # -- the command line
@@ -227,18 +267,46 @@ def calls_at(age: str, workload: str) -> int:
 
 
 def parse_arguments() -> argparse.Namespace:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = argparse.ArgumentParser(
+        description=f"{__doc__}{events.__doc__}", formatter_class=argparse.RawDescriptionHelpFormatter
+    )
     add = parser.add_argument
-    add("workloads", nargs="*", default=[*WORKLOADS], metavar="WORKLOAD", help="(default: all)")
+    add("workloads", nargs="*", metavar="WORKLOAD", help="(default: all)")
     add("--ages", nargs="+", default=AGES[:2], metavar="AGE", help="(default: young tenth)")
     add("--stops", nargs="+", choices=STOPS, default=STOPS, help="(default: both)")
     add("--keep", type=pathlib.Path, metavar="DIR", help="keep aged data here, and reuse it, whichever txraft wrote it")
     add("--quick", action="store_true", help="age by writing most of the single calls straight into txraft's logs")
+    add("--clients", type=int, default=1, help="age with this many clients at once (default: 1)")
+    add("--tail", type=int, default=0, metavar="CALLS", help="end each age with this many real calls of one client")
     add("--age-only", action="store_true", help="write the data for --keep, and measure nothing")
     add("--checkout", type=checkout_in, default=ROOT, metavar="DIR", help="measure the txraft in this checkout")
     add("--against", type=checkout_in, metavar="DIR", help="compare with the txraft in this checkout")
     add("--turns", type=int, default=3, help="how many starts or pairs to measure for each row (default: 3)")
+    add("--figures", type=pathlib.Path, metavar="FILE", help="add the rows of `kill` here, for recovery_chart.py")
+    add("--label", help="the name of these rows in the chart (default: the workload)")
+    add = parser.add_argument_group("events").add_argument
+    add(
+        "--events",
+        nargs="*",
+        choices=events.EVENTS,
+        metavar="EVENT",
+        help="run these events once; all if none is named",
+    )
+    add("--kinds", nargs="+", choices=events.KINDS, default=["typed"], metavar="KIND", help="(default: typed)")
+    add("--work", type=float, default=60, metavar="SECONDS", help="how long the cluster works first (default: 60)")
+    add("--limit", type=float, default=150, metavar="SECONDS", help="when to give up on an event (default: 150)")
+    add("--records", type=int, default=1_000_000, help="the size of large-typed (default: 1000000)")
+    add("--mib", type=int, default=1024, help="the size of large-database (default: 1024)")
+    add("--logs", type=pathlib.Path, metavar="DIR", help="keep the servers' output here")
     arguments = parser.parse_args()
+    if arguments.events is None:
+        arguments.workloads = arguments.workloads or [*WORKLOADS]
+    elif arguments.workloads:
+        parser.error(f"an event has no workload such as {arguments.workloads[0]}; use --kinds")
+    if arguments.clients > 1 and (arguments.quick or {"quiet", "packs"} & {*arguments.workloads}):
+        parser.error("--quick, quiet and packs make their calls in their own way; leave out --clients")
+    if arguments.label and len(arguments.workloads) != 1:
+        parser.error("--label names one line of the chart; name one workload")
     for workload in arguments.workloads:
         if workload not in WORKLOADS:
             parser.error(f"{workload} is not a workload; use {', '.join(WORKLOADS)}")
@@ -269,16 +337,24 @@ def main() -> None:
     for each in filter(None, (checkout, against)):
         # Otherwise, a start would pay for the bytecode.
         compileall.compile_dir(each / "txraft", quiet=1)
+    if arguments.events is not None:
+        options = events.Options(arguments.work, arguments.limit, arguments.records, arguments.mib, arguments.logs)
+        for kind, event in itertools.product(arguments.kinds, arguments.events or events.EVENTS):
+            for each in filter(None, (checkout, against)):
+                events.measure(event, kind, each, options)
+        return
     with scratch_directory() as scratch:
         parent = arguments.keep or pathlib.Path(scratch)
         parent.mkdir(parents=True, exist_ok=True)
         for workload in arguments.workloads:
             ages = [calls_at(text, workload) for text in arguments.ages]
             cases = [Case(parent, workload, calls, stop) for calls in ages for stop in arguments.stops]
-            age_missing(cases, against or checkout, arguments.quick)
+            age_missing(cases, against or checkout, Ageing(arguments.quick, arguments.clients, arguments.tail))
             if not arguments.age_only:
                 for case in cases:
-                    measure(case, checkout, against, arguments.turns)
+                    turns = measure(case, checkout, against, arguments.turns)
+                    if arguments.figures and case.stop == "kill":
+                        record(arguments.figures, arguments.label or workload, case, turns)
 
 
 if __name__ == "__main__":

@@ -20,9 +20,9 @@ import socket
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from typing import Any, TypeVar
+from typing import Any, Self, TypeVar
 
 import postgres
 import psutil
@@ -43,6 +43,7 @@ NAMES = "n1", "n2", "n3"
 ACCOUNTS = [f"{number:02}" for number in range(100)]
 RECOVERY_DEADLINE_S = 3600
 NO_FSYNC = "fsync=no\naccept_data_loss=yes\n"
+REPLAY_KEY = "max_replay_time=3s\n"
 PRELUDE = """
 import importlib.util, twisted.plugins
 twisted.plugins.__path__[:] = [{checkout!r} + "/twisted/plugins"]
@@ -58,6 +59,17 @@ class NotReady(Exception):
 def copy(source: pathlib.Path, target: pathlib.Path) -> None:
     """Copy a directory. Unlike `shutil`, this keeps the files' owners, which Postgres needs."""
     subprocess.run(["cp", "--archive", "--sparse=never", "--no-target-directory", source, target], check=True)
+
+
+def require_running(servers: Iterable[Server]) -> None:
+    for server in servers:
+        if server.process.poll() is not None:
+            output = (server.directory / "output").read_text()
+            raise RuntimeError(f"{server.directory.name} has ended. Its output ends with:\n{output[-2000:]}")
+
+
+def has_replay_key(checkout: pathlib.Path) -> bool:
+    return "max_replay_time" in (checkout / "txraft" / "config" / "keys.py").read_text()
 
 
 class Cluster(abc.ABC):
@@ -88,7 +100,8 @@ class Cluster(abc.ABC):
         """Connect the client. Closing `stack` must disconnect it."""
 
     @abc.abstractmethod
-    def deposit(self, account: str) -> None: ...
+    def deposit(self, account: str) -> Any:
+        """Add 1 to a balance. The clusters of txraft return the new balance."""
 
     @abc.abstractmethod
     def balance(self, account: str) -> int: ...
@@ -133,7 +146,7 @@ class Cluster(abc.ABC):
 
     def stop(self, signal_number: int) -> list[int]:
         """Send the signal to all servers at once, and return their exit statuses."""
-        self._disconnect()
+        self.disconnect()
         for server in self.servers:
             server.process.send_signal(signal_number)
         return [server.process.wait() for server in self.servers]
@@ -165,29 +178,32 @@ class Cluster(abc.ABC):
         deadline = time.monotonic() + RECOVERY_DEADLINE_S
         while True:
             try:
-                if self._connection is None:
-                    with contextlib.ExitStack() as stack:
-                        self.connect(stack)
-                        self._connection = stack.pop_all()
+                self.ensure_connected()
                 return action(*arguments)
             except self.transient_errors as error:
                 if not isinstance(error, NotReady):
-                    self._disconnect()
-                self._require_running()
+                    self.disconnect()
+                require_running(self.servers)
                 if time.monotonic() > deadline:
                     raise
             time.sleep(0.1)
 
-    def _disconnect(self) -> None:
+    def another_client(self) -> Self:
+        """Return a client of the same servers, with a connection of its own."""
+        client = type(self)(self.directory, self.checkout)
+        client.servers = self.servers
+        return client
+
+    def ensure_connected(self) -> None:
+        if self._connection is None:
+            with contextlib.ExitStack() as stack:
+                self.connect(stack)
+                self._connection = stack.pop_all()
+
+    def disconnect(self) -> None:
         if self._connection is not None:
             self._connection.close()
             self._connection = None
-
-    def _require_running(self) -> None:
-        for server in self.servers:
-            if server.process.poll() is not None:
-                output = (server.directory / "output").read_text()
-                raise RuntimeError(f"{server.directory.name} has ended. Its output ends with:\n{output[-2000:]}")
 
     def work(self, numbers: range) -> None:
         """Make the calls with these numbers one by one, so that each gets its own entry and its own record on disk."""
@@ -198,12 +214,27 @@ class Cluster(abc.ABC):
         """Leave the same data as `work`, by a quicker way if there is one."""
         self.work(numbers)
 
+    def work_in_parallel(self, numbers: range, clients: int) -> None:
+        """Share the calls among clients that each make one at a time, so that each call still has its own entry."""
+
+        def work(first: int) -> None:
+            client = self.another_client()
+            client.work(numbers[first::clients])
+            client.disconnect()
+
+        pool = ThreadPoolExecutor(clients)
+        try:
+            list(pool.map(work, range(clients)))
+        finally:
+            # After an interruption, the threads end only when the servers do.
+            pool.shutdown(wait=False)
+
     def balances(self) -> list[int]:
         return [self.retry(self.balance, account) for account in ACCOUNTS]
 
     def verify(self, expected: list[int]) -> None:
         # If two copies start at once, the answers may come from the other copy, which has taken the ports.
-        self._require_running()
+        require_running(self.servers)
         if (found := self.balances()) != expected:
             raise RuntimeError(f"the recovered balances are {found}, but should be {expected}")
 
@@ -213,6 +244,8 @@ class Txraft(Cluster):
     port_key: str
     source: pathlib.Path | None = ROOT / "benchmarks" / "recovery_machines.py"
     """Each server gets a copy of this file. Otherwise, an edit would turn the start of kept data into a deployment."""
+    needs_replay_key = False
+    """Whether the machine gets timed snapshots only with `max_replay_time`."""
 
     def configure(self) -> list[list[int]]:
         ports = [free_ports(3) for _ in NAMES]
@@ -228,9 +261,19 @@ class Txraft(Cluster):
 
     def launch(self, directory: pathlib.Path, ports: list[int], is_ageing: bool) -> Server:
         config = directory / "raft.conf"
-        config.write_text(config.read_text().removesuffix(NO_FSYNC) + (NO_FSYNC if is_ageing else ""))
-        process = launch(directory, PRELUDE.format(checkout=str(self.checkout)), self.checkout)
-        return Server(ports[0], directory, process, admin_port=ports[2])
+        # Another checkout may have written this file.
+        text = config.read_text().removesuffix(NO_FSYNC).removesuffix(REPLAY_KEY)
+        if self.needs_replay_key and has_replay_key(self.checkout):
+            text += REPLAY_KEY
+        config.write_text(text + (NO_FSYNC if is_ageing else ""))
+        return Server(ports[0], directory, self.spawn(directory), admin_port=ports[2])
+
+    def prelude(self, directory: pathlib.Path) -> str:
+        """Return the Python code that the server in `directory` runs first."""
+        return PRELUDE.format(checkout=str(self.checkout))
+
+    def spawn(self, directory: pathlib.Path) -> subprocess.Popen[bytes]:
+        return launch(directory, self.prelude(directory), self.checkout)
 
     def work_quickly(self, numbers: range) -> None:
         """Make the first and the last calls, and write the others into the logs of the stopped servers."""
@@ -279,7 +322,7 @@ class Txraft(Cluster):
 class TypedBank(Txraft):
     state_machine, port_key = "bank:Bank", "client_port"
     source: pathlib.Path | None = BANK / "bank.py"
-    machine: type[Bank | SqlBank] = Bank
+    machine: type[Any] = Bank
     transient_errors = (*Cluster.transient_errors, Unavailable, OutcomeUnknown)
 
     @property
@@ -289,11 +332,25 @@ class TypedBank(Txraft):
     def connect(self, stack: contextlib.ExitStack) -> None:
         self._bank = stack.enter_context(connect(self.machine, self.addresses, timeout=DEADLINE_S))
 
-    def deposit(self, account: str) -> None:
-        self._bank.deposit(account, 1)
+    def deposit(self, account: str) -> int:
+        return self._bank.deposit(account, 1)
 
     def balance(self, account: str) -> int:
         return self._bank.balance(account)
+
+    def work_in_parallel(self, numbers: range, clients: int) -> None:
+        """Use one event loop for all clients, which needs less CPU time than threads."""
+        remaining = iter(numbers)
+
+        async def one_by_one() -> None:
+            async with AsyncClient(self.machine, self.addresses, timeout=10 * DEADLINE_S) as client:
+                for number in remaining:
+                    await client.call(self.machine.deposit, ACCOUNTS[number % len(ACCOUNTS)], 1)
+
+        async def work() -> None:
+            await asyncio.gather(*(one_by_one() for _ in range(clients)))
+
+        asyncio.run(work())
 
 
 class QuietBank(TypedBank):
@@ -355,8 +412,8 @@ class LineBank(Txraft):
             raise ConnectionError(f"the server answers {answer!r}")
         return int(number)
 
-    def deposit(self, account: str) -> None:
-        self._ask("incr", account)
+    def deposit(self, account: str) -> int:
+        return self._ask("incr", account)
 
     def balance(self, account: str) -> int:
         return self._ask("get", account)
@@ -365,6 +422,7 @@ class LineBank(Txraft):
 class PluginBank(LineBank):
     state_machine, port_key = "recovery_machines:plugin", "accounts_port"
     name_bytes = 54
+    needs_replay_key = True
 
 
 class KeyValueBank(LineBank):
@@ -373,7 +431,7 @@ class KeyValueBank(LineBank):
     name_bytes = 40
 
 
-def _spawn(directory: pathlib.Path, command: list[str], **options: Any) -> subprocess.Popen[bytes]:
+def spawn(directory: pathlib.Path, command: list[str], **options: Any) -> subprocess.Popen[bytes]:
     with open(directory / "output", "ab") as output:
         return subprocess.Popen(command, cwd=directory, stdout=output, stderr=output, **options)
 
@@ -393,7 +451,7 @@ class Etcd(Cluster):
         command = ["etcd", f"--name={directory.name}", f"--initial-cluster={members}", *stores.SAME_TIMEOUTS]
         command += [f"--{flag}-peer-urls={peer_url}" for flag in ("listen", "initial-advertise")]
         command += [f"--{flag}-client-urls={client_url}" for flag in ("listen", "advertise")]
-        return Server(ports[0], directory, _spawn(directory, command))
+        return Server(ports[0], directory, spawn(directory, command))
 
     def connect(self, stack: contextlib.ExitStack) -> None:
         leader = stores.Etcd(self.servers).roles()[0]
@@ -413,11 +471,7 @@ class Etcd(Cluster):
 
     def work_quickly(self, numbers: range) -> None:
         """Use several clients, which share their syncs. Each write still has its own entry."""
-        clients = [Etcd(self.directory, self.checkout) for _ in range(32)]
-        for client in clients:
-            client.servers = self.servers
-        with ThreadPoolExecutor(len(clients)) as pool:
-            list(pool.map(Etcd.work, clients, [numbers[at :: len(clients)] for at in range(len(clients))]))
+        self.work_in_parallel(numbers, 32)
 
     def balance(self, account: str) -> int:
         return sum(int(each["version"]) for each in self._ask("range", account).get("kvs", ()))
@@ -457,7 +511,7 @@ class Postgres(Cluster):
         # By now, another process may have the id in this file.
         (directory / "data" / "postmaster.pid").unlink(missing_ok=True)
         command = [str(postgres.programs() / "postgres"), "-D", "data", "-h", "127.0.0.1", "-p", str(ports[0])]
-        return Server(ports[0], directory, _spawn(directory, command, **postgres.account()))
+        return Server(ports[0], directory, spawn(directory, command, **postgres.account()))
 
     def connect(self, stack: contextlib.ExitStack) -> None:
         # The other clusters work without this package.

@@ -122,3 +122,24 @@ def test_the_quick_ageing_leaves_the_balances_of_real_calls(workload, tmp_path):
     arguments = workload, "--quick", "--ages=1000", "--age-only", "--keep=aged"
     subprocess.run([sys.executable, ROOT / "benchmarks" / "recovery.py", *arguments], cwd=tmp_path, check=True)
     assert (tmp_path / "aged" / f"{workload}-1000-kill" / "balances.json").read_text() == str([10] * 100)
+
+
+@pytest.mark.long
+@pytest.mark.soak
+@pytest.mark.parametrize("workload", ["bank", "plugin"])
+def test_many_clients_give_each_call_an_entry_and_the_chart_shows_the_recovery(workload, tmp_path):
+    pytest.importorskip("matplotlib")
+    done = young_recovery(tmp_path, workload, "--clients=8", "--stops=kill", "--figures=figures", "--label=a line")
+    assert done.returncode == 0, done.stderr
+    assert int(re.findall(r"(\d+) entries", done.stdout)[0]) > 100
+    command = [sys.executable, ROOT / "benchmarks" / "recovery_chart.py", "figures", "chart.svg"]
+    subprocess.run(command, cwd=tmp_path, check=True)
+    assert "a line" in (tmp_path / "chart.svg").read_text()
+
+
+def test_a_recovery_event_verifies_the_state_and_leaves_only_the_logs(tmp_path):
+    command = [sys.executable, ROOT / "benchmarks" / "recovery.py", "--events=crash-all", "--work=1", "--logs=logs"]
+    output = subprocess.check_output(command, cwd=tmp_path, text=True)
+    assert re.search(r"answered +[\d.]+ s", output)
+    assert "the replicas are equal" in output
+    assert sorted(path.name for path in tmp_path.glob("*/*/*")) == ["n1.log", "n2.log", "n3.log"]
