@@ -7,7 +7,10 @@ from tests.support.simulated_deployments import show_code
 from tests.support.tills import capped, priced, stamped
 from tests.support.working_worlds import Hashed, Typed, Unprotected
 from txraft.deploy import probation
+from txraft.deploy.tracked_state import TrackedState
+from txraft.parts.coordinator import Coordinator
 from txraft.testing.world import server as simulated
+from txraft.typed.state_machine import TypedStateMachine
 
 
 @pytest.fixture(autouse=True)
@@ -150,3 +153,28 @@ def test_a_deployment_that_changes_results_ends_it():
     world.kill("s3")
     world.wait(lambda: world.all_serve(capped))
     assert len(saving(world)) == 2
+
+
+@pytest.mark.parametrize("kind", [Typed, Hashed])
+def test_a_second_wrong_start_is_not_verified_by_the_first(kind):
+    world = kind(code=priced) if kind is Typed else kind()
+    world.sell(20)
+    world.start_again(*world.ids, price="2")
+    world.sell(0)
+    world.run(5)
+    world.start_again(*world.ids, price="2")
+    assert not saving(world)
+
+
+def test_an_unprotected_server_that_has_missed_the_crash_waits_too():
+    world = Unprotected()
+    world.sell(1)
+    world.stop(world.roles()[1])
+    world.work(1)
+    world.start_again(*world.ids)
+    assert not saving(world)
+
+
+def test_a_built_in_machine_needs_none():
+    assert not TrackedState(TypedStateMachine(Coordinator)).has_users_code
+    assert TrackedState(TypedStateMachine(priced.Till)).has_users_code

@@ -114,6 +114,14 @@ def test_with_rare_checks_it_is_written_just_before_one(monkeypatch):
     world.wait(lambda: world.replay_s() == 0, 1)
 
 
+def test_it_is_taken_if_the_leader_checks_more_often_than_this_server_would():
+    world = Typed()
+    *_, follower = world.roles()
+    world.node(follower).replicas.checks.pause_s = lambda findings: 100.0
+    world.work(10)
+    assert world.extra_of(follower)
+
+
 def test_a_failure_is_silent_and_a_later_attempt_makes_up_for_it(monkeypatch):
     world = Typed(size=1)
     world.cluster.servers["s1"].witness.snapshot_way = SnapshotWay.FORK

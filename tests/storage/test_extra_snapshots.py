@@ -2,6 +2,7 @@
 
 import contextlib
 import itertools
+from types import SimpleNamespace
 
 import pytest
 
@@ -63,3 +64,12 @@ def test_it_leaves_the_room_that_the_next_regular_one_needs():
         server.take(extra(2))
     server.take(meta(3))
     assert server.indexes() == [3, 1]
+
+
+def test_none_replaces_the_one_that_a_backup_may_have_planned_with():
+    server = Server()
+    server.take(extra(1))
+    server.store._directory._history = SimpleNamespace(is_held=True, keep=lambda path: False)
+    with pytest.raises(StorageError, match="backup --before"):
+        server.take(extra(2))
+    assert server.indexes() == [1]

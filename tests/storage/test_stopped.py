@@ -482,3 +482,9 @@ def test_a_bar_is_drawn_on_a_terminal_and_nowhere_else():
         assert stream.getvalue() == drawn
         bar.clear()
         assert stream.getvalue() == (drawn and drawn + "\r\x1b[K")
+
+
+def test_chop_says_how_to_get_past_a_timed_snapshot(server):
+    server.disk.write_file(f"{SNAPSHOTS}/.9-0-100.timed", b"")
+    with stopped(server) as data, pytest.raises(StorageError, match=r"move \S+9-\d+\.snapshot away"):
+        data.chop(9)

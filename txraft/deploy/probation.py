@@ -39,10 +39,9 @@ class Probation:
         self._state = state
         self._verifier = verifier
         self._peers = peers
-        self._ends_at = math.inf
+        self._ends_at: float | None = None
         self._last_entry = 0, 0
         """The term and the index of the log's last entry at the start."""
-        self._had_commands = False
         self._was_standby = False
         self._evidence_index = 0
         """Up to this entry, the server had digests or checksums at its start."""
@@ -56,8 +55,6 @@ class Probation:
         self.is_on = self._state.has_users_code
         self._last_entry = log.last_term, log.last_index
         self._evidence_index = self._verifier.unproven[0]
-        kinds = EntryKind.COMMAND, EntryKind.SESSION
-        self._had_commands = any(any(log.entries_of(kind, raft.applied_index + 1)) for kind in kinds)
 
     def after_election(self, raft: Raft) -> None:
         """Judge the replay at the first entry of a leader who was elected after this server had stopped."""
@@ -65,6 +62,10 @@ class Probation:
         verifier = self._verifier
         has_differed = not state.is_trusted or verifier.has_differed
         if has_differed or verifier.is_verifying or raft.term <= self._last_entry[0]:
+            return
+        # An earlier election may have followed a wrong start, whose digests and checksums prove nothing.
+        first_term, _ = self._first_command(raft)
+        if first_term < (raft.log.term(raft.applied_index - 1) or 0):
             return
         findings = state.sessions.comparisons.last
         agreed = findings.agreed.get(raft.server_id) if findings else None
@@ -77,6 +78,13 @@ class Probation:
         elif any(each.index > digest_index and each.has_calls for each in verifier.expected(raft)):
             self._verified_index = verifier.unproven[0]
 
+    def _first_command(self, raft: Raft) -> tuple[int, float]:
+        """Return the term and the index of the first command after the restored snapshot, or of one yet to come."""
+        after = max(self._state.origin, raft.log.base_index)
+        found = (next(raft.log.entries_of(kind, after + 1), None) for kind in (EntryKind.COMMAND, EntryKind.SESSION))
+        index = min((each[0] for each in found if each), default=None)
+        return (raft.term, math.inf) if index is None else (raft.log.term(index) or 0, index)
+
     def after_agreement(self, raft: Raft, index: int, server_ids: Collection[str]) -> None:
         """Record that these servers had this one's state at the check `index`. One from before the start is no news."""
         if raft.log.term(index) == raft.term and (raft.term, index) > self._last_entry:
@@ -84,16 +92,21 @@ class Probation:
 
     def tick(self, raft: Raft, is_protected: bool) -> None:
         """End the probation if it is over. The servers of a machine that isn't protected know nothing of each other."""
-        if self._server.is_replaying or raft.leader_id is None:
+        if self._server.is_replaying or raft.leader_id is None or not raft.has_applied_own_term:
             return
         self._was_standby |= self._state.has_inactive_code
         if not self._state.is_trusted:
             return
         now = self._server.clock.seconds()
-        self._ends_at = min(self._ends_at, now + RESTART_DELAY_S)
-        is_cleared = self._is_cleared_by_peers(raft) if is_protected else not self._had_commands
-        if is_cleared or self._was_standby or now >= self._ends_at:
+        if self._ends_at is None:
+            self._ends_at = now + (RESTART_DELAY_S if is_protected or self._has_replayed(raft) else 0)
+        if now >= self._ends_at or self._was_standby or self._is_cleared_by_peers(raft):
             self.is_on = False
+
+    def _has_replayed(self, raft: Raft) -> bool:
+        """Return whether this server has applied commands from before its start, or from an earlier leader."""
+        term, index = self._first_command(raft)
+        return term < raft.term or (term, index) <= self._last_entry
 
     def _is_cleared_by_peers(self, raft: Raft) -> bool:
         if not (self._agreeing or self._verified_index):

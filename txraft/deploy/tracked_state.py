@@ -84,7 +84,8 @@ class TrackedState(State):
     @property
     def has_users_code(self) -> bool:
         """Whether commands run the user's code, which may read its environment."""
-        return self.code is not None or self.extras.running_class is not None
+        typed = self.extras.running_class
+        return self.code is not None or (typed is not None and not typed.__module__.startswith("txraft."))
 
     @property
     def has_inactive_plugin(self) -> bool:

@@ -69,7 +69,11 @@ class Vouching:
 
     def is_check_near(self) -> bool:
         """Return whether the cost of a digest allows the next check soon."""
-        pause_s = self._replicas.checks.pause_s(self._findings) or 0.0
+        findings = self._findings
+        pause_s = self._replicas.checks.pause_s(findings) or 0.0
+        if findings is not None and findings.previous is not None:
+            # An operator, or a leader with another `check_percent`, may cause more frequent checks.
+            pause_s = min(pause_s, (findings.current.at.time_ms - findings.previous.at.time_ms) / 1000)
         waited_s = self._server.clock.seconds() - self._replicas.own.checked_at
         return waited_s + DELAY_S >= (1 - LEAD_SHARE) * pause_s
 

@@ -69,7 +69,7 @@ def _marker_of(meta: SnapshotMeta) -> str:
     return f".{meta.last_index}-{meta.extra.previous_index}-{meta.extra.log_bytes}.timed" if meta.extra else ""
 
 
-def _extras_in(names: Iterable[str]) -> dict[int, Extra]:
+def extras_in(names: Iterable[str]) -> dict[int, Extra]:
     """Return what the markers among these file names say, by the index of their snapshots."""
     markers = filter(None, map(_MARKER.fullmatch, names))
     return {int(each[1]): Extra(int(each[2]), int(each[3])) for each in markers}
@@ -127,7 +127,7 @@ class SnapshotDirectory:
         :raises StorageError: the directory can't be read or changed.
         """
         names: Sequence[str] = self._files.list_directory(self.path)
-        extras = _extras_in(names)
+        extras = extras_in(names)
         found: list[Snapshot] = []
         for name in sorted(filter(_NAME.fullmatch, names), reverse=True):
             try:
@@ -268,6 +268,8 @@ class SnapshotDirectory:
 
         :raises DamagedSnapshot: the file is damaged, or isn't for `meta`. Nothing has changed.
         """
+        if meta.extra and self._history is not None and self._history.is_held:
+            raise StorageError("`raftctl backup --before` was running, and might have needed the one before it")
         path = self.temporary_path(meta)
         snapshot = verify(self._files, path)
         if snapshot.meta != meta:
@@ -342,7 +344,7 @@ class SnapshotDirectory:
         wanted = {self.path_of(each.meta) for each in self.kept}
         try:
             names = self._files.list_directory(self.path)
-            replaced = {replaced_index, *_extras_in(names)}
+            replaced = {replaced_index, *extras_in(names)}
             for name in names:
                 if _NAME.fullmatch(name) and self._join(name) not in wanted:
                     self._retire(self._join(name), is_replaced=last_entry_of(name)[0] in replaced)

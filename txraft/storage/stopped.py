@@ -29,7 +29,7 @@ from txraft.storage.files import (
 )
 from txraft.storage.recovery import RecoveredLog, Recovery, find_segments, segment_path
 from txraft.storage.snapshot_file import SnapshotFileReader, verify
-from txraft.storage.snapshots import SnapshotDirectory, last_entry_of, snapshot_paths
+from txraft.storage.snapshots import SnapshotDirectory, extras_in, last_entry_of, snapshot_paths
 from txraft.storage.state_file import VOTE_REMEDY, StateFile
 from txraft.storage.wal import WriteAheadLog
 from txraft.util.system import fcntl
@@ -313,9 +313,12 @@ class StoppedServer:
         """Return how many entries `chop` would remove. Raises the same errors."""
         found = self.log()
         first_index, last_index = found.log.base_index + 1, found.last_index
-        _, snapshot_index = self._newest_snapshot()
+        path, snapshot_index = self._newest_snapshot()
         if 0 < index <= snapshot_index:
-            raise StorageError(f"entry {index} can't be removed: it is in the snapshot at entry {snapshot_index}")
+            problem = f"entry {index} can't be removed: it is in the snapshot at entry {snapshot_index}"
+            if snapshot_index in extras_in(self._files.list_directory(self.paths.snapshot_dir)):
+                problem += f". That is a timed snapshot, which the log can replace; move {path} away first"
+            raise StorageError(problem)
         if not first_index <= index <= last_index:
             raise StorageError(f"there is no entry {index}; the log has {first_index} to {last_index}")
         return last_index - index + 1

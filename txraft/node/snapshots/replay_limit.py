@@ -82,11 +82,9 @@ class ReplayLimit:
         return self._server.extension.why_no_extra_snapshot()
 
     def _settle(self, raft: Raft) -> None:
-        # A broken transfer can resume only as long as its snapshot is the newest.
-        is_sending = isinstance(raft.role, Leader) and raft.role.snapshots.transfers
         if self._obstacle(raft):
             self._taker.abort_extra()
-        elif self._server.extension.vouches_for(raft, self._waiting_index) and not is_sending:
+        elif self._server.extension.vouches_for(raft, self._waiting_index) and not _is_sending(raft):
             self._waiting_index = 0
             if not self._vouched.called:
                 self._vouched.callback(None)
@@ -120,4 +118,11 @@ class ReplayLimit:
             return f"the last one has failed: {self._failure}"
         if self._taker.replay_s <= self._due_s:
             return f"a state of this size is saved only after {self._due_s:.0f} s of work"
+        if _is_sending(raft):
+            return "this server is sending the last one to another"
         return "it must wait for a check at which the replicas agree"
+
+
+def _is_sending(raft: Raft) -> bool:
+    """A broken transfer can resume only as long as its snapshot is the newest."""
+    return isinstance(raft.role, Leader) and bool(raft.role.snapshots.transfers)
