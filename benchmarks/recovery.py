@@ -22,9 +22,8 @@ etcd and Postgres keep their own schedule of snapshots and checkpoints, so they 
 With --quick, a full log of single calls takes minutes. The client makes only the first and the last 100 calls. The
 others are copies, which get their own records in the logs of the stopped servers, and no comparisons between them.
 etcd then gets 32 clients, and Postgres runs its transactions in a loop of its own.
-txraft may have no timed snapshot of the copies, so this is its worst case. With --tail, real calls follow. No digest
-verifies the copies, so a snapshot may have to wait for ten minutes of them. The ageing prints how many entries are
-in no snapshot.
+txraft may have no timed snapshot of the copies, so this is its worst case. With --tail, real calls follow, and
+cause the usual snapshots. The ageing prints how many entries are in no snapshot.
 
 With --clients 64, all calls are real, and a full log takes about six minutes. Each call has its own entry, but many
 entries share a record on disk, so they replay several times faster than those of one client.

@@ -43,6 +43,8 @@ NAMES = "n1", "n2", "n3"
 ACCOUNTS = [f"{number:02}" for number in range(100)]
 RECOVERY_DEADLINE_S = 3600
 NO_FSYNC = "fsync=no\naccept_data_loss=yes\n"
+NO_PROBATION = "import txraft.deploy.probation; txraft.deploy.probation.RESTART_DELAY_S = 0\n"
+"""Nothing verifies the replay of copied calls, so the ageing would wait ten minutes for its first timed snapshot."""
 REPLAY_KEY = "max_replay_time=3s\n"
 PRELUDE = """
 import importlib.util, twisted.plugins
@@ -270,7 +272,9 @@ class Txraft(Cluster):
 
     def prelude(self, directory: pathlib.Path) -> str:
         """Return the Python code that the server in `directory` runs first."""
-        return PRELUDE.format(checkout=str(self.checkout))
+        prelude = PRELUDE.format(checkout=str(self.checkout))
+        is_ageing = (directory / "raft.conf").read_text().endswith(NO_FSYNC)
+        return prelude + (NO_PROBATION if is_ageing and has_replay_key(self.checkout) else "")
 
     def spawn(self, directory: pathlib.Path) -> subprocess.Popen[bytes]:
         return launch(directory, self.prelude(directory), self.checkout)
