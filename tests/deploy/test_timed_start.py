@@ -115,7 +115,7 @@ def test_a_change_outside_of_the_attributes_cannot_be_undone():
 
 
 PLUGIN = """
-import functools, json, logging, queue, sqlite3, time
+import functools, json, logging, marshal, msgspec, queue, sqlite3, time
 TOTAL, SEEN, TABLE = 0, [], dict.fromkeys(range(5000), ())
 cached = functools.cache(str)
 
@@ -197,7 +197,7 @@ def test_constants_caches_and_what_the_constructor_resets_are_no_obstacle(plugin
     ("restore", "may_replay"),
     [
         ("pass", True),
-        ("print('to do', len(chunks))", True),
+        ("print('to do: read the', 'chunks')", True),
         ("self.__init__()", True),
         ("self.data = dict(from_a_file=5)", False),
         ("SEEN.append('from a file')", False),
@@ -211,7 +211,15 @@ def test_a_restore_that_reads_no_chunk_is_noticed(plugin, restore, may_replay):
 
 
 @pytest.mark.parametrize(
-    "restore", ["b''.join(chunks)", "chunks[0]", "[data] = chunks", "chunks.pop()", "self.for_later = chunks"]
+    "restore",
+    [
+        "b''.join(chunks)",
+        "self.for_later = chunks",
+        "self.for_later = lambda: chunks",
+        "[*reversed(chunks)]",
+        "msgspec.msgpack.encode(chunks)",
+        "marshal.dumps(chunks)",
+    ],
 )
 def test_a_restore_that_takes_its_chunks_causes_no_call_of_snapshot(plugin, restore):
     machine, untouched, _ = plugin(restore, snapshot="self.default.append('called')")

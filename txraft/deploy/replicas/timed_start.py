@@ -8,8 +8,9 @@ enough, the server then starts from an older snapshot, or from entry 1.
 
 from __future__ import annotations
 
-import weakref
-from collections.abc import Callable, Iterator, Sequence
+import dis
+import inspect
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any
 
@@ -182,29 +183,27 @@ class _Ignored(Exception):
         self.is_untouched = is_untouched
 
 
-class _Chunks(list[bytes]):
-    """The argument of `restore`, which records whether a chunk was taken."""
+def _never_uses_argument(method: Callable[..., object]) -> bool:
+    """
+    Return whether the code of this method never mentions its argument.
 
-    is_read = False
-
-    def __iter__(self) -> Iterator[bytes]:
-        self.is_read = True
-        return super().__iter__()
-
-    def __getitem__(self, key: Any) -> Any:
-        self.is_read = True
-        return super().__getitem__(key)
+    A subclass of `list` can't watch the reads instead: C code bypasses it, as msgpack does, or refuses it.
+    """
+    function = getattr(method, "__func__", method)
+    if not inspect.isfunction(function):
+        return False
+    names = inspect.signature(method, follow_wrapped=False).parameters.keys()
+    # Since Python 3.13, one instruction may name two variables.
+    used = (each.argrepr.split(", ") for each in dis.get_instructions(function))
+    return all(map(names.isdisjoint, used))
 
 
 def _restore_watched(state: TrackedState, untouched: Untouched, chunks: Sequence[bytes]) -> None:
     """Call the machine's `restore`, and raise `_Ignored` if that turns out to be a stub such as `pass`."""
-    watched = _Chunks(chunks)
-    state.machine.restore(watched)
-    if watched.is_read or watched != chunks or not any(chunks):
+    state.machine.restore(chunks)
+    if not _never_uses_argument(state.machine.restore) or not any(chunks):
         return
-    # A lazy `restore` keeps the chunks for later. A machine without a state, or with a file of its own, needs none.
-    kept = weakref.ref(watched)
-    del watched
     is_untouched = untouched.looks_the_same()
-    if kept() is None and not state.run(untouched.has_state, chunks):
+    # A machine without a state, or with a file of its own, needs no chunks.
+    if not state.run(untouched.has_state, chunks):
         raise _Ignored(is_untouched)
