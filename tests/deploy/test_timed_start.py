@@ -115,7 +115,7 @@ def test_a_change_outside_of_the_attributes_cannot_be_undone():
 
 
 PLUGIN = """
-import functools, json, logging, marshal, msgspec, queue, sqlite3, time
+import ctypes, functools, json, logging, marshal, msgspec, queue, sqlite3, time
 TOTAL, SEEN, TABLE = 0, [], dict.fromkeys(range(5000), ())
 cached = functools.cache(str)
 
@@ -125,6 +125,7 @@ class Base:
 class Machine(Base):
     count, nested, bits, jobs = 0, dict(tea=[0]), bytearray(8), queue.Queue()
     emptied, built, log = [], [], logging.Logger('shop', 'INFO')
+    numbers = (ctypes.c_int * 4)()
     db = sqlite3.connect(":memory:")
     db.execute("CREATE TABLE sales (amount)")
 
@@ -168,6 +169,7 @@ def plugin(monkeypatch):
         "self.nested['tea'][0] = 5",
         "self.inherited['tea'] = 5",
         "self.bits[3] = 5",
+        "self.numbers[3] = 5",
         "self.jobs.put(5)",
         "self.db.execute('INSERT INTO sales VALUES (5)')",
         "self.default.append(5)",

@@ -180,3 +180,19 @@ def test_a_server_stops_if_a_failing_restore_has_filled_a_class_attribute(runnin
     assert host.process.wait(DEADLINE_S) == 1 and "cannot be restored from the snapshot" in host.output
     host.start(shop(shared))
     assert cluster.outcome() == KEPT
+
+
+OPAQUE_STATE = """
+import io
+TEXT = io.StringIO()
+Book.snapshot = lambda self: [(TEXT.getvalue() or json.dumps(self.orders)).encode()]
+Book.restore = lambda self, chunks: TEXT.write(b"".join(chunks).decode()) / 0
+"""
+
+
+def test_a_server_stops_if_a_failing_restore_has_filled_a_shared_object_of_c_code(running):
+    cluster = running(shop(OPAQUE_STATE))
+    [host] = cluster.hosts
+    await_timed_checks(cluster)
+    crash(cluster)
+    assert host.process.wait(DEADLINE_S) == 1 and "cannot be restored from the snapshot" in host.output

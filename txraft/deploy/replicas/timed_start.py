@@ -117,6 +117,9 @@ class TimedStart:
                 can_skip = can_skip and cause.is_untouched
             elif can_skip and await self._has_own_code(raft, snapshot, restoring) and self._is_starting(raft):
                 can_skip = self.build is not None and self._state.run(untouched.bring_back, self.build, cause)
+                if can_skip and any(restoring.chunks) and not isinstance(cause, NotImplementedError):
+                    # A new machine that has the snapshot's state may share it through C code, or through a file.
+                    can_skip = not self._state.run(untouched.has_state, restoring.chunks)
             else:
                 can_skip = False
             if not self._is_starting(raft):

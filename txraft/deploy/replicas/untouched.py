@@ -11,7 +11,6 @@ from __future__ import annotations
 import gc
 import sys
 import zlib
-from array import array
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Sequence
 from contextlib import suppress
@@ -23,6 +22,7 @@ from txraft.deploy.replicas.digests import chunks_of
 from txraft.interfaces import IStateMachine
 
 _MAX_OBJECTS = 50_000
+_MAX_BUFFER_BYTES = 2**26
 _MAX_FOLLOWED = 1000
 """The search follows so many items of each container, so that a large constant table doesn't delay the start."""
 
@@ -131,8 +131,9 @@ def _contents_of(value: Any, modules: Collection[str]) -> list[object]:
         return [each for name, each in space.items() if _is_variable(str(name))] if is_users else []
     if kind is FunctionType:
         return [value.__defaults__, value.__kwdefaults__, value.__closure__] if value.__module__ in modules else []
-    if kind in (bytearray, array):
-        return [zlib.crc32(value)]
+    with suppress(Exception):
+        # A buffer, such as a bytearray or an array of numpy.
+        return [zlib.crc32(memoryview(value).cast("B")[:_MAX_BUFFER_BYTES]), *gc.get_referents(value)]
     if package == "sqlite3":
         # Only an open connection has this count.
         with suppress(Exception):

@@ -330,7 +330,7 @@ class Restoring:
         self.sessions = SessionTable()
         self._snapshot = snapshot
         self._prepared: Any = None
-        self._chunks: list[bytes] = []
+        self.chunks: list[bytes] = []
         self._error: Exception | None = None
         self._bad_table: ValueError | None = None
         if IPreparedRestore.providedBy(state.machine):
@@ -351,7 +351,7 @@ class Restoring:
         """Add a chunk of the machine's state. `finish` raises what the machine raises."""
         self.is_empty &= not chunk
         if self._prepared is None:
-            self._chunks.append(chunk)
+            self.chunks.append(chunk)
         elif self._error is None:
             self._attempt(lambda: self._prepared.add(chunk))
 
@@ -372,8 +372,8 @@ class Restoring:
     def _become(self) -> None:
         if self._prepared is not None:
             self._prepared.finish()
-        elif self._has_state is None or not self._has_state(self._chunks):
-            (self.restore or self._machine.restore)(self._chunks)
+        elif self._has_state is None or not self._has_state(self.chunks):
+            (self.restore or self._machine.restore)(self.chunks)
 
     def _attempt(self, step: Callable[[], None]) -> None:
         """
