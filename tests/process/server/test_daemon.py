@@ -155,3 +155,9 @@ def test_a_death_in_restore_gives_status_1_but_a_long_restore_keeps_no_script_wa
     # Like `json.loads`, this call keeps the GIL, so that no thread of the daemon could end the wait.
     started = daemon.start(restore="while True: ctypes.PyDLL(None).sleep(600)")
     assert started.returncode == 0 and "still restoring" in started.stderr
+
+
+def test_a_child_of_the_plugin_does_not_hide_the_death_of_the_daemon(daemon):
+    daemon.count_and_stop("1")
+    started = daemon.start(restore="os.fork() or threading.Event().wait(5); os._exit(9)")
+    assert started.returncode == 1 and "died" in started.stderr

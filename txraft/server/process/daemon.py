@@ -40,6 +40,8 @@ class DaemonStart:
         """Warn about the threads that the fork has lost."""
         # A program that only borrows the options of `twistd` hasn't forked. Its next fork makes no daemon.
         self._forker = None
+        # A plugin's child that kept the pipe open would hide the daemon's death.
+        os.register_at_fork(after_in_child=self._close)
         self.tell("starting")
         lost = self._threads - {thread.name for thread in threading.enumerate()}
         if names := sorted(name for name in lost if not name.startswith(_RESTARTED_ON_DEMAND)):
@@ -55,10 +57,14 @@ class DaemonStart:
         """Send the stage of the start, and a text for the terminal. After "over", `twistd` decides the exit status."""
         if self._is_open:
             os.write(self._writer, json.dumps([stage, text[:_MAX_TEXT]]).encode() + b"\n")
-            if stage == "over":
-                self._is_open = False
-                os.close(self._writer)
-                os.close(self._reader)
+        if stage == "over":
+            self._close()
+
+    def _close(self) -> None:
+        if self._is_open:
+            self._is_open = False
+            os.close(self._writer)
+            os.close(self._reader)
 
     def _wait_in_command(self) -> None:
         """Show the daemon's news. Exit with status 1 if it fails, and otherwise return to `twistd`."""
