@@ -103,6 +103,8 @@ class Protection(Extension):
 
     def start(self, raft: Raft, served_index: int | None) -> None:
         self.deployments.start(raft, served_index)
+        if not self.replicas.timed.is_found:
+            self.timed_start.warn_of_stub()
 
     def tick(self, raft: Raft) -> None:
         self.replicas.tick(raft)

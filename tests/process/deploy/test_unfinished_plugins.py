@@ -171,6 +171,19 @@ def test_the_log_stands_in_for_a_restore_that_is_still_pass(running, is_edited):
     assert cluster.logs().count("`restore` has read no chunk") == 1
 
 
+def test_after_a_clean_stop_such_a_restore_gets_a_warning_and_its_correction_finds_the_state(running):
+    cluster = running(shop("Book.restore = lambda self, chunks: None\n"), 1, "check_percent=0")
+    [host] = cluster.hosts
+    cluster.order()
+    host.stop()
+    host.start()
+    host.wait_for("`restore` doesn't use its argument")
+    host.wait_until_ready()
+    host.stop()
+    host.start(shop(""))
+    assert cluster.outcome() == KEPT
+
+
 def test_a_server_stops_if_a_failing_restore_has_filled_a_class_attribute(running):
     shared = "del Book.__init__\nBook.orders = {}\n"
     cluster = running(shop(shared + HALF_A_RESTORE))

@@ -23,7 +23,7 @@ from txraft.deploy.replicas.untouched import Untouched
 from txraft.deploy.rules.own_code import id_of
 from txraft.deploy.tracked_state import TrackedState
 from txraft.errors import MachineError
-from txraft.interfaces import IStateMachine
+from txraft.interfaces import IPreparedRestore, IStateMachine
 from txraft.node.local_server import LocalServer
 from txraft.node.machine.state import Restoring, prepare, read_snapshot
 from txraft.node.snapshots.keeper import SnapshotKeeper
@@ -89,6 +89,18 @@ class TimedStart:
             "before the next command, and correct `restore`; see docs/snapshots.md#timed-snapshots",
             index=newest.meta.last_index,
         )
+
+    def warn_of_stub(self) -> None:
+        """Before a start from another kind of snapshot, which the log doesn't replace, warn if `restore` ignores it."""
+        machine = self._state.machine
+        index = self._keeper.newest_index
+        if index and not IPreparedRestore.providedBy(machine) and _never_uses_argument(machine.restore):
+            _log.warn(
+                "the state machine's `restore` doesn't use its argument. Unless the state is kept elsewhere, it lacks "
+                "all commands up to entry {index}. To get them back, stop this server before the next command, and "
+                "correct `restore`; see docs/snapshots.md#timed-snapshots",
+                index=index,
+            )
 
     def _is_starting(self, raft: Raft) -> bool:
         """Return False if the server has stopped meanwhile, or has got a newer snapshot from the leader."""
