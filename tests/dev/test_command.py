@@ -90,7 +90,7 @@ class PlanTests(SynchronousTestCase):
         write_configurations(self.directory, [server], "kv", KV)
         path = pathlib.Path(server.config_path)
         written = path.read_text()
-        for text in written.partition("# With a plugin")[0], written.replace("#max_replay", "max_replay"):
+        for text in written.partition("# Only a plugin")[0], written.replace("#max_replay", "max_replay"):
             self.assertNotEqual(text, written)
             path.write_text(text)
             write_configurations(self.directory, [server], "kv", KV)

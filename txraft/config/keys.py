@@ -562,7 +562,7 @@ class Config:
 KEYS: dict[str, Key] = keys_of(Config)
 """All keys by name, in the order of raft.conf."""
 
-REPLAY_HINT = "# With a plugin, this keeps restarts short. Set it once `restore` is tested.\n#max_replay_time=3s\n"
+REPLAY_HINT = "# Only a plugin needs this for quick restarts. Set it once `restore` is tested.\n#max_replay_time=3s\n"
 """A comment for the files that txraft writes."""
 
 

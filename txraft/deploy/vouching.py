@@ -88,5 +88,5 @@ class Vouching:
         if self._replicas.timed.is_on:
             return "check_percent limits those of a plugin without digests"
         if self._deployments.probation.is_on:
-            return "nothing has verified the last replay, so a start in the wrong environment can still be taken back"
+            return "nothing has verified the last replay, so this server takes none in its first ten minutes"
         return ""
