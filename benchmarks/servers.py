@@ -38,7 +38,8 @@ ROOT = pathlib.Path(__file__).parents[1]
 BANK = ROOT / "examples" / "bank"
 TWISTD = (sys.executable, "-c", "import sys; from twisted.scripts.twistd import run; sys.exit(run())")
 DEADLINE_S = 60.0
-_PORTS = itertools.cycle(random.sample(range(10_000, 20_000), 10_000))
+# The tests use the ports below these, and could take one while a server restarts.
+_PORTS = itertools.cycle(random.sample(range(32_000, 32_768), 768))
 """Clusters get different ports, because a probe here can't tell whether a port is free on another host."""
 
 
