@@ -1,76 +1,107 @@
 """
-Compares the CPU time of three idle servers with etcd's: python benchmarks/idle.py
+Compares the CPU time of three quiet servers with etcd's and PySyncObj's: python benchmarks/idle.py
 
-All clusters run at the same time, with their default timeouts. Needs Linux, and `etcd` on the PATH.
+All clusters run at the same time, with their default timeouts. Three loads alternate: none, one silent watch for each
+server, and two commands a second. Needs Linux, and `etcd` on the PATH.
 """
 
 from __future__ import annotations
 
 import argparse
+import collections
 import contextlib
-import itertools
 import pathlib
 import shutil
 import statistics
 import time
-from collections.abc import Iterator, Sequence
 
+import idle_clusters
 import servers
 from compare import checkout_in, summary
-from shop import Shop
-from stores import Etcd, Txraft
+from idle_clusters import Cluster
 
-from txraft.client import connect
+SETTLE_S = 3
+"""After this time, txraft has compared its replicas, which is the last work that a command causes."""
 
-SETTLE_S = 10
-"""After this time, a new cluster has finished the work of its start."""
+COMMAND_S = 0.5
+
+IDLE = "idle"
+WATCHES = "watches"
+COMMANDS = "commands"
+
+Usage = tuple[float, float]
+"""CPU time, and how often the threads were scheduled."""
 
 
-def used(cluster: Sequence[servers.Server]) -> tuple[float, int]:
-    """Return the CPU time of all threads so far, and how often they were scheduled. `ps` counts only whole 10 ms."""
-    paths = [path for each in cluster for path in pathlib.Path(f"/proc/{each.process.pid}/task").glob("*/schedstat")]
+def used(cluster: Cluster) -> Usage:
+    """Return what all threads have used so far. `ps` counts only whole 10 ms."""
+    paths = [path for pid in cluster.pids for path in pathlib.Path(f"/proc/{pid}/task").glob("*/schedstat")]
     rows = [path.read_text().split() for path in paths]
     return sum(int(row[0]) for row in rows) / 1e9, sum(int(row[2]) for row in rows)
 
 
-@contextlib.contextmanager
-def clusters(checkout: pathlib.Path) -> Iterator[dict[str, Sequence[servers.Server]]]:
-    """Yield the clusters by their names, when each has a leader."""
-    with (
-        Etcd.start(3) as etcd,
-        Txraft.start(3, checkout) as store,
-        servers.cluster(3, "state_machine=shop:Shop", "client_port", has_admin=True, checkout=checkout) as typed,
-    ):
-        addresses = ",".join(f"{server.host}:{server.port}" for server in typed)
-        with connect(Shop, addresses, timeout=servers.DEADLINE_S) as shop:
-            shop.order("ann", 20)
-        yield {"etcd": etcd.roles(), "key-value store": store.roles(), "typed machine": typed}
+def measure(clusters: dict[str, Cluster], load: str, seconds: float) -> dict[str, Usage]:
+    """Return what each cluster that supports a load uses in a second of it."""
+    if load == WATCHES:
+        clusters = {name: cluster for name, cluster in clusters.items() if cluster.watch}
+        for cluster in clusters.values():
+            cluster.watch()
+    run(clusters, load, SETTLE_S)
+    before = {name: used(cluster) for name, cluster in clusters.items()}
+    took_s = run(clusters, load, seconds)
+    after = {name: used(cluster) for name, cluster in clusters.items()}
+    return {
+        name: ((cpu_s - before[name][0]) / took_s, (wake_ups - before[name][1]) / took_s)
+        for name, (cpu_s, wake_ups) in after.items()
+    }
+
+
+def run(clusters: dict[str, Cluster], load: str, seconds: float) -> float:
+    """Let a load run for about `seconds`, and return for how long exactly."""
+    began = time.monotonic()
+    for step in range(1, round(seconds / COMMAND_S) + 1):
+        for cluster in clusters.values() if load == COMMANDS else ():
+            cluster.command()
+        time.sleep(max(0.0, began + step * COMMAND_S - time.monotonic()))
+    return time.monotonic() - began
+
+
+def report(usages: dict[tuple[str, str], list[Usage]], name: str, load: str) -> str:
+    own = usages[name, load]
+    share, wake_ups = map(statistics.median, zip(*own, strict=True))
+    line = f"{name:24} {load:9} {100 * share:5.1f} % of a core {wake_ups:5.0f} wake-ups/s"
+    for label, key in {"etcd": ("etcd", load), "idle": (name, IDLE), "before": (f"{name}, before", load)}.items():
+        if key in usages and key != (name, load):
+            line += "   " + summary([ours[0] / other[0] for ours, other in zip(own, usages[key], strict=True)], label)
+    return line
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description="Compare the CPU time of three idle servers with etcd's.")
+    parser = argparse.ArgumentParser(description="Compare the CPU time of three quiet servers with other systems'.")
     add = parser.add_argument
-    add("--turns", type=int, default=5, help="how many periods to measure; default: 5")
+    add("--turns", type=int, default=5, help="how many periods of each load to measure; default: 5")
     add("--seconds", type=float, default=5.0, help="how long each period takes; default: 5")
     add("--checkout", type=checkout_in, metavar="DIR", default=servers.ROOT, help="measure the txraft in this checkout")
+    add("--against", type=checkout_in, metavar="DIR", help="also measure an earlier checkout")
     options = parser.parse_args()
     if options.turns < 1 or options.seconds < 1:
         parser.error(f"--turns is {options.turns}, and --seconds is {options.seconds:g}; use 1 or more for both")
     if not shutil.which("etcd"):
         raise SystemExit("etcd is missing. On Debian: apt-get install etcd-server")
-    with clusters(options.checkout) as running:
-        samples = []
-        for pause_s in [SETTLE_S, *[options.seconds] * options.turns]:
-            time.sleep(pause_s)
-            samples.append({name: used(cluster) for name, cluster in running.items()})
-
-    def rates(name: str, column: int) -> list[float]:
-        return [(new[name][column] - old[name][column]) / options.seconds for old, new in itertools.pairwise(samples)]
-
-    for name in running:
-        share, wake_ups = statistics.median(rates(name, 0)), statistics.median(rates(name, 1))
-        ratios = [ours / other for ours, other in zip(rates(name, 0), rates("etcd", 0), strict=True)]
-        print(f"{name:16} {100 * share:5.1f} % of a core   {wake_ups:5.0f} wake-ups/s   {summary(ratios, 'etcd')}")
+    starts = {"etcd": idle_clusters.etcd(), "PySyncObj": idle_clusters.pysyncobj()}
+    for name, start in idle_clusters.OF_TXRAFT.items():
+        starts[name] = start(options.checkout)
+        if options.against:
+            starts[f"{name}, before"] = start(options.against)
+    usages = collections.defaultdict(list)
+    with contextlib.ExitStack() as stack:
+        clusters = {name: stack.enter_context(start) for name, start in starts.items()}
+        run(clusters, COMMANDS, 2 * SETTLE_S)
+        for load in [IDLE, WATCHES, COMMANDS] * options.turns:
+            for name, usage in measure(clusters, load, options.seconds).items():
+                usages[name, load].append(usage)
+    for name, load in usages:
+        print(report(usages, name, load))
 
 
 if __name__ == "__main__":
