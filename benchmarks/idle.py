@@ -95,7 +95,10 @@ def main() -> None:
             starts[f"{name}, before"] = start(options.against)
     usages = collections.defaultdict(list)
     with contextlib.ExitStack() as stack:
-        clusters = {name: stack.enter_context(start) for name, start in starts.items()}
+        clusters = {}
+        for name, start in starts.items():
+            clusters[name] = stack.enter_context(start)
+            clusters[name].command()  # Wait for each cluster, since dozens of starts at once can exceed a deadline.
         run(clusters, COMMANDS, 2 * SETTLE_S)
         for load in [IDLE, WATCHES, COMMANDS] * options.turns:
             for name, usage in measure(clusters, load, options.seconds).items():

@@ -11,7 +11,7 @@ from txraft.core.messages import AppendEntries
 from txraft.errors import FatalError
 from txraft.frontend import Host
 from txraft.interfaces import IProposingMachine, IStateMachine, ITimeOfDayMachine
-from txraft.node.ticker import REST_MS, _activity
+from txraft.node.ticker import REST_MS, Ticker, _activity
 from txraft.testing.world.cluster import Cluster
 from txraft.typed.calls.methods import encode_call
 from txraft.typed.state_machine import TypedStateMachine
@@ -123,6 +123,57 @@ def test_a_request_wakes_all_servers(method):
     before = [_activity(node.raft) for node in nodes]
     assert cluster.run_until(lambda: all(_activity(node.raft) not in before for node in nodes))
     assert [node._ticker.skipped for node in nodes] == [0, 0, 0]
+
+
+@pytest.mark.parametrize("method", ["propose", "read"])
+@pytest.mark.parametrize("asked", [0, 1], ids=["leader", "follower"])
+def test_all_servers_sleep_again_right_after_a_request(method, asked):
+    cluster, nodes = idle()
+    answers = []
+    getattr(nodes[asked], method)(b"").addCallback(answers.append)
+    assert cluster.run_until(lambda: answers)
+    assert cluster.run_until(lambda: all(node._ticker.skipped for node in nodes), 3 * TICK_S)
+
+
+def test_a_leader_stays_awake_until_it_has_told_a_commit():
+    cluster, (leader, *followers) = idle()
+    for server in cluster.servers.values():
+        server.disk_seconds = lambda: 0.001
+    for node in followers:
+        node._tick_components = lambda raft: setattr(raft, "is_patient", True)
+    cluster.run(0.5)
+    fall_asleep(cluster, leader)
+    cluster.run(TICK_S)
+    leader.raft.role.reserve(0, 1)
+    leader._flush(lambda raft: raft.role.propose([b""], is_quick=True))
+    index = leader.raft.log.last_index
+    assert cluster.run_until(lambda: leader.raft.commit_index == index)
+    assert cluster.run_until(lambda: all(node.raft.applied_index == index for node in followers), 2.5 * TICK_S)
+
+
+def test_a_new_leader_stays_awake_for_an_election_timeout():
+    cluster, (leader, successor, _) = idle()
+    leader.transfer_leadership(successor.settings.server_id)
+    assert cluster.run_until(lambda: cluster.leader() is successor)
+    assert not cluster.run_until(lambda: successor._ticker.skipped, 0.28)
+
+
+def test_a_server_whose_ticks_are_late_counts_only_its_turns():
+    _, (_, follower, _) = idle()
+    raft, clock, made_up = follower.raft, Clock(), []
+    raft.role.silence.ticks = 0
+
+    def slow_tick():
+        clock.rightNow += 10 * TICK_S
+        ticker.sleep_if_idle(raft, lambda raft: True)
+        if clock.seconds() > 10:
+            ticker.stop()
+
+    ticker = Ticker(clock, TICK_S, slow_tick, made_up.append)
+    ticker.start()
+    clock.advance(TICK_S)
+    assert clock.seconds() > 10
+    assert made_up == []
 
 
 def test_a_closed_port_wakes_the_follower_that_waits_for_its_turn():

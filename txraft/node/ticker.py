@@ -1,10 +1,12 @@
 """
 Gives a server its ticks, and lets an idle server sleep through most of them.
 
-Waking up for each tick would be most of an idle server's CPU time. So a server that has only seen heartbeats for an
-election timeout sleeps until the next one is due. It skips only ticks in which the core would just count, and the core
-still gets each of them, before the next input. So the core sees the same ticks and inputs in the same order, and each
-timeout ends when it would have ended.
+Waking up for each tick would be most of a quiet server's CPU time. So a server that has finished its requests sleeps
+until the next heartbeat is due. It skips only ticks in which the core would just count, and the core still gets each of
+them, before the next input. So the core sees the same ticks and inputs in the same order, and each timeout ends when it
+would have ended.
+
+After a change of its role or of the members, a server stays awake for an election timeout, since more work follows.
 """
 
 from __future__ import annotations
@@ -38,16 +40,18 @@ class Ticker:
         self, clock: IReactorTime, tick_s: float, tick: Callable[[], None], make_up: Callable[[float], None]
     ) -> None:
         self._clock, self._tick_s, self._tick, self._make_up = clock, tick_s, tick, make_up
-        self.skipped = self.rest_ticks = self._idle_ticks = 0
+        self.skipped = self.rest_ticks = 0
         self._timer: IDelayedCall | None = None
         self._activity: object = None
+        self._role_and_members: object = None
+        self._stable_ticks = 0
 
     def start(self) -> None:
         self._due = self._clock.seconds() + self._tick_s
         self._skip(0)
 
     def stop(self) -> None:
-        self.skipped = 0
+        self.skipped = self.rest_ticks = 0
         if self._timer is not None and self._timer.active():
             self._timer.cancel()
 
@@ -78,27 +82,41 @@ class Ticker:
 
     def sleep_if_idle(self, raft: Raft, is_idle: Callable[[Raft], bool]) -> None:
         """Call this after each tick. `is_idle` says whether the components can rest."""
-        before, self._activity = self._activity, _activity(raft)
-        self._idle_ticks = self._idle_ticks + 1 if before == self._activity else 0
-        rest_ticks, self.rest_ticks = self.rest_ticks, 0
-        ticks = _quiet_ticks(raft) if self._idle_ticks >= raft.settings.max_election_ticks else 0
-        if ticks and (rest_ticks or is_idle(raft)):
-            rest_ticks = rest_ticks or math.ceil(REST_MS / raft.settings.tick_ms)
-            self._skip(min(ticks, rest_ticks - 1))
-            # The rest ends with a heartbeat, for which the server wakes anyway.
-            if (left := rest_ticks - self.skipped - 1) >= raft.settings.heartbeat_ticks:
-                self.rest_ticks = left
+        role_and_members = raft.role, raft.memberships.current_index
+        self._stable_ticks = self._stable_ticks + 1 if role_and_members == self._role_and_members else 0
+        self._role_and_members = role_and_members
+        before = self._activity
+        self._activity = _activity(raft)
+        rest_ticks = self.rest_ticks
+        self.rest_ticks = 0
+        ticks = _quiet_ticks(raft) if self._stable_ticks >= raft.settings.max_election_ticks else 0
+        # Components that have rested in this tick must see new entries before they rest again.
+        if ticks and (before == self._activity if rest_ticks else is_idle(raft)):
+            self._sleep(raft, ticks, rest_ticks or math.ceil(REST_MS / raft.settings.tick_ms))
 
-    def wake_unless_idle(self, raft: Raft) -> None:
-        """Call this after messages have arrived."""
-        if _activity(raft) != self._activity or _quiet_ticks(raft) < self.skipped:
+    def after_messages(self, raft: Raft) -> None:
+        """Wake a sleeping server if messages have brought work. After a mere heartbeat, a follower sleeps on."""
+        ticks = _quiet_ticks(raft)
+        if _activity(raft) != self._activity or ticks < self.skipped:
             self.wake()
+        elif ticks > self.skipped and self.rest_ticks:
+            self._sleep(raft, ticks, self.skipped + 1 + self.rest_ticks)
+
+    def _sleep(self, raft: Raft, ticks: int, rest_ticks: int) -> None:
+        """Skip up to `ticks` ticks. The components get their next tick within `rest_ticks`."""
+        if self._due <= self._clock.seconds():
+            # Each skipped tick counts towards a timeout. A process that hardly runs must count only its turns.
+            return
+        self._skip(min(ticks, rest_ticks - 1))
+        # The rest ends with a heartbeat, for which the server wakes anyway.
+        left = rest_ticks - self.skipped - 1
+        self.rest_ticks = left if left >= raft.settings.heartbeat_ticks else 0
 
     def wake(self) -> None:
-        """Have each tick on time again, for an election timeout at least."""
+        """Have the next tick on time, for the core and for the components."""
+        self.rest_ticks = 0
         if self.skipped:
             self.catch_up()
-            self.rest_ticks = self._idle_ticks = 0
             self._skip(0)
 
 
@@ -122,6 +140,6 @@ def _quiet_ticks(raft: Raft) -> int:
     ticks = role.ticks_to_heartbeat - 1
     for peer in role.progress.values():
         may_time_out = peer.silent_ticks + ticks >= settings.max_election_ticks
-        if may_time_out or peer.state is not REPLICATE or peer.match_index < last_index:
+        if may_time_out or peer.state is not REPLICATE or min(peer.match_index, peer.told_commit) < last_index:
             return 0
     return ticks
