@@ -18,7 +18,8 @@ A connection may break at any time. The client then repeats, in its session, eac
 simply drops its clients when it stops, and the protocol needs neither an order of replies nor a closing message.
 
 The blocking client needs no thread for its calls. Of the threads that share it, the one with the oldest call does the
-I/O for all. Only a scout has a thread, since the look-up of a name blocks.
+I/O for all. Each attempt to connect has a short-lived thread, since the look-up of a name blocks. So has each question
+of a scout. Leases are renewed in the thread of `background`.
 """
 
 from __future__ import annotations
