@@ -12,6 +12,7 @@ Clients of typed state machines.
 - `remote`: `Remote`, with which the helpers of a machine use any of these.
 - `background`: the thread that renews a client's leases, so that its program may block.
 - `stale_queries`: `stale`, for queries that one server answers alone.
+- `deadlines`: `within`, for calls with a timeout of their own.
 - `signatures`: what type checkers know of the clients' methods.
 
 A connection may break at any time. The client then repeats, in its session, each call that has no answer. So a server
@@ -28,6 +29,7 @@ from typing import TYPE_CHECKING
 
 from txraft.client.aio import AsyncClient
 from txraft.client.blocking import connect, disconnect, watch
+from txraft.client.deadlines import within
 from txraft.client.remote import Remote
 from txraft.client.stale_queries import stale
 from txraft.util.exports import export_on_demand
@@ -35,7 +37,7 @@ from txraft.util.exports import export_on_demand
 if TYPE_CHECKING:
     from txraft.client.deferred import DeferredClient
 
-__all__ = ["AsyncClient", "DeferredClient", "Remote", "connect", "disconnect", "stale", "watch"]
+__all__ = ["AsyncClient", "DeferredClient", "Remote", "connect", "disconnect", "stale", "watch", "within"]
 
 # Other programs than Twisted's don't need Twisted's modules.
 export_on_demand(__name__, {"txraft.client.deferred": "DeferredClient"}, as_if_imported=False)

@@ -24,6 +24,7 @@ import attrs
 from txraft.client.background import Bell, open_socket, wait_for_sockets
 from txraft.client.calls import Goodbye, margin_s
 from txraft.client.connection import CONNECT_S, SERVER_CLOSED, SILENCE_S
+from txraft.client.deadlines import Timed
 from txraft.client.driver import begin
 from txraft.client.protocol import ClientProtocol, Ready
 from txraft.client.scout import Scout
@@ -181,15 +182,19 @@ class BlockingConnection:
 
         :param seen: see `begin`. This and `limit` are only for a client that no other thread uses meanwhile.
         """
+        timeout_s = self.timeout_s
+        if type(method) is Timed:
+            timeout_s = method.timeout_s
+            method = method.function
         request = encode_call(method, args, kwargs)
         self.notice_fork()
         if self.is_closed:
             return Unavailable(CLOSED)
         now = monotonic()
-        call = _Call(partial(begin, self.protocol, method, request, seen, now))
-        self._take_part(call, limit, now + self.timeout_s + LOST_S if seen is None else inf)
+        call = _Call(partial(begin, self.protocol, method, request, seen, now, timeout_s))
+        self._take_part(call, limit, now + timeout_s + LOST_S if seen is None else inf)
         if call.outcome is None:
-            why = f"no answer within {self.timeout_s:g} s"
+            why = f"no answer within {timeout_s:g} s"
             return OutcomeUnknown(0, why) if signature_of(method).is_command else Unavailable(why)
         return call.outcome
 
@@ -421,9 +426,11 @@ class BlockingConnection:
             return
         if self._dialling is not None:
             self._dialling.ended.wait(min(wait_s, UNSHARED_S))
+        elif limit is not None:
+            limit.closed.wait(wait_s)
         else:
-            # Looked up now, since gevent may have replaced it after the import.
-            (time.sleep if limit is None else limit.closed.wait)(wait_s)
+            # Briefly, since another thread may begin a call with a shorter timeout.
+            time.sleep(min(wait_s, self._unshared_s))
 
     def _receive(self, connection: socket.socket) -> bool:
         """Return whether the server has sent something."""
@@ -481,7 +488,7 @@ class _Dialling:
         self.socket: socket.socket | None = None
         self.error: Exception | None = None
         self._server, self._tls, self._turn = server, client.tls, next(client._turns)
-        self._timeout_s = client.timeout_s
+        self._timeout_s = min([call.timeout_s for call in client.protocol.calls.by_id.values()], default=CONNECT_S)
         self.start()
 
     def start(self) -> None:

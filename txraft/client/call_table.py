@@ -16,12 +16,13 @@ import copy
 import random
 from collections import deque
 from collections.abc import Callable, Container, Iterable
+from heapq import heappop, heappush, heapreplace
 from itertools import count, islice
 from math import inf
 
 import attrs
 
-from txraft.client.calls import COMMAND, OPEN, QUERY, WATCH, Call, Narrow, Session, margin_s, request_of
+from txraft.client.calls import COMMAND, MAX_MARGIN_S, OPEN, QUERY, WATCH, Call, Narrow, Session, margin_s, request_of
 from txraft.client.packing import CallCosts, close_pack, exhaust, make_pack, must_unpack, rest_of, unpack
 from txraft.client.server_choice import pause_s
 from txraft.errors import (
@@ -152,7 +153,7 @@ class CallTable:
     """
     The calls without an outcome, and their session. `ClientProtocol` explains the arguments.
 
-    :ivar by_id: all calls. They have the same timeout, so the first one has the earliest deadline.
+    :ivar by_id: all calls, the oldest first.
     :ivar commands: what to send next, like `queries`. Commands that have a place in the session come first.
     :ivar refused: what a server has refused for now. Call `retry` at the time `retry_at`.
     :ivar outcomes: those that the driver has yet to get, by the call's id.
@@ -175,9 +176,12 @@ class CallTable:
         self.why_closed = ""
         self.numbering = Numbering()
         self._rng = rng
-        self._timeout_s = timeout_s
-        self._margin_s = margin_s(timeout_s)
-        self._due_at = -inf
+        self._timeout_s = float(timeout_s)
+        # A heap of when to check a call's deadline, with its id. Most calls end too soon to need a timer. So the calls
+        # after `_planned_id` get theirs only at `_plan_at`, when the first of them may be due.
+        self._timers: list[tuple[float, int]] = []
+        self._planned_id = 0
+        self._plan_at = inf
         self._ids = count(1)
         self._session: Session | None = None
         self._is_opening = False
@@ -189,11 +193,22 @@ class CallTable:
     # -- what callers do
 
     def begin(
-        self, kind: int, body: bytes, now: float, narrow: Narrow | None, seen: bytes = b"", max_age_ms: int = 0
+        self,
+        kind: int,
+        body: bytes,
+        now: float,
+        narrow: Narrow | None,
+        seen: bytes = b"",
+        max_age_ms: int = 0,
+        timeout_s: float | None = None,
     ) -> int:
         """Begin a `COMMAND`, a `QUERY` or a `WATCH`, and return its id. See `ClientProtocol.command` and its kin."""
         call_id = next(self._ids)
-        call = self.by_id[call_id] = Call(call_id, kind, body, now + self._timeout_s, seen, narrow, max_age_ms)
+        timeout_s = timeout_s or self._timeout_s
+        deadline = now + timeout_s
+        if deadline - MAX_MARGIN_S < self._plan_at:
+            self._plan_at = deadline - MAX_MARGIN_S
+        call = self.by_id[call_id] = Call(call_id, kind, body, deadline, seen, narrow, max_age_ms, timeout_s)
         if self.numbering.marks:
             call.mark = self.numbering.mark_of(body)
             call.body = marked(body, call.mark)
@@ -328,7 +343,8 @@ class CallTable:
             return queue[0]
         free_bytes = MAX_PENDING_BYTES - self.in_flight.pending_bytes
         max_bytes = min(packs.MAX_PACK_BYTES, welcome.max_command_bytes, free_bytes)
-        members = costs.first_of(islice(queue, max(0, min(packs.MAX_PACK_CALLS, session.room))), max_bytes)
+        max_calls = max(0, min(packs.MAX_PACK_CALLS, session.room))
+        members = costs.first_of(islice(queue, max_calls), max_bytes, queue[0].timeout_s)
         if len(members) < 2:
             return queue[0]
         pack = make_pack(next(self._ids), members)
@@ -535,39 +551,48 @@ class CallTable:
 
     def end_late_calls(self, now: float, problem: Callable[[], str]) -> float:
         """End the calls whose deadline has passed, and return when to call this again. Errors quote `problem`."""
-        while self.by_id:
-            call = next(iter(self.by_id.values()))
-            if (due_at := call.deadline - self._margin_s) > now:
-                return due_at
-            if call.deadline > now:
-                if now >= self._due_at:
-                    self._due_at = self._note_due_calls(now)
-                return min(call.deadline, self._due_at)
-            if call.is_unchanged:
-                self._extend(call, now)
+        if now >= self._plan_at:
+            self._plan_timers()
+        timers = self._timers
+        # A timer stays in the heap during its check, so that Ctrl-C can't lose it.
+        while timers:
+            check_at, call_id = timers[0]
+            if call_id not in self.by_id:
+                heappop(timers)
+            elif check_at > now:
+                return min(check_at, self._plan_at)
             else:
-                self._stop_waiting(call, f"no answer within {self._timeout_s:g} s; last problem: {problem()}")
-        return inf
+                heapreplace(timers, (self._check_deadline(self.by_id[call_id], now, problem), call_id))
+        return self._plan_at
 
-    def _note_due_calls(self, now: float) -> float:
-        """Withdraw the commands whose deadline is near. Return when that of another call may be."""
-        for call in self.by_id.values():
-            if (due_at := call.deadline - self._margin_s) > now:
-                return due_at
+    def _plan_timers(self) -> None:
+        """Give the new calls their timers, and drop those of ended calls if they are the majority."""
+        if len(self._timers) > 2 * len(self.by_id):
+            self._timers = sorted(timer for timer in self._timers if timer[1] in self.by_id)
+        for call in reversed(self.by_id.values()):
+            if call.id <= self._planned_id:
+                break
+            heappush(self._timers, (call.deadline - MAX_MARGIN_S, call.id))
+        self._planned_id = next(reversed(self.by_id), 0)
+        self._plan_at = inf
+
+    def _check_deadline(self, call: Call, now: float, problem: Callable[[], str]) -> float:
+        """Withdraw a command whose deadline is near, or end a call that is late. Return when to check it again."""
+        if now < (due_at := call.deadline - margin_s(call.timeout_s)):
+            return due_at
+        if now < call.deadline:
             self.note_due(call.id)
-        return now + self._timeout_s - self._margin_s
+        elif call.is_unchanged:
+            call.deadline = now + call.timeout_s
+        else:
+            self._stop_waiting(call, f"no answer within {call.timeout_s:g} s; last problem: {problem()}")
+        return call.deadline
 
     def _unconfirm(self, call: Call, now: float) -> None:
         """The server doesn't watch this call any more. Its deadline counts from now on."""
         if call.is_unchanged and not call.is_over:
-            self._extend(call, now)
+            call.deadline = now + call.timeout_s
         call.is_unchanged = False
-
-    def _extend(self, call: Call, now: float) -> None:
-        """Give a call the whole timeout again. The calls stay in the order of their deadlines."""
-        del self.by_id[call.id]
-        call.deadline = now + self._timeout_s
-        self.by_id[call.id] = call
 
     def _stop_waiting(self, call: Call, why: str) -> None:
         sent = call.pack or call

@@ -37,6 +37,7 @@ class Call(msgspec.Struct, eq=False):
     :ivar seen: for a watch, the digest of the outcome that the caller knows.
     :ivar mark: the one that `body` has; see `txraft.typed.model.numbering`.
     :ivar max_age_ms: for a stale query, its bound; else 0.
+    :ivar timeout_s: the client's timeout, or that of `within`.
     :ivar is_unchanged: whether the server has said so, and will tell when it changes. Then no deadline counts.
     :ivar refusals: how often a server has refused it for now.
     :ivar may_have_run: whether an attempt may have been applied, although it has no answer.
@@ -56,6 +57,7 @@ class Call(msgspec.Struct, eq=False):
     seen: bytes = b""
     narrow: Narrow | None = None
     max_age_ms: int = 0
+    timeout_s: float = 0.0
     mark: int = 0
     is_unchanged: bool = False
     session: Session | None = None

@@ -12,6 +12,7 @@ from itertools import count
 from typing import Any, Protocol, cast
 
 from txraft.client.calls import COMMAND, QUERY, WATCH, Goodbye, Narrow, margin_s
+from txraft.client.deadlines import Timed
 from txraft.client.protocol import ClientProtocol, Ready
 from txraft.client.scout import Scout
 from txraft.client.stale_queries import max_age_ms, require_not_stale, with_bound
@@ -61,6 +62,8 @@ class Methods(dict[Any, Callable[..., Any]]):
         self._machine = machine
 
     def __missing__(self, method: Any) -> Callable[..., Any]:
+        if type(method) is Timed:
+            return Timed(self[method.function], method.timeout_s)
         if hasattr(method, "txraft_tags"):
             return cast(Callable[..., Any], method)  # See `probe_of`.
         found = method_named(self._machine, getattr(method, "__name__", ""))
@@ -180,7 +183,7 @@ class Driver:
         self.call_soon = call_soon
         self.connect = connect
         self._waiting: dict[int, OnOutcome] = {}
-        self._limits: dict[int, Timer] = {}  # For calls with a timeout of their own.
+        self._limits: dict[int, Timer] = {}  # For calls with a limit besides their timeout.
         self._outcomes: list[tuple[int, bytes | Exception]] = []
         self._turns = count(random.Random().getrandbits(16))
         self._own_ids = count(-1, -1)
@@ -212,6 +215,10 @@ class Driver:
         if self.pid not in (os.getpid(), None):
             # Both would use one event loop, one connection and one session.
             raise RuntimeError(FORKED)
+        within_s = None
+        if type(method) is Timed:
+            within_s = method.timeout_s
+            method = method.function
         method = self.methods[method]
         request = encode_call(method, args, kwargs)
         kind, narrowing, bound_ms = _way_of(method, seen is not None)
@@ -220,7 +227,7 @@ class Driver:
             if outcome:
                 return self._answer(on_outcome, outcome, own.must_yield)
         now = self.seconds()
-        call_id = self.protocol.calls.begin(kind, request, now, narrowing, seen or b"", bound_ms)
+        call_id = self.protocol.calls.begin(kind, request, now, narrowing, seen or b"", bound_ms, within_s)
         self._waiting[call_id] = on_outcome
         if timeout_s is not None:
             self._limit(call_id, timeout_s)
@@ -267,7 +274,7 @@ class Driver:
             self._run_soon()
 
     def _limit(self, call_id: int, timeout_s: float) -> None:
-        """Give a call a timeout of its own."""
+        """Limit a call's time, as `Remote.within` does. Unlike the timeout, this also ends a healthy watch."""
         if isinstance(timeout_s, Goodbye):
             self.protocol.calls.make_goodbye(call_id)
         due = partial(self._note_due, call_id, timeout_s, self.seconds() + timeout_s)
@@ -402,7 +409,14 @@ def in_turn(addresses: Sequence[tuple[str, int]], turn: int) -> list[tuple[str, 
     return ordered[first:] + ordered[:first]
 
 
-def begin(protocol: ClientProtocol, method: Callable[..., Any], request: bytes, seen: bytes | None, now: float) -> int:
+def begin(
+    protocol: ClientProtocol,
+    method: Callable[..., Any],
+    request: bytes,
+    seen: bytes | None,
+    now: float,
+    timeout_s: float | None = None,
+) -> int:
     """
     Begin a call of a command or a query, and return its id.
 
@@ -410,7 +424,7 @@ def begin(protocol: ClientProtocol, method: Callable[..., Any], request: bytes, 
     :raises TypeError: the method can't be called like this.
     """
     kind, narrowing, bound_ms = _way_of(method, seen is not None)
-    return protocol.calls.begin(kind, request, now, narrowing, seen or b"", bound_ms)
+    return protocol.calls.begin(kind, request, now, narrowing, seen or b"", bound_ms, timeout_s)
 
 
 @cache
@@ -428,7 +442,7 @@ def result_of(method: Callable[..., Any], outcome: bytes | Exception) -> Any:
     """Return the result of a call, or raise its exception."""
     if isinstance(outcome, Exception):
         raise outcome
-    return decode_outcome(method, outcome)
+    return decode_outcome(method.function if type(method) is Timed else method, outcome)
 
 
 def news_of(method: Callable[..., Any], outcome: bytes | Exception) -> tuple[Any, bytes]:

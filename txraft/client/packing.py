@@ -34,8 +34,8 @@ class CallCosts:
     by_name: dict[str, int]
     by_start: dict[bytes, float] = attrs.field(factory=dict)
 
-    def first_of(self, calls: Iterable[Call], max_bytes: int) -> list[Call]:
-        """Return as many of the first calls as may be in one pack."""
+    def first_of(self, calls: Iterable[Call], max_bytes: int, timeout_s: float) -> list[Call]:
+        """Return as many of the first calls as may be in one pack. It is withdrawn whole, so it has one timeout."""
         members, by_start = [], self.by_start
         start, call_us = b"/", inf
         left_us: float = packs.MAX_PACK_US
@@ -43,7 +43,7 @@ class CallCosts:
         left_bytes = max_bytes - overhead
         for call in calls:
             # A call that has a place in a session may be in the log, so it must keep that place.
-            if call.session is not None or call.is_over or call.is_alone:
+            if call.session is not None or call.is_over or call.is_alone or call.timeout_s != timeout_s:
                 break
             body = call.body
             if not body.startswith(start):

@@ -14,6 +14,7 @@ from typing import Any, ParamSpec, Protocol, TypeVar, cast
 import attrs
 
 from txraft.client.calls import Goodbye
+from txraft.client.deadlines import untimed
 from txraft.client.driver import method_named, news_of, result_of
 from txraft.typed.calls.methods import probe_of
 from txraft.typed.model.machine import PartName, is_machine
@@ -141,7 +142,8 @@ class Remote:
 
     async def is_active(self, method: Callable[..., object]) -> bool:
         """Return whether the active class has this command or query, with the same types of its required parameters."""
-        outcome = await self._caller.outcome(probe_of(_function_of(method)), (), {}, None, self._timeout_s)
+        probe = probe_of(untimed(_function_of(method)))
+        outcome = await self._caller.outcome(probe, (), {}, None, self._timeout_s)
         if isinstance(outcome, Exception):
             raise outcome
         return not outcome.startswith(b"?")
@@ -309,7 +311,7 @@ class _Named:
     method: Callable[..., Any]
 
     def __call__(self, /, *args: object, **kwargs: object) -> None:
-        name = self.method.__qualname__
+        name = untimed(self.method).__qualname__
         raise TypeError(f"{name} would block; use `await client.call({name}, ...)`, or `Remote.call` in a helper")
 
 

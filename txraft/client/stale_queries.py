@@ -15,6 +15,7 @@ from typing import Any, TypeVar, cast
 
 import attrs
 
+from txraft.client.deadlines import Timed
 from txraft.typed.model.parts import original
 
 F = TypeVar("F", bound=Callable[..., Any])
@@ -42,12 +43,14 @@ def stale(query: F, max_age: float | timedelta | None = None) -> F:
     :raises ValueError: `max_age` is less than a millisecond.
     """
     bound_ms = _milliseconds(max_age)
+    if isinstance(query, Timed):
+        return cast(F, Timed(with_bound(query.function, bound_ms), query.timeout_s))
     if hasattr(query, "txraft_kind") and not inspect.ismethod(query):
         return cast(F, with_bound(query, bound_ms))
     # A method of an object from `connect`, or of a helper's `self`.
     method: Any = query
     if attrs.has(type(method)) and callable(getattr(method, "method", None)):
-        return cast(F, attrs.evolve(method, method=with_bound(method.method, bound_ms)))
+        return cast(F, attrs.evolve(method, method=stale(method.method, max_age)))
     raise _no_query(query)
 
 

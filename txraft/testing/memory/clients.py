@@ -15,6 +15,7 @@ import attrs
 
 from txraft.client.aio import AsyncClient
 from txraft.client.background import Background
+from txraft.client.deadlines import untimed
 from txraft.client.driver import Methods, OnOutcome, result_of
 from txraft.client.remote import LoopCaller, part_for
 from txraft.client.threads import require_other_thread
@@ -153,6 +154,7 @@ class Client:
 
     def calling(self, method: Method, args: Any, kwargs: Any, seen: bytes | None, timeout_s: float | None) -> Steps:
         """Make a call. Only a watch ever waits."""
+        method = untimed(method)
         request = encode_call(method, args, kwargs)
         end = inf if timeout_s is None else self._replica.seconds() + timeout_s
         while not self.is_closed:

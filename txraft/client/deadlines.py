@@ -1,0 +1,63 @@
+"""`within`: gives calls a timeout of their own. `txraft.client.call_table` enforces it."""
+
+from __future__ import annotations
+
+import inspect
+import sys
+from collections.abc import Callable
+from datetime import timedelta
+from typing import Any, TypeVar, cast
+
+import attrs
+
+F = TypeVar("F", bound=Callable[..., Any])
+
+
+@attrs.frozen
+class Timed:
+    """A command or query with a timeout. Programs compute timeouts, so only `function` may be the key of a cache."""
+
+    function: Callable[..., Any]
+    timeout_s: float
+
+    def __call__(self, /, *args: object, **kwargs: object) -> None:
+        raise TypeError(
+            f"within({self.function.__qualname__}, ...) only names the method; pass it to a client's `call`, or wrap "
+            "the method of an object from `connect`"
+        )
+
+
+def within(method: F, timeout: float | timedelta) -> F:
+    """
+    Return a command or query whose calls have this timeout instead of the client's. It may be shorter or longer.
+
+        within(bank.deposit, 2)("ann", 5)                     # with `connect`
+        await client.call(within(Bank.deposit, 2), "ann", 5)  # with other clients, and embedded servers
+
+    A late call raises `Unavailable` or `OutcomeUnknown`, as after the client's timeout.
+
+    :param method: what you would call without this function, or pass to `call`. It may be a result of `stale`.
+    :param timeout: how many seconds each call may take, from its start.
+    :raises TypeError: `method` is neither a command nor a query, or `timeout` isn't a duration.
+    :raises ValueError: `timeout` isn't positive.
+    """
+    seconds = timeout.total_seconds() if isinstance(timeout, timedelta) else timeout
+    if isinstance(seconds, bool) or not isinstance(seconds, int | float):
+        raise TypeError(f"timeout is {timeout!r}; pass seconds or a timedelta")
+    if not seconds > 0:
+        raise ValueError(f"timeout is {timeout!r}; pass more than 0 seconds")
+    function: Any = untimed(method)
+    if hasattr(function, "txraft_kind") and not inspect.ismethod(function):
+        return cast(F, Timed(function, min(seconds, sys.float_info.max)))
+    # A method of an object from `connect`, or of a helper's `self`.
+    if attrs.has(type(function)) and callable(getattr(function, "method", None)):
+        return cast(F, attrs.evolve(function, method=within(function.method, seconds)))
+    raise TypeError(
+        f"{method!r} isn't a command or query; pass one of the class or of an object from `connect`, without calling "
+        'it, as in within(bank.deposit, 2)("ann", 5)'
+    )
+
+
+def untimed(method: Callable[..., Any]) -> Callable[..., Any]:
+    """Return a command or query without the timeout that `within` may have given it."""
+    return method.function if type(method) is Timed else method
