@@ -129,7 +129,7 @@ def test_a_distant_cluster_or_a_slow_disk_stays_busy(method, delay_s, disk_s):
 
 def test_load_does_not_raise_the_budget_without_end(site):
     site.finish(batch(site, site.client(), 300))
-    assert site.admission()._budget_us < 6 * BUDGET_US
+    assert site.admission()._budget_us < 2 * BUDGET_US
 
 
 # -- what a program of 0.8 must still see

@@ -21,6 +21,13 @@ SAMPLES = 3
 
 MEASURED_FLUSHES = 100
 
+IDLE_SHARE = 0.05
+"""
+A time only counts as longer if the state machine had no work for this share of it.
+
+A busy server reads its peers' answers late. If those times counted, admitted work would justify ever more of it.
+"""
+
 LATE_S = 0.25
 """Commands count as held if their commit takes this much longer than usual."""
 
@@ -40,6 +47,7 @@ class Pace:
         self._commits_s = deque([0.0], SAMPLES)
         self._confirmations_s = deque([0.0], SAMPLES)
         self._last_confirmed: object = None
+        self._idle_since = inf
 
     def commit_s(self) -> float:
         """Return the lowest recent time to commit a command, or to confirm a read if that is longer."""
@@ -52,16 +60,19 @@ class Pace:
         confirmed = self._reads.confirmed
         newest = confirmed[-1][1] if confirmed else None
         has_new_reads, self._last_confirmed = newest not in (None, self._last_confirmed), newest
-        # A busy server reads its peers' answers late. So its times only count if they are shorter.
-        is_idle = raft.applied_index >= before and len(confirmed) == has_new_reads
+        if raft.applied_index < before or len(confirmed) > has_new_reads:
+            self._idle_since = inf
         if committed > before and (began := self._proposals.newest_committed(committed)) is not None:
-            self._add(self._commits_s, began, is_idle)
+            self._add(self._commits_s, began)
         if newest is not None and has_new_reads:
-            self._add(self._confirmations_s, newest.began, is_idle)
+            self._add(self._confirmations_s, newest.began)
+        has_work = raft.applied_index < committed or confirmed
+        self._idle_since = inf if has_work else min(self._idle_since, self._server.clock.seconds())
 
-    def _add(self, times_s: deque[float], began: float, is_idle: bool) -> None:
-        seconds = self._server.clock.seconds() - began
-        if is_idle or seconds < min(times_s):
+    def _add(self, times_s: deque[float], began: float) -> None:
+        now = self._server.clock.seconds()
+        seconds = now - began
+        if now - self._idle_since >= IDLE_SHARE * seconds or seconds < min(times_s):
             times_s.append(seconds)
 
     def backlog_s(self) -> float:
