@@ -5,8 +5,8 @@ A command takes 20 ms, so the capacity is 50 commands a second. It sleeps instea
 the same way, but leaves the cores to the other servers and to the clients, which all share one process.
 
 In a spike and in the curve, commands arrive at random times, whether or not earlier ones are answered. Each caller
-gives up after 3 s. The goodput is the share of the capacity that is answered in time, while the load lasts. Meanwhile,
-a quiet client sends a quick query five times a second.
+gives up after 3 s, or after 1 s in `short`. The goodput is the share of the capacity that is answered in time, while
+the load lasts. Meanwhile, a quiet client sends a quick query five times a second.
 
 Each scenario, and each point of the curve, gets a new cluster. With `--against`, the other checkout runs both the
 servers and the clients.
@@ -191,8 +191,8 @@ def _goodput(outcomes: list[Outcome], began: float, seconds: float) -> float:
 # -- the ways to send a command, and to give up
 
 
-async def with_timeout(cluster: Cluster) -> Send:
-    clients = [await cluster.client(TIMEOUT_S) for _ in range(CLIENTS)]
+async def with_timeout(cluster: Cluster, timeout_s: float = TIMEOUT_S) -> Send:
+    clients = [await cluster.client(timeout_s) for _ in range(CLIENTS)]
     return lambda number: clients[number % CLIENTS].call(Mill.grind, number)
 
 
@@ -348,6 +348,7 @@ SCENARIOS: dict[str, tuple[str, Callable[[Cluster, float], Awaitable[Figures]]]]
     "batch": ("one client gathers commands", batch),
     "queries": ("one client gathers queries of 5 ms", queries),
     "spike": ("twice the capacity, then half of it, with timeout=3", functools.partial(spike, with_timeout)),
+    "short": ("the spike, with timeout=1", functools.partial(spike, functools.partial(with_timeout, timeout_s=1))),
     "wait-for": ("the spike, with asyncio.wait_for", functools.partial(spike, with_wait_for)),
     "http": ("the spike, over HTTP to the leader", functools.partial(spike, over_http)),
     "http-all": ("the spike, over HTTP to all servers in turn", functools.partial(spike, over_http_to_all)),

@@ -11,7 +11,8 @@ from twisted.internet.defer import Deferred, succeed
 
 from tests.support.busy_site import SECONDS, BusySite, Mill, lose
 from tests.support.nodes import Outcome
-from txraft.client.calls import Goodbye
+from txraft.client import within
+from txraft.client.calls import WIDE_S, Goodbye, Margin
 from txraft.errors import OutcomeUnknown, Unavailable
 from txraft.frontend.admission import BUDGET_US
 from txraft.machine_extras import Unfinished
@@ -76,6 +77,36 @@ def test_a_spike_leaves_the_cluster_useful_and_ends_when_it_ends(site, way):
     if way == "timeout":
         failures = Counter(type(each.outcome) for each in site.finish(during) if not each.is_answered)
         assert failures[Unavailable] > 0.9 * failures.total()
+
+
+@pytest.mark.parametrize(("delay_s", "is_own"), [(0, False), (0.04, False), (0.04, True)])
+def test_a_spike_with_a_timeout_of_a_second_is_useful_and_in_order(site, delay_s, is_own):
+    client = site.client(timeout_s=30 if is_own else 1)
+    site.cluster.network.faults.min_delay_s += delay_s
+    site.cluster.network.faults.max_delay_s += delay_s
+    begin = partial(site.call, client, within(Mill.grind, 1) if is_own else Mill.grind)
+    site.offer(begin, 2 * CAPACITY, 2.5)
+    during = site.offer(begin, 2 * CAPACITY, 2)
+    site.offer(begin, 2 * CAPACITY, 1)
+    assert sum(each.is_answered for each in site.finish(during)) > 0.8 * 2 * CAPACITY
+    assert {type(each.outcome) for each in during} == {int, Unavailable}
+    assert all(0.6 <= each.seconds <= 1 for each in during if not each.is_answered)
+    assert site.done() == sorted(site.done())
+
+
+def test_a_batch_may_use_most_of_its_timeout_also_after_a_much_shorter_call_has_failed(site):
+    client = site.client(timeout_s=1)
+    [late] = site.finish([site.call(client, within(Mill.grind, 0.01))])
+    assert isinstance(late.outcome, OutcomeUnknown)
+    assert all(each.is_answered for each in site.finish(batch(site, client, 42)))
+
+
+def test_a_margin_is_wide_only_for_a_while_and_within_its_limits():
+    margin = Margin()
+    margin.widen(3, now=0)
+    margin.widen(0.01, now=1)
+    assert [margin.seconds(each, 2) for each in (0.1, 1, 30)] == pytest.approx([0.04, 0.4, 0.4])
+    assert margin.seconds(1, WIDE_S) == 0.1
 
 
 def test_after_the_leaders_death_a_batch_stalls_nobody_and_runs_once(site):
@@ -506,6 +537,8 @@ def test_nothing_was_done_is_true_while_callers_give_up_and_servers_fail(seed):
             return
         client, method = rng.choice(clients), rng.choice([Mill.grind, Mill.grind, Mill.note, Mill.weigh])
         for _ in range(rng.choice([1, 1, 1, 12])):
+            if seed % 2 and rng.random() < 0.2:
+                method = within(method, rng.uniform(0.01, 4))
             site.call(client, method, rng.choice([None, None, rng.uniform(0, 2)]), rng.choice([None, None, 1.2]))
 
     for _ in range(4):

@@ -22,7 +22,7 @@ from math import inf
 
 import attrs
 
-from txraft.client.calls import COMMAND, MAX_MARGIN_S, OPEN, QUERY, WATCH, Call, Narrow, Session, margin_s, request_of
+from txraft.client.calls import COMMAND, MAX_MARGIN_S, OPEN, QUERY, WATCH, Call, Margin, Narrow, Session, request_of
 from txraft.client.packing import CallCosts, close_pack, exhaust, make_pack, must_unpack, rest_of, unpack
 from txraft.client.server_choice import pause_s
 from txraft.errors import (
@@ -177,6 +177,7 @@ class CallTable:
         self.numbering = Numbering()
         self._rng = rng
         self._timeout_s = float(timeout_s)
+        self._margin = Margin()
         # A heap of when to check a call's deadline, with its id. Most calls end too soon to need a timer. So the calls
         # after `_planned_id` get theirs only at `_plan_at`, when the first of them may be due.
         self._timers: list[tuple[float, int]] = []
@@ -578,13 +579,15 @@ class CallTable:
 
     def _check_deadline(self, call: Call, now: float, problem: Callable[[], str]) -> float:
         """Withdraw a command whose deadline is near, or end a call that is late. Return when to check it again."""
-        if now < (due_at := call.deadline - margin_s(call.timeout_s)):
+        if now < (due_at := call.deadline - self._margin.seconds(call.timeout_s, now)):
             return due_at
         if now < call.deadline:
             self.note_due(call.id)
         elif call.is_unchanged:
             call.deadline = now + call.timeout_s
         else:
+            if call.is_due and (call.pack or call).id in self.in_flight.pending:
+                self._margin.widen(call.timeout_s, now)
             self._stop_waiting(call, f"no answer within {call.timeout_s:g} s; last problem: {problem()}")
         return call.deadline
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from math import inf
 
 import attrs
 import msgspec
@@ -17,11 +18,38 @@ Narrow = Callable[[bytes, bytes], bytes]
 
 MARGIN, MAX_MARGIN_S = 0.1, 0.4
 """A command is withdrawn so early: by this share of its time limit, and by these seconds at most."""
+WIDENING = 4
+WIDE_S = 30.0
+"""A margin that was too short becomes `WIDENING` times as wide, for this long."""
 
 
 def margin_s(timeout_s: float) -> float:
     """Return how long before its timeout a command is withdrawn, so that the server can confirm that in time."""
     return min(MARGIN * timeout_s, MAX_MARGIN_S)
+
+
+@attrs.define
+class Margin:
+    """
+    How early a client withdraws its commands, so that those which a busy server admits still get their answers.
+
+    It is only wide after a failure. Otherwise, it would fail the end of a batch that needs 0.8 s and has 1 s.
+    """
+
+    _wide_s: float = 0.0
+    _wide_until: float = -inf
+
+    def seconds(self, timeout_s: float, now: float) -> float:
+        """Return the margin of a command with this timeout."""
+        usual_s = margin_s(timeout_s)
+        return max(usual_s, min(self._wide_s, WIDENING * usual_s)) if now < self._wide_until else usual_s
+
+    def widen(self, timeout_s: float, now: float) -> None:
+        """Withdraw earlier, since a command with this timeout got neither a result nor a refusal in time."""
+        wide_s = min(WIDENING * margin_s(timeout_s), MAX_MARGIN_S)
+        if wide_s >= self._wide_s or now >= self._wide_until:
+            self._wide_s = wide_s
+            self._wide_until = now + WIDE_S
 
 
 class Goodbye(float):
