@@ -50,9 +50,9 @@ RULES = {
     "reason_codes sessions util",
     "client": "errors formats.framing net.addresses net.client_tls net.lookups net.tcp net.tls typed.calls "
     "typed.model.machine typed.model.numbering typed.model.parts typed.values.generics util.exports util.green "
-    "util.signals",
+    "util.real_time util.signals",
     "typed": "compat.moved core.levels errors user_code interfaces machine_extras util.development util.duplicates "
-    "util.decorators util.durations util.replay util.signals util.tracebacks",
+    "util.decorators util.durations util.real_time util.replay util.signals util.tracebacks",
     "typed.backups": "config_values core.machine_id errors interfaces storage.backup_file typed",
     "typed.plugin": "errors frontend interfaces machine_extras typed user_code.fingerprint",
     "typed.port": "errors frontend sessions.table typed.calls typed.relay util.presence util.slices",

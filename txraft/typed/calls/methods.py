@@ -35,8 +35,8 @@ import msgspec
 
 from txraft.errors import CommandFailed, DatabaseFailed, UpgradePending, reduce_error
 from txraft.typed.calls.round_trip import ResultCodec, may_change, require_equal, warn_of_changes, warn_of_private
-from txraft.typed.values.encoding import LONG, MAX_DEPTH, Codec, encode_plain, is_deep
-from txraft.typed.values.stand_ins import Source
+from txraft.typed.values.encoding import LONG, MAX_DEPTH, Codec, encode_plain, is_deep, plain_date
+from txraft.typed.values.stand_ins import Source, opened
 from txraft.typed.values.types import Description, describe
 from txraft.util.decorators import functions_of, title_of, undecorated
 from txraft.util.signals import raise_if_from_handler, result_or
@@ -112,7 +112,7 @@ def _encode_any_call(
             places, defaults = _places(method, len(args), tuple(kwargs))
             args = tuple(map((*args, *kwargs.values(), *defaults).__getitem__, places))
         kind, codec = about.calls[len(args)]
-        call = codec.encode_exactly(kind(*args))
+        call = _encode_arguments(codec, kind(*args))
         if len(call) > MAX_DEPTH:
             require_flat(call)
         arrived = decode_call(about, kind, call) if about.unfit else codec.decode_exactly(call)
@@ -132,6 +132,15 @@ def _encode_any_call(
     if about.check is not None:
         about.check(*passed, **kwargs)
     return wrap(method, call) if call[:2] == LONG else call
+
+
+def _encode_arguments(codec: Codec, call: object) -> bytes:
+    """Encode a call, also if it has subclasses of `date` or `datetime`, such as pendulum's."""
+    try:
+        return codec.encode_exactly(call)
+    except TypeError as error:
+        raise_if_from_handler(error)
+        return codec.encode_exactly(opened(call, scalar=plain_date))
 
 
 @functools.lru_cache(1024)

@@ -13,9 +13,9 @@ from __future__ import annotations
 
 import contextlib
 import copy
-import datetime as dt
 import functools
 import reprlib
+import sys
 import typing
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from itertools import chain, repeat
@@ -29,6 +29,7 @@ from msgspec import inspect
 from txraft.typed.values.records import fields_of, is_attrs, is_record, names_of, post_init_name, post_init_of
 from txraft.typed.values.stand_ins import Source, convert, decoder, describe_original, has_attrs, opened, stand_in
 from txraft.typed.values.substitutes import substitute_for
+from txraft.util.real_time import dt, is_fake, real_class
 
 JSON = b"\xc1"
 LONG = JSON + b"\xc1"
@@ -40,7 +41,25 @@ MAX_DEPTH = 100
 _NESTING = bytes([*range(0x80, 0xA0), *range(0xDC, 0xE0), *b"[{"])
 """The first bytes of arrays and maps."""
 
-encode_plain = _encode = msgspec.msgpack.Encoder().encode
+
+def plain_date(value: object) -> object:
+    """Return the equal `date` or `datetime` for an object of a subclass, and any other value unchanged."""
+    if not isinstance(value, dt.date):
+        return value
+    plain = dt.date.fromordinal(dt.date.toordinal(value))
+    if isinstance(value, dt.datetime):
+        plain = dt.datetime.combine(plain, dt.datetime.timetz(value))
+    if value == plain:
+        return plain
+    raise TypeError(f"{value!r} would change as a plain {type(plain).__name__}; round or convert it yourself")
+
+
+def _without_fake(value: object) -> object:
+    """Convert a date of freezegun. For other unknown types, raise msgspec's own error, which old outcomes contain."""
+    return plain_date(value) if is_fake(type(value)) else msgspec.msgpack.encode(value)
+
+
+encode_plain = _encode = msgspec.msgpack.Encoder(enc_hook=_without_fake).encode
 _BYTES = bytes, bytearray
 _MALFORMED = ValueError, msgspec.DecodeError
 
@@ -366,9 +385,22 @@ def type_info(kind: Any) -> inspect.Type:
     """
     decoded = stand_in(kind)
     info = inspect.type_info(decoded)
+    if "freezegun" in sys.modules:
+        info = _with_dates(info, set())
     for part in [*_parts(info, set())] if decoded is not kind else ():
         describe_original(part)
     return info
+
+
+def _with_dates(node: Any, seen: set[int]) -> Any:
+    """Correct a type and its parts, since under freezegun msgspec takes `date` and `datetime` for unknown classes."""
+    if isinstance(node, inspect.CustomType) and (kind := real_class(node.cls)) in (dt.date, dt.datetime):
+        return inspect.DateType() if kind is dt.date else inspect.DateTimeType()
+    if isinstance(node, inspect.Type | inspect.Field) and id(node) not in seen:
+        seen.add(id(node))
+        for name in node.__struct_fields__:
+            setattr(node, name, _with_dates(getattr(node, name), seen))
+    return tuple(_with_dates(each, seen) for each in node) if type(node) is tuple else node
 
 
 def parts_of(kind: Any) -> list[inspect.Type]:

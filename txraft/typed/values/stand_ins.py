@@ -42,6 +42,7 @@ from txraft.typed.values.records import (
     record_of,
     remember,
 )
+from txraft.util.real_time import is_fake, real_class
 
 ORIGINAL = "__txraft_original__"
 """The attribute of a stand-in that has the annotation for which it stands."""
@@ -93,6 +94,9 @@ def _stand_in(kind: Any, source: Source) -> Any:
 
 def _needs_stand_in(kind: Any, source: Source) -> bool:
     classes = [*_classes(kind, set(), ())]
+    # Under freezegun, the annotation "datetime" resolves to a class that msgspec doesn't know.
+    if any(map(is_fake, classes)):
+        return True
     if source in (Source.CALL, Source.STORED):
         return any(is_attrs(class_of(each)) and not _is_in_old_logs(each) for each in classes)
     # No old entry depends on a result. So there, dataclasses and structs with a `__post_init__` get stand-ins, too.
@@ -120,7 +124,11 @@ def has_attrs(kind: Any) -> bool:
 
 
 def _classes(kind: Any, seen: set[type], aliases: tuple[Any, ...]) -> Iterator[Any]:
-    """Yield the classes with fields in an annotation. `aliases` are those around it, up to the nearest such class."""
+    """
+    Yield the classes with fields in an annotation, and freezegun's.
+
+    `aliases` are those around the annotation, up to the nearest class with fields.
+    """
     origin, arguments = typing.get_origin(kind) or kind, typing.get_args(kind)
     # `get_type_hints` leaves a name unresolved where it appears in its own value.
     if isinstance(kind, typing.ForwardRef) or any(origin is each for each in aliases):
@@ -134,6 +142,8 @@ def _classes(kind: Any, seen: set[type], aliases: tuple[Any, ...]) -> Iterator[A
         yield from _classes(each, seen, aliases)
     if (meaning := _meaning(origin)) is not None:
         yield from _classes(meaning, seen, (*aliases, origin))
+    elif is_fake(kind):
+        yield kind
     elif _has_fields(origin):
         yield kind
         types = {} if origin in seen else _known_types(origin)
@@ -191,7 +201,7 @@ class _Rewriter:
         if _has_fields(origin):
             return next((each for each in self._made if getattr(each, ORIGINAL) == kind), None) or self._class(kind)
         if not (inner := tuple(map(self.rewrite, arguments))):
-            return kind
+            return real_class(kind)
         return (Union if origin is UnionType else origin)[inner if len(inner) > 1 else inner[0]]
 
     def _class(self, annotation: Any) -> type:
@@ -379,21 +389,27 @@ def _in_form_of(new: Any, old: Any) -> object:
 # -- encoding
 
 
-def opened(value: Any, make_set: Callable[[Any], Any] = frozenset) -> Any:
-    """Return a value of which msgspec encodes each field, also the private ones of attrs."""
+def opened(value: Any, make_set: Callable[[Any], Any] = frozenset, scalar: Callable[[Any], Any] | None = None) -> Any:
+    """
+    Return a value of which msgspec encodes each field, also the private ones of attrs.
+
+    :param scalar: converts each value that has no parts and isn't plain, such as a date.
+    """
     kind: Any = type(value)
     if kind in _PLAIN:
         return value
     if _family_of(kind) != RECORD:
         if isinstance(value, dict):
-            return {opened(key, make_set): opened(item, make_set) for key, item in value.items()}
+            return {opened(key, make_set, scalar): opened(item, make_set, scalar) for key, item in value.items()}
         if isinstance(value, list | tuple):
-            return tuple(map(opened, value, repeat(make_set)))
-        return make_set(map(opened, value, repeat(make_set))) if isinstance(value, set | frozenset) else value
+            return tuple(map(opened, value, repeat(make_set), repeat(scalar)))
+        if isinstance(value, set | frozenset):
+            return make_set(map(opened, value, repeat(make_set), repeat(scalar)))
+        return value if scalar is None else scalar(value)
     fields = {}
     for name in names_of(kind).values():
         if (item := getattr(value, name, UNSET)) is not UNSET:
-            fields[name] = item if type(item) in _PLAIN else opened(item, make_set)
+            fields[name] = item if type(item) in _PLAIN else opened(item, make_set, scalar)
     if not isinstance(value, msgspec.Struct):
         return _carrier(*fields)(*fields.values())
     value = copy.copy(value)
