@@ -11,6 +11,7 @@ import asyncio
 import functools
 import importlib
 import inspect
+import multiprocessing
 import pathlib
 import pkgutil
 import re
@@ -51,6 +52,7 @@ UNDOCUMENTED = {
     "spec:_initializing": "whether a module's import still runs",
     "glob:_StringGlobber": "Python 3.13 binds `os.scandir` there, which a replay redirects",
     "subprocess:_args_from_interpreter_flags": "a child needs the server's flags, since -O changes results",
+    "process:_target": "tells a pool's worker from a web server's",
     "runner:_interrupt_count": "tells Ctrl-C from another cancellation",
     "flags:_value2member_map_": "finds a known combination of flags without the user's `_missing_`",
     "hashed:_attrs_cached_hash": "a cached hash is no part of a value",
@@ -115,6 +117,7 @@ def samples() -> dict[str, object]:
         "flags": flags,
         "member": flags.a,
         "spec": spec,
+        "process": multiprocessing.Process(),
         "runner": runner,
         "hashed": attrs.make_class("Hashed", [], frozen=True, unsafe_hash=True, cache_hash=True)(),
         "asyncio_reactor": reactor,

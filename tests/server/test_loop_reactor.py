@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import socket
 import sys
+from unittest import mock
 
 from twisted.internet.error import ConnectionDone
 from twisted.internet.protocol import Factory, Protocol
@@ -99,3 +100,16 @@ async def test_a_connection_ends_when_its_peer_leaves_or_its_protocol_raises(rea
             end(theirs)
             assert await seen.get() is expected
     assert reactor.getReaders() == []
+
+
+def test_the_loop_has_a_real_clock_until_its_last_reactor_closes():
+    async def main():
+        loop = asyncio.get_running_loop()
+        first, second = LoopReactor(loop), LoopReactor(loop)
+        with mock.patch("time.monotonic", lambda: -1.0):
+            await first.close()
+            assert loop.time() > 0
+            await second.close()
+            assert loop.time() == -1
+
+    asyncio.run(main())

@@ -11,7 +11,7 @@ from twisted.application.service import Service
 from twisted.internet.base import ReactorBase
 from twisted.internet.task import LoopingCall
 
-from txraft.util import breakpoints
+from txraft.util import breakpoints, real_time
 from txraft.util.patches import SharedPatch, Undo, nothing_to_undo
 
 
@@ -59,7 +59,7 @@ def unstoppable_clock(reactor: Any) -> Callable[[], float]:
     return time.perf_counter if clock_id is None else partial(time.clock_gettime, clock_id)
 
 
-def use_monotonic_clock(reactor: Any, monotonic: Callable[[], float] = time.monotonic) -> Undo:
+def use_monotonic_clock(reactor: Any, monotonic: Callable[[], float] = real_time.monotonic) -> Undo:
     """
     Make the reactor's timers count on a clock that nobody can set. Return the function that undoes this.
 

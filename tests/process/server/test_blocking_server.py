@@ -312,6 +312,7 @@ server = txraft.serve("raft.conf", Bank)
 {AT_EXIT}
 print(server.call_blocking(Bank.deposit, "ann", 20))
 """
+WITH_ATEXIT = STOPS_AT_EXIT.replace(AT_EXIT.strip().splitlines()[-1], "import atexit; atexit.register(stack.close)")
 
 STARTS_LATE = """
 import asyncio, threading
@@ -335,8 +336,9 @@ threading.Thread(target=late).start()
 BLOCKS_LATE = STARTS_LATE.format("blocking(txraft, Bank)")
 AWAITS_LATE = STARTS_LATE.format("asyncio.run(in_asyncio(txraft, Bank))")
 LATE = {
-    "atexit": STOPS_AT_EXIT,
-    "atexit without threads": REFUSING + STOPS_AT_EXIT,
+    "atexit": WITH_ATEXIT,
+    "atexit without threads": REFUSING + WITH_ATEXIT,
+    "the manual's recipe without threads": REFUSING + STOPS_AT_EXIT,
     "thread": BLOCKS_LATE,
     "thread without threads": REFUSING + AWAITS_LATE,
 }

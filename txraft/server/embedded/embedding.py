@@ -10,7 +10,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
-import time
 from collections.abc import AsyncGenerator, Callable, Iterator
 from functools import cached_property, partial
 from queue import SimpleQueue
@@ -52,6 +51,7 @@ from txraft.storage.files import READERS_WAIT_S
 from txraft.typed.model.machine import Machine
 from txraft.typed.plugin import TypedPlugin
 from txraft.util.patches import nothing_to_undo
+from txraft.util.real_time import monotonic
 from txraft.util.system import IS_WINDOWS, needs_wsl
 
 R = TypeVar("R")
@@ -64,6 +64,11 @@ LOCKING_S = READERS_WAIT_S + 3.0
 """How long a worker that has bound the ports may take to lock the data directory."""
 FAILOVER_S = 5.0
 """How long the other servers get to answer the calls that were pending when this server failed."""
+
+_STARTED_TWICE = (
+    "Process {owner} has already started this server. Stop that process, or call its server with `connect`. If a "
+    "reloader runs your program twice, turn it off: `flask run --no-reload`, or Django's `runserver --noreload`"
+)
 
 _log = Logger()
 
@@ -214,9 +219,11 @@ class RaftService(Service):
         try:
             self._server.privilegedStartService()
             self._server.startService()
-        except CannotStart:
+        except CannotStart as error:
             self._why_stopped = "this server couldn't start"
             self._stop_server()
+            if processes.is_port_in_use(error) and (owner := processes.other_owner(plan.config)):
+                raise CannotStart(f"{error} {_STARTED_TWICE.format(owner=owner)}") from error.__cause__
             raise
         if self._server is not None:
             config = plan.config
@@ -251,7 +258,7 @@ class RaftService(Service):
             )
             if isinstance(self._reactor, LoopReactor):
                 driver = self._client._driver
-                driver.call_soon, driver.seconds = self._reactor.loop.call_soon, time.monotonic
+                driver.call_soon, driver.seconds = self._reactor.loop.call_soon, monotonic
             self._attach_client()
         elif self._server is not None:
             self._why_stopped = "a plugin has no typed calls; use `node.propose` and `node.read`, or the plugin's port"
@@ -449,6 +456,7 @@ class AsyncServer:
         self._service = service
         self._home: HomeLoop | None = None
         self._standby: asyncio.Task[FatalError | None] | None = None
+        self._orphan_watch: asyncio.Task[None] | None = None
         self._thread: ServerThread | None = None
 
     def __enter__(self) -> _Blocking:
@@ -488,6 +496,8 @@ class AsyncServer:
                 _log.info("process {owner} runs the server; this worker takes over when that one ends", owner=owner)
                 self._standby = asyncio.create_task(self._take_over(plan))
             service._start_client(plan)
+            if processes.is_in_pool():
+                self._orphan_watch = asyncio.create_task(self._resign_as_orphan())
         except BaseException:
             await self.__aexit__()
             raise
@@ -531,9 +541,20 @@ class AsyncServer:
         self._standby = None
         return None
 
+    async def _resign_as_orphan(self) -> None:
+        """Leave the server to the program's next run, once this pool's parent has died. Nothing ends such a worker."""
+        while not processes.is_orphan():
+            await asyncio.sleep(POLL_S)
+        if self._standby is not None:
+            self._standby.cancel()
+        else:
+            self._service._stop("this server has stopped, because the parent of its process pool has ended")
+
     async def __aexit__(self, *_: object) -> None:
         if self._home is None or self._home.is_forked:
             return
+        if self._orphan_watch is not None:
+            self._orphan_watch.cancel()
         if self._standby is not None:
             self._standby.cancel()
         try:

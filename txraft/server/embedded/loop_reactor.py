@@ -5,7 +5,8 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import threading
-from collections.abc import Callable
+import time
+from collections.abc import Callable, Iterator
 from concurrent.futures import Future
 from functools import partial
 from typing import Any, TypeVar, cast
@@ -19,6 +20,8 @@ from twisted.logger import Logger
 from twisted.python.failure import Failure
 
 from txraft.net.tcp import disconnect
+from txraft.util.patches import SharedPatch
+from txraft.util.real_time import is_fake, monotonic
 
 R = TypeVar("R")
 
@@ -57,6 +60,22 @@ async def outcome_of(begin: Callable[[], Deferred[R]]) -> R:
     return cast(R, outcome)
 
 
+@SharedPatch
+def _keep_clock_running(loop: Any) -> Iterator[None]:
+    """Let a loop's timers fire while a test freezes the time. A loop with its own clock stays unchanged."""
+    # Go on from the frozen time, so that pending timers keep their delays.
+    shift_s: float = loop.time() - monotonic() if is_fake(time.monotonic) else 0.0
+
+    def seconds() -> float:
+        return monotonic() + shift_s
+
+    if getattr(loop.time, "__func__", None) is asyncio.BaseEventLoop.time:
+        loop.time = seconds
+    yield
+    if loop.time is seconds:
+        del loop.time
+
+
 class _Next(msgspec.Struct):
     """A call that follows the running event."""
 
@@ -85,6 +104,7 @@ class LoopReactor(AsyncioSelectorReactor):
         self._next: list[_Next] | None = None  # None between events.
         super().__init__(loop)
         self.startRunning(installSignalHandlers=False)
+        self._restore_clock = _keep_clock_running(loop)
 
     def installWaker(self) -> None:
         """Do nothing: asyncio wakes up by itself."""
@@ -178,5 +198,6 @@ class LoopReactor(AsyncioSelectorReactor):
         for call in self.getDelayedCalls():
             call.cancel()
         self.disconnectAll()
+        self._restore_clock()
         # Stop the pool from another thread: a host name lookup may still run, and must not block the loop.
         await asyncio.wait([beside_loop(self.getThreadPool().stop)])

@@ -79,6 +79,26 @@ def is_worker() -> bool:
     return os.environ.get("SERVER_SOFTWARE", "").startswith("gunicorn") or multiprocessing.parent_process() is not None
 
 
+def is_in_pool() -> bool:
+    """Return whether this is a worker of a `multiprocessing.Pool` or a `ProcessPoolExecutor`."""
+    target = getattr(multiprocessing.current_process(), "_target", None)
+    return getattr(target, "__module__", None) in ("multiprocessing.pool", "concurrent.futures.process")
+
+
+def is_orphan() -> bool:
+    """Return whether `multiprocessing` has started this process for a parent that has since ended."""
+    parent = multiprocessing.parent_process()
+    if parent is None or parent.pid is None:
+        return False
+    try:
+        # `is_alive` watches a pipe, which the parent's other forks keep open.
+        with contextlib.suppress(PermissionError):
+            os.kill(parent.pid, 0)
+    except ProcessLookupError:
+        return True
+    return not parent.is_alive()
+
+
 def is_port_in_use(error: BaseException | None) -> bool:
     """Return whether a start has failed because something listens on one of the ports."""
     while error is not None and not isinstance(error, CannotListenError):

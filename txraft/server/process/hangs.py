@@ -31,6 +31,7 @@ from txraft.server.process.signals import StopSignals
 from txraft.user_code.ownership import is_stdlib_frame, module_of, package_of
 from txraft.util.clock import Periodic
 from txraft.util.decorators import undecorated
+from txraft.util.real_time import monotonic
 
 LOOK_S = 0.25
 """The time between two signs of life, and between two looks of the thread."""
@@ -212,14 +213,14 @@ class HangWatch:
         self._thread = self._call = None
 
     def _beat(self) -> None:
-        self._alive = time.monotonic(), threading.get_ident()
+        self._alive = monotonic(), threading.get_ident()
 
     def _watch(self) -> None:
         wait = self._is_over.wait if self.signals is None else self.signals.wait
         while not self._is_over.is_set():
-            began_s, cpu_s = time.monotonic(), time.process_time()
+            began_s, cpu_s = monotonic(), time.process_time()
             wait(LOOK_S)
-            self.look(running_time(time.monotonic() - began_s, time.process_time() - cpu_s))
+            self.look(running_time(monotonic() - began_s, time.process_time() - cpu_s))
 
     def look(self, passed_s: float) -> None:
         """Check the reactor's progress, and log a slow call. `passed_s` is the time since the last check."""
@@ -229,7 +230,7 @@ class HangWatch:
         if progress != self._progress:
             self._progress = progress
             self._end_call(passed_s / 2)
-            passed_s = min(passed_s, time.monotonic() - alive_s)
+            passed_s = min(passed_s, monotonic() - alive_s)
         self._running_s += passed_s
         if self._running_s < SLOW_S:
             return
