@@ -27,7 +27,6 @@ from collections.abc import Callable, Collection, Sequence
 from functools import partial
 from itertools import count
 from math import inf
-from time import monotonic
 from typing import Any
 
 from txraft.client.connection import CONNECT_S, SERVER_CLOSED
@@ -36,6 +35,7 @@ from txraft.client.protocol import ClientProtocol
 from txraft.net.client_tls import Encryption, make_context
 from txraft.net.lookups import find_addresses
 from txraft.util.green import original
+from txraft.util.real_time import monotonic
 from txraft.util.signals import raise_if_from_handler
 
 MIN_SWEEP_S, MAX_SWEEP_S = 0.02, 1.0

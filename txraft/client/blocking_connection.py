@@ -16,7 +16,6 @@ from collections.abc import Callable
 from functools import partial
 from itertools import count
 from math import inf
-from time import monotonic
 from typing import Any, Self
 
 import attrs
@@ -33,6 +32,7 @@ from txraft.net.client_tls import make_context
 from txraft.typed.calls.methods import encode_call, signature_of
 from txraft.typed.model.numbering import Numbering
 from txraft.util.green import acquire, current_task, is_in_hub, is_partly_eventlet, is_partly_gevent
+from txraft.util.real_time import monotonic
 from txraft.util.signals import raise_if_from_handler
 
 RECEIVE_BYTES = 64 << 10

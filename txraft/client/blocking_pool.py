@@ -10,13 +10,13 @@ import contextlib
 import os
 from collections.abc import Callable, Iterator
 from math import inf
-from time import monotonic
 from typing import Any
 
 from txraft.client.background import Background
 from txraft.client.blocking_connection import CLOSED, BlockingConnection, Flag, Limit
 from txraft.client.protocol import ClientProtocol
 from txraft.errors import Unavailable
+from txraft.util.real_time import monotonic
 
 MAX_IDLE = 8
 """A `BlockingPool` keeps this many connections open for later calls."""

@@ -8,7 +8,6 @@ This module makes types from them that encode like the real ones. The servers ch
 from __future__ import annotations
 
 import ast
-import datetime as dt
 import functools
 import inspect
 import operator
@@ -25,6 +24,7 @@ from txraft.typed.calls.narrowing import METHODS
 from txraft.typed.json.description import MethodInfo, ParameterInfo
 from txraft.typed.values.encoding import Codec
 from txraft.typed.values.types import Description
+from txraft.util.real_time import dt
 
 UNKNOWN_CALL = msgspec.msgpack.encode(["/0/00000000"])
 """A query that no machine has."""

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import base64
 import contextlib
-import datetime as dt
 import math
 import re
 from collections.abc import Callable, Iterator, Sequence
@@ -44,6 +43,7 @@ from txraft.typed.values.records import record_of
 from txraft.typed.values.stand_ins import Source, convert, has_attrs
 from txraft.typed.values.types import is_inexact
 from txraft.util.duplicates import DuplicateName
+from txraft.util.real_time import dt
 
 
 def from_json(value: object, annotation: Any, kind: kinds.Type) -> Any:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import copy
-import datetime as dt
 import functools
 import inspect
 import itertools
@@ -22,6 +21,7 @@ from txraft.typed.values.generics import Arguments, arguments_of, class_of, subs
 from txraft.typed.values.records import is_dataclass
 from txraft.user_code.loaded import record_imports
 from txraft.util.decorators import undecorated
+from txraft.util.real_time import dt
 
 M = TypeVar("M", bound="Machine")
 P = ParamSpec("P")

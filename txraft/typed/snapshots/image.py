@@ -28,7 +28,6 @@ pieces fill these, in the order in which they appeared, with some thousand items
 from __future__ import annotations
 
 import copy
-import datetime as dt
 import functools
 import re
 import reprlib
@@ -63,6 +62,7 @@ from txraft.typed.values.records import (
     record_of,
 )
 from txraft.typed.versions.schemas import types_in
+from txraft.util.real_time import dt, real_class
 
 CHUNK_BYTES = 1 << 20
 """The largest chunk. Most are near `PIECE_BYTES`."""
@@ -315,7 +315,7 @@ class _Writer:
                 pass  # `_SCALARS` has a way.
         if len(kinds) > 1:
             return _mixed(values, map(type, values))
-        [kind] = kinds
+        kind = real_class(kinds.pop())
         if kind in _SCALARS:
             shared = self._shared(values) if kind is bytearray else None
             return shared or ([kind.__name__, [*map(_SCALARS[kind][0], values)]], ())
