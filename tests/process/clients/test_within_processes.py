@@ -47,6 +47,19 @@ def test_a_call_may_take_longer_than_the_timeout_of_any_client(tmp_path, monkeyp
     asyncio.run(main())
 
 
+def test_a_plain_with_waits_for_the_calls_own_timeout(tmp_path):
+    serving, _ = serve(tmp_path, 3, TOO_SHORT_S)
+    with serving as server:
+        bank = server.part(Bank)
+        remote = Remote.of(bank)
+        with pytest.raises(Unavailable, match=r"no answer within 0\.5 s"):
+            within(bank.balance, 0.5)("ann")
+        with pytest.raises(Unavailable, match=r"no answer within 0\.01 s"):
+            server.call_blocking(within(Bank.balance, 0.01), "ann")
+        with pytest.raises(Unavailable, match=r"no answer within 0\.01 s"):
+            remote.run(remote.call(within(bank.balance, 0.01), "ann"))
+
+
 def test_a_short_call_ends_while_another_thread_waits_to_connect_again(monkeypatch):
     is_pausing = threading.Event()
     monkeypatch.setattr("txraft.client.server_choice.pause_s", lambda *_: is_pausing.set() or 60)

@@ -27,6 +27,7 @@ from txraft.client.blocking import proxy_for
 from txraft.client.blocking_connection import CLOSED
 from txraft.client.blocking_pool import BlockingCaller
 from txraft.client.calls import Goodbye
+from txraft.client.deadlines import Timed, untimed
 from txraft.client.driver import news_of, result_of
 from txraft.client.remote import path_of
 from txraft.client.threads import Outcomes, ThreadCall
@@ -203,7 +204,7 @@ class _Marshalled:
 
 def _unanswered(method: Callable[..., Any], why: str) -> Exception:
     """Return the error of a call that its thread gives up. The server may have taken it."""
-    return OutcomeUnknown(0, why) if signature_of(method).is_command else Unavailable(why)
+    return OutcomeUnknown(0, why) if signature_of(untimed(method)).is_command else Unavailable(why)
 
 
 class _Client:
@@ -226,7 +227,8 @@ class _Client:
     ) -> bytes | Exception:
         self._home.require_may_block()
         call = ThreadCall(self.driver, self._call_from_thread, method, args, kwargs, seen, timeout_s)
-        usual_s = self._timeout_s if seen is None else inf
+        own_s = method.timeout_s if type(method) is Timed else self._timeout_s
+        usual_s = own_s if seen is None else inf
         limit_s = min(usual_s, inf if timeout_s is None else max(0.0, timeout_s))
         try:
             outcome = call.block(outcomes, min(limit_s + GRACE_S, threading.TIMEOUT_MAX))
