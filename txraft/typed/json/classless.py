@@ -1,5 +1,5 @@
 """
-A cluster's methods, for a client that doesn't have the class.
+Describes a cluster's methods to a client that doesn't have the state machine's class.
 
 A server that refuses an unknown call sends the parameters of all active methods; see `txraft.typed.calls.narrowing`.
 This module makes types from them that encode like the real ones. The servers check the rest, such as limits.
@@ -27,7 +27,7 @@ from txraft.typed.values.types import Description
 from txraft.util.real_time import dt
 
 UNKNOWN_CALL = msgspec.msgpack.encode(["/0/00000000"])
-"""A query that no machine has."""
+"""A query that no machine has. A client sends it to get the list of methods that comes with the refusal."""
 
 _SCALARS = (bool, int, float, str, bytes, bytearray, dt.datetime, dt.date, dt.time, dt.timedelta, Decimal, UUID)
 _NAMED: dict[str, Any] = {kind.__name__.lower(): kind for kind in (*_SCALARS, list, set, frozenset, dict, tuple)}
@@ -36,9 +36,11 @@ _NAMED |= {"none": type(None), "memoryview": bytes, "frozendict": dict}
 
 class ActiveMethods(Mapping[str, MethodInfo]):
     """
-    The commands and queries by name. They have no docstrings, and their results have the type `Any`.
+    A cluster's commands and queries by name, built from a server's description instead of the user's class.
 
-    :param methods: see `METHODS`.
+    They have no docstrings, and their results have the type `Any`.
+
+    :param methods: that description, as `METHODS` encodes it.
     """
 
     def __init__(self, methods: bytes) -> None:
@@ -94,7 +96,11 @@ def _parameter(described: Parameter) -> ParameterInfo:
 
 
 def _type_of(description: Description, outer: dict[str, Any]) -> Any:
-    """:param outer: the records around this type, by name."""
+    """
+    Return a Python type that encodes like the type that a server has described.
+
+    :param outer: the records around this type, by name.
+    """
     match description:
         case str(name):
             return outer.get(name) or _NAMED.get(name.partition("(")[0], Any)
@@ -110,7 +116,7 @@ def _type_of(description: Description, outer: dict[str, Any]) -> Any:
 
 def _record(name: str, fields: list[Description], is_row: bool, outer: dict[str, Any]) -> Any:
     """
-    Return a struct that encodes like the described record or row.
+    Return a struct class that encodes like a record that a server has described. A row is encoded as an array.
 
     Its defaults are unknown here. The servers fill in those of a record, but a row needs all its items.
     """

@@ -36,7 +36,7 @@ class ParameterInfo:
     """
     A parameter of a command or query.
 
-    :ivar kind: what msgspec says of the annotation.
+    :ivar kind: the annotation as `msgspec.inspect` describes it.
     :ivar default: None if the parameter is required.
     :ivar is_keyword: whether it must be passed by name.
     """
@@ -60,16 +60,16 @@ class ParameterInfo:
 @attrs.frozen(eq=False)
 class MethodInfo:
     """
-    A command or query.
+    Describes one command or query, so that a caller without the user's class can list it and call it.
 
     :ivar name: with the path of its part, such as `mails.put`.
     :ivar part: that path. Empty for the class's own methods.
     :ivar doc: the docstring; may be empty.
     :ivar result: the annotation of the result.
-    :ivar function: for `txraft.typed.calls.methods`.
-    :ivar older: for `txraft.typed.calls.narrowing`, if the active version has other parameters than this server's
-        class.
-    :ivar mark: see `txraft.typed.model.numbering`.
+    :ivar function: the function with which `txraft.typed.calls.methods` encodes calls and decodes results.
+    :ivar older: the active version's parameters, for `txraft.typed.calls.narrowing`. Empty if this server's class has
+        the same ones.
+    :ivar mark: the version that last renumbered an enum of the method, or 0; see `txraft.typed.model.numbering`.
     """
 
     name: str
@@ -89,7 +89,7 @@ class MethodInfo:
 
     @property
     def signature(self) -> str:
-        """Such as `deposit(account: str, amount: int = 1) -> int`. Defaults are JSON."""
+        """The signature for display, such as `deposit(account: str, amount: int = 1) -> int`. Defaults are JSON."""
         texts = [*map(str, self.parameters)]
         if keywords := sum(each.is_keyword for each in self.parameters):
             texts.insert(-keywords, "*")
@@ -99,7 +99,7 @@ class MethodInfo:
 @attrs.frozen(eq=False)
 class MachineInfo:
     """
-    The active version of a machine.
+    Describes the version of a state machine that the cluster runs now, for callers without the class.
 
     :ivar name: the name of the class.
     :ivar version: 0 before the cluster has one. The methods are then those of this server's class.
@@ -131,7 +131,7 @@ _known: WeakKeyDictionary[TypedStateMachine, tuple[ActiveVersion | None, Any, Ma
 
 def describe_machine(replica: TypedStateMachine) -> MachineInfo:
     """
-    Return what clients may call now.
+    Return a description of the commands and queries that clients may call now.
 
     Call this for each request. The result is cached until another version is active.
     """
@@ -207,7 +207,7 @@ def type_text(annotation: Any) -> str:
 
 
 def quoted(name: str) -> str:
-    """Return a name that a caller has sent, for a message. It is short, and safe for a terminal."""
+    """Quote a name from a caller for an error message. The result is short, and safe for a terminal."""
     return f'"{printable(name[:80])}{"..." if name[80:] else ""}"'
 
 

@@ -24,7 +24,7 @@ from txraft.typed.values.records import fields_of
 _EXACT = decimal.Context(decimal.MAX_PREC, Emin=decimal.MIN_EMIN, Emax=decimal.MAX_EMAX)
 _SHORT = 10**18
 _EMPTY = (list, dict, set, frozenset, tuple, bytes, bytearray, str, int, float)
-"""The factories whose result is known. Another one, such as `uuid4`, may give a new default each time."""
+"""The default factories with a constant result. Any other, such as `uuid4`, may give a new default each time."""
 
 _encode = msgspec.json.Encoder().encode
 
@@ -45,7 +45,7 @@ def identity_of_values(method: MethodInfo, values: Mapping[str, object]) -> byte
 
 
 def identity(value: object) -> bytes:
-    """Return bytes that are the same for equal values. `True` differs from 1, and each field of a record counts."""
+    """Return a canonical encoding, which equal values share. `True` differs from 1, and each record field counts."""
     return _encode(_canonical(value))
 
 
@@ -94,7 +94,11 @@ def _fields(record: Any) -> list[object]:
 
 @functools.cache
 def _layout(kind: Any) -> list[tuple[str, str, bytes]]:
-    """Return each field's name in JSON, its attribute, and the identity of its default, which may be empty."""
+    """
+    Return, for each field of a record class: its name in JSON, its attribute, and its default's `identity`.
+
+    The last item is empty if the field has no known default.
+    """
     found = []
     for each in fields_of(kind):
         default = each.factory() if each.factory in _EMPTY else each.default

@@ -1,4 +1,4 @@
-"""Calls from JSON or from texts, outcomes as JSON, and calls as people read them. `docs/json.md` has the mapping."""
+"""Builds calls from JSON or strings, turns results into JSON, and formats calls for display. See `docs/json.md`."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from txraft.typed.values.encoding import Codec, is_deep
 from txraft.util.duplicates import DuplicateName
 
 MAX_SHOWN_BYTES = 16 << 10
-"""Of a longer call, only the name and the size are shown."""
+"""If a call is longer than this, only its method's name and its size are shown."""
 
 _any, _call = Codec(Any), Codec(list[Any])
 # An array in msgpack or in JSON, and the tag, which is its first item.
@@ -88,7 +88,7 @@ def arguments_from_body(body: bytes) -> Any:
 
 def call_from_json(method: MethodInfo, arguments: object) -> bytes:
     """
-    Return the bytes of a call. This server acts as the client, so it runs the method's `before_sending` check.
+    Encode a method call from JSON arguments. This server acts as the client, so it runs `before_sending` checks.
 
     :param arguments: a JSON object with the arguments by name, preferably from `json_values.loads`.
     :raises WrongArguments:
@@ -97,7 +97,7 @@ def call_from_json(method: MethodInfo, arguments: object) -> bytes:
 
 
 def values_from_json(method: MethodInfo, arguments: object) -> dict[str, Any]:
-    """Do the first half of `call_from_json`: return the arguments by name, with their annotated types."""
+    """Convert JSON arguments to the method's annotated types, by name. This is the first half of `call_from_json`."""
     if not isinstance(arguments, dict):
         raise WrongArguments(f"the arguments must be a JSON object with their names, for {method.signature}")
     values = {}
@@ -114,7 +114,7 @@ def values_from_json(method: MethodInfo, arguments: object) -> dict[str, Any]:
 
 
 def call_from_values(method: MethodInfo, values: dict[str, Any]) -> bytes:
-    """Do the second half of `call_from_json`."""
+    """Encode a method call from arguments that have their types. This is the second half of `call_from_json`."""
     call = _encode(method, values)
     # If the active version lacks one of the values, the servers say so.
     return marked((method.older and narrow(method.function, call, method.older)) or call, method.mark)
@@ -124,7 +124,7 @@ def arguments_from_texts(
     method: MethodInfo, named: Iterable[tuple[str, str]], positional: Sequence[str] = (), by_hand: bool = False
 ) -> dict[str, Any]:
     """
-    Return the arguments for `call_from_json` that texts stand for, as from a query string or a shell.
+    Parse arguments from a query string or a command line into the JSON object that `call_from_json` takes.
 
     :param by_hand: see `json_texts.from_text`.
     :raises WrongArguments:
@@ -216,7 +216,7 @@ def show_call(call: bytes, limit: int = 200) -> str | None:
 
 
 def show_pack(command: bytes, limit: int = 200) -> list[str]:
-    """Return each call of a pack like `show_call`, or nothing if these bytes aren't a pack."""
+    """Format each call of a pack (several calls in one log entry) like `show_call`. Empty for any other entry."""
     return [_show_packed(call, limit) for call in calls_in(command)]
 
 
@@ -260,7 +260,7 @@ def show_time(time_ms: int) -> str:
 
 
 def show_outcome(outcome: bytes) -> str | None:
-    """Return an outcome as people read it: a result as JSON, or an exception. None if these bytes aren't one."""
+    """Format a call's encoded result as JSON, or its exception as text. Return None if the bytes are neither."""
     try:
         if outcome[:1] == b"=":
             return readable(dumps(_any.decode_exactly(outcome[1:])))
@@ -270,7 +270,11 @@ def show_outcome(outcome: bytes) -> str | None:
 
 
 def _beginning(value: Any, left: list[int]) -> Any:
-    """Return enough of a value for `left[0]` characters. So a long call takes no longer than a short one."""
+    """
+    Truncate a value to what a preview can show, so that a long call is formatted as fast as a short one.
+
+    `left[0]` is the number of characters that still fit. This function counts it down.
+    """
     left[0] -= 1
     if isinstance(value, str | bytes):
         value = value[: max(left[0], 0) + 3]

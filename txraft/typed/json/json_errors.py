@@ -1,4 +1,4 @@
-"""Converts an exception's further attributes to JSON, such as a `Decimal`. An outcome has the plain ones anyway."""
+"""Converts an exception's attributes to JSON if they aren't of the `PLAIN` types, which reach the caller anyway."""
 
 from __future__ import annotations
 
@@ -19,7 +19,8 @@ from txraft.typed.values.records import RECORD, family_of
 
 MAX_BYTES = 4096
 """
-How long the attributes' JSON may be. An attribute may refer to the whole state, and servers convert it in `apply`.
+The size limit for an exception's attributes in JSON. An attribute may refer to the whole state, and servers convert it
+in `apply`.
 """
 
 MAX_DEPTH = 16
@@ -29,7 +30,11 @@ _CONTAINERS = (list, tuple, set, frozenset, deque, dict)
 
 
 def attributes_as_json(error: BaseException) -> str:
-    """Return a JSON object with the public attributes that aren't `PLAIN`, as far as they fit. Empty for none."""
+    """
+    Return an exception's public attributes as a JSON object, as far as they fit into `MAX_BYTES`.
+
+    Attributes of the `PLAIN` types are left out, since they reach the caller anyway. If none remains, return "".
+    """
     found, left = {}, MAX_BYTES
     for name, value in [*vars(error).items()]:
         try:
@@ -45,7 +50,7 @@ def attributes_as_json(error: BaseException) -> str:
 
 
 def _is_small(whole: object) -> bool:
-    """Return whether a value may fit, and has only types of the mapping. It takes at most `MAX_BYTES` steps."""
+    """Return whether a value has a JSON form that may fit into `MAX_BYTES`. This takes at most that many steps."""
     left, level = MAX_BYTES // 2, [whole]
     for _ in range(MAX_DEPTH):
         inner: list[Any] = []

@@ -1,4 +1,4 @@
-"""The form that each type has in JSON, and what a value looks like. A `kind` comes from `msgspec.inspect`."""
+"""Says how each Python type is represented in JSON. A `kind` is a type as `msgspec.inspect` describes it."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def alternatives(kind: Any) -> list[Any]:
 
 
 def is_plain(kind: kinds.Type) -> bool:
-    """Return whether no value of a type is an array or an object. Its text in a query string needs no quotes then."""
+    """Return whether all values of a type are JSON scalars. In a query string, such a value needs no quotes."""
     return not any(isinstance(each, COMPOUND) for each in alternatives(kind))
 
 
@@ -59,7 +59,7 @@ def choices_of(kind: Any) -> list[Any] | None:
 
 
 def pattern_of(kind: Any) -> str:
-    """Return the regular expression for a type that is a text in JSON. Empty for other types, and for `str`."""
+    """Return the regular expression for a type that is a JSON string, such as a date. Empty for `str` and the rest."""
     offset = _OFFSETS.get(getattr(kind, "tz", False), f"{_OFFSETS[True]}?")
     match kind:
         case kinds.DateTimeType():
@@ -86,19 +86,23 @@ def base64_pattern(least: int, most: int | None) -> str:
 
 
 def is_number(value: object) -> bool:
-    """Return whether a value from a parser is a finite number of acceptable length. A `bool` is none."""
+    """Return whether a parsed JSON value is a finite number of acceptable length. A `bool` doesn't count."""
     if type(value) is Decimal:
         return value.is_finite() and abs(value.adjusted()) < MAX_DIGITS
     return type(value) is int or (type(value) is float and math.isfinite(value))
 
 
 def readings_of(text: str) -> list[Any]:
-    """Return what a program may mean by a text, the most likely first. For `bytes`, `null` is base64."""
+    """
+    Return the JSON values that an unquoted string may mean, the most likely first: `20` may be 20 or "20".
+
+    The string comes before None, because `null` is also valid base64 for `bytes`.
+    """
     return [*literal_in(text), text, *([None] if text in ("null", "None") else [])]
 
 
 def literal_in(text: str) -> list[Any]:
-    """Return the number or the boolean that a text looks like, if any."""
+    """Parse a string as a number or a boolean. Return a list with that value, or an empty list."""
     if NUMBER.fullmatch(text) and len(text) <= MAX_DIGITS:
         return [int(text) if text.lstrip("+-").isdigit() else Decimal(text)]
     # With a capital, as `requests` and `urlencode` write them.

@@ -55,11 +55,11 @@ class Mismatch(ValueError):
 
 
 class Refused(Mismatch):
-    """The JSON has the form of a type, but breaks another rule. So `fits` still says that it is meant for that type."""
+    """The JSON has the right shape for a type, but breaks another rule, such as a limit. `fits` still returns True."""
 
 
 def given_twice(path: Sequence[int | str]) -> Mismatch:
-    """Return the error for a `DuplicateName` at this place."""
+    """Return the error for a JSON object that has the same key twice. `path` leads to that key."""
     return Refused("it is given twice, with different values", "".join(map(as_step, path)))
 
 
@@ -100,7 +100,7 @@ def _form_of(kind: Any) -> str:
 
 def cause_of(value: Any, kind: Any, is_read: Callable[[object, Any], bool]) -> str:
     """
-    Return why a value that looks like one of a type is refused. Empty if `expected` says enough.
+    Return a hint for an error message: why a type refuses a nearly right value. Empty if `expected` says enough.
 
     :param is_read: returns whether the type would accept another spelling of the value.
     """

@@ -47,12 +47,12 @@ _FORMATS = {kinds.DateType: "date", kinds.UUIDType: "uuid", kinds.DateTimeType: 
 _LOOK_AHEAD = re.compile(r"\(\?!(?:[^()]|\([^()]*\))*\)")
 
 _MAX_COUNTED_BYTES = 750
-"""A pattern in Go can count up to 1,000 characters, which hold this many bytes in base64."""
+"""The largest byte count that a base64 pattern checks. Go's regular expressions count only to 1,000 characters."""
 
 
 class Schemas:
     """
-    The schemas of one document.
+    Builds the JSON Schemas for one document, such as an OpenAPI file, and collects the definitions that they share.
 
     :param prefix: where the document has the `components`, such as `#/components/schemas/`.
     :ivar components: the schemas of the classes that the returned schemas refer to, by name.
@@ -141,7 +141,7 @@ class Schemas:
         return _any_of(forms)
 
     def _name(self, kind: Any, is_input: bool) -> str:
-        """Return the name of a record's schema, and add that to the components."""
+        """Return the name by which `$ref` refers to a record's schema. Add the schema to `components` if it is new."""
         if (kind.cls, is_input) not in self._names:
             title = re.sub(r"[\w.<>]+\.", "", str(kind.cls)) if class_of(kind.cls) != kind.cls else kind.cls.__name__
             stem = re.sub(r"[^A-Za-z0-9]+", "_", title).strip("_") or "Record"
@@ -170,7 +170,7 @@ class Schemas:
 
 def flat_array(kind: kinds.Type) -> Any:
     """
-    Return the list, set or tuple of a type that a query string can have as `a=1&a=2`. Return None for other types.
+    Return the list, set or tuple type in `kind` if a query string can spell it as `a=1&a=2`; else None.
 
     The array may be optional. Its items must be plain, and never null.
     """
@@ -182,7 +182,11 @@ def flat_array(kind: kinds.Type) -> Any:
 
 
 def _with_offsets(schema: Any) -> Any:
-    """Leave out the times without an offset. Go's clients would need a union for them, which suits no query string."""
+    """
+    Narrow a schema that allows datetimes with and without a UTC offset to those with an offset.
+
+    Generated Go clients would need a union for the two, which doesn't suit a query string.
+    """
     if isinstance(schema, list):
         return [*map(_with_offsets, schema)]
     aware, naive = (_scalar(kinds.DateTimeType(tz=each), True) for each in (True, False))
@@ -236,7 +240,7 @@ def _scalar(kind: Any, is_input: bool) -> Schema:
 
 
 def _text(kind: Any) -> Schema:
-    """Return the rules for a type that is a text in JSON. Go and Rust must be able to compile the pattern."""
+    """Return the schema keywords for a type that is a JSON string. Go and Rust must be able to compile the pattern."""
     if isinstance(kind, BYTES) and max(kind.min_length or 0, kind.max_length or 0) > _MAX_COUNTED_BYTES:
         lengths = {name: -(-count // 3) * 4 for name, count in _size(kind, "Length").items()}
         return _text(kinds.BytesType()) | lengths
@@ -244,7 +248,7 @@ def _text(kind: Any) -> Schema:
 
 
 def _default(value: object, kind: kinds.Type) -> Schema:
-    """Return the keyword `default`, unless no argument could be this value, as with `math.inf`."""
+    """Return `{"default": value}` for a schema, or {} if JSON can't give an argument this value, such as `math.inf`."""
     from_any_parser = msgspec.json.decode(dumps(value))
     return {"default": from_any_parser} if fits(from_any_parser, kind) else {}
 

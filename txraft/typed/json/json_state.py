@@ -1,5 +1,5 @@
 """
-The state of a typed machine for operators: the value at a path, whole or a page at a time.
+Lets operators browse the state of a typed machine: the value at a path, whole or a page at a time.
 
 Each function calls `spend` with an estimate of its next step's work, in values. So the caller can give up on the
 reactor's thread, and repeat the job in a child process.
@@ -24,9 +24,12 @@ PREVIEW = 200
 """The most characters that a page shows of a value."""
 
 _FEW = 1000
-"""In a larger dict, a key is first looked up directly, and a page converts only its own keys."""
+"""In a dict with more items than this, a key is first looked up directly, and a page converts only its own keys."""
 _SKIPS = 50
-"""Skipping this many items takes as long as writing one. So does writing this many characters of a text."""
+"""
+For estimates of work: writing one value costs as much as skipping this many items, or writing this many characters of a
+string.
+"""
 
 
 class NoSuchPath(Exception):
@@ -41,9 +44,11 @@ class _Attributes(dict[str, Any]):
 
 def state_tree(replica: TypedStateMachine, more: Mapping[str, Mapping[str, Any]]) -> Mapping[str, Any]:
     """
-    Return the active attributes by name. A part is a mapping of its own. The values aren't copies.
+    Return a replica's active state as nested mappings, for browsing. The values aren't copies.
 
-    :param more: what parts have beside their attributes, by path.
+    Each part (a nested machine) is a mapping of its own.
+
+    :param more: further items to show beside a part's attributes, by the part's path.
     """
     trees = {path: _Attributes(more.get(path, {})) for path in replica.parts}
     for name, value in replica.state().items():
@@ -59,7 +64,9 @@ def state_tree(replica: TypedStateMachine, more: Mapping[str, Mapping[str, Any]]
 
 def find(value: Any, path: Sequence[str], spend: Spend) -> Any:
     """
-    Return what a path names. A step is an attribute, a field, a key as JSON has it, or an index from 0 or from -1.
+    Return the value at a path in the state.
+
+    A step of the path is an attribute, a field, a key as JSON spells it, or an index, which may be negative.
 
     Attributes may also be joined with dots, as in `mails._jobs`.
 
@@ -98,7 +105,11 @@ def _child(value: Any, step: str, place: str, spend: Spend) -> Any:
 
 
 def page_of(value: Any, offset: int, count: int, spend: Spend) -> dict[str, Any]:
-    """Return `type`, `size` and `preview` of a value, and the same with a `key` for each of some of its `items`."""
+    """
+    Return one page for browsing a value: its `type`, `size` and `preview`, and `count` `items` from `offset` on.
+
+    Each item has the same three members, and a `key`.
+    """
     found: Any = ()
     if isinstance(value, Mapping) and len(value) > _FEW:
         spend(min(offset, len(value)) // _SKIPS)
@@ -122,7 +133,7 @@ def _type_of(value: object) -> str:
 
 
 def preview(value: object, limit: int, spend: Spend) -> str:
-    """Return the JSON of a value as one line. If it has more than `limit` characters, `...` follows these."""
+    """Return the JSON of a value as one line. After `limit` characters, cut it off and add `...`."""
     text = ""
     for piece in _beginning(value, limit, spend):
         spend(1)
@@ -155,7 +166,11 @@ def _beginning(value: Any, limit: int, spend: Spend) -> Iterator[str]:
 
 
 def weigh(value: Any, spend: Spend) -> None:
-    """Call `spend` for all the work of writing a value. For a value that contains itself, only `spend` ends this."""
+    """
+    Estimate the work of writing a value as JSON, and report it to `spend`, step by step.
+
+    If the value contains itself, this ends only when `spend` raises an exception.
+    """
     waiting = [value]
     while waiting:
         value = waiting.pop()

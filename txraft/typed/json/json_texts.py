@@ -1,4 +1,4 @@
-"""The JSON that a text from a query string or a shell stands for. `json_types` then makes the value."""
+"""Parses arguments from a query string or a command line into JSON values. `json_types` then gives them types."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from txraft.util.durations import parse_duration
 
 def from_text(text: str, kind: kinds.Type, by_hand: bool = False) -> Any:
     """
-    Return the JSON that a text from a query string or a shell stands for. The type decides: `20` may be a text.
+    Parse an argument from a query string or a command line into JSON. The type decides whether `20` is 20 or "20".
 
     :param by_hand: a person has typed it. Also accept `5m`, `yes`, the name of an enum's member, and a text
         without quotes where arrays or objects are possible, too.
@@ -46,7 +46,7 @@ def from_text(text: str, kind: kinds.Type, by_hand: bool = False) -> Any:
 
 
 def _meanings(text: str, members: list[Any]) -> list[Any]:
-    """Return what a person may mean by a text, the most likely first."""
+    """Return the JSON values that a person may mean by an argument such as `yes` or `5m`, the most likely first."""
     found = [*literal_in(text), text]
     words = {"true": True, "yes": True, "false": False, "no": False, "null": None, "none": None}
     found += [words[text.lower()]] if text.lower() in words else []

@@ -1,4 +1,4 @@
-"""The spellings of times that other languages write by default, such as `2030-01-01 12:00+0100`."""
+"""Accepts the time formats that other languages write by default, such as `2030-01-01 12:00+0100`."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def _parts(text: str, kind: Any) -> re.Match[str] | None:
 
 
 def as_rfc_3339(text: str, kind: Any) -> str:
-    """Return a `datetime` or a `time` as RFC 3339 has it. Return any other text as it is."""
+    """Normalize a string with a `datetime` or a `time` to RFC 3339. Return any other string unchanged."""
     if not (found := _parts(text, kind)):
         return text
     day = "" if isinstance(kind, kinds.TimeType) else f"{found['day']}T"

@@ -1,5 +1,5 @@
 """
-Values of a type from JSON. `docs/json.md` has the mapping.
+Converts JSON to Python values of an annotated type. `docs/json.md` has the mapping.
 
 msgspec analyses the types, checks their limits, and makes the values. Its own JSON differs from ours where it would
 lose data or can't be described exactly, so `_read` first brings JSON into the form that `msgspec.convert` takes.
@@ -48,7 +48,7 @@ from txraft.util.real_time import dt
 
 def from_json(value: object, annotation: Any, kind: kinds.Type) -> Any:
     """
-    Return the value of a type that JSON stands for.
+    Convert parsed JSON to a value of the annotated type.
 
     :param value: as from `loads`, or from another parser.
     :param kind: what `msgspec.inspect.type_info` says of the annotation.
@@ -67,7 +67,7 @@ def fits(value: object, kind: kinds.Type) -> bool:
 
 
 def _made(make: Callable[..., Any], *arguments: Any) -> Any:
-    """Call a function that makes values, and so runs the user's code."""
+    """Call `make`, which builds values and so may run the user's code. Turn any exception into `Refused`."""
     try:
         return make(*arguments)
     except msgspec.ValidationError as error:
@@ -212,7 +212,7 @@ def _read_dict(value: dict[str, Any], kind: Any, depth: int) -> dict[Any, Any]:
 
 def _equal_keys(keys: Sequence[Any], kind: kinds.Type) -> Iterator[tuple[int, int, bool]]:
     """
-    Yield the places of two keys that are equal once they have their type, such as a UUID in upper and in lower case.
+    Yield the indexes of two JSON keys that collide after conversion, such as one UUID in upper and in lower case.
 
     The third item says whether the keys also have the same `identity`. `1` and `true` don't, nor do records that differ
     in a field that `==` ignores.
@@ -242,7 +242,7 @@ _BY_KIND: dict[type, Any] = {type(kinds.type_info(each)): each for each in (*_CL
 
 
 def _annotation(kind: Any) -> Any:
-    """Return an annotation that makes the same values as a type, and has no limits."""
+    """Turn a type of `msgspec.inspect` back into an annotation, without limits such as `ge=0`."""
     match kind:
         case kinds.Metadata():
             return _annotation(kind.type)

@@ -1,5 +1,5 @@
 """
-Values as JSON. `docs/json.md` has the mapping, and `txraft.typed.json.json_types` the way back.
+Writes Python values as JSON. `docs/json.md` has the mapping, and `txraft.typed.json.json_types` the way back.
 
 What is written depends on the value alone, and not on an annotation: a state may hold what its annotations don't say.
 """
@@ -30,10 +30,10 @@ from txraft.typed.values.records import RECORD, family_of, record_of
 from txraft.util.duplicates import require_unique_names
 
 NOT_FINITE = ("NaN", "Infinity", "-Infinity")
-"""What stands for the floats that JSON has no number for."""
+"""The strings that stand for the floats that JSON has no number for."""
 
 MAX_DIGITS = 4300
-"""Python refuses to read a longer integer, since that takes quadratic time."""
+"""The most digits in a number. Python refuses to read a longer integer, since that takes quadratic time."""
 
 _BATCH = 1000
 _MICROSECOND = dt.timedelta(microseconds=1)
@@ -65,7 +65,7 @@ def loads(data: bytes | str) -> Any:
 
 
 def _why_no_json(data: Any, why: str) -> str:
-    """Add the usual causes to msgspec's message."""
+    """Return why `data` is invalid JSON: msgspec's message, with a hint for common mistakes such as single quotes."""
     if data[:2] in (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE) or b"\0" in data[:2]:
         return "it looks like UTF-16 or UTF-32; send UTF-8"
     if "surrogate" in why or re.search(rb'\\u[dD][89abAB]\w\w"[]}]*$', data[-12:]):
@@ -103,7 +103,7 @@ def pieces(value: object, progress: Callable[[int], None] = lambda count: None) 
 
 
 def count_items(value: object, share: int = _BATCH) -> int:
-    """Return the number to which the `progress` of `pieces` adds up."""
+    """Return the total for a progress bar: how many items `pieces` will report while it writes this value."""
     if not _is_taken_apart(value, share):
         return 1
     if isinstance(value, Sized) and len(value) > _BATCH:
@@ -114,7 +114,7 @@ def count_items(value: object, share: int = _BATCH) -> int:
 
 def to_json(value: Any) -> Any:
     """
-    Return what `msgspec.json.encode` writes as the JSON of a value.
+    Convert a value to plain data that `msgspec.json.encode` can write, following txraft's mapping to JSON.
 
     :raises RecursionError: the value contains itself, or is nested very deeply. `dumps` can write those, too.
     """
@@ -143,7 +143,7 @@ def is_scalar(value: object) -> bool:
 
 
 def open_up(value: Any) -> tuple[Sequence[str] | None, Sequence[Any]]:
-    """Return the names and the values of what is an object in JSON, or None and the items of what is an array."""
+    """Return a container's or record's children: `(names, values)` for a JSON object, `(None, items)` for an array."""
     if isinstance(value, list | tuple):
         return None, value
     if isinstance(value, Mapping):
@@ -179,7 +179,7 @@ def names_of(keys: Iterable[object]) -> list[str]:
 
 
 def name_of(key: object) -> str:
-    """Return a key as a text: itself if it is a text in JSON, and else its JSON."""
+    """Return a dict key's name in a JSON object. A key that isn't a JSON string gets its JSON as the name."""
     if type(key) is int and key.bit_length() < 64:
         return str(key)
     written = to_json(key) if is_scalar(key) else None
@@ -187,7 +187,7 @@ def name_of(key: object) -> str:
 
 
 def printable(text: str, keep: str = "", only_ascii: bool = False) -> str:
-    """Return a text with JSON's escapes for what a terminal wouldn't show as it is, except for what is in `keep`."""
+    """Make a string safe for a terminal: give unprintable characters JSON's escapes, except for those in `keep`."""
     if text.isprintable() and not only_ascii:
         return text
 
@@ -240,7 +240,11 @@ def _time(value: dt.date | dt.time) -> str:
 
 
 def _has_plain_offset(value: Any) -> bool:
-    """RFC 3339 has no offsets with seconds, which time zones had long ago. msgspec rounds them."""
+    """
+    Return whether a time's UTC offset, if it has one, is in whole minutes, as RFC 3339 requires.
+
+    Long ago, time zones had offsets with seconds. msgspec rounds those.
+    """
     offset = value.utcoffset() if hasattr(value, "utcoffset") else None
     return offset is None or not offset % dt.timedelta(minutes=1)
 
@@ -274,7 +278,11 @@ def _scalar_writer(kind: type) -> Callable[[Any], object] | None:
 
 @functools.cache
 def _layout(kind: Any) -> tuple[dict[str, Any], list[tuple[str, str]], bool]:
-    """Return a record's tag, the name in JSON and the attribute of each field, and whether the record is an array."""
+    """
+    Return how a record class is written as JSON: its tag, its fields, and whether it is an array.
+
+    Each field is a pair of its name in JSON and its attribute.
+    """
     fields = [*record_of(kind).fields.items()]
     if not issubclass(kind, msgspec.Struct):
         return {}, fields, False
@@ -284,7 +292,7 @@ def _layout(kind: Any) -> tuple[dict[str, Any], list[tuple[str, str]], bool]:
 
 @functools.cache
 def _plain_fields(kind: Any) -> list[tuple[str, str]]:
-    """Return the fields of a record that is an object without a tag. Else return nothing."""
+    """Return the fields of a record class that is an untagged JSON object, for the fast path. Empty for other types."""
     if family_of(kind) != RECORD or issubclass(kind, Mapping | deque):
         return []
     tag, fields, is_array = _layout(kind)
@@ -296,7 +304,7 @@ def _plain_fields(kind: Any) -> list[tuple[str, str]]:
 
 def _is_taken_apart(value: Any, share: int) -> bool:
     """
-    Return whether a value is written in several pieces.
+    Return whether a value's JSON is streamed in several pieces, instead of being encoded at once.
 
     Small containers are opened to find long ones in them. The items of a container divide its `share`, so that only
     about `_BATCH` small containers are opened.
@@ -330,7 +338,7 @@ class _Pieces:
         yield b"]" if names is None else b"}"
 
     def _batch(self, names: Sequence[str] | None, items: Sequence[Any], places: Iterable[_Place]) -> bytes:
-        """Return some items of an array or an object, without the brackets."""
+        """Return the JSON of some items of an array or an object, without the brackets."""
         self._progress(len(items))
         if not self._places:
             try:
@@ -345,11 +353,15 @@ class _Pieces:
 
 
 _Place = Any
-"""`#`, or a pair of a place and a step from there."""
+"""A location in a JSON document: `#` for the root, or a pair of the parent's location and a key or index."""
 
 
 def _tangled(whole: object, start: _Place, places: dict[int, tuple[object, _Place]]) -> Iterator[bytes]:
-    """Yield JSON without recursion. An object that was written before becomes `{"$ref": its JSON pointer}`."""
+    """
+    Yield the JSON of a value that contains itself or is nested very deeply, without recursion.
+
+    An object that was written before becomes `{"$ref": its JSON pointer}`.
+    """
     waiting: list[tuple[bytes, Any, _Place]] = [(b"", whole, start)]
     while waiting:
         text, value, place = waiting.pop()

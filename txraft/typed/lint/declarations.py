@@ -27,16 +27,16 @@ _MARKS = {
     "txraft_hooks": "on_failed",
     "txraft_drops": "migration",
 }
-"""txraft's decorators, by the attribute that each one sets. The value of the first attribute is its decorator."""
+"""The names of txraft's decorators, by the attribute that each sets. For `txraft_kind`, its value is the name."""
 
 _ONLY_OF_FUNCTIONS = ("txraft_hooks", "txraft_drops")
 _CACHES = re.compile(r"cached_?(property|method)|lru_cache|reify|^cachetools\.", re.IGNORECASE)
-"""Matches the full names of the classes that keep results, also those of Django, Werkzeug and Pyramid."""
+"""Matches the full class names of caching decorators, also those of Django, Werkzeug and Pyramid."""
 _MUTABLE = kinds.ListType | kinds.DictType | kinds.SetType | kinds.ByteArrayType | kinds.TypedDictType | kinds.AnyType
 
 
 def odd_declarations(machine: Any) -> list[str]:
-    """Return the warnings for a class that can be served, and for its parts."""
+    """Return warnings about hidden methods, caches and mistyped defaults in a valid machine class and its parts."""
     finders = _wrong_names, _lost_marks, _caches, _unfit_fields
     parts = layout_of(machine).parts.values()
     return [*dict.fromkeys(warning for part in parts for find in finders for warning in find(part))]
@@ -103,7 +103,11 @@ def _can_change(annotation: Any) -> bool:
 
 
 def _caches_in(kind: type, changing: Collection[str]) -> Iterator[str]:
-    """:param changing: the attributes of the class that a command can change."""
+    """
+    Yield a warning for each cached method that reads mutable state, since its results may differ between servers.
+
+    :param changing: the attributes of the class that a command can change.
+    """
     members = _members_of(kind)
     cached = {name: member for name, member in members.items() if _is_cached(member)}
     # In a class with slots, attrs moves the functions of cached properties into a `__getattr__`.
@@ -134,7 +138,11 @@ def _is_cached(member: object) -> bool:
 
 
 def _attributes_used(method: FunctionType, members: Mapping[str, object]) -> Iterator[str]:
-    """Yield the attributes of `self` that a method uses, also through other methods. Empty: it passes `self` on."""
+    """
+    Yield the names of the attributes of `self` that a method uses, also through other methods.
+
+    An empty name means that the method passes `self` on, so it may use any attribute.
+    """
     functions = [method]
     for function in functions:
         nodes = [*ast.walk(source_of(function)[1])]
@@ -153,7 +161,11 @@ def _attributes_used(method: FunctionType, members: Mapping[str, object]) -> Ite
 
 
 def _unfit_fields(part: Part) -> Iterator[str]:
-    """Warn of `note: str = None` in the record of an argument. Unlike a parameter, a field is always sent."""
+    """
+    Warn of an argument's field whose default doesn't fit its type, as in `note: str = None`.
+
+    Unlike a parameter's default, a field's default is always sent, so the call would be refused.
+    """
     for kind in classes_in(kind for method in part.methods.values() for kind in signature_of(method).types):
         # A `__post_init__` often replaces such a default.
         if family_of(kind) == RECORD and record_of(kind).has_post_init:

@@ -34,10 +34,10 @@ ADVICE = {
     r"builtins\.hash$": "use zlib.crc32, for example",
     r"the default ": "use None, since all calls share it",
 }
-"""What differs between servers, as a pattern for full names, and what to do instead."""
+"""Patterns for the full names of non-deterministic functions and values, each with what to do instead."""
 
 ALLOWED = "# deterministic"
-"""A comment on a line that isn't checked."""
+"""The comment with which a user exempts a line from these checks."""
 
 
 CHANGING = {"pop", "popitem", "setdefault"}
@@ -61,12 +61,12 @@ _MAKERS = ("dataclasses", "msgspec", "attr")
 _DATA = (*CONSTANTS, list, dict, set)
 
 View = Callable[[Iterable[object]], list[types.FunctionType]]
-"""Returns the functions to check for some methods."""
+"""A function that takes methods, which may be decorated, and returns the functions whose source is checked."""
 
 
 def require_deterministic(machine: type[Machine]) -> None:
     """
-    Check the source of the methods of a machine and its parts. Functions that they call aren't checked.
+    Refuse a machine if the source of its methods, or its parts', is non-deterministic. Their callees aren't checked.
 
     :raises ConfigError: a line reads the clock, random numbers or the environment, or hashes something. Or a query
         changes the state. Only one server runs a query, so that server's state would differ from the others'.
@@ -77,7 +77,11 @@ def require_deterministic(machine: type[Machine]) -> None:
 
 
 def hidden_mistakes(machine: type[Machine]) -> list[str]:
-    """Return the mistakes that decorators hid from release 0.5. Such a class must still start, with warnings."""
+    """
+    Return a warning for each non-deterministic line that release 0.5 overlooked because of a decorator.
+
+    That release accepted such a class, so it must still start.
+    """
     return [str(mistake) for mistake, is_hidden in _all_mistakes(machine) if is_hidden]
 
 
@@ -144,7 +148,11 @@ def _outside_world(functions: Iterable[types.FunctionType]) -> Iterator[ConfigEr
 
 
 def outside_names(expression: ast.expr, space: dict[str, Any]) -> Iterator[str]:
-    """Yield what an expression uses that differs between servers, also through functions. `space` has its globals."""
+    """
+    Yield the names of the clocks, random sources and the like that an expression uses, also through functions.
+
+    `space` has the expression's globals.
+    """
     names, functions = vars(builtins) | space, []
     for node in ast.walk(expression):
         if isinstance(node, ast.Name | ast.Attribute):
@@ -167,7 +175,7 @@ def mistake_at(function: types.FunctionType, line: int, why: str) -> ConfigError
 
 
 def _helpers(functions: list[types.FunctionType]) -> Iterator[types.FunctionType]:
-    """Yield these functions, and those of their modules that they use."""
+    """Yield these functions, and each function of the same module that they use, directly or indirectly."""
     for function in functions:
         yield function
         for name in sorted(_global_names(function.__code__)):
@@ -177,7 +185,11 @@ def _helpers(functions: list[types.FunctionType]) -> Iterator[types.FunctionType
 
 
 def _unordered_or_global(function: types.FunctionType, machine: type[Machine]) -> Iterator[ConfigError]:
-    """Find a `for` over a set of the state, `pop` of one, and `global`."""
+    """
+    Yield a warning where a function uses `global`, or relies on the order of a set in the state, as `for` does.
+
+    `pop` relies on that order, too, which differs between servers.
+    """
     types_ = attributes_of(machine)
     sets = {f"self.{name}" for name, kind in types_.items() if (typing.get_origin(kind) or kind) in (set, frozenset)}
     lines, tree, above = source_of(function)
@@ -199,7 +211,7 @@ def _unordered_or_global(function: types.FunctionType, machine: type[Machine]) -
 
 
 def _odd_fields(kind: type, functions: Sequence[types.FunctionType]) -> Iterator[ConfigError]:
-    """Find what looks like a field of a dataclass and isn't, and defaults that differ between servers."""
+    """Warn of a dataclass's attributes that lack the annotation to be fields, and of non-deterministic defaults."""
     declared = {name for each in kind.__mro__ for name in inspect.get_annotations(each)}
     for name, value in vars(kind).items():
         if name not in declared and not name.isupper() and not name.startswith("_") and isinstance(value, _DATA):
@@ -234,7 +246,7 @@ def _changing(machine: type[Machine], view: View) -> list[types.FunctionType]:
 
 
 def _methods(machine: type[Machine]) -> list[Any]:
-    """Return the methods with their decorators, which may have made other objects of them."""
+    """Return the methods of a class, including those that a decorator has turned into another kind of callable."""
     return [
         method
         for name, method in inspect.getmembers(machine, callable)
@@ -247,7 +259,7 @@ def _methods(machine: type[Machine]) -> list[Any]:
 
 def _written(methods: Iterable[object]) -> list[types.FunctionType]:
     """
-    Return the functions that the user wrote for these methods.
+    Return the undecorated functions behind these methods, so that only the user's own source is checked.
 
     Decorators are left out, since they read the clock for traces and metrics. But a user's wrapper that lacks
     `functools.wraps` may as well be the product of a factory, so it counts.
@@ -295,7 +307,11 @@ def _names(function: types.FunctionType) -> Iterator[tuple[int, str]]:
 
 
 def source_of(function: types.FunctionType) -> tuple[list[str], ast.Module, int]:
-    """Return the lines of a function, its syntax tree, and how many lines the file has above. Empty without source."""
+    """
+    Return a function's source lines, its syntax tree, and the offset from the tree's line numbers to the file's.
+
+    Without source, the lines and the tree are empty.
+    """
     try:
         lines, first = inspect.getsourcelines(function)
     except OSError:
@@ -310,7 +326,7 @@ def source_of(function: types.FunctionType) -> tuple[list[str], ast.Module, int]
 
 
 def _changes(function: types.FunctionType) -> Iterator[tuple[int, str]]:
-    """Yield the line and the expression of each part of `self` that a method changes, as far as its source shows."""
+    """Yield the line number and the target of each write to `self` that a method's source shows."""
     lines, tree, above = source_of(function)
     for node in ast.walk(tree):
         changed: ast.expr | None = None
@@ -324,7 +340,7 @@ def _changes(function: types.FunctionType) -> Iterator[tuple[int, str]]:
 
 
 def _commands_of_parts(function: types.FunctionType, machine: type[Machine]) -> Iterator[tuple[int, str]]:
-    """Like `_changes`, for calls such as `self.mails.put(...)`."""
+    """Yield the line number and the part wherever a method calls a part's command, as in `self.mails.put(...)`."""
     methods = layout_of(machine).methods
     lines, tree, above = source_of(function)
     for node in ast.walk(tree):
@@ -339,7 +355,7 @@ def _commands_of_parts(function: types.FunctionType, machine: type[Machine]) -> 
 
 
 def _is_of_self(part: ast.expr, function: types.FunctionType) -> bool:
-    """Return whether an expression is an attribute of `self`, or in one. A slice is a copy."""
+    """Return whether an expression refers to the state, as `self.a` and `self.a[0].b` do. A slice is only a copy."""
     is_attribute = False
     while isinstance(part, ast.Attribute | ast.Subscript):
         if isinstance(part, ast.Subscript) and isinstance(part.slice, ast.Slice) and isinstance(part.ctx, ast.Load):

@@ -46,9 +46,9 @@ TRIALS = 8
 
 def require_equal_defaults(machine: Any, active: Mapping[str, Schema]) -> None:
     """
-    Check the fields that a class adds to the records of the active versions.
+    Refuse a class that adds a field with a non-deterministic default to records that the cluster may already store.
 
-    :raises WrongVersion: the servers would give one of them different values.
+    :raises WrongVersion: the servers would give such a field different values.
     """
     if any(varying_fields(machine, active)):
         raise lineage_of(machine).refusal(machine, active)
@@ -90,7 +90,7 @@ def _records_in(types: Iterable[Any]) -> list[type]:
 
 
 def _stored_records(machine: Any, active: Mapping[str, Schema]) -> Iterator[type]:
-    """Yield the classes whose objects can be in the attributes and the commands of the active versions."""
+    """Yield the record classes that stored data may contain: in the active versions' attributes, or in commands."""
     for path, schema in active.items():
         part = layout_of(machine).parts[path]
         held = [kind for name, kind in part.attributes.items() if name in schema.attributes]
@@ -129,7 +129,11 @@ def _varies(make: Callable[[], object]) -> bool:
 
 
 def _completed(kind: type, name: str, seed: int) -> Callable[[], object]:
-    """Return a function that gives the field to an invented old record, as a restore does, and returns its value."""
+    """
+    Return a function that tries out a new field's default, so that the caller can see whether its value varies.
+
+    The function invents an old record, fills in the field as a restore does, and returns the field's value.
+    """
     about = record_of(kind)
 
     def complete() -> object:
@@ -162,7 +166,7 @@ def _outside_names(kind: type, name: str, seen: set[type]) -> Iterator[str]:
 
 
 def _is_bare(value: ast.expr) -> bool:
-    """Return whether an expression is `field(default_factory=Name)`, which leaves each field of `Name` its default."""
+    """Return whether an expression is `field(default_factory=Name)`, which builds a `Name` from its own defaults."""
     keywords = value.keywords if isinstance(value, ast.Call) else []
     return any(each.arg in ("default_factory", "factory") and isinstance(each.value, ast.Name) for each in keywords)
 

@@ -27,7 +27,7 @@ from txraft.typed.versions.schemas import types_of
 
 
 def surprises(machine: Any) -> list[str]:
-    """Return the warnings for a class that can be served, and for its parts."""
+    """Return warnings about misleading types, initial values and SQL in a valid machine class and its parts."""
     kinds = _changed_values, _ignored_checks, _inexact_steps, _failing_sql, _frozen_dicts
     return [*dict.fromkeys(warning for find in kinds for warning in find(machine))]
 
@@ -61,7 +61,7 @@ def _changed_values(machine: Any) -> Iterator[str]:
 
 
 def _change(value: object, codec: Codec) -> str:
-    """Return how the first part of a value that doesn't survive its encoding changes. Empty if all of it survives."""
+    """Describe the first change that encoding and decoding make to a value. Empty if the value survives unchanged."""
     try:
         before, after = [value], [codec.decode_exactly(codec.encode_exactly(value))]
     except (TypeError, ValueError):
