@@ -1,5 +1,5 @@
 """
-Methods of a machine that one of its parts calls, such as those with `txraft.parts.on_failed`.
+Hooks: callbacks from a part (a nested machine) to its owner, such as methods with `txraft.parts.on_failed`.
 
 A hook is code, and not state: the part finds it in the classes of its owners. So no snapshot has a hook. After a
 migration, the hooks of the new class apply. The fingerprint covers a hook like any other method.
@@ -30,7 +30,7 @@ REPLICAS: WeakValueDictionary[int, Any] = WeakValueDictionary()
 @attrs.frozen
 class Hook:
     """
-    What a decorator says about a method.
+    Says which part calls a method back, and for which events. A decorator such as `@on_failed("mails")` attaches it.
 
     :ivar decorator: its name, for messages.
     :ivar kind: the class of the part that calls the method.
@@ -61,7 +61,11 @@ class Hook:
         return method
 
     def require_part(self, machine: Any, method: str) -> None:
-        """:raises TypeError: the machine that has this hook lacks the part."""
+        """
+        Check that the machine has the part that this hook's decorator names.
+
+        :raises TypeError: the machine that has this hook lacks the part.
+        """
         found = machine
         for name in self.path.split(".") if self.path else ():
             found = part_types(found).get(name, Machine)
@@ -75,7 +79,9 @@ class Hook:
 
 def call_hooks(part: Machine, topic: str, argument: Callable[[], object]) -> None:
     """
-    Call the hooks for a part: first those of its nearest owner, and those of one owner by name.
+    Tell the machines that contain `part` of an event, by calling their hooks, such as methods with `@on_failed`.
+
+    The nearest owner comes first. The hooks of one owner run in the order of their names.
 
     An exception ends only its hook. In a transaction, the changes of that hook are undone.
 

@@ -34,15 +34,15 @@ EMPTY: tuple[object, ...] = (None, {}, [], "", 0, False, b"", dt.timedelta())
 """Default values of attributes. An attribute gets the first one that fits its type."""
 
 OF_ENTRY = ("now", "elapsed", "random")
-"""The attributes that depend on the entry. All parts of a machine share them."""
+"""The attributes whose values come from the log entry that is being applied. All parts of a machine share them."""
 _OWNER = "txraft owner"
 """The key in a part's `vars` for the machine that owns it. It has a space, so no attribute of a user has this name."""
 IN_PACK = "txraft call"
-"""While a pack is applied: the key in the machine's `vars` for the number of the running call, from 0."""
+"""The key in a machine's `vars` for the running call's number, from 0, in a pack (an entry with several calls)."""
 TAKES_PARTS = "txraft takes parts"
 """During a migration: the key in the new machine's `vars` for the function that handles `self.outbox = old.mails`."""
 NEW_STORE = "_txraft_new_store"
-"""The method that only `Database` has. See `txraft.typed.model.stores`."""
+"""The name of the method that makes a store. Only `Database` has it. See `txraft.typed.model.stores`."""
 OWN_PARTS = "txraft.parts."
 """The prefix of the modules that have txraft's own parts."""
 
@@ -50,7 +50,7 @@ Due = dt.timedelta | dt.datetime | None
 
 
 class _OfEntry(Generic[R]):
-    """Like `functools.cached_property`, but a part takes the value of its owner."""
+    """A `functools.cached_property` for values of the current log entry. A nested machine reads its owner's value."""
 
     def __init__(self, compute: Callable[[Any], R]) -> None:
         self._compute, self._name = compute, compute.__name__
@@ -325,7 +325,11 @@ class PartName:
 
 
 def name_parts(machine: Any) -> None:
-    """Give a class a `PartName` for each part. Do nothing if a type isn't defined yet: the first use repeats this."""
+    """
+    Give a class a `PartName` for each part, so that clients can write `Shop.mails.put`.
+
+    Do nothing if a type isn't defined yet: the first use of the class repeats this.
+    """
     with contextlib.suppress(Exception):
         _name_parts(class_of(machine), part_types(machine))
 
@@ -339,7 +343,7 @@ def _name_parts(machine: type[Machine], parts: dict[str, Any]) -> None:
 
 
 def part_types(machine: Any) -> dict[str, Any]:
-    """Return the types of a machine's own parts, by name."""
+    """Return the types of a machine's direct parts (the attributes that are machines themselves), by name."""
     return {name: kind for name, kind in _annotations(machine, arguments_of(machine)).items() if _is_part(kind)}
 
 
@@ -366,7 +370,7 @@ def lost_timers(machine: type[Machine]) -> Iterator[str]:
 
 def type_arguments(machine: Any, is_part: bool) -> dict[type, Arguments]:
     """
-    Return the type arguments that count for a machine, by the class that has the type variables.
+    Return what the type variables of a generic machine stand for, by the class that declares them.
 
     Before there were parts, a type variable meant `Any`, even in `class Names(Box[str])`. The tags of calls depend on
     the types, and must not change. So a machine that those releases could serve still gets no type arguments.
@@ -376,7 +380,7 @@ def type_arguments(machine: Any, is_part: bool) -> dict[type, Arguments]:
 
 
 def make(machine: Any, is_part: bool = False) -> Machine:
-    """Return a new object of a class, or of one with type arguments."""
+    """Return a new machine with its initial state. Its class may have type arguments, as in `Jobs[Mail]`."""
     if isinstance(machine, type) and not is_part:
         return cast(Machine, machine())
     made: Any = object.__new__(class_of(machine))
@@ -416,7 +420,7 @@ def has_store(machine: Any) -> bool:
 
 @functools.cache
 def _checked_parts(machine: Any) -> dict[str, Any]:
-    """Like `part_types`. :raises TypeError: an attribute can't be a part."""
+    """Validate a class's parts, and return their types by name. :raises TypeError: an attribute can't be a part."""
     owner, parts = class_of(machine), part_types(machine)
     _name_parts(owner, parts)
     for name, kind in parts.items():
@@ -488,7 +492,11 @@ def state_type(machine: Any, is_part: bool = False) -> type[msgspec.Struct]:
 
 
 def _require_no_part(kind: Any) -> None:
-    """:raises TypeError: there is a machine inside of this type, as in `dict[str, Jobs]` or `Jobs | None`."""
+    """
+    Refuse an annotation that wraps a machine in another type. A nested machine needs an attribute of its own.
+
+    :raises TypeError: there is a machine inside of this type, as in `dict[str, Jobs]` or `Jobs | None`.
+    """
     for each in parts_of(kind):
         if _is_part(getattr(each, "cls", None)):
             name = class_of(cast(Any, each).cls).__name__
@@ -499,7 +507,11 @@ def _require_no_part(kind: Any) -> None:
 
 
 def _require_types(machine: type[Machine]) -> None:
-    """:raises TypeError: a container looks like state, but has no type. Its changes would be lost at a restart."""
+    """
+    Refuse a class with an attribute that is meant as replicated state, but lacks its annotation.
+
+    :raises TypeError: a container looks like state, but has no type. Its changes would be lost at a restart.
+    """
     declared = {name for each in machine.__mro__ for name in inspect.get_annotations(each)}
     for name, _ in inspect.getmembers(machine, lambda value: isinstance(value, list | dict | set | bytearray)):
         if not (name in declared or name.isupper() or name.startswith("__")):
@@ -515,14 +527,14 @@ def _require_types(machine: type[Machine]) -> None:
 
 
 def untyped_parts(machine: type[Machine]) -> Iterator[tuple[str, Machine]]:
-    """Yield the name and the value of each attribute that looks like a part, but has no type."""
+    """Yield the name and value of each class attribute that holds a machine, but lacks the annotation to be a part."""
     declared = {name for each in machine.__mro__ for name in inspect.get_annotations(each)}
     found = inspect.getmembers(machine, lambda value: _is_part(type(value)))
     return ((name, value) for name, value in found if name not in declared and not name.isupper())
 
 
 def why_untyped(machine: type[Machine], name: str, value: Machine) -> str:
-    """Return the message for one of `untyped_parts`."""
+    """Return the message for a class attribute that holds a machine, but has no annotation."""
     return f"{machine.__name__}.{name} has no type, so it isn't a part; write `{name}: {type(value).__name__} = ...`"
 
 

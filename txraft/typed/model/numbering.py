@@ -1,5 +1,5 @@
 """
-Calls across a migration that gives the members of an enum other values.
+Keeps clients and servers from misreading each other after a migration has renumbered the members of an enum.
 
 Arguments and results carry a member's value, and a tag only covers the set of values. So a client with the other class
 would send PAID, and the servers would read CANCELLED. To prevent that, such a migration gives each method with that
@@ -33,7 +33,11 @@ _CHECKSUM = re.compile(rb"(/\d+/)([0-9a-f]{8})")
 
 
 def marked(call: bytes, mark: int) -> bytes:
-    """Return a call or a tag with a mark. The same mark removes it again, and 0 changes nothing."""
+    """
+    Mix `mark` into the checksum of a call or its tag, so that only servers with the same enum values accept it.
+
+    A mark is the version that last renumbered an enum of the method. Mixing it in again removes it; 0 changes nothing.
+    """
     if not mark:
         return call
     mask = zlib.crc32(b"%d" % mark)
@@ -66,7 +70,9 @@ def _differ(old: Mapping[str, Any], new: Mapping[str, Any]) -> bool:
 @attrs.define(unsafe_hash=True)
 class Numbering:
     """
-    One client's marks.
+    Tracks, for one client, which methods use an enum that a migration has renumbered.
+
+    Calls of such a method carry a mark: the version that the migration has activated.
 
     :ivar version: that of the client's class. None: the client takes its types from the servers.
     :ivar own: the marks that the migrations of that class give.
@@ -79,18 +85,20 @@ class Numbering:
 
     @classmethod
     def of(cls, machine: Any) -> Numbering:
-        """Return the marks with which a client of this class begins."""
+        """Return a new client's initial numbering, from the migrations that its class declares."""
         if machine is Machine or not is_machine(machine):
             return cls()
         return cls(class_of(machine).version, _marks_of(machine), _marks_of(machine))
 
     def mark_of(self, call: bytes) -> int:
-        """Return the mark for a call; 0 if it needs none."""
+        """Return the version that last renumbered an enum of the called method, which the call must carry; else 0."""
         return self.marks.get(name_of_call(call), 0) if self.marks else 0
 
     def learn(self, call: bytes, version: int, marks: Mapping[str, int]) -> bool:
         """
-        Take note of a refusal. Return False if the client and the cluster number an enum of this call differently.
+        Adopt the cluster's mark for a method after a server has refused its call, so that the client can retry.
+
+        Return False instead if the client and the cluster number an enum of this call differently.
 
         :param version: the active one. 0: the server has an earlier release than 0.5, which knows no marks.
         :param marks: those of the cluster.
@@ -108,7 +116,7 @@ class Numbering:
 
 @functools.cache
 def _marks_of(machine: Any) -> dict[str, int]:
-    """Return the marks that the migrations of a class and of its old classes give."""
+    """Return, by method, the last version that renumbered one of its enums, from a class's chain of migrations."""
     kind, marks = class_of(machine), dict[str, int]()
     for _, method in inspect.getmembers(kind, lambda each: inspect.isfunction(each) and hasattr(each, "txraft_drops")):
         # Ignore mistakes here: a client's class may lack the types of the state, and the servers check each migration.

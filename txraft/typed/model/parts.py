@@ -36,7 +36,7 @@ WRAPS = (
 @attrs.frozen
 class Part:
     """
-    One machine in a layout: the root, or one of its parts.
+    Describes one machine in a tree of nested machines: the root, or one of its parts.
 
     :ivar title: what messages call it, such as `Shop.mails`.
     :ivar attributes: the types of its state, without its own parts.
@@ -54,14 +54,14 @@ class Part:
     proposers: dict[str, str]
 
     def full(self, name: str) -> str:
-        """Return the name of a method or an attribute with this part's path."""
+        """Return the name of a method or an attribute, prefixed with this part's path, such as `mails.put`."""
         return full_name(self.path, name)
 
 
 @attrs.frozen
 class Layout:
     """
-    A machine and all its parts.
+    A flat table of a machine class and all machines nested in it (its parts), for looking up methods and attributes.
 
     :ivar parts: by path. An owner comes before its parts.
     :ivar methods: the commands and queries that clients may call, by their names with the path.
@@ -74,7 +74,7 @@ class Layout:
 
 
 def full_name(path: str, name: str) -> str:
-    """Return `mails.put` for `mails` and `put`."""
+    """Join a part's path and a name, as in `mails.put`. The root's path is empty, and adds nothing."""
     return f"{path}.{name}" if path else name
 
 
@@ -84,13 +84,13 @@ def methods_of(machine: Any) -> list[Method]:
 
 
 def original(method: Method) -> Method:
-    """Return the function that the user wrote, for a method of a layout."""
+    """Return the function that the user wrote. A `Layout` may list a renamed wrapper instead, which can't be run."""
     return getattr(method, "txraft_original", method)
 
 
 def layout_of(machine: Any) -> Layout:
     """
-    Return the layout of a class, or of one with type arguments.
+    Return the flat table of a machine class's parts and methods. The class may have type arguments.
 
     :raises TypeError: a type isn't defined, or a part can't be one.
     """
@@ -120,12 +120,12 @@ def _layout_of(machine: Any) -> Layout:
 
 
 def parts_in(machine: Machine) -> dict[str, Machine]:
-    """Return an object of a machine and all its parts, by path."""
+    """Return a machine and all machines nested in it, by path. The machine itself has the empty path."""
     return {path: _at(machine, path) for path, _ in _kinds(type(machine), "", ())}
 
 
 def state_of(machine: Machine, kind: Any) -> dict[str, Any]:
-    """Return the attributes of a machine and all its parts, by their names with the path. `kind` is its class."""
+    """Return the state of a machine and its parts, by dotted names such as `mails.jobs`. `kind` is its class."""
     return {
         part.full(name): vars(_at(machine, path))[name]
         for path, part in layout_of(kind).parts.items()
@@ -134,14 +134,14 @@ def state_of(machine: Machine, kind: Any) -> dict[str, Any]:
 
 
 def set_state(machine: Machine, state: Mapping[str, object]) -> None:
-    """Replace attributes of a machine and its parts. Their names have the path."""
+    """Replace attributes of a machine and its parts. `state` has them by dotted names, such as `mails.jobs`."""
     for key, value in state.items():
         path, _, name = key.rpartition(".")
         vars(_at(machine, path))[name] = value
 
 
 def hooks_in(machine: type) -> Iterator[tuple[str, Any]]:
-    """Yield the name of each method with a `txraft.typed.model.hooks.Hook`, and that hook. An override inherits it."""
+    """Yield the name and the `Hook` of each method that a part calls back. An overriding method inherits the hook."""
     for name, member in (pair for each in machine.__mro__ for pair in vars(each).items()):
         if inspect.isfunction(member):
             yield from ((name, hook) for hook in getattr(member, "txraft_hooks", ()))
@@ -187,7 +187,11 @@ def why_hidden(machine: type, key: str) -> str:
 
 
 def _part(root: type, path: str, kind: Any, spaces: list[dict[str, Any]] | None) -> Part:
-    """:param spaces: the globals of all modules of the layout. None: methods stay as they are, as in release 0.2."""
+    """
+    Collect the attributes, commands and queries of the machine at `path` in the class `root`.
+
+    :param spaces: the globals of all modules of the layout. None: methods stay as they are, as in release 0.2.
+    """
     machine, title = class_of(kind), full_name(root.__name__, path).rstrip(".")
     members, arguments = dict(inspect.getmembers(machine)), type_arguments(kind, bool(path))
     proposers = {
@@ -214,7 +218,7 @@ def _part(root: type, path: str, kind: Any, spaces: list[dict[str, Any]] | None)
 
 
 def _named(method: Method, name: str, title: str, arguments: Any) -> Method:
-    """Return a function that describes `method` in a layout: it has the path, and types instead of type variables."""
+    """Return a stub that describes `method` under its full name, such as `mails.put`, with type variables resolved."""
 
     @functools.wraps(method)
     def named(*args: object, **kwargs: object) -> object:

@@ -21,7 +21,7 @@ REVISION = "txraft-parts"
 """The key of the revision in `Schema.constants`, and among the parts in a machine's id. No part can have this name."""
 
 OF_0_5 = 3
-"""The revision of release 0.5. Beside members of that release, versions and migrations go on with it."""
+"""The revision of txraft's parts in release 0.5. Upgrades and migrations use it while a member runs that release."""
 
 _RECORDS = {"txraft.parts.locks.state.Holder": 2, "txraft.parts.schedule.state.ScheduleInfo": 2}
 """
@@ -31,13 +31,19 @@ too.
 
 
 def revision_of(own: int, classes: Iterable[type]) -> int:
-    """Return the revision of a schema, given that of the machine's class, and the classes in its annotations."""
+    """
+    Return the revision of txraft's built-in parts that a machine's schema needs.
+
+    That is `own`, the revision of its class, unless one of the `classes` in its annotations has changed later.
+    """
     return max([own, *(_RECORDS.get(f"{each.__module__}.{each.__qualname__}", 1) for each in classes)])
 
 
 def among_parts(revisions: Iterable[int]) -> dict[str, int]:
     """
-    Return the highest revision, as an item for a dict of parts' versions. Empty for revision 1, as in release 0.3.
+    Return `{REVISION: highest}`, which reports the revision of txraft's parts beside the parts' versions.
+
+    The dict is empty for revision 1, as in release 0.3.
     """
     highest = max(revisions, default=1)
     return {REVISION: highest} if highest > 1 else {}
@@ -54,7 +60,7 @@ class _Absent:
 
 
 def give_way(machine: type) -> None:
-    """Where a later revision has added a method whose name a user's class already uses, keep the user's meaning."""
+    """Resolve name clashes in the user's favour, where a later txraft has added a method to a built-in base class."""
     added = {name: each for each in machine.__mro__ for name in vars(each).get("_txraft_added", ())}
     for name, part in added.items():
         if inspect.getattr_static(machine, name) is not vars(part)[name]:

@@ -46,7 +46,7 @@ _MUTABLE = (
 
 
 class Receiver(Protocol):
-    """Makes the content of a store from its chunks."""
+    """Rebuilds a database's content from the chunks of a snapshot."""
 
     @property
     def is_done(self) -> bool:
@@ -61,7 +61,7 @@ class Receiver(Protocol):
 
 class Store(Nested, Protocol):
     """
-    The rows of a machine. `txraft.typed` never looks into a store's content or files, and only passes them on.
+    The SQL database of a machine. `txraft.typed` never looks into its content or files, and only passes them on.
 
     :ivar directory: for its files. None: they are in memory.
     :ivar trouble: the error with which the store has failed on this server. From then on, each method raises it, even
@@ -85,13 +85,13 @@ class Store(Nested, Protocol):
     descriptors: Collection[int]
 
     def declared(self) -> tuple[str, int, dict[str, str]]:
-        """Return the class's schema, its limit, and the definition of each object. :raises DatabaseError:"""
+        """Return the class's SQL schema, its size limit, and each SQL object's definition. :raises DatabaseError:"""
 
     def create(self, text: str) -> None:
-        """Begin with the empty tables of a schema."""
+        """Create the empty tables of the SQL schema `text`."""
 
     def objects(self, text: str) -> dict[str, str]:
-        """Return the definition of each object of a schema."""
+        """Return the definition of each table, index, view and trigger in the SQL schema `text`."""
 
     def elements(self, text: str) -> frozenset[str]:
         """Return a schema's tables and columns by name, such as `column orders.note`, and its other definitions."""
@@ -100,10 +100,14 @@ class Store(Nested, Protocol):
         """Return a warning for each place in the class's schema that will make statements fail."""
 
     def obstacles(self, old: str, new: str, declared: str) -> Sequence[str]:
-        """Return a text for each difference between `old` and `merged` that a higher version can't make."""
+        """Return the reasons why an upgrade can't change the tables from `old` to the result of `merged`."""
 
     def merged(self, old: str, new: str, declared: str) -> str:
-        """Return the schema `new`, with what scripts have made on their way from `declared` to `old`."""
+        """
+        Return the SQL schema `new`, plus what operators' scripts have made, so that an upgrade keeps their work.
+
+        `declared` is the schema before those scripts, and `old` is the schema after them.
+        """
 
     def extend(self, old: str, new: str) -> None:
         """
@@ -114,10 +118,10 @@ class Store(Nested, Protocol):
         """Set the active version's size limit. From now on, SQL also follows the rules of the active revision."""
 
     def install(self, content: Any) -> None:
-        """Replace the content."""
+        """Replace the database's content with a result of `detach`, `freeze` or `Receiver.finish`."""
 
     def detach(self) -> Any:
-        """Give up the content, and return it."""
+        """Take the content out of this store and return it, so that another store can `install` it."""
 
     def freeze(self) -> Any:
         """
@@ -134,30 +138,30 @@ class Store(Nested, Protocol):
         """Limit the time of statements, until `end_query`."""
 
     def end_query(self) -> None:
-        """End the limit."""
+        """Lift the time limit that `begin_query` has set."""
 
     def patient(self, limit_s: float) -> AbstractContextManager[None]:
-        """Give the queries in the body this long, instead of their short limit. They may raise `MemoryError`."""
+        """Extend the queries' short timeout to `limit_s` inside of the `with` block. They may raise `MemoryError`."""
 
     def forking(self) -> AbstractContextManager[Callable[[], None] | None]:
         """
-        Prepare for a fork in the body.
+        Make it safe to fork inside of the `with` block.
 
         Yield a function with which the child tests its locks, or None; see `Forker.run`.
         """
 
     def stale_indexes(self) -> Callable[[Callable[[], bool]], list[str]] | None:
         """
-        Return a slow function that names the tables whose indexes don't fit their rows. None: no table can have one.
+        Return a slow function that names the tables whose indexes don't match their rows. None: no index can be stale.
 
         The function calls its argument now and then, and gives up if that returns True.
         """
 
     def mend_indexes(self) -> None:
-        """Call this after a restore. If other `libraries` have written the content, rebuild its stale indexes."""
+        """Rebuild stale indexes after a restore, if other versions of the `libraries` have written the content."""
 
     def rebuild_indexes(self) -> None:
-        """Call this at the entry that activates other `libraries`, so that indexes have the same size everywhere."""
+        """Rebuild the indexes at the entry that activates other `libraries`, so they have one size on all servers."""
 
     def repair(self, sql: str) -> int:
         """Run an operator's statement in the open transaction. Return how many rows it has changed."""
@@ -166,7 +170,7 @@ class Store(Nested, Protocol):
         """Run a `Script` as a transaction. Return how many rows it has changed. :raises DatabaseError:"""
 
     def chunks(self) -> Iterator[bytes]:
-        """Return the content as it is now."""
+        """Return the database's current content as chunks for a snapshot."""
 
     def receiver(self, directory: str | None) -> Receiver:
         """Return a receiver that turns the result of `chunks` into content again."""
@@ -175,13 +179,21 @@ class Store(Nested, Protocol):
         """Return a digest of each table."""
 
     def new_file(self, directory: str | None) -> Any:
-        """Return a file for `begin_migration`. Call this before the fork."""
+        """Return a file to which a migration can write the new rows. Call this before forking the migration's child."""
 
     def begin_migration(self, old: Any, file: Any, text: str, alive: Callable[[], None]) -> None:
-        """Begin with a copy of the old content, or with the tables of `text` if that is None. Allow any change."""
+        """
+        Set up the database that a migration works on, and allow any change to it.
+
+        It begins as a copy of the content `old`. If `old` is None, it has the empty tables of the schema `text`.
+        """
 
     def end_migration(self, text: str, alive: Callable[[], None]) -> bytes:
-        """Return what `adopt` needs. :raises ValueError: the tables aren't as `text` declares them."""
+        """
+        Finish a migration, and return the description of its rows that `adopt` needs.
+
+        :raises ValueError: the tables aren't as the schema `text` declares them.
+        """
 
     def adopt(self, file: Any, description: bytes) -> None:
         """Take over the rows that a migration has written to `file`, even if it ran in a child process."""
@@ -189,9 +201,9 @@ class Store(Nested, Protocol):
 
 class Transactions(Undo):
     """
-    The transactions of one object of a machine with a store.
+    Makes the commands of a machine with a `Database` atomic: a rollback restores both its rows and its attributes.
 
-    :ivar path: that of the part with the store.
+    :ivar path: the path of the part that is the `Database`.
     """
 
     __slots__ = ("_is_reading", "_is_served", "_parts", "path", "store")
@@ -219,13 +231,17 @@ class Transactions(Undo):
         return result
 
     def unless_served(self, function: Callable[..., R], /, *arguments: Any, **keywords: Any) -> R:
-        """Call a function. Wrap it in a transaction if the object is ordinary, and no command or query is running."""
+        """
+        Call a function in a transaction, unless a server runs this machine, or a command or query is running.
+
+        In those cases, just call the function.
+        """
         if self._is_served or self._is_reading or self.depth:
             return function(*arguments, **keywords)
         return self.run(function, *arguments, **keywords)
 
     def reading(self, function: Callable[..., R], /, *arguments: Any, **keywords: Any) -> R:
-        """Call a function of an ordinary object that must not write."""
+        """Call a read-only method of a machine that no server runs. Nothing that it calls begins a transaction."""
         was_reading, self._is_reading = self._is_reading, True
         try:
             return function(*arguments, **keywords)
@@ -233,7 +249,11 @@ class Transactions(Undo):
             self._is_reading = was_reading
 
     def serve(self, is_served: bool = True) -> None:
-        """Leave the transactions to a server, so that a query can't begin one. False: make the object ordinary."""
+        """
+        Let a server begin and end this machine's transactions, so that a query can't begin one.
+
+        With False, each command begins its own transaction again, as in a unit test.
+        """
         self._is_served = is_served
         for part in self._parts.values():
             for name, wrapper in _wrappers(cast(Any, type(part))).items():
@@ -268,7 +288,7 @@ def _wrapper(method: Callable[..., Any], how: Callable[..., Any]) -> Callable[..
 
 
 def attach(machine: Machine, kind: Any) -> None:
-    """Give a new object of a class with a store its transactions. :raises TypeError: see `store_path`."""
+    """Give a new machine with a `Database` its store and its transactions. :raises TypeError: see `store_path`."""
     path, parts = store_path(kind), parts_in(machine)
     store = vars(parts[path])["txraft store"] = getattr(parts[path], NEW_STORE)()
     transactions = Transactions(parts, path, store)
@@ -278,12 +298,12 @@ def attach(machine: Machine, kind: Any) -> None:
 
 
 def transactions_of(machine: Machine) -> Transactions | None:
-    """Return the transactions of an object; None if its class has no store."""
+    """Return the object that manages a machine's transactions; None if the machine has no `Database`."""
     return machine._txraft_undo if isinstance(machine._txraft_undo, Transactions) else None
 
 
 def store_in(machine: Machine) -> Store | None:
-    """Return the store of an object, or None."""
+    """Return the store behind a machine's `Database`; None if it has no `Database`."""
     transactions = transactions_of(machine)
     return None if transactions is None else transactions.store
 
@@ -291,7 +311,7 @@ def store_in(machine: Machine) -> Store | None:
 @functools.cache
 def store_path(kind: Any) -> str:
     """
-    Return the path of the store in a class that has one.
+    Return the path of the `Database` in a class that has one, such as `db`.
 
     :raises TypeError: there are several, or the class has state that no rollback could restore.
     """
@@ -320,14 +340,18 @@ def _is_mutable(kind: Any) -> bool:
 
 
 def new_store(kind: Any) -> Store:
-    """Return the store of a new object of a class that has one."""
+    """Return a new, empty store for a class that has a `Database`."""
     store = store_in(make(kind))
     assert store is not None
     return store
 
 
 def constants_of(kind: Any, part: Part) -> dict[str, bytes]:
-    """Return what a part's `Schema` says of its store, if it has one. :raises TypeError: the SQL is wrong."""
+    """
+    Return a `Database`'s SQL schema and size limit, as items for `Schema.constants`. Empty for any other part.
+
+    :raises TypeError: the SQL is wrong.
+    """
     if not hasattr(part.machine, NEW_STORE):
         return {}
     if not part.path:
@@ -341,20 +365,22 @@ def constants_of(kind: Any, part: Part) -> dict[str, bytes]:
 
 
 def table_constants(text: str, objects: Mapping[str, str]) -> dict[str, bytes]:
-    """Return the items of `Schema.constants` for a schema and its objects."""
+    """Encode an SQL schema, and the definition of each of its objects, as items for `Schema.constants`."""
     values = {SQL: text, **{f"{SQL} {name}": each for name, each in objects.items()}}
     return {key: msgspec.msgpack.encode(value) for key, value in values.items()}
 
 
 def is_of_store(key: str) -> bool:
-    """Return whether a key of `Schema.constants` is one of `constants_of`."""
+    """Return whether a key of `Schema.constants` describes a `Database`, such as its tables or its size limit."""
     return key.partition(" ")[0] == SQL
 
 
 @functools.cache
 def fingerprinted(kind: Any) -> Code | None:
     """
-    Return the code of a class. With a store, that includes SQLite's version, on which the commands' results depend.
+    Return the `Code` of a class: the hashes by which servers tell whether they run the same code.
+
+    With a `Database`, they include SQLite's version, on which the commands' results depend.
     """
     code = code_of(kind)
     return with_libraries(code, new_store(kind).libraries) if code and has_store(kind) else code
@@ -362,7 +388,7 @@ def fingerprinted(kind: Any) -> Code | None:
 
 class Files:
     """
-    What a server process must do for a machine with a store; see `txraft.server.machine_files`.
+    Lets a server manage a machine's database: its directory, failures and forks. See `txraft.server.machine_files`.
 
     :ivar directory: where stores keep their files. Without a server that sets it, they stay in memory.
     :ivar on_trouble: see `Store`.
@@ -378,7 +404,7 @@ class Files:
         self.store: Store | None = None
 
     def keep_in(self, directory: str) -> None:
-        """Set `directory`. Call this before the first entry."""
+        """Keep the database's files in this directory, instead of in memory. Call this before the first entry."""
         self.directory = directory
         self.use(self.store)
 
@@ -391,16 +417,26 @@ class Files:
             store.directory, store.on_trouble = self.directory, lambda error: self.on_trouble(error)
 
     def forking(self) -> AbstractContextManager[Callable[[], None] | None]:
-        """See `Store`. The child of a migration may make the first store."""
+        """Make a fork safe, like `Store.forking`, even without a store: a migration's child may make the first one."""
         return (self.store or self._unused).forking()
 
     def on_switch(self, before: Mapping[str, str], now: Mapping[str, str]) -> None:
-        """Call this when an entry activates code. The arguments are `Code.modules` of the old code and the new one."""
+        """
+        Rebuild the indexes if a deployment changes SQLite's version. Call this when an entry activates code.
+
+        The arguments are `Code.modules` of the old code and of the new code.
+        """
         if (store := self.store) is not None and store.is_active:
             shared = before.keys() & now.keys()
             if any(name in shared and before[name] != now[name] for name, _ in store.libraries):
                 store.rebuild_indexes()
 
     def hold(self) -> object:
-        """Call this before a fork, and keep the result until the child has ended. :raises DatabaseFailed:"""
+        """
+        Pin the database's current content, so that a forked child can read it.
+
+        Call this before the fork, and keep the result until the child has ended.
+
+        :raises DatabaseFailed:
+        """
         return self.store.freeze() if self.store is not None else None

@@ -13,13 +13,13 @@ _MAX_ROUNDS = 10_000
 
 
 class Dues(NamedTuple):
-    """When something is due, in ms, by each of the two clocks. None: never."""
+    """A timer's deadlines in ms: one in the cluster's elapsed time, and one as a time of day. None: no deadline."""
 
     elapsed_ms: int | None = None
     time_ms: int | None = None
 
     def have_come(self, elapsed_ms: int, time_ms: int) -> bool:
-        """Return whether one of the clocks has reached its time."""
+        """Return whether either deadline has been reached."""
         return (self.elapsed_ms is not None and self.elapsed_ms <= elapsed_ms) or (
             self.time_ms is not None and self.time_ms <= time_ms
         )
@@ -29,7 +29,7 @@ NEVER = Dues()
 
 
 class Timer(NamedTuple):
-    """The methods of one part. They are bound once, since a decorator may return another object at each lookup."""
+    """A machine's two timer methods. They are bound once, since a decorator may return a new object at each lookup."""
 
     wake_at: Callable[[], Any]
     wake: Callable[[], None]
@@ -37,7 +37,7 @@ class Timer(NamedTuple):
 
 def dues_of(due: Any, is_current: bool = True) -> Dues:
     """
-    Return the times in what `wake_at` has returned, rounded up.
+    Convert a result of the user's `wake_at` to deadlines, rounded up to whole milliseconds.
 
     :param is_current: False: only a timedelta counts, as in release 0.2.
     :raises TypeError: `due` is no time.
@@ -57,7 +57,7 @@ def dues_of(due: Any, is_current: bool = True) -> Dues:
 
 
 def earliest(dues: Sequence[Dues]) -> Dues:
-    """Return the earliest time of each clock."""
+    """Return the earliest of these deadlines, separately for the elapsed time and for the time of day."""
     if len(dues) == 1:
         return dues[0]
     return Dues(*(min([ms for ms in clock if ms is not None], default=None) for clock in zip(*dues, strict=True)))

@@ -23,11 +23,11 @@ from typing import Any, Protocol, TypeVar
 T = TypeVar("T")
 
 Savepoint = tuple[int, list[dict[str, Any]]]
-"""How many steps there were, and the attributes of each part."""
+"""What a rollback returns to: the length of the undo log, and a copy of each part's attributes."""
 
 
 class Nested(Protocol):
-    """State with savepoints of its own. A depth of 1 is the transaction itself."""
+    """State that rolls itself back with its own savepoints, such as SQLite. A depth of 1 is the transaction itself."""
 
     def begin(self, depth: int) -> None:
         """Set a savepoint."""
@@ -41,7 +41,7 @@ class Nested(Protocol):
 
 class Undo:
     """
-    The transaction of one machine and all its parts. Call each recording method *before* the change.
+    The undo log of one machine and all its parts. Call each recording method *before* the change.
 
     A rollback undoes the changes in reverse order. So each step finds the state as it was right after its change.
 
@@ -62,28 +62,28 @@ class Undo:
     # -- for parts
 
     def call(self, function: Callable[..., object], *arguments: Any) -> None:
-        """At a rollback, call this function. It must not fail, and must record nothing."""
+        """Register a function to call at a rollback. It must not fail, and must add nothing to the undo log."""
         if self.depth:
             self._steps.append((function, arguments))
 
     def item(self, mapping: dict[Any, Any], key: object) -> None:
-        """An item of a dict is about to be set or removed. A removed key comes back at the *end* of the dict."""
+        """Save a dict's item for a rollback, before it is set or removed. A removed key comes back at the *end*."""
         if self.depth:
             step = (setitem, (mapping, key, mapping[key])) if key in mapping else (mapping.pop, (key, None))
             self._steps.append(step)
 
     def fields(self, record: object, *names: str) -> None:
-        """These attributes of a record are about to be assigned."""
+        """Save these attributes of a record for a rollback, before they are assigned."""
         if self.depth:
             self._steps += [(setattr, (record, name, getattr(record, name))) for name in names]
 
     def content(self, container: Any) -> None:
-        """A dict, list, set or deque is about to change in any way. This keeps its order, but copies all of it."""
+        """Save a dict, list, set or deque for a rollback, before any change. This copies it all, in its order."""
         if self.depth:
             self._steps.append((_refill, (container, container.copy())))
 
     def heappush(self, heap: list[T], item: T) -> None:
-        """Do `heapq.heappush`, and record it."""
+        """Do `heapq.heappush` so that a rollback can undo it."""
         if self.depth:
             path, at = [], len(heap)
             # The parents that the item passes. Most new jobs pass none.
@@ -93,7 +93,7 @@ class Undo:
         heapq.heappush(heap, item)  # type: ignore[type-var]
 
     def heappop(self, heap: list[T]) -> T:
-        """Do `heapq.heappop`, and record it."""
+        """Do `heapq.heappop` so that a rollback can undo it."""
         if self.depth and heap:
             items: list[Any] = heap
             last, at = len(heap) - 1, 0
