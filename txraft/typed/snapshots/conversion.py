@@ -42,7 +42,7 @@ def reencoded(value: object, annotation: Any, title: str) -> Any:
 
 
 def _types_in(value: object) -> Counter[type]:
-    """Count the types in a value, except for those that a conversion is meant to replace."""
+    """Count the types in a value, to detect a lossy conversion. Skip those that a conversion is meant to replace."""
     found, level = Counter[type](), [value]
     while level:
         found.update(type(it) for it in level if not isinstance(it, str | int | tuple | enum.Enum))
@@ -53,16 +53,18 @@ def _types_in(value: object) -> Counter[type]:
 
 @attrs.frozen
 class OldMember:
-    """A member of an enum that the reader lacks, until `replace_enums` replaces it."""
+    """A placeholder for a snapshot's enum member whose class no longer exists, until `replace_enums` replaces it."""
 
     value: Any
 
 
 def replace_enums(value: object, annotation: Any, new_enums: Sequence[type]) -> Any:
     """
-    Return a value with the enums and literals that its annotation names. Records and mutable containers are reused.
+    Convert the enum members and literals in a restored value to those that its new annotation names.
 
-    :param new_enums: those that the writer's annotation lacked. They are for members in places without a type.
+    Return the converted value. Records and mutable containers are changed in place.
+
+    :param new_enums: the enums that the writer's annotation lacked. They are for members in places without a type.
     """
     walk = _Walk(new_enums)
     value = walk.replaced(value, type_info(annotation))
@@ -72,7 +74,11 @@ def replace_enums(value: object, annotation: Any, new_enums: Sequence[type]) -> 
 
 
 class _Walk:
-    """Each `kind` is a type of `msgspec.inspect`, or None for a place without a type."""
+    """
+    Walks through a value and its annotation together, to replace enum members.
+
+    Each `kind` is a type of `msgspec.inspect`, or None for a place without a type.
+    """
 
     def __init__(self, new_enums: Sequence[type]) -> None:
         self._new_enums = new_enums
@@ -154,6 +160,6 @@ def _describes(kind: Any, value: object) -> bool:
 
 
 def item_types(kind: Any) -> chain[Any]:
-    """Return the type of each item of a collection, endlessly."""
+    """Return an endless iterator over the types of a collection's items, to be zipped with the items."""
     first = getattr(kind, "item_types", [each.type for each in getattr(kind, "fields", ())])
     return chain(first, repeat(getattr(kind, "item_type", None)))

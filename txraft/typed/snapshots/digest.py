@@ -43,7 +43,7 @@ if TYPE_CHECKING:
     from txraft.typed.versions.schemas import Schema
 
 METHOD = "typed 2"
-"""Change this whenever a value gets another digest. Otherwise, a rolling upgrade raises a false alarm."""
+"""Names the digest algorithm. Change it if any value's digest changes, or a rolling upgrade raises a false alarm."""
 
 Progress = Callable[[int], None]
 _T = TypeVar("_T")
@@ -54,7 +54,7 @@ _CONTAINERS = dict, set, frozenset, list, tuple, deque
 _SHORT_BYTES = 64
 _LONG_BYTES = 1000
 _BYTES_PER_VALUE = 200
-"""Hashing this many bytes takes as long as visiting one value."""
+"""For progress reports: hashing this many bytes takes as long as visiting one value."""
 _BATCH = 1024
 _FEW_ITEMS = 16
 """A container with up to this many plain items is visited again, since that is cheaper than remembering its digest."""
@@ -81,7 +81,7 @@ def digest_of(value: object, progress: Progress, fields: Fields | None = None) -
 
 class Fields:
     """
-    Knows which fields of a record the active version has.
+    Selects the record fields that go into a digest: those of the active version, so that old and new servers agree.
 
     Classes are known by their names, as in snapshots. So a module may be renamed, and an `Any` may hold the record.
 
@@ -102,7 +102,7 @@ class Fields:
 
     def of(self, kind: type) -> tuple[str, ...]:
         """
-        Return the attributes that count in a record of this class, in an order that all versions share.
+        Return the fields of a record class that go into a digest, in an order that all versions share.
 
         :raises TypeError: this server has a later version, and the active version's schema doesn't list the class.
         """
@@ -116,7 +116,11 @@ class Fields:
         return tuple(own[key] for key in max(sorted(fitting), key=len, default=sorted(own)))
 
     def reader(self, kind: type) -> Callable[[Any], tuple[Iterable[Any], int]]:
-        """Return a function for the values that count in a record of this class, and their number. See `of`."""
+        """
+        Return a function that takes a record, and returns the field values for its digest and their number.
+
+        `of` selects the fields. The function sets `are_filled` if another field may differ from its default.
+        """
         names = self.of(kind)
         added = [name for name in names_of(kind).values() if name not in names]
 
@@ -129,7 +133,7 @@ class Fields:
 
 
 def _has_default(record: Any, name: str) -> bool:
-    """Return whether this new field surely has the value that it would get from a snapshot without the field."""
+    """Return whether a newly added field surely still has its default, as after restoring a snapshot without it."""
     kind: Any = type(record)
     if family_of(kind) != RECORD or (about := record_of(kind)).has_post_init:
         return False
@@ -165,7 +169,7 @@ def _records_in(kind: Description) -> Iterator[list[str]]:
 
 class _Node(NamedTuple):
     """
-    A container that leads to a cycle.
+    A container from which a reference cycle can be reached. Such containers are hashed together, as a graph.
 
     :ivar label: its digest with a `_HOLE` for each item that leads to a cycle, too.
     :ivar edges: the place and the number of each such item. All items of a set have the same place.
@@ -177,7 +181,7 @@ class _Node(NamedTuple):
 
 class _Walk:
     """
-    Visits all parts of one value.
+    Computes the digest of one value by visiting everything in it, without recursion.
 
     :ivar nodes: the containers that lead to a cycle, by their numbers.
     """
@@ -188,7 +192,7 @@ class _Walk:
         self._shape_of = functools.cache(functools.partial(_shape_of, fields))
 
     def digest(self, value: object) -> bytes | int:
-        """Return the value's digest, or the number of a node if the value leads to a cycle."""
+        """Return the value's digest. If the value contains a reference cycle, return its key in `nodes` instead."""
         progress, shape_of = self._progress, self._shape_of
         # Digests by `id`. A container that is still being visited has its `id` here instead.
         known: dict[int, bytes | int] = {}
@@ -254,7 +258,7 @@ class _Walk:
 
 
 _Shape = tuple[bytes, Callable[[Any], tuple[Iterable[Any], int]]]
-"""The tag of a kind of container, and a function that returns the items of one and their number."""
+"""How to hash a type of container: its tag, and a function that returns a container's items and their number."""
 
 
 def _shape_of(fields: Fields, kind: type) -> _Shape | None:
@@ -282,7 +286,7 @@ def _of_container(tag: bytes, items: list[bytes], progress: Progress) -> bytes:
 
 
 def _unordered(tag: bytes, items: Iterable[bytes], count: int, progress: Progress) -> bytes:
-    """Like `_joined`, but the order of the items doesn't count."""
+    """Combine the digests of items into one digest that doesn't depend on their order."""
     if count <= _BATCH:
         return _joined(tag, sorted(items))
     # A sum of hashes doesn't depend on the order either. Unlike a long sort, it can report progress.
@@ -291,7 +295,11 @@ def _unordered(tag: bytes, items: Iterable[bytes], count: int, progress: Progres
 
 
 def _joined(tag: bytes, items: Iterable[bytes]) -> bytes:
-    """Return one value of msgpack for these values of msgpack, so that neighbours can't be mixed up."""
+    """
+    Combine the digests of items, in order, into one digest.
+
+    Each digest is one msgpack value, so the boundaries between neighbours are unambiguous.
+    """
     data = b"".join(items)
     if len(data) > _SHORT_BYTES:
         return _encode((tag, True, _hash(data)))
@@ -367,7 +375,11 @@ def _of_time(value: dt.date | dt.time | dt.timedelta) -> bytes:
 
 
 def _of_ratio(value: Decimal | Fraction) -> bytes:
-    """Give a whole number the digest of the equal `int`. A restore may turn a command's 0 into `Decimal(0)`."""
+    """
+    Return the digest of a `Decimal` or a `Fraction`.
+
+    A whole number gets the digest of the equal `int`, because a restore may turn a command's 0 into `Decimal(0)`.
+    """
     if isinstance(value, Decimal) and (not value.is_finite() or abs(value.adjusted()) > 1000):
         return _encode(("decimal", str(value).upper()))
     numerator, denominator = value.as_integer_ratio()
@@ -378,7 +390,7 @@ def _of_ratio(value: Decimal | Fraction) -> bytes:
 
 
 def _of_graph(nodes: Mapping[int, _Node], root: int, progress: Progress) -> bytes:
-    """Return the digest of a value that leads to a cycle."""
+    """Return the digest of a value with reference cycles, from the graph of its containers."""
     names = _names(nodes, progress)
     chosen = {name: number for number, name in _counted(names.items(), progress)}
     if len(chosen) < len(nodes):
@@ -399,7 +411,9 @@ def _of_graph(nodes: Mapping[int, _Node], root: int, progress: Progress) -> byte
 
 def _names(nodes: Mapping[int, _Node], progress: Progress) -> dict[int, bytes]:
     """
-    Return a name for each node. Exactly the equal nodes have the same name, and no name depends on the numbers.
+    Return a canonical name for each node of a cyclic value's graph, so that equal values get equal digests.
+
+    Two nodes have the same name exactly if they are equal. No name depends on the nodes' numbers.
 
     Nodes with the same label begin as one group. When some nodes get a new name, the groups that refer to them may
     split. The largest piece keeps its name. So a node is renamed at most log n times, as in Hopcroft's algorithm.
@@ -431,7 +445,7 @@ def _names(nodes: Mapping[int, _Node], progress: Progress) -> dict[int, bytes]:
 
 
 def _groups(names: Mapping[int, bytes], progress: Progress) -> dict[bytes, set[int]]:
-    """Return the nodes that share a name, by that name. Usually there are few, since records have ids."""
+    """Group the graph's nodes by name, leaving out unique names. Usually few remain, since records have ids."""
     first: dict[bytes, int] = {}
     groups: dict[bytes, set[int]] = defaultdict(set)
     for number, name in _counted(names.items(), progress):
@@ -442,7 +456,7 @@ def _groups(names: Mapping[int, bytes], progress: Progress) -> dict[bytes, set[i
 
 def _split(group: set[int], pieces: dict[bytes, list[int]], progress: Progress) -> Iterator[tuple[bytes, set[int]]]:
     """
-    Leave only the largest piece in a group, and yield the others.
+    Split a group of graph nodes that have turned out to differ: keep the largest piece in it, and yield the others.
 
     :param pieces: the nodes that refer to renamed nodes, grouped by a digest of those references. The rest of the group
         is a piece, too.

@@ -65,18 +65,18 @@ from txraft.typed.versions.schemas import types_in
 from txraft.util.real_time import dt, real_class
 
 CHUNK_BYTES = 1 << 20
-"""The largest chunk. Most are near `PIECE_BYTES`."""
+"""The size limit of a snapshot's chunk. Most chunks are near `PIECE_BYTES`."""
 PIECE_BYTES = 64 << 10
 PIECE_ITEMS = 4096
 FIRST_ITEMS = 256
 """
-A piece has about `PIECE_BYTES`, and at most `PIECE_ITEMS`. The first has `FIRST_ITEMS`, since their size isn't known
-yet.
+The items in the first piece of a container, when their size isn't known yet. Later pieces have about `PIECE_BYTES`, and
+at most `PIECE_ITEMS`.
 """
 
 _LENGTH_BYTES = 8
 _BYTES_PER_VALUE = 16
-"""Writing this many bytes takes about as long as the regular digest of one value."""
+"""For progress reports: writing this many bytes takes about as long as the regular digest of one value."""
 _PLAIN = {type(None), bool, int, float, str, bytes}
 _CONTAINERS: dict[str, Any] = {
     each.__name__: each for each in (list, set, deque, dict, Counter, OrderedDict, defaultdict)
@@ -84,13 +84,13 @@ _CONTAINERS: dict[str, Any] = {
 _FACTORIES: dict[str, Any] = {
     each.__name__: each for each in (int, float, str, bool, bytes, tuple, Decimal, dt.timedelta, *_CONTAINERS.values())
 }
-"""What a `defaultdict` may call."""
+"""The built-in `default_factory` values that a snapshot can store for a `defaultdict`, by name."""
 
 _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder().decode
 
 Column = tuple[list[Any], Sequence[list[Any]]]
-"""What is written for some values, and the values of the columns that follow."""
+"""A batch of values in a snapshot: the array to write, and their items or fields, for the columns that follow."""
 
 
 class Unwritable(ValueError):
@@ -156,7 +156,7 @@ _SCALARS: dict[type, tuple[Callable[[Any], object], Callable[[Any], object]]] = 
     msgspec.UnsetType: (lambda _: None, lambda _: msgspec.UNSET),
     msgspec.msgpack.Ext: (lambda ext: (ext.code, bytes(ext.data)), lambda parts: msgspec.msgpack.Ext(*parts)),
 }
-"""Types without parts: how a value becomes a plain one, and back."""
+"""For each scalar type: a function that converts a value to what msgpack can store, and one that converts it back."""
 _OF_PLAIN = {kind.__name__: back for kind, (_, back) in _SCALARS.items()}
 
 
@@ -179,7 +179,7 @@ def labels(kind: Any) -> list[str]:
 
 class Image:
     """
-    Writes and reads the states of one machine.
+    Serializes the attributes of one machine class for snapshots. `Reader` uses its types to read them back.
 
     :param types: the annotations of the attributes.
     :param others: all annotations of the machine.
@@ -207,14 +207,14 @@ class Image:
         self.labels = {attribute: labels(kind) for attribute, kind in self.types.items()}
 
     def with_names(self, classes: Mapping[str, Any], labels: Mapping[str, list[str]]) -> Image:
-        """Return an image that writes other names of classes, and other `labels`. Both are by attribute."""
+        """Return a copy that writes other class names and `labels`, for a migration. Both are by attribute."""
         other = copy.copy(self)
         other.classes, other.labels = dict(classes), dict(labels)
         return other
 
     def write(self, state: Mapping[str, object]) -> Iterator[bytes]:
         """
-        Yield these attributes in chunks. They must not change meanwhile.
+        Serialize these attributes, and yield the chunks for a snapshot. The values must not change meanwhile.
 
         :raises ValueError: a value can't be stored. The message names the attribute and the value.
         """
@@ -258,7 +258,7 @@ class Image:
 
 @functools.cache
 def image_of(machine: Any) -> Image:
-    """Return the image of a class with all its parts."""
+    """Return the snapshot serializer for a machine class and all its parts."""
     root, *parts = [
         (part.machine, {part.full(name): kind for name, kind in part.attributes.items()}, types_in(part))
         for part in layout_of(machine).parts.values()
@@ -280,7 +280,7 @@ class _Writer:
         self._unfilled: deque[tuple[list[Any], int]] = deque()  # Columns of containers, and how many items they have.
 
     def pieces(self, value: object, classes: Classes) -> Iterator[bytes]:
-        """Yield the pieces of one attribute."""
+        """Serialize one attribute, and yield it in small pieces, so that no step takes long."""
         self._classes = classes
         yield self._piece([value])
         while self._unfilled:
@@ -338,7 +338,9 @@ class _Writer:
 
     def _shared(self, values: list[Any]) -> Column | None:
         """
-        Return a column if some of these mutable objects appear a second time. Otherwise, number them, and return None.
+        Preserve object identity: return a column with back-references if some of these mutable objects are repeated.
+
+        Otherwise, number the objects for later references, and return None.
         """
         known = self._numbers
         new = dict(zip(map(id, values), count(len(known))))
@@ -426,7 +428,7 @@ class _Writer:
 
 
 def _mixed(values: list[Any], cases: Iterable[Hashable]) -> Column:
-    """Divide values into one column for each case."""
+    """Split unlike values into one column for each case, such as their type, and record how to restore their order."""
     numbers: dict[Hashable, int] = defaultdict(count().__next__)
     order = [*map(numbers.__getitem__, cases)]
     parts: list[list[Any]] = [[] for _ in numbers]
@@ -446,12 +448,12 @@ def _member(kind: Any, plain: Any) -> object:
 # -- reading
 
 Reading = Generator[None, list[Any], list[Any]]
-"""Makes the values of a column. Each `yield` gets those of the next column that follows."""
+"""A generator that decodes one column of a snapshot. Each `yield` receives the values of its next child column."""
 
 
 class Reader:
     """
-    Makes a state from chunks, one chunk at a time.
+    Rebuilds a machine's attributes from a snapshot, one chunk at a time.
 
     :param is_upgrade: the snapshot is of an earlier version of the class. So `__post_init__` may have more to add.
     :param is_replayed: an entry of the log causes this read, so the outcome must be that of release 0.5.
@@ -475,7 +477,11 @@ class Reader:
         next(self._steps)
 
     def add(self, chunk: bytes) -> None:
-        """:raises ValueError: the chunk is damaged, or has a class that the machine lacks."""
+        """
+        Decode the next chunk of the snapshot.
+
+        :raises ValueError: the chunk is damaged, or has a class that the machine lacks.
+        """
         data = self._data
         data += chunk
         while (stop := _LENGTH_BYTES + int.from_bytes(data[:_LENGTH_BYTES])) <= len(data):
@@ -487,7 +493,7 @@ class Reader:
 
     def finish(self) -> dict[str, Any]:
         """
-        Return the attributes.
+        Return the restored attributes by name, after the last chunk.
 
         :raises ValueError: chunks are missing.
         """
@@ -498,7 +504,7 @@ class Reader:
         return self._state
 
     def _attributes(self) -> Generator[None, Any, None]:
-        """Read all pieces. Each `yield` gets one."""
+        """Rebuild all attributes. Each `yield` receives the next decoded piece of the snapshot."""
         state, converted, new_enums, types = {}, [], {}, self._image.types
         for name, old_labels in (yield).items():
             self._classes = self._image.classes[name]
@@ -554,7 +560,7 @@ class Reader:
                 length, available = length - taken, available - taken
 
     def _values(self, columns: Iterator[list[Any]]) -> list[Any]:
-        """Return the values of the next column."""
+        """Decode the snapshot's next column, with the columns of its items or fields, and return its values."""
         stack: list[Reading] = []
         while True:
             stack.append(self._column(*next(columns)))

@@ -31,7 +31,7 @@ from txraft.typed.values.encoding import Codec
 
 class Added(NamedTuple):
     """
-    The new attributes of one part.
+    The attributes of one part that this server's class declares, but the cluster's active version still lacks.
 
     :ivar title: the name of the part in messages, such as `Shop.mails`.
     :ivar initial: the initial values of the attributes, as `codec` encodes them.
@@ -50,12 +50,12 @@ class Added(NamedTuple):
 
 class Additions:
     """
-    One replica's additions.
+    Keeps early writes to a newer class's attributes out of the replicated state, until its version is active.
 
     :ivar fills_fields: whether the last digest in this process has left out a new field that may differ from its
         default.
     :ivar lacked_fields: whether the last restored snapshot was written by a class without the new fields.
-    :ivar is_protected: see `protect`.
+    :ivar is_protected: whether `reset` is turned on; see `protect`.
     :ivar collects_writes: whether writes outlast their command, until `drop_writes` or the activation of the version.
     :ivar keeps_writes: whether they outlast that activation, too.
     :ivar early_write: tells an operator which writes were dropped. Empty if there were none, or the version is active.
@@ -70,26 +70,32 @@ class Additions:
         self._written: set[str] = set()
 
     def follow(self, added: Sequence[Added], version: int) -> None:
-        """Set the attributes that the active version lacks. `version` is that of the machine's class."""
+        """Set the attributes to guard: those that the active version lacks. `version` is the running class's."""
         self._added, self._version = added, version
         if not added:
             self.early_write, self._written = "", set()
 
     def protect(self, is_protected: bool) -> None:
         """
-        Turn `reset` on or off. It is off until the log activates code, so that older entries replay as in release 0.3.
+        Turn on or off that `reset` discards writes to attributes that the active version lacks.
+
+        It is off until the log activates code, so that older entries replay as in release 0.3.
         """
         if is_protected:
             self.drop_writes()
         self.is_protected = is_protected
 
     def drop_writes(self) -> None:
-        """Give the new attributes their initial values."""
+        """Discard all writes to the attributes that the active version lacks, by restoring their initial values."""
         for each in self._added:
             vars(each.part).update(each.initial_values())
 
     def activate(self, part: Machine, values: dict[str, Any]) -> None:
-        """Give a part's new attributes the initial values that the leader has logged, unless their writes are kept."""
+        """
+        Initialize a part's new attributes with the `values` that the leader has logged, as they become active.
+
+        With `keeps_writes`, an attribute keeps what earlier commands have written to it.
+        """
         attributes = vars(part)
         for each in self._added if self.keeps_writes else ():
             for name, own in each.initial_values().items() if each.part is part else ():
@@ -99,7 +105,7 @@ class Additions:
         attributes.update(values)
 
     def around(self, run: Callable[[bytes, bool], bytes]) -> Callable[[bytes, bool], bytes]:
-        """Return a function that executes a call as `run` does, and calls `reset` after a command."""
+        """Wrap `run`, which executes a call, so that `reset` discards each command's writes to inactive attributes."""
 
         def run_and_reset(call: bytes, as_command: bool) -> bytes:
             outcome = run(call, as_command)
@@ -110,7 +116,7 @@ class Additions:
         return run_and_reset if self._added else run
 
     def reset(self) -> None:
-        """Give the new attributes their initial values, and note which ones a command had changed."""
+        """Discard a command's writes to attributes that the active version lacks, and note them for a warning."""
         if self.collects_writes:
             return
         for each in self._added if self.is_protected else ():

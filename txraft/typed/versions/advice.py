@@ -1,4 +1,4 @@
-"""Words the refusal of a changed class. Its advice covers all misfits, so that no second refusal follows."""
+"""Builds the error for a class that doesn't fit the stored data. It lists all problems, so one edit can fix them."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ _MIGRATING = "docs/migrations.md#write-a-migration"
 
 
 class Need(Enum):
-    """The least that mends a misfit. A migration mends all of them."""
+    """The smallest remedy for one mismatch between a class and the stored data. A migration fixes any mismatch."""
 
     VERSION = auto()
     VERSION_OR_SCRIPT = auto()
@@ -37,7 +37,9 @@ class Misfit(NamedTuple):
 
 class UnfitClass(WrongVersion):
     """
-    A refusal with advice. Its message is `text`, the command that copies the class `to_copy` if any, and `link`.
+    A class doesn't fit the stored data, and this error says how to fix that.
+
+    Its message is `text`, the command that copies the class `to_copy` if any, and `link`.
 
     :ivar need: completes "this edit needs".
     :ivar config_file: the server's raft.conf, for that command. A caller that knows it sets it.
@@ -59,7 +61,11 @@ def copy_command(arguments: str, config_file: str) -> str:
 
 
 def refusal(misfits: Sequence[Misfit], reference: str, version: int) -> WrongVersion:
-    """Return an error with two sentences, facts and advice, for the class `MODULE:CLASS` and the active version."""
+    """
+    Return the error for a class that doesn't fit the stored data: a sentence of facts, and one of advice.
+
+    `reference` names the class as `MODULE:CLASS`, and `version` is the active version.
+    """
     needs = {each.need for each in misfits}
     # A migration comes with a higher version anyway.
     shown = [each for each in dict.fromkeys(misfits) if each.need is not Need.VERSION or Need.MIGRATION not in needs]

@@ -89,11 +89,11 @@ class Migration:
 
     @property
     def name(self) -> str:
-        """Such as `Bank.from_version_1`."""
+        """The method's name for messages, such as `Bank.from_version_1`."""
         return f"{self.new.__name__}.{self.method.__name__}"
 
     def drops(self, name: str) -> bool:
-        """Return whether `drop` names this attribute, or a part that has it. The name has the part's path."""
+        """Return whether an attribute may be discarded: `drop` has its dotted name, or a part that holds it."""
         return any(name == each or name.startswith(f"{each}.") for each in self.drop)
 
 
@@ -113,13 +113,17 @@ def _reference_to(machine: Any) -> str:
 
 class Lineage:
     """
-    A class, and all earlier classes that its migrations lead to.
+    A machine class, and all earlier classes that it migrates from, directly or in several steps.
 
     :ivar migrations: those of the newest class come first.
     """
 
     def __init__(self, newest: Any) -> None:
-        """:raises TypeError: a migration is declared wrongly, or a class has a type that can't be encoded."""
+        """
+        Collect the earlier classes by following the migrations of `newest`.
+
+        :raises TypeError: a migration is declared wrongly, or a class has a type that can't be encoded.
+        """
         self.newest = newest
         self.migrations: list[Migration] = []
         self._schemas = {newest: _schemas_of(newest)}
@@ -154,7 +158,7 @@ class Lineage:
         return {name: name.removeprefix(prefix) for name in (code.modules if code else ())} | {own: newest}
 
     def class_for(self, active: Mapping[str, Schema]) -> Any:
-        """Like `running`, without its checks."""
+        """Return the class that applies entries while these schemas are active. Unlike `running`, check nothing."""
         return next((each for each in self._classes if version_of(each) >= active[""].version), self.newest)
 
     def running(self, active: Mapping[str, Schema], with_tables: bool = True) -> Any:
@@ -195,7 +199,9 @@ class Lineage:
 
     def require_nothing_revived(self, active: Mapping[str, Schema]) -> None:
         """
-        Refuse a class that would undo a script. Call this only at the end of a log, since release 0.6 allowed that.
+        Refuse a class that would bring back SQL objects that an operator's script has dropped.
+
+        Call this only at the end of a log, since release 0.6 allowed such a class.
 
         :raises WrongVersion: the class still declares what a script has removed.
         """
@@ -208,7 +214,7 @@ class Lineage:
             yield from revived(active[path], self._schemas[machine][path], new_store(machine))
 
     def refusal(self, machine: Any, active: Mapping[str, Schema]) -> WrongVersion:
-        """Return the error for a class that has failed one check. It also has what the other checks would find."""
+        """Return the error for a class that doesn't fit the stored data, with the findings of all checks."""
         from txraft.typed.lint.new_fields import varying_fields
 
         found = [*misfits(self.newest.__name__, self._schemas[machine], active, _obstacles_of(machine))]
@@ -228,7 +234,7 @@ class Lineage:
 
 
 def lineage_of(machine: Any) -> Lineage:
-    """Return the lineage of a class. :raises TypeError: see `Lineage`."""
+    """Return a class together with all earlier classes that it migrates from. :raises TypeError: see `Lineage`."""
     return _lineage_of(machine)
 
 
@@ -278,7 +284,7 @@ def skipped_migrations(machine: Any, version: int) -> Iterator[str]:
 
 def require_no_stripped_migration(machine: Any, version: int) -> None:
     """
-    Refuse older data for a copy made by release 0.6, if `raftctl copy-code` has left out its migration.
+    Refuse to load older data into a copied class whose migration `raftctl copy-code` of release 0.6 has removed.
 
     Such a class doesn't say which version the migration read. So check only the data at the end of a log or in a
     backup: a replay must still pass through the versions that the cluster has left without a migration.
@@ -324,7 +330,11 @@ def _migrations_in(machine: Any) -> list[Migration]:
 
 
 def _orphans_in(machine: Any) -> dict[Any, int]:
-    """Return the migrations of a copy whose old class has been deleted, each with that class's version."""
+    """
+    Return the migrations that can't run because their old class was deleted, each with that class's version.
+
+    Only a class that `raftctl copy-code` has copied can have such migrations.
+    """
     found = {}
     for method in _marked(class_of(machine)):
         if version := inspect.unwrap(method).__globals__.get(OPTIONAL, {}).get(method.__qualname__):

@@ -55,7 +55,7 @@ class Begin(msgspec.Struct, frozen=True, omit_defaults=True, tag="begin"):
 
     :ivar after: the versions that it replaces, by path. If others are active, the entry has no effect.
     :ivar schemas: those of the new class and of its parts, by path.
-    :ivar offer: see `Switching`.
+    :ivar offer: a hash of the migration's code. Only a server with the same hash attempts the migration.
     :ivar renumbered: the methods that get a mark, see `txraft.typed.model.numbering`.
     :ivar incomplete: the commands whose old calls lack a field that each server would fill differently.
     """
@@ -83,7 +83,7 @@ class End(msgspec.Struct, frozen=True, omit_defaults=True, tag="end"):
 
 
 class Pending(msgspec.Struct, frozen=True):
-    """A `Begin` without an `End`. Its index, time and elapsed time are those that the method sees."""
+    """A migration that has begun and not ended. The user's method sees the index and the times of its `Begin` entry."""
 
     position: tuple[int, int, int]
     begin: Begin
@@ -91,7 +91,7 @@ class Pending(msgspec.Struct, frozen=True):
 
 class Switches(msgspec.Struct, frozen=True, omit_defaults=True):
     """
-    What the replicated state knows of migrations.
+    The replicated record of migrations: the pending one, the last successful one, and the last failure.
 
     :ivar index: of the last `End` that has switched the class; 0 if there is none.
     :ivar failed: the offer of the last attempt, if that was abandoned for a `problem`.
@@ -109,7 +109,9 @@ _results = Codec(tuple[str, str, bytes])
 
 class Switching:
     """
-    The migrations of one replica. See `txraft.machine_extras.Switching` for what the node uses.
+    Applies the entries that begin and end a migration, and switches one replica to the new class.
+
+    See `txraft.machine_extras.Switching` for what the node uses.
 
     :param incomplete: returns `Begin.incomplete` for a migration.
     :ivar state: what all servers know about migrations. It is in snapshots.
@@ -140,7 +142,11 @@ class Switching:
         return self._lineage.following(replica.running_class)
 
     def _schemas_of(self, kind: Any) -> dict[str, Schema]:
-        """Return the schemas of a class. If a revision waits for some member, a migration goes on without it."""
+        """
+        Return a class's schemas as a migration would activate them.
+
+        If a new revision of txraft's parts still waits for some member's upgrade, the migration goes on without it.
+        """
         own, active = self._lineage.schemas(kind), self._replica.active
         return own if self._replica.upgrade is None or active is None else without_new_revision(own, active.schemas)
 
@@ -210,7 +216,7 @@ class Switching:
 
     def apply(self, data: bytes, position: tuple[int, int, int]) -> None:
         """
-        Apply a `Begin` or an `End`.
+        Apply an entry that begins or ends a migration.
 
         :raises WrongVersion: the entry switches the class, and this server can't make the state that it names.
         """
@@ -246,7 +252,7 @@ class Switching:
         self._log.info("version {version} of {name} is active", version=replica.version_in_force, name=name)
 
     def run_all(self) -> None:
-        """Activate the newest class at once, outside of a cluster. :raises Exception: see `migrate`."""
+        """Upgrade and migrate to the newest class at once, without a cluster. :raises Exception: see `migrate`."""
         replica = self._replica
         while True:
             self.void()
@@ -287,7 +293,11 @@ class Attempt:
         return made
 
     def _migrate(self, alive: Alive) -> tuple[bytes, list[bytes], str]:
-        """Return the description of the new rows, the chunks of the new attributes, and the digest of both."""
+        """
+        Run the migration on a copy of the state.
+
+        Return the description of the new rows, the chunks of the new attributes, and the digest of both.
+        """
         migration, old, successor = self._migration, self._replica.machine, self._new_replica()
         # The migration destroys the old machine, so it needs a copy. A forked child has one already.
         if os.getpid() == self._pid:
@@ -332,7 +342,7 @@ class Attempt:
         return None if is_dropped else rows
 
     def run(self) -> None:
-        """Do at once what `compute` and `load` do. :raises BaseException: see `migrate`."""
+        """Run the migration and load its result, at once and in this process. :raises BaseException: see `migrate`."""
         described, chunks, digest = self._migrate(lambda: None)
         for _ in self._load(chunks, digest, described):
             pass
@@ -398,9 +408,7 @@ def _unshared(machine: Machine, kind: Any) -> list[object]:
 
 
 def _now_and_then(alive: Alive) -> Callable[[int], None]:
-    """
-    Return a `progress` for a digest that calls `alive` only now and then. That call costs more than a record's digest.
-    """
+    """Return a progress callback that throttles the heartbeat `alive`, which costs more than hashing a record."""
     left = PIECE_ITEMS
 
     def progress(count: int) -> None:
@@ -414,7 +422,7 @@ def _now_and_then(alive: Alive) -> Callable[[int], None]:
 
 
 def _copy_of(old: Any, newest: Any) -> str:
-    """Return the module of an old class. For `shop_v1.shop.machine`, as `raftctl copy-code` makes it, `shop_v1`."""
+    """Return the module or package with an old class: `shop_v1` for `shop_v1.shop.machine` from `raftctl copy-code`."""
     module, original = (title_of(each).rpartition(".")[0] for each in (old, newest))
     package = module.removesuffix(f".{original}")
     return package if getattr(sys.modules.get(package), old.__name__, None) is old else module
@@ -450,7 +458,11 @@ def _storable(text: str) -> str:
 
 
 def _migration_for(lineage: Lineage, running: Any, version: int, begin: Begin) -> Migration:
-    """:raises WrongVersion: these classes can't repeat a migration that the log has."""
+    """
+    Return the migration that this server must run to replay a `Begin` entry.
+
+    :raises WrongVersion: these classes can't repeat a migration that the log has.
+    """
     migration = lineage.between(running, lineage.running(begin.schemas, with_tables=False))
     if migration is None:
         raise WrongVersion(
@@ -505,9 +517,10 @@ def require_log_fit(
     lineage: Lineage, active: ActiveVersion | None, switches: Switches, log: Iterable[tuple[int, bytes]]
 ) -> list[dict[str, Schema]]:
     """
-    Return the schemas that may be active after the log, by path. This compares no tables.
+    Check that this server's classes can replay each change of version in a log. This compares no SQL tables.
 
-    Only the rows tell whether a script has failed despite its trial. So there may be several, the most likely first.
+    Return the schemas that may be active after the log, by path. There may be several candidates, the most likely
+    first, because only the rows tell whether an SQL script has failed despite its dry run.
     """
     possible = [active.schemas if active else {}]
     steps = []
@@ -537,7 +550,11 @@ def require_log_fit(
 def changes_of_version(
     schemas: dict[str, Schema], switches: Switches, log: Iterable[tuple[int, bytes]]
 ) -> Iterator[tuple[dict[str, Schema], Begin | Script | None]]:
-    """Yield the declared schemas after each change in a log, with its entry if it is a migration or a script."""
+    """
+    Scan a log for upgrades, migrations and SQL scripts that change tables, without applying any of them.
+
+    For each, yield the declared schemas after it, and its `Begin` or `Script`; None for an upgrade.
+    """
     pending = (switches.pending.position[0], switches.pending.begin) if switches.pending else None
     for index, data in log:
         versions = {path: each.version for path, each in schemas.items()}

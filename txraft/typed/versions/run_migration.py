@@ -29,7 +29,7 @@ Alive = Callable[[], None]
 
 def migrate(migration: Migration, old: Machine, new: Machine, alive: Alive) -> list[bytes]:
     """
-    Give a new machine its state, and return that as the chunks of an image.
+    Run a migration, which fills `new` from `old`. Return the new state as the chunks of a snapshot.
 
     :param old: the old machine. The migration destroys it, so pass a copy.
     :param alive: called after each step, except in the user's method.
@@ -82,7 +82,7 @@ def _read(image: Image, chunks: Iterable[bytes], alive: Alive, is_upgrade: bool 
 
 
 def carried_by(migration: Migration) -> list[str]:
-    """Return the attributes that a migration carries over, by their names with the path."""
+    """Return the dotted names of the attributes that a migration copies automatically, since their types still fit."""
     new_parts, found = layout_of(migration.new).parts, []
     for path, part in layout_of(migration.old).parts.items():
         if path in new_parts:
@@ -123,14 +123,14 @@ def _class_fits(new: Any, old: Any) -> bool:
 
 
 def _own_attributes(part: Part) -> set[str]:
-    """Return the attributes that one of txraft's classes declares."""
+    """Return the attributes of a part that txraft's built-in classes declare, as opposed to the user's subclass."""
     ours = [each for each in part.machine.__mro__ if str(each.__module__).startswith(OWN_PARTS)]
     return {name for each in ours for name in inspect.get_annotations(each)} & part.attributes.keys()
 
 
 class _Translation:
     """
-    Writes values so that the new class reads them. An object of an old class gets the name of the new one.
+    Serializes state in a migration so that objects of old classes are read back as the new classes of the same names.
 
     :ivar has_translated: whether there was such an object.
     """
@@ -143,7 +143,7 @@ class _Translation:
         self._image = new.with_names({name: _Names(self, each) for name, each in new.classes.items()}, labels)
 
     def write(self, state: Mapping[str, object]) -> Iterator[bytes]:
-        """See `Image.write`."""
+        """Yield these attributes as snapshot chunks that the new class can read. See `Image.write`."""
         return self._image.write(state)
 
 
@@ -177,7 +177,7 @@ class _Names:
         raise Unwritable(f"a {title_of(kind)}, but {why}; {advice} in {translation.migration.name}")
 
     def _is_new(self, kind: type) -> bool:
-        """Return whether a snapshot can name this class when the old file has gone."""
+        """Return whether a class belongs to the new code, so that snapshots can name it without the old file."""
         if self._new.declares(kind):
             return True
         old, new = (
@@ -198,7 +198,7 @@ def _types_fit(new: Any, old: Any) -> bool:
 
 
 def _run(migration: Migration, old: Machine, new: Machine) -> set[str]:
-    """Call the method. Return the attributes of the old machine that it has read."""
+    """Call the user's migration method. Return the old attributes that it has read, to detect data loss."""
     read: set[str] = set()
     layout, old_parts, new_parts = layout_of(migration.old), parts_in(old), parts_in(new)
     for path, part in old_parts.items():
@@ -258,7 +258,7 @@ def _take_part(migration: Migration, source: str, old: dict[str, Machine], path:
 
 def _empty_and_named(migration: Migration, state: Mapping[str, object]) -> set[str]:
     """
-    Return the empty attributes that the method's code names.
+    Return the old attributes that are exempt from the check for data loss: empty ones that the migration's code names.
 
     They needn't be read: the method may use them only inside of a loop that has nothing to do.
     """

@@ -38,11 +38,11 @@ from txraft.typed.versions.scripts import has_had_tables, objects_in, scripted_i
 PART = "part"
 
 Obstacles = Callable[[str, str, str], Sequence[str]]
-"""See `Store.obstacles`."""
+"""A function that returns why an upgrade can't change one SQL schema into another. See `Store.obstacles`."""
 
 
 class Method(msgspec.Struct, frozen=True, array_like=True):
-    """A command or query."""
+    """The signature of a command or query, as a `Schema` stores it."""
 
     is_command: bool
     parameters: tuple[Parameter, ...]
@@ -70,7 +70,11 @@ class Schema(msgspec.Struct, frozen=True):
 
     @property
     def revision(self) -> int:
-        """See `txraft.typed.model.revisions`."""
+        """
+        txraft's own version number for a built-in part, apart from the user's `version`.
+
+        See `txraft.typed.model.revisions`.
+        """
         return int(_any.decode(self.constants[REVISION])) if REVISION in self.constants else 1
 
     def is_ahead_of(self, other: Schema) -> bool:
@@ -80,7 +84,7 @@ class Schema(msgspec.Struct, frozen=True):
 
 class Upgrade(msgspec.Struct, frozen=True, omit_defaults=True):
     """
-    An entry that activates a version.
+    A log entry that activates a version of the user's class on all servers.
 
     :ivar after: the version that it replaces, or 0. If another one is active, the entry has no effect.
     :ivar state: the initial values of the attributes that the previous version lacks. They are in the entry so that all
@@ -107,7 +111,7 @@ class Upgrade(msgspec.Struct, frozen=True, omit_defaults=True):
 
 class ActiveVersion(msgspec.Struct, frozen=True, omit_defaults=True):
     """
-    The active version.
+    The replicated record of the version that the cluster runs: its schemas, and the calls that it accepts.
 
     :ivar calls: the tags of the calls that the servers accept, see `txraft.typed.calls.methods`. The tags of earlier
         versions are included, because old clients still use them.
@@ -152,7 +156,11 @@ def schema_of(machine: Any, path: str = "") -> Schema:
 
 
 def without_new_revision(own: Mapping[str, Schema], active: Mapping[str, Schema]) -> dict[str, Schema]:
-    """Return the schemas `own`, with no revision that a member of release 0.5 or later may lack."""
+    """
+    Return the schemas `own`, with the revision of txraft's parts lowered to one that every member supports.
+
+    That is the active revision, or that of release 0.5 if it is higher.
+    """
     most = max([OF_0_5, *(each.revision for each in active.values())])
     lowered = {REVISION: _any.encode(most)}
     return {
@@ -218,7 +226,7 @@ def misfits(
     name: str, own: Mapping[str, Schema], active: Mapping[str, Schema], obstacles: Obstacles | None
 ) -> Iterator[Misfit]:
     """
-    Yield what keeps a class with the schemas `own` from taking over the data of the schemas `active`, both by path.
+    Yield each reason why a class with the schemas `own` can't take over data with the schemas `active`, both by path.
 
     :param obstacles: returns the changes of tables that a higher version can't make. None: don't compare the tables.
     :raises WrongVersion: the class or txraft is older than the data.
@@ -311,7 +319,7 @@ def _reads_calls(new: Method, old: Method) -> bool:
 
 
 def _contrast(old: Schema, new: Schema, name: str, show: Callable[[Schema, str, Notation], str]) -> list[str]:
-    """Return how a method or an attribute has changed, and how the classes in its types have."""
+    """Describe for an error message how a method or an attribute, and the classes in its types, have changed."""
     before, after = _notation_of(old), _notation_of(new)
     was, now = show(old, name, before), show(new, name, after)
     inner = [*before.changes_to(after)]

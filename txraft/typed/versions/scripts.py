@@ -24,16 +24,18 @@ if TYPE_CHECKING:
     from txraft.typed.versions.schemas import Schema
 
 SCRIPTED = "sql scripted"
-"""The key of `Scripted` in `Schema.constants`. It is absent while no script has a part in the tables."""
+"""The key of `Scripted` in `Schema.constants`. It is absent while the tables owe nothing to an operator's script."""
 
 Row = tuple[Any, ...]
 
 
 class Keys(IntEnum):
     """
-    How a script's next statements treat foreign keys. Before the first of these, they are off in a script with DDL.
+    A step of an SQL script that sets how the following statements check foreign keys.
 
-    Release 0.6 can't decode an entry that has one. So it stops, and never applies that entry with other rules.
+    In a script with DDL, the checks are off until the first such step.
+
+    Release 0.6 can't decode an entry that has such a step. So it stops, and never applies that entry with other rules.
     """
 
     OFF = 0
@@ -45,18 +47,18 @@ class Keys(IntEnum):
 
 
 Step = tuple[int, str | Keys]
-"""A line number, and a statement or a setting of the foreign keys."""
+"""One step of an SQL script: a line number, and a statement or a setting of the foreign keys."""
 
 
 class Script(msgspec.Struct, frozen=True, omit_defaults=True):
     """
-    An entry that runs statements in one transaction.
+    A log entry that runs an operator's SQL statements in one transaction.
 
     :ivar statements: each with the line at which it begins; 0 if errors shall name no line.
     :ivar rows: if there are any, the only statement runs once with each of them as its parameters.
     :ivar first_row: the number that errors give to the first of them.
-    :ivar before: the `digest_of_tables` at the trial. With other tables, the entry fails.
-    :ivar after: the schema that the trial has left. Like `before`, it is empty if the script changes only rows.
+    :ivar before: the `digest_of_tables` at the script's dry run. With other tables, the entry fails.
+    :ivar after: the schema that the dry run has left. Like `before`, it is empty if the script changes only rows.
     """
 
     statements: list[Step]
@@ -85,7 +87,7 @@ def script_in(entry: bytes) -> Script:
 
 class Scripted(msgspec.Struct, frozen=True, omit_defaults=True):
     """
-    The past of the tables.
+    The history of a database's schema under operators' scripts. It lets a class from before a script still run.
 
     :ivar declared: the schema of the class that has activated the version.
     :ivar digests: the `digest_of_tables` of each schema that a class may declare.
@@ -99,7 +101,7 @@ class Scripted(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 def scripted_in(schema: Schema) -> Scripted:
-    """Return the past of a `Database`, also if no script has changed it."""
+    """Return the history of a `Database`'s schema. If no script has changed it, that is only the current schema."""
     if SCRIPTED in schema.constants:
         return decode(schema.constants[SCRIPTED], type=Scripted)
     return Scripted(sql_in(schema), [digest_of_tables(schema)])
@@ -117,7 +119,9 @@ def objects_in(schema: Schema) -> dict[str, str]:
 
 
 def digest_of_tables(schema: Schema) -> str:
-    """Return a hash of the definitions. Entries and snapshots have it, so never change it."""
+    """
+    Return a hash of a `Database`'s SQL definitions. Entries and snapshots store it, so never change how it is made.
+    """
     return hashlib.blake2b(encode(objects_in(schema)), digest_size=12).hexdigest()
 
 
@@ -127,7 +131,7 @@ def has_had_tables(active: Schema, own: Schema) -> bool:
 
 
 def differences(active: Schema, own: Schema) -> list[str]:
-    """Return a text for each object that a class declares otherwise than the database has it."""
+    """Return a message for each SQL object, such as a table, that differs between a class and the database."""
     found, declared, texts = objects_in(active), objects_in(own), []
     for key in sorted(found | declared):
         if key not in declared:
@@ -140,14 +144,16 @@ def differences(active: Schema, own: Schema) -> list[str]:
 
 
 def after_script(active: Schema, sql: str, store: Store) -> Schema:
-    """Return the schema of a `Database` whose tables a script has made into those of `sql`."""
+    """Return a `Database`'s new `Schema`, with its history, after a script has changed the SQL schema to `sql`."""
     past = scripted_in(active)
     dropped = store.elements(sql_in(active)).union(past.dropped) - store.elements(sql) - store.elements(past.declared)
     return _with_tables(active, sql, Scripted(past.declared, past.digests, sorted(dropped)), store)
 
 
 def revived(active: Schema, own: Schema, store: Store) -> Iterator[Misfit]:
-    """Yield what a script has removed, and an upgrade to the `Database` of `own` would bring back."""
+    """
+    Yield a problem for each SQL object that an operator's script has removed, and an upgrade to `own` would restore.
+    """
     if SCRIPTED not in active.constants or has_had_tables(active, own):
         return
     past, sql = scripted_in(active), sql_in(active)
@@ -160,7 +166,9 @@ def revived(active: Schema, own: Schema, store: Store) -> Iterator[Misfit]:
 
 def after_upgrade(before: Mapping[str, Schema], new: Mapping[str, Schema], store: Store) -> dict[str, Schema] | None:
     """
-    Return the schemas that an upgrade activates, by path. What scripts have made stays, unless a class has declared it.
+    Return the schemas that an upgrade activates, by path.
+
+    SQL objects that operators' scripts have made are kept, unless a class has declared them.
 
     None: the upgrade has no effect, since a script has come between the leader's check and its entry.
     """

@@ -20,17 +20,17 @@ from txraft.typed.calls.prefixes import FLOOR
 from txraft.typed.model.machine import Machine, is_txrafts
 
 MAX_FLOOR = 2**53 - 2**50
-"""JavaScript and Lua count exactly up to 2**53. Only a clock that is set beyond the year 2219 gets here."""
+"""The highest floor, since JavaScript and Lua count exactly only to 2**53. A clock reaches it after the year 2219."""
 
 
 class Floor(msgspec.Struct, frozen=True, array_like=True):
-    """The last floor, and the cluster that has logged it. It is replicated state."""
+    """The replicated lower bound for new tokens and ids after a restore, and the cluster that has logged it."""
 
     cluster_id: str = ""
     value: int = 0
 
     def after(self, entry: bytes, time_ms: int) -> Floor:
-        """Return the floor after an entry. Only the first entry of a cluster counts."""
+        """Return the lower bound after applying a `FLOOR` entry. Only the first such entry of each cluster counts."""
         cluster_id = entry[len(FLOOR) :].decode()
         if cluster_id == self.cluster_id:
             return self
@@ -38,7 +38,9 @@ class Floor(msgspec.Struct, frozen=True, array_like=True):
 
     def raise_counters(self, parts: Iterable[Machine]) -> None:
         """
-        Raise the parts' counters to the floor. Call this again for new parts, since the lost history may have had them.
+        Raise the parts' counters of tokens and ids to this bound, so that none is issued twice after a restore.
+
+        Call this again for new parts, since the lost history may have had them.
         """
         for part in parts:
             if self.value and has_counters(type(part)):
