@@ -1,4 +1,4 @@
-"""`load_backup`: the state in a backup as an ordinary object."""
+"""`load_backup`: loads the state in a backup file into an ordinary object, without a server."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def load_backup(machine: type[M], path: str | os.PathLike[str]) -> M: ...
 def load_backup(machine: object, path: str | os.PathLike[str], options: dict[str, str] | None = None) -> Any: ...
 def load_backup(machine: Any, path: str | os.PathLike[str], options: dict[str, str] | None = None) -> Any:
     """
-    Return an ordinary object of a class with the state in a file of `raftctl backup`. It needs no server.
+    Load a file from `raftctl backup` into an ordinary object of the class `machine`. This needs no server.
 
     If the backup is of an earlier version, this runs the migrations as the servers would. So use it to test a migration
     on real data, or to export data. If a migration raises an exception, this function raises it, too.
@@ -62,7 +62,7 @@ def _load_plugin(plugin: IStateMachinePlugin, path: str, options: dict[str, str]
 
 
 def load_replica(machine: type[Machine], path: str, directory: str) -> TypedStateMachine:
-    """Like `load_backup`, but return a replica. It keeps the rows of a `Database` in this directory."""
+    """Load a backup like `load_backup`, but return a replica. It keeps the rows of a `Database` in `directory`."""
     replica = TypedStateMachine(machine)
     if replica.txraft_files is not None:
         # The rows may not fit into the memory, least of all twice for a migration.

@@ -36,8 +36,9 @@ class BugLog:
 
     The server that answers a call logs the traceback. The others log one sentence, once for each failing source line.
 
-    :param module: that of the machine. Its package is no library, wherever it is installed.
-    :ivar is_awaited: see `MachineExtras.answer_for`. None: this replica is no server's, and logs no tracebacks.
+    :param module: the module of the user's class. Its package never counts as a library, wherever it is installed.
+    :ivar is_awaited: returns whether a client of this server waits for the entry at an index; see
+        `MachineExtras.answer_for`. None: no server runs this replica, so it logs no tracebacks.
     """
 
     _log = Logger()
@@ -90,7 +91,9 @@ class BugLog:
 
     def admit(self, bug: Hashable, ago_s: float = 0.0) -> bool:
         """
-        Return whether the rate limit allowed a traceback of this bug `ago_s` seconds ago. If so, restart the limit.
+        Return whether the rate limit allows a traceback of this bug in the log. If so, begin the next pause.
+
+        :param ago_s: decide as of this many seconds ago, for a traceback that a forked child has logged.
         """
         if is_due := self._is_due(bug, ago_s):
             self._due_s[bug] = monotonic() + (DEVELOPMENT_PAUSE_S if development.is_on else PAUSE_S)
@@ -153,7 +156,7 @@ def _bug_in(outcome: bytes) -> Hashable:
 
 
 def _plain_text(error: BaseException) -> str:
-    """Return about what `str` would, but run none of the user's code."""
+    """Return an exception's message, much as `str` would, but without running any of the user's code."""
     show = repr if isinstance(error, KeyError) else str
     return ", ".join(show(each) if type(each) in _PLAIN else f"<{type(each).__name__}>" for each in error.args)
 

@@ -1,5 +1,5 @@
 """
-What one server notices about the calls of a typed machine: a count for each method.
+Statistics of a typed machine on one server: how often each method has run, and for how long.
 
 None of it is replicated state. It begins anew at each start, and no outcome of a call depends on it.
 """
@@ -16,11 +16,14 @@ from txraft.typed.calls.prefixes import PACK
 TIMED_PER_SECOND = 1000
 """Up to this many calls of a method are timed in each second. Further calls are sampled."""
 SAMPLE_EVERY = 61
-"""Then one call in this many is timed. It is a prime, so that a periodic workload doesn't always show the same call."""
+"""
+Beyond `TIMED_PER_SECOND`, one call in this many is timed. It is a prime, so that a periodic workload doesn't always
+show the same call.
+"""
 RECENT_WEIGHT = 1 / 8
-"""How much the last timed call counts in `Count.recent_s`."""
+"""The weight of the last timed call in the moving average `Count.recent_s`."""
 UNKNOWN_US = 5000
-"""The estimate for a method that hasn't run yet."""
+"""The assumed duration, in microseconds, of a method that hasn't run yet."""
 MAX_STARTS = 4096
 
 
@@ -56,12 +59,12 @@ class Count:
 
     @property
     def share(self) -> float:
-        """The share of the last second or two that this method has taken. It fades when the calls end."""
+        """The fraction of the last second or two that was spent in this method. It fades when the calls end."""
         began_s, seconds = self._marks[0] if self._marks[0][0] else self._marks[1]
         return (self.seconds - seconds) / max(perf_counter() - began_s, 1)
 
     def timed(self, began_s: float) -> None:
-        """Record the end of a call that began at this `perf_counter`."""
+        """Record the duration of a call that has just ended. `began_s` is the `perf_counter` at its start."""
         seconds = perf_counter() - began_s
         self.seconds += seconds * self._stride
         self.recent_s += (seconds - self.recent_s) * (RECENT_WEIGHT if self._up_to_timed else 1)
@@ -75,7 +78,7 @@ class Count:
 
 class RecentTimes:
     """
-    The `CallTimes` of a replica, for `txraft.frontend.admission`.
+    Estimates from recent calls how long a call will take. It is the `CallTimes` for `txraft.frontend.admission`.
 
     :param counts: returns the counts of the active version, by name.
     """
@@ -87,7 +90,7 @@ class RecentTimes:
         self._by_start: dict[bytes, Count] = {}
 
     def estimate_us(self, call: bytes) -> int:
-        """See `CallTimes`. A call that no method fits costs next to nothing."""
+        """Return the expected duration of a call, in microseconds. An unknown method costs next to nothing."""
         # Not in the headers of the array and the name, where a length can look like a slash.
         start = call[: call.find(b"/", 3, 300) + 1]
         if (count := self._by_start.get(start)) is None:
@@ -101,7 +104,7 @@ class RecentTimes:
         return int(count.recent_s * 1e6) + 1 if count.seconds else UNKNOWN_US
 
     def average_us(self, calls: list[bytes]) -> int:
-        """See `CallTimes`."""
+        """Return the average expected duration of these calls, in microseconds."""
         # Most groups call one method. The lowest and the highest call show that, in a fraction of the time of a loop.
         first = min(calls)
         if max(calls).startswith(first[: first.find(b"/", 3, 300) + 1] or first):
@@ -115,6 +118,6 @@ class RecentTimes:
             return None
 
     def busiest(self) -> str:
-        """See `CallTimes`."""
+        """Return the name of the method that has lately taken the most time; empty if none has run."""
         called = [each for each in self._counts().values() if each.seconds]
         return max(called, key=lambda each: each.share).name if called else ""

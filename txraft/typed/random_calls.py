@@ -47,7 +47,7 @@ def invent_value(kind: kinds.Type, rng: random.Random) -> Any:
 
 
 def _invent(kind: Any, rng: random.Random, depth: int) -> Any:
-    """Return a value that encodes as one of this type."""
+    """Return random plain data that encodes like a value of this type."""
 
     def inner(kind: Any) -> Any:
         return _invent(kind, rng, depth + 1)

@@ -1,5 +1,5 @@
 """
-A standby passes the requests of its typed clients to the leader. So does a quarantined server.
+Forwards the requests of typed clients to the leader, while this server is a standby or is quarantined.
 
 The standby's `Welcome` names the leader, so most clients go there after their first request. Others stay, such
 as those behind a load balancer. To them, the standby looks like any follower, so they may have any release.
@@ -43,7 +43,7 @@ from txraft.typed.calls.wire import (
 
 class Relayed(msgspec.Struct, array_like=True):
     """
-    A message to the leader. Its replies are the frames that a client would get.
+    A client's request that is forwarded to the leader. Its replies are the frames that the client would get.
 
     :ivar user: the name of the client's user; empty if the client hasn't logged in.
     """
@@ -53,14 +53,14 @@ class Relayed(msgspec.Struct, array_like=True):
 
 
 class Relay:
-    """Finds the server that answers this server's typed clients."""
+    """Decides whether this server forwards its typed clients' requests to the leader, and opens the tunnel for that."""
 
     def __init__(self, host: Host) -> None:
         self._host = host
         self._upstreams: dict[str, Upstream] = {}
 
     def upstream(self) -> Upstream | None:
-        """Return where to pass a request that arrives now. None: this server answers or refuses it."""
+        """Return the link on which to forward a request to the leader. None: this server answers or refuses it."""
         refusal, tunnels = self._host.why_not_serving(), self._host.typed_tunnels
         if not isinstance(refusal, Quarantined) or refusal.leader_id is None or tunnels.is_too_old(refusal.leader_id):
             return None
@@ -71,7 +71,7 @@ class Relay:
 
 
 class Upstream:
-    """The requests that this standby has passed to one server."""
+    """Forwards clients' requests through a tunnel to one server, and matches the replies to the pending requests."""
 
     def __init__(self, tunnel: Tunnel) -> None:
         self.tunnel = tunnel
@@ -81,7 +81,11 @@ class Upstream:
         tunnel.on_message, tunnel.on_tick, tunnel.on_closed = self._receive, self._tick, self._closed
 
     def ask(self, user: str, request: Any, on_unchanged: Callable[[], object] = lambda: None) -> Deferred[Any]:
-        """Fire with the reply to a request. The caller must correct its id. Cancel the Deferred to end a watch."""
+        """
+        Forward a request, and fire with its reply. Cancel the Deferred to end a watch.
+
+        The request travels under a new id, so the caller must put the client's id back into the reply.
+        """
         if self.tunnel.outgoing_bytes >= FULL_BYTES:
             return succeed(
                 Refused(0, Reason.OVERLOADED, f"too many requests are on their way to {self.tunnel.peer_id}")

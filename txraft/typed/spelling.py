@@ -1,4 +1,4 @@
-"""The entries of a typed machine as people read them, at full length, for `raftctl log`."""
+"""Formats the log entries of a typed machine for people, at full length, for `raftctl log`."""
 
 from __future__ import annotations
 
@@ -22,12 +22,12 @@ from txraft.typed.versions.scripts import script_in
 _SECRET = re.compile(r"(password|passwd|passphrase|secret|token|(api|secret|private)[-_]?key)(_hash)?$", re.IGNORECASE)
 
 _Place = tuple[str, kinds.Type | None]
-"""A name and a type that a value may have. A union gives it several."""
+"""A name and a type that a value may have, to decide whether it is a secret. A value in a union has several."""
 
 
 class Spelling:
     """
-    Also spells the calls of earlier versions, since it needs no class for that.
+    Formats log entries for `raftctl log`. This needs no class, so it also works for the calls of earlier versions.
 
     The active class only says which parameters and fields have a name such as `password`. Their texts are hidden.
     """
@@ -37,7 +37,7 @@ class Spelling:
 
     def spell(self, command: bytes) -> list[str]:
         """
-        Return what an entry does, or each call of a pack. The texts may have control characters.
+        Describe a log entry, with one text for each call if it has several. The texts may have control characters.
 
         :raises ValueError: these bytes are no entry of a typed machine.
         """
@@ -66,7 +66,11 @@ class Spelling:
 
 
 def _places_in(places: Sequence[_Place], step: Any) -> Iterator[_Place]:
-    """Yield what the types say of a value's item with this key or index. A call has no names for an array's fields."""
+    """
+    Yield the names and types that a value's item at this key or index may have, so that secrets can be found.
+
+    If a record is encoded as an array, only its type has the names of its fields.
+    """
     yield str(step), None
     # Each type only once, or a recursive union would multiply at each level.
     for kind in {id(one): one for _, each in places for one in alternatives(each)}.values():

@@ -78,7 +78,10 @@ BUGS = (AssertionError, AttributeError, NameError, NotImplementedError, TypeErro
 @implementer(IMachineWithParts, IProposingMachine)
 class TypedStateMachine(MachineExtras):
     """
-    A replica of a typed machine. `apply` and `query` take calls, and return outcomes, see `txraft.typed.calls.methods`.
+    Runs a user's `Machine` as the state machine of a Raft node.
+
+    `apply` and `query` take encoded calls, and return outcomes: encoded results or exceptions.
+    `txraft.typed.calls.methods` has both formats.
 
     The first entry must be the machine's `upgrade`, which activates its first version. `RaftNode` appends that entry.
 
@@ -88,7 +91,7 @@ class TypedStateMachine(MachineExtras):
         it.
     :ivar counts: a `Count` for each active command and query, by its name with the path.
     :ivar upgrade: see `IVersionedMachine`. This entry activates the running class, which may be an old one.
-    :ivar floor: see `txraft.typed.versions.token_floor`.
+    :ivar floor: the lower bound for tokens and ids after a restore; see `txraft.typed.versions.token_floor`.
     :ivar transactions: None unless the active version has a `Database`.
     """
 
@@ -108,7 +111,11 @@ class TypedStateMachine(MachineExtras):
     _run: Callable[[bytes, bool], bytes]
 
     def __init__(self, machine: type[Machine]) -> None:
-        """:raises TypeError: a method or an attribute has a type that can't be encoded, or there is no method."""
+        """
+        Make a replica of this class, with its initial state.
+
+        :raises TypeError: a method or an attribute has a type that can't be encoded, or there is no method.
+        """
         made = make(machine)
         self.bug: tuple[BaseException, list[str]] | None = None
         self.counts: dict[str, Count] = {}
@@ -139,7 +146,9 @@ class TypedStateMachine(MachineExtras):
 
     def apply(self, first_index: int, commands: Sequence[bytes], time_ms: int) -> list[bytes]:
         """
-        See `IStateMachine`. A command is a call, or a pack of calls (`txraft.typed.calls.packs`).
+        Apply committed commands, and return the encoded result or exception of each. See `IStateMachine`.
+
+        A command is a call, or a pack of calls (`txraft.typed.calls.packs`).
 
         :raises WrongVersion: an entry activates a version that this server's class can't replace.
         """
@@ -199,7 +208,7 @@ class TypedStateMachine(MachineExtras):
         return encode_outcomes(outcomes)
 
     def _decode_all(self, calls: list[bytes]) -> list[Any]:
-        """Decode the calls of a pack in one step, for speed. Return an empty list if one is long or fails to decode."""
+        """Decode all calls of one entry at once, for speed. Return an empty list if one is long or fails to decode."""
         if max(map(len, calls), default=0) > MAX_DEPTH:
             return []
         try:
@@ -221,7 +230,7 @@ class TypedStateMachine(MachineExtras):
         return place_of(self, self._version, request)
 
     def _transact(self, data: bytes, as_command: bool) -> bytes:
-        """Do what `_carry_out` does, for a machine with a `Database`."""
+        """Execute a call on a machine with a `Database`: a command in a transaction, or a query with a timeout."""
         transactions: Any = self.transactions
         if not as_command:
             return self._read(transactions, data)
@@ -263,7 +272,7 @@ class TypedStateMachine(MachineExtras):
         return unfinished
 
     def finish_query(self, request: bytes, limit_s: float) -> bytes:
-        """See `txraft.machine_extras.Finisher`."""
+        """Run an interrupted query again with a longer timeout, in a forked child. See `Finisher`."""
         with self.transactions.store.patient(limit_s) if self.transactions else contextlib.nullcontext():
             outcome = self.query(request)
         if isinstance(outcome, Unfinished):
@@ -275,7 +284,11 @@ class TypedStateMachine(MachineExtras):
         return outcome
 
     def query_ended(self, request: bytes, answer: bytes | Exception, seconds: float) -> bytes:
-        """See `txraft.machine_extras.Finisher`."""
+        """
+        Record the time and any error of a query that was passed to a child, and return its encoded answer.
+
+        See `txraft.machine_extras.Finisher`.
+        """
         outcome = encode_error(answer) if isinstance(answer, Exception) else answer
         if (count := self._count_of(request)) is not None:
             count.errors += outcome[:1] != b"="
@@ -288,7 +301,7 @@ class TypedStateMachine(MachineExtras):
         return self.counts.get(name_of_call(request))
 
     def _repair(self, sql: bytes) -> bytes:
-        """Run an operator's statement. The outcome has the number of changed rows."""
+        """Run an operator's SQL statement in a transaction. Return the encoded number of changed rows, or the error."""
         forget_entry(self.machine)
         try:
             if self.transactions is None:
@@ -298,7 +311,11 @@ class TypedStateMachine(MachineExtras):
             return encode_error(error.with_traceback(None))
 
     def _run_script(self, script: Script) -> bytes:
-        """Like `_repair`. The outcome also has the index of the entry."""
+        """
+        Run an operator's SQL script in a transaction, and record any change of the schema.
+
+        Return the encoded number of changed rows and the index of the entry, or the error.
+        """
         forget_entry(self.machine)
         active, stored = self.active, self.transactions
         try:
@@ -316,7 +333,11 @@ class TypedStateMachine(MachineExtras):
         return b"=%d %d" % (changed, self.position[0])
 
     def _carry_out(self, data: bytes, as_command: bool, is_unwrapped: bool = False, call: Any = None) -> bytes:
-        """Return the outcome of a call. `call` is the decoded `data`, if the caller has that already."""
+        """
+        Decode and execute a call, and return its encoded result or exception.
+
+        `call` is the decoded `data`, if the caller has that already.
+        """
         attributes = self.machine.__dict__
         # Most commands use none of these three attributes. To look first is faster than to call `forget_entry` each
         # time.
@@ -361,7 +382,7 @@ class TypedStateMachine(MachineExtras):
                 its_count.timed(began_s)
 
     def _fail(self, error: BaseException, count: Count | None) -> bytes:
-        """Return the outcome of a call that has raised an exception. `count` is None if its method hasn't run."""
+        """Count and encode a call's exception, and log likely bugs. `count` is None if the method hasn't run."""
         self._sums.may_have_errors = True
         if isinstance(error, BUGS):
             self._record_bug(error)
@@ -389,7 +410,7 @@ class TypedStateMachine(MachineExtras):
         self.bug_log.is_awaited = is_awaited
 
     def _refuse(self, data: bytes, error: BaseException, is_unwrapped: bool) -> bytes:
-        """Return the outcome of a call that can't be decoded. Servers with another version return the same."""
+        """Return the encoded error for a call that can't be decoded. Servers with another version return the same."""
         self._sums.may_have_errors = True
         try:
             tag = (TAG.decode_exactly(data) if is_unwrapped else TAG.decode(data)).tag
@@ -418,7 +439,7 @@ class TypedStateMachine(MachineExtras):
 
     @property
     def next_timer_ms(self) -> int | None:
-        """See `ITimedStateMachine`."""
+        """The elapsed time at which the next timer is due, or None. See `ITimedStateMachine`."""
         may_wake = self._version.waking and self.switching.state.pending is None
         return self._scheduler.next_dues().elapsed_ms if may_wake else None
 
@@ -431,7 +452,7 @@ class TypedStateMachine(MachineExtras):
         return self._scheduler.failing(elapsed_ms)
 
     def advance(self, index: int, time_ms: int, elapsed_ms: int) -> None:
-        """See `ITimedStateMachine`."""
+        """Move the machine's clocks to an entry's time, and fire the timers that are due. See `ITimedStateMachine`."""
         attributes = self.machine.__dict__
         attributes["_position"] = index, time_ms, elapsed_ms
         # This is `forget_entry`, without the cost of a call.
@@ -451,7 +472,7 @@ class TypedStateMachine(MachineExtras):
     # -- entries of the servers
 
     def _apply_own(self, entry: bytes) -> bytes:
-        """Apply an entry that no client has sent."""
+        """Apply an entry that isn't a client's call, such as an upgrade, an operator's SQL or a leader's command."""
         if entry.startswith(FLOOR):
             self.floor = self.floor.after(entry, self.position[1])
             self.floor.raise_counters(self.parts.values() if self.active else ())
@@ -480,14 +501,14 @@ class TypedStateMachine(MachineExtras):
         return any(has_counters(part.machine) for part in layout_of(self._lineage.newest).parts.values())
 
     def floor_entry(self, cluster_id: str) -> bytes | None:
-        """Return the entry that raises the counters of a restored or recovered cluster, or None if it was applied."""
+        """Return the entry that keeps tokens and ids from repeating after a restore or recovery; None once applied."""
         return None if self.floor.cluster_id == cluster_id else FLOOR + cluster_id.encode()
 
     # -- versions
 
     @property
     def version_in_force(self) -> int:
-        """See `IVersionedMachine`."""
+        """The number of the cluster's active version; 0 if there is none yet. See `IVersionedMachine`."""
         return self.active.schema.version if self.active else 0
 
     @property
@@ -518,11 +539,19 @@ class TypedStateMachine(MachineExtras):
         return self._version.table_differences
 
     def active_methods(self) -> bytes:
-        """Return the methods of the active version, for `txraft.typed.calls.narrowing`."""
+        """
+        Encode the active methods' signatures, so that a client can adapt its calls to them.
+
+        See `txraft.typed.calls.narrowing`.
+        """
         return self._version.described_methods()
 
     def active_marks(self) -> tuple[int, dict[str, int]]:
-        """Return the active version and the marks of its methods, for `txraft.typed.model.numbering`."""
+        """
+        Return the active version, and by method the version that last renumbered one of its enums.
+
+        With these, a client checks that it has the same enum values. See `txraft.typed.model.numbering`.
+        """
         return self.version_in_force, self.active.marks if self.active else {}
 
     def next_upgrade(self, level: int, with_version: bool) -> bytes | None:
@@ -535,12 +564,12 @@ class TypedStateMachine(MachineExtras):
         return self._version.make_upgrade(Level.V0_3, True, with_revision)
 
     def _start(self, kind: type[Machine], machine: Machine) -> RunningClass:
-        """Prepare `machine` to apply the entries. `kind` is its class in the lineage."""
+        """Prepare `machine` to apply the entries. `kind` is its class: the newest, or one from before a migration."""
         REPLICAS[id(machine)] = self
         return RunningClass(self._name, self._lineage, kind, machine, self.txraft_files)
 
     def _follow(self, running: RunningClass, active: ActiveVersion | None) -> None:
-        """Let this class apply the entries from now on, with these versions."""
+        """Switch to the class and the active versions that apply the entries from now on."""
         version = self._version = RunningVersion(running, active, self.counts)
         if running.machine is getattr(self, "machine", None):
             self._scheduler.version = version
@@ -585,7 +614,7 @@ class TypedStateMachine(MachineExtras):
             self._log.info("revision {revision} of txraft's parts is active", revision=now)
 
     def follow_from(self, active: ActiveVersion, position: tuple[int, int, int]) -> None:
-        """Let a new replica begin with these versions, after the entry at this position."""
+        """Set the active versions and the last applied entry of a new replica that receives a migration's result."""
         self._follow(self._version.running, active)
         self.machine._position = position
 
@@ -607,11 +636,11 @@ class TypedStateMachine(MachineExtras):
         return self.position[0], vars(self.machine).get(IN_PACK)
 
     def state(self) -> dict[str, object]:
-        """Return the attributes of the active versions, by their names with the path."""
+        """Return the values of the active versions' attributes, by dotted names such as `mails.jobs`."""
         return self._version.running.state(self._version.schemas)
 
     def versions(self) -> dict[str, int]:
-        """Return the active versions, by path."""
+        """Return the active version of the machine and of each part, by path. The machine's own path is empty."""
         return {**self._version.numbers}
 
     # -- comparing replicas
@@ -619,7 +648,7 @@ class TypedStateMachine(MachineExtras):
     @property
     def digest_method(self) -> str:
         """
-        See `IComparedMachine`.
+        Names how `digest` works. Only replicas with the same name are compared; see `IComparedMachine`.
 
         The name has only the active versions, so that a server with a later class is compared, too.
         """
@@ -638,19 +667,25 @@ class TypedStateMachine(MachineExtras):
         return digests
 
     def exact_digest(self, progress: Callable[[int], None]) -> bytes:
-        """A `Database` needs none: `digest` has its rows with their ids, and the exact type and bits of each value."""
+        """
+        Return a hash of the attributes that also covers what `digest` ignores, such as the order of a dict.
+
+        A `Database` is left out: `digest` has its rows with their ids, and the exact type and bits of each value.
+        """
         running = self._version.running
         return running.image.exact_digest(self.state(), Fields(self._version.schemas, running.schemas), progress)
 
     # -- snapshots
 
     def snapshot(self) -> Sequence[bytes]:
-        """See `IStateMachine` and `chunks`."""
+        """Return all `chunks` of a snapshot at once. See `IStateMachine`."""
         return [*self.chunks()]
 
     def chunks(self) -> Iterator[bytes]:
         """
-        See `IStreamedSnapshot`. The first chunk says which version is active, and the others have its attributes.
+        Return a snapshot of the state as a stream of chunks. See `IStreamedSnapshot`.
+
+        The first chunk says which version is active, and the others have its state.
 
         :raises ValueError: no server could restore a value. The message names the attribute and the value.
         """
@@ -658,7 +693,7 @@ class TypedStateMachine(MachineExtras):
 
     def restore(self, chunks: Sequence[bytes]) -> None:
         """
-        See `IStateMachine`.
+        Replace the state with that of a snapshot. See `IStateMachine`.
 
         :raises WrongVersion: this server's class can't replace the active version.
         """

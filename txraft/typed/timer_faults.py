@@ -1,5 +1,5 @@
 """
-What one server notices about the methods that no client waits for: `wake_at`, `wake` and those with `@on_leader`.
+Tracks failures of the methods that have no client to report to: `wake_at`, `wake` and those with `@on_leader`.
 
 None of it is replicated state, and no result depends on it. Everybody who may read the cluster's health sees these
 messages. So they name only an exception's class and line. Its text may have users' data, and goes only to the log.
@@ -34,6 +34,8 @@ NO_RESULT = object()
 @attrs.define
 class _Fault:
     """
+    The last failure of a timer or `@on_leader` method.
+
     :ivar elapsed_ms: when the method last failed.
     :ivar kind: the class of its exception.
     """
@@ -45,7 +47,9 @@ class _Fault:
 
 class TimerFaults:
     """
-    The faults of one replica. A method is a bound method of the machine or of a part.
+    Tracks which timers and `@on_leader` methods of one replica fail, for its health report.
+
+    The keys are bound methods of the machine or of a part.
 
     :ivar faults: of the methods whose last call has failed.
     :ivar wakes: the position of the last call of each `wake`, until `record_due` finds that its timer is no longer due.
@@ -60,7 +64,9 @@ class TimerFaults:
 
     def record_error(self, method: Callable[[], Any], error: BaseException, result: object, elapsed_ms: int) -> None:
         """
-        Record the exception that is being handled. Log it once until the method works again, since it is called often.
+        Record a method's exception while it is being handled.
+
+        Log it only once until the method works again, since the method is called often.
 
         :param result: what the method has returned, if that is the mistake; else `NO_RESULT`.
         """
@@ -75,7 +81,7 @@ class TimerFaults:
 
     def record_due(self, wake: Callable[[], Any], is_due: bool, position: object) -> None:
         """
-        Record whether a timer is due at a position.
+        Record whether a timer is still due at this position of the log, to detect a `wake` that never clears it.
 
         If no command has run since `wake`, a due timer means unfinished work.
         """
@@ -92,9 +98,7 @@ class TimerFaults:
             self._left_due[wake] = self._left_due.get(wake, 0) + 1
 
     def of_timer(self, timer: Timer, elapsed_ms: int) -> tuple[str, str] | None:
-        """
-        Return the method that makes a part's timer fail, and the rest of a sentence about it. None: the timer works.
-        """
+        """Return why a timer fails: the name of the faulty method, and the rest of a message. None: the timer works."""
         if fault := self.faults.get(timer.wake_at):
             return "wake_at", f"{fault.what}, so its timer doesn't fire"
         left_due, fault = self._left_due.get(timer.wake, 0), self.faults.get(timer.wake)
@@ -106,7 +110,7 @@ class TimerFaults:
 
 
 def _kind_of(value: object, is_item: bool = False) -> str:
-    """Describe a wrong result without its content."""
+    """Describe the type of a wrong result for a health message. Leave out its content, which may be users' data."""
     if type(value) is tuple and not is_item:
         return f"a tuple with {' and '.join(dict.fromkeys(_kind_of(each, True) for each in value)) or 'no items'}"
     if isinstance(value, dt.datetime) and value.tzinfo is None:

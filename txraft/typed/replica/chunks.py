@@ -70,7 +70,7 @@ def _has_database(active: ActiveVersion) -> bool:
 
 
 def chunks_of(version: RunningVersion, switches: Switches, floor: Floor) -> Iterator[bytes]:
-    """See `TypedStateMachine.chunks`."""
+    """Return a snapshot's chunks: the head, the database if any, and the attributes. See `TypedStateMachine.chunks`."""
     running = version.running
     state = running.state(version.schemas or running.schemas)
     later = [switches, floor]
@@ -116,9 +116,9 @@ class Restored(NamedTuple):
     """
     The content of a snapshot.
 
-    :ivar kind: the class in the lineage that runs its versions.
+    :ivar kind: the class that applies entries from here on: the newest one, or one that it migrates from.
     :ivar rows: for `Store.install`; None if there is no `Database`.
-    :ivar has_added_fields: see `Reader`.
+    :ivar has_added_fields: whether a record has got a field that the snapshot's writer lacked.
     """
 
     head: Head
@@ -135,7 +135,7 @@ class Restoring:
     def __init__(
         self, lineage: Lineage, files: Files | None, install: Callable[[Restored], None], with_tables: bool = True
     ) -> None:
-        """:param with_tables: see `Lineage.running`."""
+        """:param with_tables: False: accept a snapshot whose SQL tables don't fit the class. See `Lineage.running`."""
         self._with_tables = with_tables
         self._lineage, self._files, self._install = lineage, files, install
         self._head: Head | None = None

@@ -1,4 +1,4 @@
-"""Finds the job queue or lock at which a watch waits. See `txraft.node.requests.wait_queues`."""
+"""Finds the job queue or lock that a client's watch is waiting for. See `txraft.node.requests.wait_queues`."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from txraft.typed.replica.running import RunningVersion
 
 @attrs.frozen
 class _Front:
-    """A `Front` that is equal for all clients of one queue."""
+    """Tells which waiting clients are next at one job queue or lock. All clients of that queue get equal objects."""
 
     replica: Any
     version: RunningVersion
@@ -28,7 +28,11 @@ class _Front:
 
 
 def place_of(replica: Any, version: RunningVersion, request: bytes) -> tuple[Front, str] | None:
-    """See `MachineExtras.place_of`. A part needs the methods `_txraft_place` and `_txraft_front`."""
+    """
+    Find the job queue or lock that a watched query waits for. Return its `Front` and the client's name, or None.
+
+    See `MachineExtras.place_of`. A part needs the methods `_txraft_place` and `_txraft_front`.
+    """
     try:
         path, _, method = name_of_call(request).rpartition(".")
         part: Any = version.parts.get(path)

@@ -51,15 +51,15 @@ from txraft.typed.versions.scripts import differences
 
 class RunningClass:
     """
-    One class of a lineage, and its object with the state.
+    The user's class that applies entries now, and its instance with the state. Until a migration, it is an old class.
 
     :ivar name: that of the newest class, for messages.
-    :ivar modules: see `encode_error`.
+    :ivar modules: the names by which clients know the class's modules; see `encode_error`.
     :ivar schemas: those of this class and its parts, by path, like `versions` and `objects`. Some may not be active.
     """
 
     def __init__(self, name: str, lineage: Lineage, kind: Any, machine: Machine, files: Files | None) -> None:
-        """This closes the database of the class that has run before."""
+        """Prepare `machine` to run on a server, and close the database of the class that has run before."""
         self.name, self.kind, self.machine, self.code = name, kind, machine, fingerprinted(kind)
         if (transactions := transactions_of(machine)) is not None:
             transactions.serve()
@@ -71,7 +71,7 @@ class RunningClass:
         self.objects, self.image = parts_in(machine), image_of(kind)
 
     def state(self, schemas: Mapping[str, Schema]) -> dict[str, object]:
-        """Return the attributes that these schemas have, by their names with the path."""
+        """Return the values of the attributes that these schemas list, by dotted names such as `mails.jobs`."""
         return {
             full_name(path, name): getattr(self.objects[path], name)
             for path, schema in schemas.items()
@@ -80,14 +80,18 @@ class RunningClass:
         }
 
     def initial_values(self, path: str, entry: Upgrade, before: Mapping[str, Schema]) -> dict[str, Any]:
-        """Return the attributes that an entry adds to a part. `before` has the schemas that the entry replaces."""
+        """
+        Return the initial values of the attributes that an upgrade entry adds to the part at `path`.
+
+        `before` has the schemas that the entry replaces.
+        """
         codec = _attributes_codec(self.kind, path, *_added(entry.schema, before.get(path)))
         return msgspec.structs.asdict(codec.decode_exactly(entry.state))
 
 
 class RunningVersion:
     """
-    The calls, timers and tables of the active version, bound to a running class.
+    Binds the calls, timers and tables of the cluster's active version to this server's class, which may be newer.
 
     :ivar active: None: no version is active yet, so queries use the class.
     :ivar schemas: those of the active versions, by path, like `numbers`. Empty if there are none.
@@ -101,7 +105,7 @@ class RunningVersion:
     """
 
     def __init__(self, running: RunningClass, active: ActiveVersion | None, counts: Mapping[str, Count]) -> None:
-        """Tell the parts and the database their versions. The `counts` of the previous version go on."""
+        """Tell the parts and the database which versions are active. The methods keep their statistics in `counts`."""
         self.running, self.active, own = running, active, running.schemas
         self.schemas = active.schemas if active else {}
         self.numbers = {path: schema.version for path, schema in self.schemas.items()}
@@ -121,7 +125,7 @@ class RunningVersion:
         self.upgrade = None if is_own else self.make_upgrade(Level.V0_3, True)
 
     def part_versions(self) -> dict[str, int]:
-        """See `IMachineWithParts.parts_in_force`."""
+        """Return each part's active version by path, and txraft's revision. See `IMachineWithParts.parts_in_force`."""
         versions = {path: schema.version for path, schema in self.schemas.items() if path}
         return versions | among_parts(schema.revision for schema in self.schemas.values())
 
@@ -152,7 +156,11 @@ class RunningVersion:
         }
 
     def call_with_defaults(self, data: bytes, calls: Codec) -> Any:
-        """Return a call that `calls` has refused only for a default that doesn't fit its type; else None."""
+        """
+        Decode a refused call again, allowing for a default that doesn't fit its type, as in `limit: int = None`.
+
+        Return None if the codec `calls` has refused the call for another reason.
+        """
         try:
             tag = TAG.decode_exactly(data).tag if self._lenient else ""
             is_allowed = tag in self._lenient and (LEADER in tag) == (calls is self.leader_calls)
@@ -163,14 +171,18 @@ class RunningVersion:
             return None
 
     def described_methods(self) -> bytes:
-        """Return the methods, for `txraft.typed.calls.narrowing`."""
+        """
+        Encode the active methods' signatures, so that a client can adapt its calls to them.
+
+        See `txraft.typed.calls.narrowing`.
+        """
         schemas = self.schemas.items()
         return METHODS.encode(
             {full_name(path, name): each for path, one in schemas for name, each in one.methods.items()}
         )
 
     def refusal(self, tag: str) -> bytes:
-        """Return the outcome of a call that this version doesn't have."""
+        """Return the encoded error for a call that the active version doesn't have."""
         machine, method = self.running.name, tag.partition("/")[0]
         path = method.rpartition(".")[0]
         if path not in self.parts:
@@ -181,7 +193,11 @@ class RunningVersion:
     # -- the database
 
     def _bind_store(self) -> Transactions | None:
-        """Use transactions only if the active version has a `Database`. So all servers begin at the same entry."""
+        """
+        Enable the database and return its transactions if the active version has a `Database`; else return None.
+
+        The class alone doesn't decide this, because all servers must begin to use transactions at the same entry.
+        """
         if (own := transactions_of(self.running.machine)) is None:
             return None
         own.store.is_active = own.path in self.schemas
@@ -195,7 +211,7 @@ class RunningVersion:
 
     @functools.cached_property
     def table_refusal(self) -> str:
-        """See `MachineExtras`."""
+        """Why this server's class can't run with the SQL tables as they are now; empty if it can."""
         try:
             if self.transactions is not None:
                 self.running.lineage.require_nothing_revived(self.schemas)
@@ -206,7 +222,11 @@ class RunningVersion:
 
     @functools.cached_property
     def table_differences(self) -> list[str]:
-        """See `MachineExtras`. The additions of a higher version are on their way, so they don't count."""
+        """
+        A message for each SQL object that differs between this server's class and the database.
+
+        What a higher version adds doesn't count, since its activation will create that.
+        """
         if self.transactions is None or (self.numbers != self.running.versions and not self.table_refusal):
             return []
         return differences(self.schemas[self.transactions.path], self.running.schemas[self.transactions.path])
@@ -224,7 +244,7 @@ class RunningVersion:
     # -- the next version
 
     def move_to(self, kind: type[Machine]) -> Machine:
-        """Return a machine of another class in the lineage, with this state. It takes the database with it."""
+        """Return an instance of `kind`, an older or newer class, with a copy of the state. The database moves to it."""
         running = self.running
         machine: Machine = copy_as(kind, running.kind, running.state(self.schemas)) if self.active else make(kind)
         machine._position = running.machine._position
@@ -233,13 +253,21 @@ class RunningVersion:
         return machine
 
     def upgrade_to(self, level: int, with_version: bool) -> bytes:
-        """Return the entry that activates this level, and perhaps the class's versions. It is the same each time."""
+        """
+        Return the entry that activates a protocol level, and with `with_version` also the class's versions.
+
+        The entry is cached, so it is the same each time.
+        """
         if (level, with_version) not in self._upgrades:
             self._upgrades[level, with_version] = self.make_upgrade(level, with_version)
         return self._upgrades[level, with_version]
 
     def make_upgrade(self, level: int, with_version: bool, with_revision: bool = True) -> bytes:
-        """Like `upgrade_to`, but with new initial values. See `MachineExtras.versions_entry` for `with_revision`."""
+        """
+        Build the entry that activates a protocol level, and with `with_version` also the class's versions.
+
+        Unlike `upgrade_to`, this computes new initial values. See `MachineExtras.versions_entry` for `with_revision`.
+        """
         schemas = self.running.schemas if with_version or self.active is None else self.schemas
         if self.running.layout.is_new and schemas is self.running.schemas:
             # No release before 0.3 can serve this class. So the entry needn't wait for the members' level.
@@ -320,7 +348,11 @@ class _NoCall(msgspec.Struct, array_like=True, tag=""):
 
 @functools.cache
 def _call_codecs(machine: Any, *tags: str) -> tuple[Mapping[str, type], Codec, Codec]:
-    """Return the type of the call with each tag, the codec of the clients' calls, and that of the leader's."""
+    """
+    Build the decoders for the calls with these tags (a tag identifies a method and its parameters).
+
+    Return the struct type for each tag, the codec of the clients' calls, and the codec of the leader's own calls.
+    """
     kinds: dict[str, type] = {}
     for tag in tags:
         path, _, name = tag.partition("/")[0].rpartition(".")
@@ -338,5 +370,5 @@ def _attributes_codec(machine: Any, path: str, *names: str) -> Codec:
 
 
 def struct_of(part: Part, names: Sequence[str]) -> type[msgspec.Struct]:
-    """Return a type for values of these attributes."""
+    """Return a struct type with these attributes of a part as its fields, for encoding their values."""
     return msgspec.defstruct(part.machine.__name__, [(name, exact(part.attributes[name])) for name in names])

@@ -28,9 +28,9 @@ MAX_PROPOSAL_BYTES = 64 << 10
 
 class Scheduler:
     """
-    The timers and the leader's proposals of one running class. Their faults and pauses outlast a change of its version.
+    Runs a machine's timers and `@on_leader` methods. Their failures and rate limits outlast a change of its version.
 
-    :ivar version: the active version of that class.
+    :ivar version: the active version of the machine.
     """
 
     def __init__(
@@ -62,7 +62,7 @@ class Scheduler:
         return dues
 
     def failing(self, elapsed_ms: int) -> dict[str, str]:
-        """See `MachineExtras.failing_timers`."""
+        """Return a health message for each timer or `@on_leader` method that is failing, by the method's name."""
         found = {}
         for path, timer in sorted(self.version.waking.items()):
             if fault := self._timers.of_timer(timer, elapsed_ms):
@@ -73,7 +73,7 @@ class Scheduler:
         return {f"{self._name}.{name}": f"{self._name}.{name} {what}." for name, what in found.items()}
 
     def wake_due(self) -> None:
-        """Call `wake` of each part whose timer is due at the machine's position."""
+        """Fire the timers that are due at the time of the current log entry, by calling `wake` of their parts."""
         index, time_ms, elapsed_ms = self._machine._position
         has_woken = False
         for path, timer in self.version.waking.items():
@@ -95,7 +95,11 @@ class Scheduler:
         *more: Any,
         is_changing: bool = False,
     ) -> Any:
-        """Call a method that no client waits for, and convert its result. None: it returned None, or it failed."""
+        """
+        Call a timer or `@on_leader` method, and record its exception, since there is no client to receive it.
+
+        Return its result, passed through `convert`. Return None if the method has returned None or has failed.
+        """
         result = NO_RESULT
         try:
             result = self.version.transactions.run(method) if is_changing and self.version.transactions else method()
@@ -113,7 +117,7 @@ class Scheduler:
     # -- commands of the leader
 
     def next_command(self, elapsed_ms: int) -> bytes | None:
-        """See `IProposingMachine`."""
+        """Return the next command that an `@on_leader` method wants appended, or None. See `IProposingMachine`."""
         asked_ms, position = self._asked
         if position == self._machine._position and 0 <= elapsed_ms - asked_ms < PROPOSAL_RETRY_MS:
             return None
@@ -133,7 +137,7 @@ class Scheduler:
 
 
 def _leader_entry(arguments: object, target: Callable[..., Any]) -> bytes:
-    """Return the entry for what an `on_leader` method has returned."""
+    """Return the log entry that calls the command `target` with the arguments from an `@on_leader` method."""
     if not isinstance(arguments, tuple):
         raise TypeError(f"return the arguments of {target.__qualname__} as a tuple, or None; not {shown(arguments)}")
     call = encode_call(target, arguments, {})
