@@ -19,14 +19,14 @@ from urllib.parse import urlencode
 
 import attrs
 from treq.client import HTTPClient
-from twisted.internet.defer import Deferred, DeferredQueue, fail
-from twisted.internet.defer import TimeoutError as DeferredTimeout
+from twisted.internet.defer import Deferred, fail
 from twisted.internet.error import ConnectError
 from twisted.internet.interfaces import IStreamClientEndpoint
 from twisted.web.client import Agent, HTTPConnectionPool
 from zope.interface import implementer
 
 from txraft.admin.client.asking import Answer, Asker, Download, ErrorResponse, read_address
+from txraft.admin.client.race import Race
 from txraft.admin.problems import BadAnswer, NoAnswer, NotSent, Unreachable, has_timed_out
 
 NEXT_CONNECTION_S = 0.5
@@ -168,40 +168,38 @@ class Recipients:
         channel = Channel(self._asker, to)
         if to.address not in self._indirect or channel.pooled_http is None:
             return channel
-        questions: dict[Channel, Deferred[Any]] = {}
+        race: Race[Channel] = Race(self.clock)
+        opened: set[Channel] = set()
         found = None
         try:
-            found = await self._search(to, timeout_s, questions)
+            found = await self._search(to, timeout_s, race, opened)
         except NoAnswer as error:
             raise NotSent(error.server, error.why) from None
         finally:
             # Only now, so that a balancer that counts connections has turned to its other servers.
-            for each in questions.keys() - {found}:
-                questions[each].cancel()
+            race.close()
+            for each in opened - {found}:
                 each.close()
         return found
 
-    async def _search(self, to: Recipient, timeout_s: float, questions: dict[Channel, Deferred[Any]]) -> Channel:
-        """Return the first channel on which the recipient answers. Add each one that is opened to `questions`."""
-        ended: DeferredQueue[tuple[Channel, Any]] = DeferredQueue()
-        pending = broken = 0
+    async def _search(self, to: Recipient, timeout_s: float, race: Race[Channel], opened: set[Channel]) -> Channel:
+        """Return the first channel on which the recipient answers. Add each new channel to `opened`."""
+        broken = 0
         outcome = None
         while True:
             seen = self.gateways.get(to.address, Counter())
             # So many connections have led to the same server that the next one will, too.
             is_tunnel = len(seen) == 1 and seen.total() >= TRIES and outcome is False
-            if len(questions) < TRIES * max(1, len(seen)) and not is_tunnel:
-                channel = Channel(self._asker, to)
-                question = Deferred.fromCoroutine(channel.ask_status(timeout_s))
-                questions[channel] = question.addBoth(lambda outcome, of: ended.put((of, outcome)), channel)
-                pending += 1
-            elif not pending:
+            if len(opened) < TRIES * max(1, len(seen)) and not is_tunnel:
+                new = Channel(self._asker, to)
+                opened.add(new)
+                race.start(new, new.ask_status(timeout_s))
+            elif not race.attempts:
                 raise NotThere(to)
-            try:
-                channel, outcome = await ended.get().addTimeout(NEXT_CONNECTION_S * pending, self.clock)
-            except DeferredTimeout:
+            channel = await race.first_ended(NEXT_CONNECTION_S * len(race.attempts))
+            if channel is None:
                 continue
-            pending -= 1
+            outcome = race.take(channel)
             if channel.status:
                 self._classify(to.address, channel.status)
             error: Any = getattr(outcome, "value", None)

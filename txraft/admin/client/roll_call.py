@@ -11,10 +11,10 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Callable, Sequence
 
-from twisted.internet.defer import Deferred
 from twisted.python.failure import Failure
 
 from txraft.admin.client.asking import Answer
+from txraft.admin.client.race import Race
 from txraft.admin.client.recipients import Recipient, Recipients
 from txraft.admin.problems import NotSent, Silence, Unreachable, has_timed_out
 from txraft.errors import TxraftError
@@ -38,10 +38,8 @@ class RollCall:
 
     def __init__(self, asker: Recipients, timeout_s: float, needs_leader: bool) -> None:
         self._asker, self._timeout_s, self._needs_leader = asker, timeout_s, needs_leader
-        self._questions: dict[str, Deferred[None]] = {}
-        self._outcomes: dict[str, Answer | Failure] = {}
+        self._race: Race[str] = Race(asker.clock)
         self._lookups: dict[str, Lookup] = {}
-        self._nap: Deferred[None] | None = None
 
     async def first_to_answer(
         self, server: str, stand_ins: Callable[[Sequence[str]], list[str]], head_start_s: float
@@ -56,17 +54,17 @@ class RollCall:
         (host, port), seconds = parse_address(server, 80), self._asker.clock.seconds
         if has_system_resolver(self._asker.clock) and not is_ip_address(host) and host != "localhost":
             self._lookups[server] = begin_lookup(host, port)
-        elif {*stand_ins(self._addresses())} <= {server} and server not in self._questions:
+        elif {*stand_ins(self._addresses())} <= {server} and server not in self._race.attempts:
             return server
         # A question that is pending from an earlier attempt has had its head start.
-        late_at = seconds() + (LOOK_S if server in self._questions else head_start_s)
+        late_at = seconds() + (LOOK_S if server in self._race.attempts else head_start_s)
         self._ask(server)
-        while server not in self._outcomes:
+        while server not in self._race.outcomes:
             is_late = seconds() >= late_at
             if is_late and (answers := self._answers_of(stand_ins(self._addresses()))):
                 return self._take(max(answers, key=lambda each: _has_leader(answers[each])))
-            await self._sleep(LOOK_S if is_late else late_at - seconds())
-        if self._needs_leader and isinstance(status := self._outcomes[server], dict) and not _has_leader(status):
+            await self._race.wait(LOOK_S if is_late else late_at - seconds())
+        if self._needs_leader and isinstance(status := self._race.outcomes[server], dict) and not _has_leader(status):
             # Only once, so that each server still gets its turn.
             self._needs_leader = False
             server = await self.with_leader(stand_ins(self._addresses()), late_at) or server
@@ -77,24 +75,23 @@ class RollCall:
         seconds = self._asker.clock.seconds
         for server in servers:
             # It may have started since its last question failed.
-            if isinstance(self._outcomes.get(server), Failure):
-                del self._questions[server], self._outcomes[server]
+            if isinstance(self._race.outcomes.get(server), Failure):
+                self._race.take(server)
         while not (found := [each for each, status in self._answers_of(servers).items() if _has_leader(status)]):
-            if seconds() >= late_at or self._outcomes.keys() >= {*servers}:
+            if seconds() >= late_at or self._race.outcomes.keys() >= {*servers}:
                 return None
-            await self._sleep(late_at - seconds())
+            await self._race.wait(late_at - seconds())
         return found[0]
 
     def _answers_of(self, servers: list[str]) -> dict[str, Answer]:
         """Ask servers, and return the statuses so far. A refusal doesn't count: it may come from another program."""
         for server in servers:
             self._ask(server)
-        return {each: outcome for each in servers if isinstance(outcome := self._outcomes.get(each), dict)}
+        return {each: outcome for each in servers if isinstance(outcome := self._race.outcomes.get(each), dict)}
 
     def _take(self, server: str) -> str:
         """Return a server whose question has ended, or raise its failure. A later attempt asks it again."""
-        del self._questions[server]
-        error = outcome.value if isinstance(outcome := self._outcomes.pop(server), Failure) else None
+        error = outcome.value if isinstance(outcome := self._race.take(server), Failure) else None
         if isinstance(error, Unreachable):
             raise error
         if isinstance(error, TxraftError) and has_timed_out(error):
@@ -103,8 +100,7 @@ class RollCall:
 
     def close(self) -> None:
         """Cancel the pending questions."""
-        for question in [*self._questions.values()]:
-            question.cancel()
+        self._race.close()
 
     def _addresses(self) -> list[str]:
         """Return the addresses of each name that may stand for several servers."""
@@ -116,25 +112,8 @@ class RollCall:
         return found
 
     def _ask(self, server: str) -> None:
-        def ended(outcome: Answer | Failure) -> None:
-            self._outcomes[server] = outcome
-            if self._nap is not None and not self._nap.called:
-                self._nap.callback(None)
-
-        if server not in self._questions:
-            question = self._asker.ask(Recipient(server), "GET", "/v1/status", None, self._timeout_s)
-            self._questions[server] = Deferred.fromCoroutine(question).addBoth(ended)
-
-    async def _sleep(self, seconds: float) -> None:
-        """Wait for this long, or until a question has its outcome."""
-        nap: Deferred[None] = Deferred()
-        self._nap = nap
-        timer = self._asker.clock.callLater(seconds, nap.callback, None)
-        try:
-            await nap
-        finally:
-            if timer.active():
-                timer.cancel()
+        if server not in self._race.attempts:
+            self._race.start(server, self._asker.ask(Recipient(server), "GET", "/v1/status", None, self._timeout_s))
 
 
 def _has_leader(status: Answer) -> bool:
