@@ -17,6 +17,7 @@ from txraft.node import MemberStatus, NodeStatus, RaftNode
 from txraft.node.diagnosis.machine_status import MachineStatus
 from txraft.node.diagnosis.status import LINKED, VOTING
 from txraft.node.diagnosis.why import silent_voters
+from txraft.node.lag import Lag, Target
 from txraft.node.notices import FRESH_S, NoticeKind, Notices
 from txraft.node.reason import USUAL_WAIT_S, Reason
 from txraft.node.report_kinds import ReportKind
@@ -122,8 +123,7 @@ class Health:
         self._down_since: dict[str, float] = {}
         self._elections: deque[tuple[int, float]] = deque(maxlen=MANY_LEADERS)
         """The last terms with a leader, and when this server noticed each."""
-        self._goals: deque[tuple[int, float]] = deque()
-        """Entries that the leader has applied and this server hasn't, and since when each is known. Oldest first."""
+        self._lag = Lag()
         self._has_caught_up = False
         self._calm: object = None
         """The node's glance at the last look, if all was well then, and no peer has reported anything else since."""
@@ -199,19 +199,17 @@ class Health:
 
     def _track_leader(self, status: NodeStatus, leaders: ServerReport | None, now: float) -> None:
         if status.leader_id is None:
-            self._goals.clear()
+            self._lag.clear()
             return
         if not self._elections or self._elections[-1][0] != status.term:
             self._elections.append((status.term, now))
-        goals = self._goals
+        lag = self._lag
         if leaders is not None and leaders.leader_id == status.leader_id:
-            is_news = not goals or goals[-1][0] < leaders.applied_index
-            if is_news and len(goals) < MAX_GOALS:
-                goals.append((leaders.applied_index, now))
-        if goals:
-            while goals and status.applied_index >= goals[0][0]:
-                goals.popleft()
-                self._has_caught_up = True
+            is_news = not lag or lag[-1].index < leaders.applied_index
+            if is_news and len(lag) < MAX_GOALS:
+                lag.append(Target(leaders.applied_index, now))
+        if lag:
+            self._has_caught_up |= lag.advance(status.applied_index) is not None
         elif status.role == "leader" or now - self._elections[-1][1] > FRESH_S:
             # A leader of an earlier release sends no reports.
             raft = self.node.raft
@@ -284,7 +282,7 @@ class Health:
             elif member.role == "learner" and status.role == "leader":
                 sentence = f"The learner {server_id} is down ({why})."
                 yield Reason(reason_codes.LEARNER_DOWN, sentence, server_id, is_out=True, grace_s=1.0, private=private)
-        if self._goals and (lag_s := now - self._goals[0][1]) >= USUAL_WAIT_S:
+        if self._lag and (lag_s := now - self._lag[0].since) >= USUAL_WAIT_S:
             yield Reason(reason_codes.LAGGING, f"This server is {rough(lag_s)} behind the leader.")
         if len(self._elections) == MANY_LEADERS and now - self._elections[0][1] < 60:
             yield Reason(

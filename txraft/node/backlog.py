@@ -9,6 +9,7 @@ from collections.abc import Iterator
 from txraft import reason_codes
 from txraft.core.follower import Follower
 from txraft.core.raft import Raft
+from txraft.node.lag import Lag, Target
 from txraft.node.local_server import LocalServer
 from txraft.node.machine.state import State
 from txraft.node.reason import USUAL_WAIT_S, Reason
@@ -35,7 +36,8 @@ class Backlog:
         self._server, self._state = server, state
         self._limit_s = max(BEHIND_S, 3 * server.settings.max_election_timeout / 1000)
         self._origin = 0
-        self._goal_index: int | None = None
+        self._round = Lag()
+        """The one target of the present round; empty without a leader."""
         self._began_at, self._last_round_s = 0.0, math.inf
         self._lags: deque[tuple[float, int]] = deque(maxlen=FORECAST_S + 1)
         """During a replay, once a second: the time, and how many entries were still to be applied."""
@@ -48,30 +50,32 @@ class Backlog:
         server = self._server
         if self._state.origin != self._origin:
             # A snapshot has replaced the state. The entries after it are still to be applied.
-            self._origin, self._goal_index, self._last_round_s = self._state.origin, None, math.inf
+            self._origin = self._state.origin
+            self._last_round_s = math.inf
+            self._round.clear()
             server.is_replaying = True
             self._lags.clear()
         if server.is_replaying:
             self._measure_lag(raft, now)
         if raft.role.leader_id is None or not raft.is_restored:
-            self._goal_index = None
+            self._round.clear()
             if not self._has_caught_up:
                 self._began_at = now
-        elif self._goal_index is None:
-            self._goal_index = known_commit_index(raft)
+        elif not self._round:
+            self._round.append(Target(known_commit_index(raft), self._began_at))
         round_s = now - self._began_at
         self.is_behind |= round_s >= self._limit_s
         server.is_replaying |= self.is_behind and not self._has_caught_up
         # Until it has committed an entry of its own term, a new leader doesn't know how much is committed.
-        if self._goal_index is None or raft.applied_index < self._goal_index:
-            return
-        if raft.has_applied_own_term:
+        if raft.has_applied_own_term and self._round.advance(raft.applied_index):
             self.is_behind = round_s >= self._limit_s
             # End the replay also if the rounds get no shorter. The server is then slow or overloaded, which is another
             # problem with other remedies.
             if not self.is_behind or round_s >= self._last_round_s:
                 server.is_replaying, self._has_caught_up = False, True
-            self._goal_index, self._began_at, self._last_round_s = known_commit_index(raft), now, round_s
+            self._began_at = now
+            self._last_round_s = round_s
+            self._round.append(Target(known_commit_index(raft), now))
 
     def _measure_lag(self, raft: Raft, now: float) -> None:
         if raft.leader_id is None or not raft.is_restored:

@@ -15,8 +15,8 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
-from typing import NamedTuple
 
+from twisted.internet.interfaces import IReactorTime
 from twisted.logger import Logger
 
 from txraft.core.follower import Follower
@@ -25,6 +25,7 @@ from txraft.core.quorum import committed_index
 from txraft.core.raft import Raft
 from txraft.errors import REMOVED, Overloaded, Refusal, Stopped
 from txraft.machine_extras import Unfinished
+from txraft.node.lag import Lag, Target
 from txraft.node.local_server import LocalServer
 from txraft.node.requests.reads import answer_of
 from txraft.node.requests.slow_queries import SlowQueries
@@ -34,14 +35,6 @@ from txraft.node.snapshots.transfer import SnapshotReceiver
 _NEVER = -(1 << 62)
 
 _log = Logger()
-
-
-class _Contact(NamedTuple):
-    """At this time or later, the leader of `term` had committed everything up to `commit_index`."""
-
-    at_ms: int
-    term: int
-    commit_index: int
 
 
 class _Age:
@@ -55,24 +48,28 @@ class _Age:
     :ivar ticked_at_ms: the time of the last tick.
     """
 
-    def __init__(self) -> None:
-        self.current_at_ms = self.ticked_at_ms = _NEVER
+    def __init__(self, clock: IReactorTime) -> None:
+        self._clock = clock
+        self.current_at_ms: float = _NEVER
+        self.ticked_at_ms = _NEVER
         self._heard_at_ms: dict[str, int] = {}
-        self._unapplied: _Contact | None = None
+        self._lag = Lag()
 
-    def tick(self, raft: Raft, now_ms: int) -> None:
+    def tick(self, raft: Raft, due: float | None = None) -> None:
+        """Call this after each tick of the core. `due` is the time of a tick that the server has slept through."""
+        now_ms = int((self._clock.seconds() if due is None else due) * 1000)
         contact = self._contact(raft, now_ms)
         self.ticked_at_ms = now_ms
-        # Keep the oldest contact until its entries are applied. Under load, the server would never catch up with the
-        # newest one.
-        contact = self._unapplied = self._unapplied or contact
-        if contact is None or not raft.is_restored or raft.applied_index < contact.commit_index:
+        if contact is not None and not self._lag:
+            self._lag.append(contact)
+        if not self._lag or not raft.is_restored:
             return
         # Until it has committed an entry of its own term, a new leader doesn't know how much is committed.
-        if (raft.log.term(raft.applied_index) or 0) >= contact.term:
-            self.current_at_ms, self._unapplied = max(self.current_at_ms, contact.at_ms), None
+        if reached := self._lag.advance(raft.applied_index, raft.log.term(raft.applied_index) or 0):
+            self.current_at_ms = max(self.current_at_ms, reached.since)
 
-    def _contact(self, raft: Raft, now_ms: int) -> _Contact | None:
+    def _contact(self, raft: Raft, now_ms: int) -> Target | None:
+        """Return what the leader had committed when it was last known to lead, or None if there is no news of it."""
         role = raft.role
         if isinstance(role, Leader):
             heard = {raft.server_id: now_ms}
@@ -80,9 +77,9 @@ class _Age:
                 is_new = peer.silence.applied_index is not None and peer.silence.ticks <= 1
                 heard[server_id] = self.ticked_at_ms if is_new else self._heard_at_ms.get(server_id, _NEVER)
             self._heard_at_ms = heard
-            return _Contact(committed_index(raft.memberships.current, heard.__getitem__), raft.term, raft.commit_index)
+            return Target(raft.commit_index, committed_index(raft.memberships.current, heard.__getitem__), raft.term)
         if isinstance(role, Follower) and role.leader_id is not None and not role.is_left and role.silence.ticks <= 1:
-            return _Contact(self.ticked_at_ms, raft.term, max(role.leader_commit, raft.commit_index))
+            return Target(max(role.leader_commit, raft.commit_index), self.ticked_at_ms, raft.term)
         return None
 
 
@@ -100,12 +97,9 @@ class StaleReads:
     ) -> None:
         self._server, self._clock, self._query = server, server.clock, query
         self._submit_read, self._receiver, self._why_not_serving = submit_read, receiver, why_not_serving
-        self._slow, self._age = slow, _Age()
+        self._slow, self._age = slow, _Age(server.clock)
+        self.tick = self._age.tick
         self._waiting: deque[tuple[bytes, int, Waiter]] = deque()
-
-    def tick(self, raft: Raft, due: float | None = None) -> None:
-        """Call this after each tick of the core. `due` is the time of a tick that the server has slept through."""
-        self._age.tick(raft, int((self._clock.seconds() if due is None else due) * 1000))
 
     @property
     def is_tick_due(self) -> bool:

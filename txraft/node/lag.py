@@ -1,0 +1,35 @@
+"""Measures in time how far a server is behind. A count of entries says little, since commands differ in cost."""
+
+from __future__ import annotations
+
+from collections import deque
+
+import msgspec
+
+
+class Target(msgspec.Struct, frozen=True):
+    """
+    An entry that the cluster had committed at the time `since`, in the caller's unit.
+
+    :ivar term: the server must also apply an entry of this term or a later one; 0: any term will do.
+    """
+
+    index: int
+    since: float
+    term: int = 0
+
+
+class Lag(deque[Target]):
+    """
+    The targets that this server has yet to apply, oldest first. It has been behind since the time of the first one.
+
+    Each caller appends its own targets, up to its own limit. At the limit it must leave out new targets and keep the
+    old ones, because a server under load may never reach the newest one.
+    """
+
+    def advance(self, applied_index: int, applied_term: int = 0) -> Target | None:
+        """Remove the targets that this server has applied. Return the newest of them, or None if there was none."""
+        reached = None
+        while self and applied_index >= self[0].index and applied_term >= self[0].term:
+            reached = self.popleft()
+        return reached
