@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, KeysView, Mapping, Sequence
-from typing import Any, Protocol
+from typing import TYPE_CHECKING, Any, Protocol
 
 from txraft.core.levels import Level
-from txraft.user_code.fingerprint import Code
+
+if TYPE_CHECKING:
+    # The node imports this module, and must load nothing of a higher layer.
+    from txraft.user_code.fingerprint import Code
 
 Front = Callable[[KeysView[str]], tuple[set[str], Sequence[str]]]
 """

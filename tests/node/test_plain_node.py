@@ -1,10 +1,12 @@
 """`Node` is a whole Raft server without `txraft.deploy`."""
 
+import re
 import sys
 from types import SimpleNamespace
 
 import pytest
 
+import txraft
 from tests.support.nodes import Outcome, started
 from tests.support.processes import run
 from txraft.node import ComparisonStatus
@@ -30,9 +32,12 @@ def plain_nodes(monkeypatch):
     monkeypatch.setattr("txraft.testing.checks.endings.Endings._require_equal_replicas", lambda self: None)
 
 
-def test_importing_the_node_loads_no_deployments(tmp_path):
-    program = "import sys, txraft.node.node; print(sum(name.startswith('txraft.deploy') for name in sys.modules))"
-    assert run([sys.executable, "-c", program], tmp_path).stdout == "0\n"
+def test_importing_the_node_loads_no_other_layer(tmp_path):
+    program = "import sys, txraft; old = {*sys.modules}; import txraft.node.node; print(*sys.modules.keys() - old)"
+    loaded = {*re.findall(r"txraft\.(\w+)", run([sys.executable, "-c", program], tmp_path).stdout)}
+    higher = {*re.findall(r"`(\w+)`", "".join(re.findall(r"(?m)^[2-9]\. .*", txraft.__doc__)))}
+    assert "node" in loaded and "user_code" in higher
+    assert loaded & higher == set()
 
 
 def test_a_plain_leader_commits_takes_a_snapshot_and_leaves():
