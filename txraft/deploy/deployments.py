@@ -570,8 +570,7 @@ class Deployments:
         if facts.is_current and (state.is_trusted or peer_codes.is_served(facts)) and not recovery.is_disputed(facts):
             # New commands may come now. `accept_changed_code` was only meant for the entries before the start.
             self._waited_s, self._accepted_index = 0.0, 0
-            # Forget why the last child failed. The cause may be gone when a child is needed again.
-            self._replays.problem = ""
+            self._replays.forget_problem()
         elif facts.is_current:
             # Count the wait only with a current leader. A server that is paused or cut off can't tell whether another
             # one serves.
@@ -622,7 +621,8 @@ class Deployments:
             self._equal_s += self._server.settings.tick_s
             if self._equal_s >= recording.HOST_FILES_S:
                 # The last check may be old, so ask for another one.
-                self.was_compared, self._replicas.own.confirmation = False, Confirmation()
+                self.was_compared = False
+                self._replicas.own.forget_confirmation()
 
     def _update_was_compared(self) -> None:
         """
@@ -630,7 +630,8 @@ class Deployments:
         """
         state, last = self._state, self._replicas.own.confirmation
         if not state.unconfirmed and last.result is Result.DIFFERS:
-            self._replicas.own.confirmation = last = Confirmation()
+            self._replicas.own.forget_confirmation()
+            last = self._replicas.own.confirmation
         self._is_new &= not self.was_compared
         if last.result is Result.DIFFERS:
             self.was_compared = False

@@ -160,6 +160,10 @@ class Replays:
         self.problem, self._tolerance, self._stop_index, self._controlled = "", Tolerance.NONE, 0, None
         self.is_random = self._is_tested = False
 
+    def forget_problem(self) -> None:
+        """Allow another replay after a failed one. The cause may be gone by the time that a replay is needed again."""
+        self.problem = ""
+
     def stop(self) -> None:
         """Kill the child processes that replay the log or test an archive."""
         for child in (self._child, self._probe):

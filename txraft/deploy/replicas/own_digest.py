@@ -189,6 +189,10 @@ class OwnDigest:
             self.digesting.cancel()
         self.digesting = self.report = self.confirming = None
 
+    def forget_confirmation(self) -> None:
+        """Discard the result of the last comparison with the peers' states, so that only a new comparison counts."""
+        self.confirmation = Confirmation()
+
     def restored(self) -> None:
         """Begin anew, since a snapshot has replaced the state."""
         self.forget()
