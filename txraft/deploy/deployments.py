@@ -13,6 +13,7 @@ from txraft.core.levels import Level
 from txraft.core.log import EntryKind
 from txraft.core.raft import Raft
 from txraft.deploy import texts
+from txraft.deploy.override import Override
 from txraft.deploy.probation import Probation
 from txraft.deploy.replays import Replays
 from txraft.deploy.replicas.comparison import Replicas
@@ -75,13 +76,12 @@ class Deployments:
         self._server, self._clock, self._state, self._end_reads = server, server.clock, state, end_reads
         self._replicas, self._snapshots, self._upgrades, self._replays = replicas, snapshots, upgrades, replays
         self._table, self.statuses = state.sessions.comparisons, PeerStatuses(server)
-        self._served_index = self._accepted_index = self._wanted_index = 0
+        self._served_index = self._wanted_index = 0
         self.replaced_difference: Confirmation | None = None
         self._asked_index = 0
         """The entry that a snapshot must include for an operator's request."""
-        self._waited_s = self._leaves_at = self._due_at = 0.0
-        self._accepted_code, _, entry = (server.settings.accept_changed_code or "").partition("@")
-        self._accepted_entry = int(entry or 0)
+        self._leaves_at = self._due_at = 0.0
+        self._override = Override(server, state)
         self._served_under: Activate | None = None
         self.verifier, self._table_check = verifier, TableCheck(state)
         self.probation = Probation(server, state, verifier, self.statuses)
@@ -141,7 +141,7 @@ class Deployments:
         :param served_index: the last entry whose effect clients may have seen before the restart; None after a crash.
         """
         self._served_index = raft.log.last_index if served_index is None else served_index
-        self._accepted_index = raft.log.last_index if self._server.settings.accept_changed_code else 0
+        self._override.start(raft.log.last_index)
         self._is_new = raft.log.last_index == 0
         self._upgrades.start(raft)
         if self.is_enabled:
@@ -163,6 +163,7 @@ class Deployments:
         server, state, others, level = self._server, self._state, self.statuses.others(raft), 0
         if isinstance(raft.role, Leader):
             level = next((each for each in reversed(Level) if each >= Level.V0_4 and self._upgrades.all_know(each)), 0)
+        waited_s = self._override.waited_s
         return Facts(
             server_id=raft.server_id,
             membership=raft.membership,
@@ -194,10 +195,10 @@ class Deployments:
             is_paused=self._replicas.holds_state,
             is_leaving=self.is_leaving,
             is_handing_over=self._is_handing_over,
-            may_accept=self._is_accepted and max(1, state.changed_index) <= self._accepted_index,
-            accepted_entry=self._accepted_entry if self._is_accepted else 0,
-            has_waited=self._waited_s >= recovery.wait_s(self._replays.progress, state.unconfirmed, self._table.code),
-            has_waited_briefly=self._waited_s >= recovery.RESULTS_WAIT_S,
+            may_accept=self._override.may_accept,
+            accepted_entry=self._override.accepted_entry,
+            has_waited=waited_s >= recovery.wait_s(self._replays.progress, state.unconfirmed, self._table.code),
+            has_waited_briefly=waited_s >= recovery.RESULTS_WAIT_S,
             has_digests=self._has_digests,
             can_compare=self._can_compare,
             opts_out=self.is_wanted is False,
@@ -224,10 +225,6 @@ class Deployments:
         return self._has_digests and self._state.failure is None and not own_code.lacks_evidence(self._table.code)
 
     @property
-    def _is_accepted(self) -> bool:
-        return self._accepted_code == self._state.code_id.fingerprint
-
-    @property
     def _has_migrated(self) -> bool:
         """Whether a migration has just moved this server to the new class, while the log still names the old code."""
         has_inactive_code = self._state.has_inactive_code and not self._state.unconfirmed
@@ -248,7 +245,7 @@ class Deployments:
     @property
     def _takes_snapshot(self) -> bool:
         """Whether to replace a differing state by the leader's snapshot now, not only when the old code stops."""
-        return self._is_new or self._is_accepted
+        return self._is_new or self._override.is_accepted
 
     def verified_replicas(self, raft: Raft) -> list[str]:
         """Return the running peers whose state is known to be what the active code computes."""
@@ -567,14 +564,9 @@ class Deployments:
         self._follow(raft, facts)
         self._settle_mismatch(facts)
         self._update_standby_time(facts)
-        if facts.is_current and (state.is_trusted or peer_codes.is_served(facts)) and not recovery.is_disputed(facts):
-            # New commands may come now. `accept_changed_code` was only meant for the entries before the start.
-            self._waited_s, self._accepted_index = 0.0, 0
+        is_served = self._override.tick(facts)
+        if is_served:
             self._replays.forget_problem()
-        elif facts.is_current:
-            # Count the wait only with a current leader. A server that is paused or cut off can't tell whether another
-            # one serves.
-            self._waited_s += self._server.settings.tick_s
         if recovery.is_replay_due(facts):
             self._replays.begin(raft)
         self._exchange(raft, facts)

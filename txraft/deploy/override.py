@@ -1,0 +1,58 @@
+"""Tracks what may let a cluster go on with an unverified state. `rules.recovery.override_reason` decides."""
+
+from __future__ import annotations
+
+from txraft.deploy.rules import peer_codes, recovery
+from txraft.deploy.rules.facts import Facts
+from txraft.deploy.tracked_state import TrackedState
+from txraft.node.local_server import LocalServer
+
+
+class Override:
+    """
+    The operator's permission to serve an unverified state (`accept_changed_code`), and the time spent waiting for a
+    server with a verified one.
+
+    :ivar waited_s: how long no server has answered clients, or this server's replay has been disputed.
+    """
+
+    def __init__(self, server: LocalServer, state: TrackedState) -> None:
+        self.waited_s = 0.0
+        self._server = server
+        self._state = state
+        self._accepted_code, _, entry = (server.settings.accept_changed_code or "").partition("@")
+        self._accepted_entry = int(entry or 0)
+        self._accepted_index = 0
+
+    def start(self, last_index: int) -> None:
+        """Limit the operator's permission to the entries that the log has at the start."""
+        self._accepted_index = last_index if self._server.settings.accept_changed_code else 0
+
+    @property
+    def is_accepted(self) -> bool:
+        """Whether the operator has named this server's code in `accept_changed_code`."""
+        return self._accepted_code == self._state.code_id.fingerprint
+
+    @property
+    def may_accept(self) -> bool:
+        """Whether the operator's permission covers this server's code, and each entry that has changed its state."""
+        return self.is_accepted and max(1, self._state.changed_index) <= self._accepted_index
+
+    @property
+    def accepted_entry(self) -> int:
+        """The log index in `accept_changed_code=CODE@INDEX`; 0 if the setting has none, or names other code."""
+        return self._accepted_entry if self.is_accepted else 0
+
+    def tick(self, facts: Facts) -> bool:
+        """Count the time of an outage. If the cluster serves, reset that time and `may_accept`, and return True."""
+        # Count the wait only with a current leader. A server that is paused or cut off can't tell whether another
+        # one serves.
+        if not facts.is_current:
+            return False
+        if (self._state.is_trusted or peer_codes.is_served(facts)) and not recovery.is_disputed(facts):
+            # New commands may come now. `accept_changed_code` was only meant for the entries before the start.
+            self._accepted_index = 0
+            self.waited_s = 0.0
+            return True
+        self.waited_s += self._server.settings.tick_s
+        return False
