@@ -109,7 +109,8 @@ class Rollout:
 
     def standby(self, name=None):
         node = self.restart(name or self.a)
-        self.wait(lambda: (node.deployments.was_compared or node.deployments.differs) and node.raft.leader_id)
+        comparison = node.deployments.comparison
+        self.wait(lambda: (comparison.was_compared or comparison.differs) and node.raft.leader_id)
         self.outcome(node.read(b""))
         return node
 

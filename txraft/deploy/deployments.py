@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable, Collection
 
 from twisted.logger import Logger
@@ -17,12 +16,13 @@ from txraft.deploy.override import Override
 from txraft.deploy.probation import Probation
 from txraft.deploy.replays import Replays
 from txraft.deploy.replicas.comparison import Replicas
-from txraft.deploy.replicas.confirmation import Confirmation, Result, unapplied
+from txraft.deploy.replicas.confirmation import Result, unapplied
 from txraft.deploy.rules import own_code, peer_codes, peer_status, recording, recovery, switch
 from txraft.deploy.rules.facts import Facts, Unconfirmed, Verdict
 from txraft.deploy.rules.peer_status import DeploymentStatus
 from txraft.deploy.rules.recovery import OverrideReason
 from txraft.deploy.rules.switch import MAY, Leaving, Step
+from txraft.deploy.standby import StandbyComparison
 from txraft.deploy.statuses import PeerStatuses
 from txraft.deploy.table_check import TableCheck
 from txraft.deploy.tracked_state import TrackedState
@@ -52,8 +52,6 @@ class Deployments:
     :ivar has_minority_code: whether this server has activated its code without a majority, and still lacks one.
     :ivar is_busy: whether this server refuses or delays commands. Then call `evaluate` after each slice.
     :ivar is_leaving: whether this server is about to stop.
-    :ivar was_compared: whether this standby's state was compared with its peers' since it caught up, and didn't differ.
-    :ivar replaced_difference: how this standby's state differed before an operator's request replaced that state.
     :ivar changed_past: the warning that acknowledged results may have changed; empty if there is none.
     :ivar on_evaluated: called at the end of `tick`, so that the progress can be logged.
     :ivar explain_outage: returns the message for clients if the cluster is down until an operator acts; else "".
@@ -77,7 +75,6 @@ class Deployments:
         self._replicas, self._snapshots, self._upgrades, self._replays = replicas, snapshots, upgrades, replays
         self._table, self.statuses = state.sessions.comparisons, PeerStatuses(server)
         self._served_index = self._wanted_index = 0
-        self.replaced_difference: Confirmation | None = None
         self._asked_index = 0
         """The entry that a snapshot must include for an operator's request."""
         self._leaves_at = self._due_at = 0.0
@@ -85,13 +82,10 @@ class Deployments:
         self._served_under: Activate | None = None
         self.verifier, self._table_check = verifier, TableCheck(state)
         self.probation = Probation(server, state, verifier, self.statuses)
-        self._equal_s = 0.0
-        """See `recording.has_host_files`."""
-        self._is_new = False
-        """Whether this server has started empty, and has yet to get the cluster's state."""
+        self.comparison = StandbyComparison(server, state, replicas, self._override)
         self._appended: tuple[Leader | None, int] = None, 0
         """The leadership that has last appended an entry for a switch, and the index of that entry."""
-        self._is_handing_over = self.was_compared = self._needs_snapshot = False
+        self._is_handing_over = self._needs_snapshot = False
         self.changed_past = ""
         self._followed_trust: object = None
         """`TrackedState.trust` at the last evaluation."""
@@ -142,7 +136,7 @@ class Deployments:
         """
         self._served_index = raft.log.last_index if served_index is None else served_index
         self._override.start(raft.log.last_index)
-        self._is_new = raft.log.last_index == 0
+        self.comparison.start(raft.log.last_index)
         self._upgrades.start(raft)
         if self.is_enabled:
             self._replicas.start(raft)
@@ -200,7 +194,7 @@ class Deployments:
             has_waited=waited_s >= recovery.wait_s(self._replays.progress, state.unconfirmed, self._table.code),
             has_waited_briefly=waited_s >= recovery.RESULTS_WAIT_S,
             has_digests=self._has_digests,
-            can_compare=self._can_compare,
+            can_compare=self.comparison.can_compare,
             opts_out=self.is_wanted is False,
             is_unmarked=self._is_undecided and not _has_past(raft),
         )
@@ -221,31 +215,10 @@ class Deployments:
         return self._state.has_inactive_plugin and self._snapshots.is_due
 
     @property
-    def _can_compare(self) -> bool:
-        return self._has_digests and self._state.failure is None and not own_code.lacks_evidence(self._table.code)
-
-    @property
     def _has_migrated(self) -> bool:
         """Whether a migration has just moved this server to the new class, while the log still names the old code."""
         has_inactive_code = self._state.has_inactive_code and not self._state.unconfirmed
         return has_inactive_code and self._served_under is not None and self._served_under is self._table.code
-
-    @property
-    def differs(self) -> bool:
-        """
-        Whether this server's new code has computed a different state from the same log than the cluster's code has.
-
-        False for a new member: it also replays commands from before the deployment, so a difference proves nothing.
-        """
-        state = self._state
-        is_differing = bool(state.unconfirmed) and self._replicas.own.confirmation.result is Result.DIFFERS
-        is_differing |= self.replaced_difference is not None
-        return is_differing and state.has_inactive_code and not self._takes_snapshot
-
-    @property
-    def _takes_snapshot(self) -> bool:
-        """Whether to replace a differing state by the leader's snapshot now, not only when the old code stops."""
-        return self._is_new or self._override.is_accepted
 
     def verified_replicas(self, raft: Raft) -> list[str]:
         """Return the running peers whose state is known to be what the active code computes."""
@@ -279,12 +252,11 @@ class Deployments:
     def status(self, raft: Raft, facts: Facts) -> DeploymentStatus:
         """Return the deployment status that this server sends to its peers."""
         last, active = self._replicas.own.confirmation.result, facts.active
-        needs_snapshot = self._snapshots.is_due or (last is Result.DIFFERS and self._takes_snapshot)
+        needs_snapshot = self._snapshots.is_due or (last is Result.DIFFERS and self.comparison.takes_snapshot)
         # A new member with new code has applied the whole past with it, and has no archive to repair that.
         needs_snapshot |= not facts.can_compare and not self._state.origin and bool(self._replays.why_no_copy)
-        request = (
-            "" if self._replicas.rebuild_index else switch.request_of(facts, last, self.was_compared, needs_snapshot)
-        )
+        was_compared = self.comparison.was_compared
+        request = "" if self._replicas.rebuild_index else switch.request_of(facts, last, was_compared, needs_snapshot)
         is_confirmed = not (facts.unconfirmed or facts.is_quarantined)
         serves = is_confirmed and not facts.has_inactive_code
         has_copy = self._replays.why_no_copy == "" and not (active and self._replays.lacks_libraries_of(active))
@@ -296,14 +268,14 @@ class Deployments:
             served_index=0 if serves else facts.served_index,
             wants=request,
             # A leader of release 0.4 sends no snapshot to a server that says `differs`.
-            differs=self.differs and not request,
+            differs=self.comparison.differs and not request,
             wanted_index=self._wanted_index,
             has_copy=has_copy,
             may_replay=recovery.may_replay(facts),
             lacks_room=not raft.has_room,
             unproven=self.verifier.unproven,
             agrees=self.verifier.agreeing([name for name, each in facts.others.items() if not each.is_confirmed]),
-            has_host_files=recording.has_host_files(facts, self._equal_s if self.was_compared else 0.0),
+            has_host_files=self.comparison.has_host_files(facts),
             is_verifying=self.verifier.is_verifying,
             dispute=facts.dispute if recovery.is_disputed(facts) else None,
             has_failed=facts.has_failed,
@@ -317,8 +289,7 @@ class Deployments:
     def ask_for_snapshot(self, index: int) -> None:
         """On standby, ask the leader for a snapshot that includes this entry, until one is here."""
         self._asked_index = max(self._asked_index, index)
-        if self.differs and self.replaced_difference is None:
-            self.replaced_difference = self._replicas.own.confirmation
+        self.comparison.keep_difference()
 
     def may_write_snapshot(self, raft: Raft) -> bool:
         """Return whether each server can be expected to read a snapshot that this server's code writes."""
@@ -553,7 +524,7 @@ class Deployments:
             return
         state, active = self._state, self._table.code
         self._table_check.tick(raft, self._server.settings.tick_s)
-        self._update_was_compared()
+        self.comparison.update_was_compared()
         self._replays.tick(raft, _is_current(raft) and not self._server.is_replaying)
         if state.is_confirmed_by(self._snapshots.newest_index):
             self._replicas.quarantine.restore_confirmed(raft)
@@ -563,7 +534,7 @@ class Deployments:
             facts = self.facts(raft)
         self._follow(raft, facts)
         self._settle_mismatch(facts)
-        self._update_standby_time(facts)
+        self.comparison.update_standby_time(facts)
         is_served = self._override.tick(facts)
         if is_served:
             self._replays.forget_problem()
@@ -598,38 +569,6 @@ class Deployments:
             verifier.settle()
         elif is_right is not None:
             self.warn(texts.OTHER_REPLAY)
-
-    def _update_standby_time(self, facts: Facts) -> None:
-        """
-        Count how long this server has had different data files than the cluster, yet has computed the same state.
-
-        After `recording.HOST_FILES_S`, the files count as local configuration, and not as an unfinished deployment.
-        """
-        if not recording.differs_only_in_files(facts):
-            self._equal_s = 0.0
-        elif self.differs:
-            self._equal_s = -math.inf
-        elif facts.is_current and peer_codes.is_served(facts) and self._equal_s < recording.HOST_FILES_S:
-            self._equal_s += self._server.settings.tick_s
-            if self._equal_s >= recording.HOST_FILES_S:
-                # The last check may be old, so ask for another one.
-                self.was_compared = False
-                self._replicas.own.forget_confirmation()
-
-    def _update_was_compared(self) -> None:
-        """
-        Record whether this server, on new code, has caught up and then passed a comparison with its peers' states.
-        """
-        state, last = self._state, self._replicas.own.confirmation
-        if not state.unconfirmed and last.result is Result.DIFFERS:
-            self._replicas.own.forget_confirmation()
-            last = self._replicas.own.confirmation
-        self._is_new &= not self.was_compared
-        if last.result is Result.DIFFERS:
-            self.was_compared = False
-        elif state.has_inactive_code and not self._server.is_replaying:
-            is_live = last.is_live and last.result in (Result.EQUAL, Result.INCOMPARABLE)
-            self.was_compared |= is_live or not state.unconfirmed or not self._can_compare
 
     def _exchange(self, raft: Raft, facts: Facts) -> None:
         """Send the deployment status to peers. As the leader, start the state comparisons and snapshots they need."""

@@ -64,7 +64,8 @@ class Reporter:
         # If this server's state differs, it needs the leader's snapshot. For a large state, the transfer may take
         # longer than the leader's stop. So require a source archive of the active code, which can replay the log
         # instead.
-        can_take_over = self._replays.why_no_copy == "" if self._deployments.differs else self._deployments.was_compared
+        comparison = self._deployments.comparison
+        can_take_over = self._replays.why_no_copy == "" if comparison.differs else comparison.was_compared
         return can_take_over and any(each.serves for each in self._deployments.statuses.others(raft).values())
 
     def codes(self, raft: Raft) -> dict[str, MemberCode]:
@@ -166,11 +167,11 @@ class Reporter:
             return None
         if (failure := self._state.failure) and (facts.has_inactive_code or not peer_codes.is_served(facts)):
             return texts.failed(facts, texts.changes(self._state.code, facts.active), failure)
-        last = self._deployments.replaced_difference or self._replicas.own.confirmation
+        last = self._deployments.comparison.replaced_difference or self._replicas.own.confirmation
         found = texts.Found(
             changes=texts.changes(self._state.code, facts.active),
             parts=last.parts if last.result is Result.DIFFERS else (),
-            differs=self._deployments.differs,
+            differs=self._deployments.comparison.differs,
             is_proven=self.is_proven,
             why_no_copy=self._replays.why_no_copy,
             why_no_replay=self._replays.problem,

@@ -1,0 +1,102 @@
+"""What a server with inactive code tracks: whether its state is right, and which snapshot it needs."""
+
+from __future__ import annotations
+
+import math
+
+from txraft.deploy.override import Override
+from txraft.deploy.replicas.comparison import Replicas
+from txraft.deploy.replicas.confirmation import Confirmation, Result
+from txraft.deploy.rules import own_code, peer_codes, recording
+from txraft.deploy.rules.facts import Facts
+from txraft.deploy.tracked_state import TrackedState
+from txraft.node.local_server import LocalServer
+
+
+class StandbyComparison:
+    """
+    Tracks whether this server's new code computes the same state from the log as the cluster's active code.
+
+    :ivar was_compared: whether this standby's state was compared with its peers' since it caught up, and didn't differ.
+    :ivar replaced_difference: how this standby's state differed before an operator's request replaced that state.
+    """
+
+    def __init__(self, server: LocalServer, state: TrackedState, replicas: Replicas, override: Override) -> None:
+        self.was_compared = False
+        self.replaced_difference: Confirmation | None = None
+        self._server = server
+        self._state = state
+        self._table = state.sessions.comparisons
+        self._own = replicas.own
+        self._has_digests = replicas.digester.machine is not None
+        self._override = override
+        self._equal_s = 0.0
+        """See `recording.has_host_files`."""
+        self._is_new = False
+        """Whether this server has started empty, and has yet to get the cluster's state."""
+
+    def start(self, last_index: int) -> None:
+        """Record whether this server is a new member, given the end of its log at the start."""
+        self._is_new = last_index == 0
+
+    @property
+    def can_compare(self) -> bool:
+        return self._has_digests and self._state.failure is None and not own_code.lacks_evidence(self._table.code)
+
+    @property
+    def differs(self) -> bool:
+        """
+        Whether this server's new code has computed a different state from the same log than the cluster's code has.
+
+        False for a new member: it also replays commands from before the deployment, so a difference proves nothing.
+        """
+        state = self._state
+        is_differing = bool(state.unconfirmed) and self._own.confirmation.result is Result.DIFFERS
+        is_differing |= self.replaced_difference is not None
+        return is_differing and state.has_inactive_code and not self.takes_snapshot
+
+    @property
+    def takes_snapshot(self) -> bool:
+        """Whether to replace a differing state by the leader's snapshot now, not only when the old code stops."""
+        return self._is_new or self._override.is_accepted
+
+    def has_host_files(self, facts: Facts) -> bool:
+        """Return whether this server's differing data files count as local configuration. See `update_standby_time`."""
+        return recording.has_host_files(facts, self._equal_s if self.was_compared else 0.0)
+
+    def keep_difference(self) -> None:
+        """Remember how this server's state differs, so that operators still see it after a snapshot has replaced it."""
+        if self.differs and self.replaced_difference is None:
+            self.replaced_difference = self._own.confirmation
+
+    def update_was_compared(self) -> None:
+        """
+        Record whether this server, on new code, has caught up and then passed a comparison with its peers' states.
+        """
+        state, last = self._state, self._own.confirmation
+        if not state.unconfirmed and last.result is Result.DIFFERS:
+            self._own.forget_confirmation()
+            last = self._own.confirmation
+        self._is_new &= not self.was_compared
+        if last.result is Result.DIFFERS:
+            self.was_compared = False
+        elif state.has_inactive_code and not self._server.is_replaying:
+            is_live = last.is_live and last.result in (Result.EQUAL, Result.INCOMPARABLE)
+            self.was_compared |= is_live or not state.unconfirmed or not self.can_compare
+
+    def update_standby_time(self, facts: Facts) -> None:
+        """
+        Count how long this server has had different data files than the cluster, yet has computed the same state.
+
+        After `recording.HOST_FILES_S`, the files count as local configuration, and not as an unfinished deployment.
+        """
+        if not recording.differs_only_in_files(facts):
+            self._equal_s = 0.0
+        elif self.differs:
+            self._equal_s = -math.inf
+        elif facts.is_current and peer_codes.is_served(facts) and self._equal_s < recording.HOST_FILES_S:
+            self._equal_s += self._server.settings.tick_s
+            if self._equal_s >= recording.HOST_FILES_S:
+                # The last check may be old, so ask for another one.
+                self.was_compared = False
+                self._own.forget_confirmation()
