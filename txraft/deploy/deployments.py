@@ -22,7 +22,7 @@ from txraft.deploy.rules.facts import Facts, Unconfirmed, Verdict
 from txraft.deploy.rules.peer_status import DeploymentStatus
 from txraft.deploy.rules.recovery import OverrideReason
 from txraft.deploy.rules.switch import MAY, Leaving, Step
-from txraft.deploy.standby import StandbyComparison
+from txraft.deploy.standby import SnapshotRequests, StandbyComparison
 from txraft.deploy.statuses import PeerStatuses
 from txraft.deploy.table_check import TableCheck
 from txraft.deploy.tracked_state import TrackedState
@@ -31,7 +31,6 @@ from txraft.errors import ChangeRefused, Quarantined, Refusal
 from txraft.node.local_server import LocalServer
 from txraft.node.snapshots.keeper import SnapshotKeeper
 from txraft.node.upgrades import Upgrades
-from txraft.seams import Snapshot
 from txraft.sessions.active_code import Activate
 from txraft.sessions.comparisons import NoActiveCode, encode
 
@@ -74,9 +73,8 @@ class Deployments:
         self._server, self._clock, self._state, self._end_reads = server, server.clock, state, end_reads
         self._replicas, self._snapshots, self._upgrades, self._replays = replicas, snapshots, upgrades, replays
         self._table, self.statuses = state.sessions.comparisons, PeerStatuses(server)
-        self._served_index = self._wanted_index = 0
-        self._asked_index = 0
-        """The entry that a snapshot must include for an operator's request."""
+        self._served_index = 0
+        self.snapshot_requests = SnapshotRequests(state, snapshots)
         self._leaves_at = self._due_at = 0.0
         self._override = Override(server, state)
         self._served_under: Activate | None = None
@@ -184,7 +182,7 @@ class Deployments:
             replay=self._replays.progress,
             has_migrated=self._has_migrated,
             is_quarantined=server.is_quarantined,
-            lacks_snapshot=self._lacks_snapshot,
+            lacks_snapshot=self.snapshot_requests.lacks_snapshot,
             is_log_full=self._snapshots.limit.is_held,
             is_paused=self._replicas.holds_state,
             is_leaving=self.is_leaving,
@@ -207,12 +205,6 @@ class Deployments:
         awaited = [each for each, peer in role.progress.items() if not (peer.has_answered or role.is_silent(each))]
         members = [each for each in role.progress if each in raft.membership.members]
         return [each for each in members if each in awaited or not self._server.is_down(role, each)]
-
-    @property
-    def _lacks_snapshot(self) -> bool:
-        if self._asked_index and self._asked_index > self._snapshots.newest_index:
-            return self._state.writes_no_snapshots
-        return self._state.has_inactive_plugin and self._snapshots.is_due
 
     @property
     def _has_migrated(self) -> bool:
@@ -269,7 +261,7 @@ class Deployments:
             wants=request,
             # A leader of release 0.4 sends no snapshot to a server that says `differs`.
             differs=self.comparison.differs and not request,
-            wanted_index=self._wanted_index,
+            wanted_index=self.snapshot_requests.wanted_index,
             has_copy=has_copy,
             may_replay=recovery.may_replay(facts),
             lacks_room=not raft.has_room,
@@ -282,13 +274,9 @@ class Deployments:
             is_on_probation=self.probation.is_on,
         )
 
-    def wants(self, offer: Snapshot) -> bool:
-        """Return whether this server has asked for this snapshot, since its own code may write none."""
-        return self._state.has_inactive_plugin and 0 < self._wanted_index <= offer.meta.last_index
-
     def ask_for_snapshot(self, index: int) -> None:
         """On standby, ask the leader for a snapshot that includes this entry, until one is here."""
-        self._asked_index = max(self._asked_index, index)
+        self.snapshot_requests.ask(index)
         self.comparison.keep_difference()
 
     def may_write_snapshot(self, raft: Raft) -> bool:
@@ -572,15 +560,11 @@ class Deployments:
 
     def _exchange(self, raft: Raft, facts: Facts) -> None:
         """Send the deployment status to peers. As the leader, start the state comparisons and snapshots they need."""
-        state, status = self._state, self.status(raft, facts)
+        status = self.status(raft, facts)
         self.verifier.tell(raft, [*self.statuses.connected(), *facts.others], self.is_rolling(raft), facts.is_current)
         self.statuses.tell(raft, status)
-        if not switch.takes_snapshot(facts, status.wants):
-            self._wanted_index = 0
-        elif self._wanted_index <= (kept_index := max(state.origin, self._snapshots.newest_index)):
-            # Keep the index until a snapshot arrives. If it grew with each command, no snapshot would be new enough.
-            self._wanted_index = max(state.changed_index, state.unconfirmed_index, self._asked_index, kept_index + 1)
-        given = switch.help_of(facts, state.changed_index)
+        self.snapshot_requests.update(facts, status.wants)
+        given = switch.help_of(facts, self._state.changed_index)
         self._replicas.share(given.snapshots)
         if given.checks:
             self._replicas.hurry()

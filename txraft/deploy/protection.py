@@ -230,7 +230,8 @@ class Protection(Extension):
 
     def wants_snapshot(self, offer: Snapshot) -> bool:
         quarantine = self.replicas.quarantine
-        return quarantine.wants(offer) or (not quarantine.rebuild_index and self.deployments.wants(offer))
+        requests = self.deployments.snapshot_requests
+        return quarantine.wants(offer) or (not quarantine.rebuild_index and requests.wants(offer))
 
     def before_receiving(self, raft: Raft, offer: Snapshot) -> Deferred[None]:
         return self.replicas.quarantine.before_receiving(raft, offer)

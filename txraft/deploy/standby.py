@@ -7,10 +7,12 @@ import math
 from txraft.deploy.override import Override
 from txraft.deploy.replicas.comparison import Replicas
 from txraft.deploy.replicas.confirmation import Confirmation, Result
-from txraft.deploy.rules import own_code, peer_codes, recording
+from txraft.deploy.rules import own_code, peer_codes, recording, switch
 from txraft.deploy.rules.facts import Facts
 from txraft.deploy.tracked_state import TrackedState
 from txraft.node.local_server import LocalServer
+from txraft.node.snapshots.keeper import SnapshotKeeper
+from txraft.seams import Snapshot
 
 
 class StandbyComparison:
@@ -100,3 +102,41 @@ class StandbyComparison:
                 # The last check may be old, so ask for another one.
                 self.was_compared = False
                 self._own.forget_confirmation()
+
+
+class SnapshotRequests:
+    """
+    Tracks which snapshot this server needs from the leader, since its state may be wrong or its code may write none.
+
+    :ivar wanted_index: the entry that the leader's snapshot must include; 0 if this server needs no snapshot.
+    """
+
+    def __init__(self, state: TrackedState, snapshots: SnapshotKeeper) -> None:
+        self.wanted_index = 0
+        self._state = state
+        self._snapshots = snapshots
+        self._asked_index = 0
+        """The entry that a snapshot must include for an operator's request."""
+
+    @property
+    def lacks_snapshot(self) -> bool:
+        if self._asked_index and self._asked_index > self._snapshots.newest_index:
+            return self._state.writes_no_snapshots
+        return self._state.has_inactive_plugin and self._snapshots.is_due
+
+    def wants(self, offer: Snapshot) -> bool:
+        """Return whether this server has asked for this snapshot, since its own code may write none."""
+        return self._state.has_inactive_plugin and 0 < self.wanted_index <= offer.meta.last_index
+
+    def ask(self, index: int) -> None:
+        """Record that an operator needs a snapshot on this server that includes the entry at `index`."""
+        self._asked_index = max(self._asked_index, index)
+
+    def update(self, facts: Facts, request: str) -> None:
+        """Choose which snapshot to ask the leader for, if any. `request` is the result of `switch.request_of`."""
+        state = self._state
+        if not switch.takes_snapshot(facts, request):
+            self.wanted_index = 0
+        elif self.wanted_index <= (kept_index := max(state.origin, self._snapshots.newest_index)):
+            # Keep the index until a snapshot arrives. If it grew with each command, no snapshot would be new enough.
+            self.wanted_index = max(state.changed_index, state.unconfirmed_index, self._asked_index, kept_index + 1)
