@@ -22,6 +22,7 @@ from txraft.deploy.rules.facts import Facts, Unconfirmed, Verdict
 from txraft.deploy.rules.peer_status import DeploymentStatus
 from txraft.deploy.rules.recovery import OverrideReason
 from txraft.deploy.rules.switch import MAY, Leaving, Step
+from txraft.deploy.shutdown import Shutdown
 from txraft.deploy.standby import SnapshotRequests, StandbyComparison
 from txraft.deploy.statuses import PeerStatuses
 from txraft.deploy.table_check import TableCheck
@@ -50,7 +51,6 @@ class Deployments:
     :ivar is_wanted: whether the plugin wants the protection. None: only in a new cluster. Set it before `start`.
     :ivar has_minority_code: whether this server has activated its code without a majority, and still lacks one.
     :ivar is_busy: whether this server refuses or delays commands. Then call `evaluate` after each slice.
-    :ivar is_leaving: whether this server is about to stop.
     :ivar changed_past: the warning that acknowledged results may have changed; empty if there is none.
     :ivar on_evaluated: called at the end of `tick`, so that the progress can be logged.
     :ivar explain_outage: returns the message for clients if the cluster is down until an operator acts; else "".
@@ -67,23 +67,24 @@ class Deployments:
         verifier: ReplayVerifier,
         end_reads: Callable[[Refusal], None],
     ) -> None:
-        self.is_busy = self.is_leaving = self.has_minority_code = self._is_old_cluster = False
+        self.is_busy = self.has_minority_code = self._is_old_cluster = False
         self._has_digests = replicas.digester.machine is not None
         self.is_wanted: bool | None = self._has_digests
         self._server, self._clock, self._state, self._end_reads = server, server.clock, state, end_reads
         self._replicas, self._snapshots, self._upgrades, self._replays = replicas, snapshots, upgrades, replays
         self._table, self.statuses = state.sessions.comparisons, PeerStatuses(server)
-        self._served_index = 0
-        self.snapshot_requests = SnapshotRequests(state, snapshots)
-        self._leaves_at = self._due_at = 0.0
         self._override = Override(server, state)
+        self.comparison = StandbyComparison(server, state, replicas, self._override)
+        self.snapshot_requests = SnapshotRequests(state, snapshots)
+        self.shutdown = Shutdown(state, replicas)
+        self._served_index = 0
+        self._due_at = 0.0
         self._served_under: Activate | None = None
         self.verifier, self._table_check = verifier, TableCheck(state)
         self.probation = Probation(server, state, verifier, self.statuses)
-        self.comparison = StandbyComparison(server, state, replicas, self._override)
         self._appended: tuple[Leader | None, int] = None, 0
         """The leadership that has last appended an entry for a switch, and the index of that entry."""
-        self._is_handing_over = self._needs_snapshot = False
+        self._needs_snapshot = False
         self.changed_past = ""
         self._followed_trust: object = None
         """`TrackedState.trust` at the last evaluation."""
@@ -112,7 +113,7 @@ class Deployments:
         Whether to stop applying entries during a shutdown: the state is still right, but this server's code differs
         from the cluster's and could spoil it.
         """
-        return self.is_leaving and self._state.has_inactive_code and not self._state.unconfirmed
+        return self.shutdown.is_leaving and self._state.has_inactive_code and not self._state.unconfirmed
 
     @property
     def served_index(self) -> int:
@@ -185,8 +186,8 @@ class Deployments:
             lacks_snapshot=self.snapshot_requests.lacks_snapshot,
             is_log_full=self._snapshots.limit.is_held,
             is_paused=self._replicas.holds_state,
-            is_leaving=self.is_leaving,
-            is_handing_over=self._is_handing_over,
+            is_leaving=self.shutdown.is_leaving,
+            is_handing_over=self.shutdown.is_handing_over,
             may_accept=self._override.may_accept,
             accepted_entry=self._override.accepted_entry,
             has_waited=waited_s >= recovery.wait_s(self._replays.progress, state.unconfirmed, self._table.code),
@@ -256,7 +257,7 @@ class Deployments:
             code=facts.code,
             serves=serves,
             is_confirmed=is_confirmed,
-            is_leaving=self.is_leaving,
+            is_leaving=self.shutdown.is_leaving,
             served_index=0 if serves else facts.served_index,
             wants=request,
             # A leader of release 0.4 sends no snapshot to a server that says `differs`.
@@ -471,28 +472,18 @@ class Deployments:
         The last server with the old code stops taking commands, and stays until another server has the same state.
         """
         raft, now = self._server.live, self._clock.seconds()
-        if not self.is_leaving:
-            self.is_leaving, self._leaves_at = True, now + 2 * self._server.settings.heartbeat_rate / 1000
+        self.shutdown.begin(now + 2 * self._server.settings.heartbeat_rate / 1000)
         if raft is None or self._table.code is None:
             return True
         facts = self.facts(raft)
         self.statuses.tell(raft, self.status(raft, facts))
         leaving = switch.leaving_of(facts)
         if leaving is not Leaving.HAND_OVER:
-            return leaving is Leaving.NOW or (leaving is Leaving.SOON and now >= self._leaves_at)
-        if not self._is_handing_over:
-            _log.info("this is the last server with the active code; it lets the others confirm their states")
-            self._is_handing_over = True
+            return self.shutdown.may_leave(leaving, now)
+        if not self.shutdown.is_handing_over:
+            self.shutdown.begin_hand_over()
             self.evaluate(raft)
-        if own_code.lacks_evidence(facts.active):
-            is_idle = raft.applied_index == raft.log.last_index
-            return is_idle and switch.has_successor(facts, raft.leader().successors(), self._state.changed_index)
-        if not self._replicas.check_at_once(raft):
-            return False
-        if switch.is_hand_over_impossible(facts):
-            _log.warn(texts.LAST_CONFIRMED_STATE)
-            return True
-        return switch.has_successor(facts, raft.leader().successors())
+        return self.shutdown.advance_hand_over(raft, facts)
 
     # -- each tick
 

@@ -230,7 +230,7 @@ class PluginRelay:
             # A leader's own calls outlast its replay.
             return
         is_hopeless = server.phase is not Phase.RUNNING and self._tunnels.other_leader_id is None
-        if self._waiting and self._deployments.is_leaving and undecided_keys(self._deployments.facts(raft)):
+        if self._waiting and self._deployments.shutdown.is_leaving and undecided_keys(self._deployments.facts(raft)):
             # The switch waits for this server to return, so these calls must not delay its stop.
             is_hopeless = True
         while self._waiting and (is_hopeless or self._waiting[0].deadline <= now):

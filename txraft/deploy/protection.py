@@ -160,7 +160,7 @@ class Protection(Extension):
 
     def holds_state(self) -> bool:
         # Testing `is_leaving` first saves a call for each request.
-        return self.replicas.holds_state or (self.deployments.is_leaving and self.deployments.holds_state)
+        return self.replicas.holds_state or (self.deployments.shutdown.is_leaving and self.deployments.holds_state)
 
     def is_converting_state(self) -> bool:
         return self.migrations.is_running

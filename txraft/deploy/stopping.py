@@ -73,7 +73,7 @@ class Stopping:
         raft, state, settings = self._server.live, self._state, self._server.settings
         if raft is None or state.code is None or not raft.is_restored:
             return
-        self._deployments.is_leaving = True
+        self._deployments.shutdown.begin()
         await self.record_served()
         if len(raft.membership.members) > 1:
             # If all servers stop at once, a heartbeat must still tell each of them what is committed.

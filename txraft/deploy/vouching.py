@@ -81,7 +81,7 @@ class Vouching:
         """Return why this server may have no extra snapshot now, to follow the word "because"; empty if it may."""
         if not self._state.is_trusted or self._server.is_quarantined:
             return "this server is on standby, or its state may be wrong"
-        if self._deployments.is_leaving:
+        if self._deployments.shutdown.is_leaving:
             return "this server is stopping"
         if self._state.has_users_code and not self._server.settings.check_percent:
             return "check_percent is 0"
