@@ -168,6 +168,14 @@ class TrackedState(State):
         """Return whether restoring the snapshot that ends at this entry would undo what the wrong code has computed."""
         return own_code.is_confirmed_by(snapshot_index, self.unconfirmed_index, self.origin)
 
+    def must_skip_snapshot(self, is_compared: bool) -> bool:
+        """
+        Return whether to skip an optional snapshot, because it could preserve old data that a rebuild has left behind.
+
+        :param is_compared: whether the snapshot would be compared with the peers'. That is how a rebuild is verified.
+        """
+        return self.has_unverified_rebuild and not is_compared
+
     def mark_equal(self, index: int) -> None:
         """Record that the state at entry `index` is `==` to a trusted peer's. The order of dicts may still differ."""
         if self._since_equal.cause is Unconfirmed.SKIPPED:

@@ -202,7 +202,7 @@ class TimedChecks:
             return NO_CHILD
         if not self.is_on or self._server.is_quarantined or self._is_paused(raft):
             return CHECKS_PAUSED
-        if self._state.has_unverified_rebuild and self._is_rolling(raft):
+        if self._state.must_skip_snapshot(is_compared=not self._is_rolling(raft)):
             return CHECKS_PAUSED
         if snapshots.taker.is_busy or snapshots.newest_index >= raft.applied_index:
             return "it was busy with another snapshot"
