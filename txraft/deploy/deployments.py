@@ -86,7 +86,7 @@ class Deployments:
         """The leadership that has last appended an entry for a switch, and the index of that entry."""
         self._needs_snapshot = False
         self.changed_past = ""
-        self._followed_trust: object = None
+        self._evaluated_trust: object = None
         """`TrackedState.trust` at the last evaluation."""
         self.on_evaluated: Callable[[Raft, Facts], None] = lambda raft, facts: None
         self.explain_outage: Callable[[], str] = lambda: ""
@@ -195,7 +195,7 @@ class Deployments:
             has_digests=self._has_digests,
             can_compare=self.comparison.can_compare,
             opts_out=self.is_wanted is False,
-            is_unmarked=self._is_undecided and not _has_past(raft),
+            is_unmarked=self._is_undecided and not _has_history(raft),
         )
 
     def _peers_up(self, raft: Raft) -> list[str]:
@@ -289,7 +289,7 @@ class Deployments:
     @property
     def has_trust_changed(self) -> bool:
         """Whether the state has become more or less trustworthy since the last evaluation."""
-        return self._state.trust != self._followed_trust
+        return self._state.trust != self._evaluated_trust
 
     def evaluate(self, raft: Raft) -> None:
         """
@@ -302,16 +302,16 @@ class Deployments:
         if self.is_enabled:
             self._due_at = 0.0
             self._check_tentative(raft)
-            self._follow(raft, self.facts(raft))
+            self._enforce_stage(raft, self.facts(raft))
         elif self._table.no_code is not None:
-            self._release(raft)
+            self._lift_restrictions(raft)
 
     def _check_tentative(self, raft: Raft) -> None:
         if self.verifier.tentative_index:
             others = self.statuses.others(raft).values()
             self.verifier.check_tentative(raft, [each.dispute for each in others if each.dispute])
 
-    def _release(self, raft: Raft) -> None:
+    def _lift_restrictions(self, raft: Raft) -> None:
         """Stop holding the node back, since the log has shown that the machine is unprotected."""
         server = self._server
         self.is_busy = False
@@ -321,10 +321,10 @@ class Deployments:
         server.hold_time(raft, self, False)
         server.arm_flush()
 
-    def _follow(self, raft: Raft, facts: Facts) -> None:
+    def _enforce_stage(self, raft: Raft, facts: Facts) -> None:
         """Set whether this server may answer clients and lead. As the leader, append the deployment's next entry."""
         server, state, leader = self._server, self._state, raft.role if isinstance(raft.role, Leader) else None
-        self._followed_trust = state.trust
+        self._evaluated_trust = state.trust
         self._table_check.require_fit(raft, facts)
         if not state.unconfirmed:
             self._replays.forget()
@@ -337,7 +337,7 @@ class Deployments:
                 self._needs_snapshot |= facts.active is not None and facts.active.keys != self._served_under.keys
             self._served_index, self._served_under = facts.served_index, self._table.code
         if leader is not None and not self._awaits_own_entry(raft):
-            self._take(switch.next_step(facts), leader, facts)
+            self._take_step(switch.next_step(facts), leader, facts)
         may = MAY[switch.stage_of(facts)]
         was_held = server.must_not_append
         was_on_standby = server.refuses_clients
@@ -384,7 +384,7 @@ class Deployments:
     def _awaits_own_entry(self, raft: Raft) -> bool:
         return self._appended[0] is raft.role and raft.applied_index < self._appended[1]
 
-    def _take(self, step: Step, leader: Leader, facts: Facts) -> None:
+    def _take_step(self, step: Step, leader: Leader, facts: Facts) -> None:
         next_index = leader.raft.log.last_index + 1
         if step in (Step.NOTHING, Step.SHARE_STATE) or not leader.may_append:
             return
@@ -498,7 +498,7 @@ class Deployments:
             return
         if self._is_undecided and _is_old_cluster(raft):
             self._is_old_cluster = True
-            self._release(raft)
+            self._lift_restrictions(raft)
             _log.warn(texts.NEEDS_OPT_IN)
             return
         state, active = self._state, self._table.code
@@ -511,7 +511,7 @@ class Deployments:
         facts = self.facts(raft)
         if recovery.settles_for_equal(facts) and state.settle_for_equal():
             facts = self.facts(raft)
-        self._follow(raft, facts)
+        self._enforce_stage(raft, facts)
         self._settle_mismatch(facts)
         self.comparison.update_standby_time(facts)
         is_served = self._override.tick(facts)
@@ -529,8 +529,8 @@ class Deployments:
             if state.changed_index:
                 self._snapshots.take().addErrback(lambda _: None)
         self.on_evaluated(raft, facts)
-        is_calm = facts.is_current and state.is_trusted and all(each.serves for each in facts.others.values())
-        if is_calm and (active or not facts.has_digests):
+        all_serve = facts.is_current and state.is_trusted and all(each.serves for each in facts.others.values())
+        if all_serve and (active or not facts.has_digests):
             self._due_at = self._clock.seconds() + IDLE_POLL_S
 
     def _settle_mismatch(self, facts: Facts) -> None:
@@ -571,7 +571,7 @@ class Deployments:
         _log.error("{sentence}", sentence=self.changed_past)
 
 
-def _has_past(raft: Raft) -> bool:
+def _has_history(raft: Raft) -> bool:
     """Return whether clients may have sent this cluster a command."""
     return raft.log.base_index > 0 or raft.log.has_commands()
 
@@ -580,7 +580,7 @@ def _is_old_cluster(raft: Raft) -> bool:
     """
     Return whether a log has commands, but no entry about code is yet to be applied. In a new one, that comes first.
     """
-    if not (raft.is_restored and _has_past(raft)):
+    if not (raft.is_restored and _has_history(raft)):
         return False
     return not any(isinstance(entry, Activate | NoActiveCode) for _, entry in unapplied(raft))
 

@@ -229,11 +229,11 @@ class PluginRelay:
         if self._replay_index and raft.leader_id == raft.server_id and not server.refuses_clients:
             # A leader's own calls outlast its replay.
             return
-        is_hopeless = server.phase is not Phase.RUNNING and self._tunnels.other_leader_id is None
+        must_fail_now = server.phase is not Phase.RUNNING and self._tunnels.other_leader_id is None
         if self._waiting and self._deployments.shutdown.is_leaving and undecided_keys(self._deployments.facts(raft)):
             # The switch waits for this server to return, so these calls must not delay its stop.
-            is_hopeless = True
-        while self._waiting and (is_hopeless or self._waiting[0].deadline <= now):
+            must_fail_now = True
+        while self._waiting and (must_fail_now or self._waiting[0].deadline <= now):
             self._fail(self._pop(self._waiting), self._refusal(raft))
         if server.phase is Phase.DRAINING and not self.is_busy:
             server.arm_flush()

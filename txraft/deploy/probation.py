@@ -112,14 +112,14 @@ class Probation:
         if not (self._agreeing or self._verified_index):
             return False
         peers = self._peers.others(raft)
-        if any(self._is_witness(peers[name]) for name in self._agreeing if name in peers):
+        if any(self._is_verified_peer(peers[name]) for name in self._agreeing if name in peers):
             return True
         # A server stores checksums before it answers. If no member has later ones, no client has seen the later calls.
         others = {*raft.membership.members} - {raft.server_id}
         has_newest = all(name in peers and peers[name].unproven[0] <= self._verified_index for name in others)
         return has_newest and self._verified_index > 0 and not self._verifier.has_differed
 
-    def _is_witness(self, peer: DeploymentStatus) -> bool:
+    def _is_verified_peer(self, peer: DeploymentStatus) -> bool:
         if peer.is_on_probation is None:
             # An earlier release counts if it has been running since before this server stopped.
             return 0 < peer.unproven[1] <= self._evidence_index

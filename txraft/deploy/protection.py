@@ -213,7 +213,7 @@ class Protection(Extension):
         return self.vouching.is_check_near()
 
     def vouches_for(self, raft: Raft, index: int) -> bool:
-        return self.vouching.vouches_for(raft, index)
+        return self.vouching.request_verification(raft, index)
 
     def before_taking(self, meta: SnapshotMeta) -> None:
         self.verifier.before_snapshot(meta)

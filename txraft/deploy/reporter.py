@@ -103,23 +103,23 @@ class Reporter:
             await deferLater(self._clock, self._server.settings.tick_s)
         return []
 
-    def outlook(self, spare: int) -> tuple[int, list[str]]:
+    def outlook(self, fault_tolerance: int) -> tuple[int, list[str]]:
         """
         Return how many voters may fail without an outage during this deployment, and the voters that answer clients.
 
-        :param spare: how many may fail as far as Raft is concerned.
+        :param fault_tolerance: how many may fail as far as Raft is concerned.
         """
         raft = self._server.live
         if raft is None or self._table.code is None:
-            return spare, []
+            return fault_tolerance, []
         facts = self._deployments.facts(raft)
         up = facts.voters
         if raft.membership.is_voter(raft.server_id):
             up[raft.server_id] = self._deployments.status(raft, facts)
         serving = peer_status.serving(up.items())
         if not serving or all(peer_codes.is_active(facts.active, each) for each in up.values()):
-            return spare, serving
-        return peer_codes.failures_survived(raft.membership, self._table.code, up, spare), serving
+            return fault_tolerance, serving
+        return peer_codes.failures_survived(raft.membership, self._table.code, up, fault_tolerance), serving
 
     def reasons(self) -> Iterator[Reason]:
         """Yield messages about problems with this server's code or deployment, for `raftctl why` and health checks."""

@@ -86,8 +86,8 @@ class Stopping:
         for _ in range(2):
             changed_index = state.changed_index
             is_unfit = state.unconfirmed_index or state.has_inactive_plugin or not self._server.may_share_state
-            doubts_restore = self._snapshots.cannot_restore or state.must_skip_snapshot(is_compared=False)
-            if is_unfit or doubts_restore or changed_index <= self._snapshots.newest_index:
+            distrusts_restore = self._snapshots.cannot_restore or state.must_skip_snapshot(is_compared=False)
+            if is_unfit or distrusts_restore or changed_index <= self._snapshots.newest_index:
                 return
             try:
                 if (await self._snapshots.take()).meta.last_index >= changed_index:

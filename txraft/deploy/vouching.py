@@ -58,7 +58,7 @@ class Vouching:
             return False
         return self._table.code is not None or not self._replicas.checks.why_not(raft, self._findings)
 
-    def vouches_for(self, raft: Raft, index: int) -> bool:
+    def request_verification(self, raft: Raft, index: int) -> bool:
         """Return whether a check after this entry has agreed, or there are no checks. If not, see that one comes."""
         if self._agreed_index > index or not self._has_checks(raft):
             return True

@@ -226,8 +226,10 @@ class Replicas:
         if findings is None:
             self.hurry()
         elif not self.is_quarantined and self.checks.may_propose(raft):
-            needy = {*server_ids} - rebuilds_in(findings).keys()
-            if servers := {server_id: each for server_id, each in directories_of(raft).items() if server_id in needy}:
+            to_rebuild = {*server_ids} - rebuilds_in(findings).keys()
+            if servers := {
+                server_id: each for server_id, each in directories_of(raft).items() if server_id in to_rebuild
+            }:
                 self.checks.propose_quietly(Rebuild(servers))
 
     # -- operators

@@ -23,7 +23,7 @@ import msgspec
 
 _SUMS = 4
 _STEP_BYTES = 1 << 16
-_NAP_S = 0.25
+_SLEEP_S = 0.25
 
 _EDGE_BYTES = 256
 """A snapshot may begin or end with a description of itself. So many bytes are searched for that."""
@@ -70,8 +70,8 @@ class SnapshotHasher:
 
     def read(self, make_chunks: Callable[[], Iterable[bytes]], alive: Callable[[], None]) -> Iterator[bytes]:
         self._began_s = self._cpu_s()
-        for _ in range(round(self._delay_s / _NAP_S)):
-            self._sleep(_NAP_S)
+        for _ in range(round(self._delay_s / _SLEEP_S)):
+            self._sleep(_SLEEP_S)
             alive()
         for chunk in make_chunks():
             if len(self._heads) < _OPAQUE_CHUNKS:

@@ -20,7 +20,7 @@ _DOCS = "docs/replicas.md#plugins"
 
 
 def describe_findings(
-    findings: Findings, members: Mapping[str, int], time_ms: int, is_pending: bool, why_outdated: str
+    findings: Findings, members: Mapping[str, int], time_ms: int, is_pending: bool, why_overdue: str
 ) -> ComparisonStatus:
     """
     Summarize the last comparison of the replicas' states for operators: which are equal, differ, or weren't compared.
@@ -29,7 +29,7 @@ def describe_findings(
     :param time_ms: the time of day now.
     :param is_pending: whether some hashes are still awaited. Then the previous comparison is shown, unless states
         differ.
-    :param why_outdated: why a comparison that is due doesn't take place; else empty.
+    :param why_overdue: why a comparison that is due doesn't take place; else empty.
     """
     alarms = findings.alarms_of(members)
     shown = findings.previous if is_pending and findings.previous and not alarms else findings.current
@@ -45,10 +45,10 @@ def describe_findings(
     causes = [f"{server_id}: {cause}" for server_id in unchecked if (cause := _cause(server_id, shown, model))]
     if any(each.problem == BESIDE_STANDBY for each in shown.reports.values()):
         causes = [BESIDE_STANDBY]
-    why = _snapshots_differ(reports, shown) or _cannot_tell(reports, shown) or why_outdated or "; ".join(causes)
+    why = _snapshots_differ(reports, shown) or _cannot_tell(reports, shown) or why_overdue or "; ".join(causes)
     agreed = min(findings.agreed.get(server_id, Point()) for server_id in alarms) if alarms else findings.all_agreed
     return ComparisonStatus(
-        result=DIFFERS if alarms else NOT_CHECKED if unchecked or why_outdated else EQUAL,
+        result=DIFFERS if alarms else NOT_CHECKED if unchecked or why_overdue else EQUAL,
         index=shown.at.index,
         age_s=max(0, time_ms - shown.at.time_ms) / 1000,
         agreed_index=agreed.index,
