@@ -22,10 +22,10 @@ import msgspec
 Sums = tuple[int, int]
 
 MAX_CHECKPOINTS = 16
-"""Without digests, a record would grow with each snapshot."""
+"""The most checkpoints that a record keeps. Without digests, it would otherwise grow with each snapshot."""
 
 RECENT_RUNS = 8192
-"""A server remembers its sums after this many runs, to compare them with the record of a server that has crashed."""
+"""For how many batches of entries a server keeps its checksums, to compare them with a crashed server's record."""
 
 _MASK = 2**64 - 1
 
@@ -47,7 +47,7 @@ class Checkpoints(msgspec.Struct, frozen=True, array_like=True, tag=1):
 
     @property
     def has_calls(self) -> bool:
-        """Whether any call lies between these checkpoints."""
+        """Whether any command ran between these checkpoints, so that they can verify something in a replay."""
         return len({*self.sums_at.values()}) > 1
 
 
@@ -64,9 +64,10 @@ def decode(data: bytes) -> Checkpoints | None:
 
 def verifiable_index(records: Sequence[Checkpoints], origin: int, digest_index: int) -> int:
     """
-    Return how far a digest and these records, oldest first, can verify a replay from the snapshot at `origin`.
+    Return the last entry up to which a replay from the snapshot at `origin` can be verified.
 
-    A peer's record is of no use if the replay passes none of its earlier checkpoints.
+    The evidence is the state hash at `digest_index`, and the result checksums in `records`, oldest first. A peer's
+    record is of no use if the replay passes none of its earlier checkpoints.
     """
     index, known = max(origin, digest_index), set[int]()
     for record in records:
@@ -92,7 +93,10 @@ class Mismatch(NamedTuple):
 
     @property
     def is_of_state(self) -> bool:
-        """Whether the state must be taken for wrong. Other results alone may come from `return time.time()`."""
+        """
+        Whether the mismatch means that the state is wrong. Differing results alone don't, since they may come from
+        `return time.time()`.
+        """
         return self.is_of_exceptions or bool(self.parts)
 
     def __str__(self) -> str:
@@ -105,7 +109,7 @@ class Mismatch(NamedTuple):
 
 
 class Overlap(NamedTuple):
-    """The entries for which both a record and this server have checksums, and how these differ, if they do."""
+    """The result of comparing two sets of result checksums: the entries that both cover, and any mismatch."""
 
     entries: range
     mismatch: Mismatch | None
@@ -195,7 +199,7 @@ class ResultChecksums:
         return self.overlap(record) == (range(min(record.sums_at, default=0) + 1, record.index + 1), None)
 
     def overlap(self, record: Checkpoints) -> Overlap:
-        """Compare the calls that this server has already applied with a record, as far as that is possible."""
+        """Compare the results of the commands applied so far with the checksums in `record`, where both cover them."""
         own = {at: sums for at in record.sums_at if (sums := self._sums_at.get(at) or self._sums_after(at))}
         if not own:
             return Overlap(range(0), None)
@@ -216,7 +220,7 @@ class ResultChecksums:
         Keep at most `MAX_CHECKPOINTS` of the rest.
         """
         kept = sorted(index for index in self._sums_at if index >= digest_index)
-        # The first one stays, since the other servers have it, too.
+        # The oldest checkpoint stays, since the other servers have it, too.
         self._sums_at = {index: self._sums_at[index] for index in kept[:1] + kept[1 - MAX_CHECKPOINTS :]}
 
 

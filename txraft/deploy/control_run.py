@@ -28,7 +28,11 @@ Setup = dict[str, dict[str, str]]
 
 
 class ControlResult(NamedTuple):
-    """The hashes of a child's state, the variables whose setup it has lacked, and a plugin's `snapshot_hash`."""
+    """
+    What a child process reports after replaying the log only to compare states.
+
+    That is the hashes of its state, the variables whose setup it has lacked, and a plugin's `snapshot_hash`.
+    """
 
     hashes: dict[str, bytes]
     lacked: tuple[str, ...] = ()
@@ -40,7 +44,11 @@ InChild = Callable[[bool], Deferred[ControlResult]]
 
 
 async def are_random(parts: Iterable[str], in_child: InChild, clock: Any) -> bool:
-    """Return whether each of these parts of the state differs between two replays, as with `uuid4()` or a clock."""
+    """
+    Test for nondeterministic commands, such as those that use `uuid4()` or a clock, by replaying the log twice.
+
+    Return whether each of these parts of the state differs between the two replays.
+    """
     first = await in_child(False)
     second = await _once_more(in_child, clock)
     return all(first.hashes.get(name) != second.hashes.get(name) for name in parts)
@@ -53,14 +61,18 @@ async def _once_more(in_child: InChild, clock: Any) -> ControlResult:
 
 
 def outline(value: object) -> str:
-    """Return a number's value, a container's length, or else the type. Texts are left out: they may be secrets."""
+    """
+    Summarize a value, so that two processes can compare their variables without storing the contents.
+
+    Return a number's value, a container's length, or else the type. Strings are left out: they may be secrets.
+    """
     if type(value) in (bool, float) or (type(value) is int and value.bit_length() < 64):
         return repr(value)
     return str(len(value)) if isinstance(value, dict | list | set | tuple) else type(value).__name__
 
 
 def setup_of(machine: object, modules: Iterable[str]) -> Setup:
-    """Outline the variables of a new machine and its imported modules."""
+    """Summarize a new state machine's attributes and its modules' globals, to compare them with a child process's."""
     spaces = {name: globals_of(name) for name in modules} | {"": getattr(machine, "__dict__", {})}
     return {
         name: {key: outline(each) for key, each in [*space.items()] if key[:2] != "__" and type(each) is not ModuleType}
@@ -70,14 +82,16 @@ def setup_of(machine: object, modules: Iterable[str]) -> Setup:
 
 
 def lacked_setup(machine: object, recorded: Setup) -> tuple[str, ...]:
-    """In a child, return the variables that differ from what the server has recorded."""
+    """In a child process, return the variables that aren't set up as in the server, whose `setup_of` is `recorded`."""
     pairs = [(own, recorded.get(name, {})) for name, own in setup_of(machine, recorded).items()]
     return tuple(sorted({key for own, servers in pairs for key in servers if own.get(key) != servers[key]}))
 
 
 async def run_control(digester: Digester, in_child: InChild, clock: Any) -> ControlResult | None:
     """
-    Return a child's result, or None if it computes another state than this server. The setup in `lacked` is harmless.
+    Test whether a child process can reproduce this server's state, before one is trusted to replay with old code.
+
+    Return the child's result, or None if it computes another state. The setup that it has `lacked` is harmless.
 
     :param in_child: replays with the installed code, up to the entry that the server has just applied.
     """

@@ -93,14 +93,19 @@ class Deployments:
 
     @property
     def is_enabled(self) -> bool:
-        """Whether code is active, or may become so. That needs the state machine's source."""
+        """
+        Whether this server guards against changes of the user's code: the log names the active code, or may yet do so.
+        That needs the state machine's source.
+        """
         if self._table.code is not None:
             return True
         return not (self._state.code is None or self.is_wanted is False or self.needs_opt_in)
 
     @property
     def needs_opt_in(self) -> bool:
-        """Whether the plugin is unprotected because its cluster is older than release 0.7."""
+        """
+        Whether the user must turn on safe deployments for this plugin, since its cluster is older than txraft 0.7.
+        """
         return self._is_old_cluster and self._is_undecided
 
     @property
@@ -199,7 +204,7 @@ class Deployments:
         )
 
     def _peers_up(self, raft: Raft) -> list[str]:
-        """Return the other members that may be up. A follower knows that only of its leader."""
+        """Return the other members that may be up. A follower can tell only whether its leader is."""
         if not isinstance(role := raft.role, Leader):
             return [raft.leader_id] if raft.leader_id else []
         # A switch can't be undone. So even after a quick failover, each member gets a whole timeout to be heard.
@@ -218,7 +223,9 @@ class Deployments:
         return [server_id for server_id, each in self.statuses.others(raft).items() if each.is_confirmed]
 
     def is_disputed(self, raft: Raft) -> bool:
-        """See `recovery.is_disputed`."""
+        """
+        Return whether this server's replay went wrong, and peers may have the same fault (`recovery.is_disputed`).
+        """
         return recovery.is_disputed(self.facts(raft))
 
     def awaits_evidence(self, raft: Raft) -> bool:
@@ -276,7 +283,7 @@ class Deployments:
         )
 
     def ask_for_snapshot(self, index: int) -> None:
-        """On standby, ask the leader for a snapshot that includes this entry, until one is here."""
+        """Keep asking the leader for a snapshot that includes entry `index`, since a standby can't take its own."""
         self.snapshot_requests.ask(index)
         self.comparison.keep_difference()
 
@@ -288,7 +295,9 @@ class Deployments:
 
     @property
     def has_trust_changed(self) -> bool:
-        """Whether the state has become more or less trustworthy since the last evaluation."""
+        """
+        Whether `evaluate` is due, since the state or the code has become more or less trusted after its last call.
+        """
         return self._state.trust != self._evaluated_trust
 
     def evaluate(self, raft: Raft) -> None:
@@ -312,7 +321,7 @@ class Deployments:
             self.verifier.check_tentative(raft, [each.dispute for each in others if each.dispute])
 
     def _lift_restrictions(self, raft: Raft) -> None:
-        """Stop holding the node back, since the log has shown that the machine is unprotected."""
+        """Let the server answer clients and lead, since the log has shown that code changes aren't tracked here."""
         server = self._server
         self.is_busy = False
         server.refuses_clients = False
@@ -330,10 +339,10 @@ class Deployments:
             self._replays.forget()
         if state.is_trusted:
             if self._served_under is not None and self._served_under != facts.active:
-                # More files may count than under 0.6. A replay of its entries wouldn't get their old content.
+                # More files may be tracked than under txraft 0.6. A replay of older entries would lack their content.
                 before = own_code.id_of(state.code, self._served_under)
                 self._needs_snapshot |= state.code_id.dependencies.keys() != before.dependencies.keys()
-                # Nor would it get the old values of keys that didn't count then.
+                # That replay would also lack the old values of the plugin's keys that weren't tracked then.
                 self._needs_snapshot |= facts.active is not None and facts.active.keys != self._served_under.keys
             self._served_index, self._served_under = facts.served_index, self._table.code
         if leader is not None and not self._awaits_own_entry(raft):
@@ -345,7 +354,7 @@ class Deployments:
         server.hold_time(raft, self, server.must_not_append or not may.count_time)
         server.refuses_clients, server.must_not_lead = not may.serve, not may.lead
         self.is_busy = server.refuses_clients or (server.must_not_append and leader is not None)
-        # After a replay that differs only in results, a start with the old environment can still bring them back.
+        # After a replay that differs only in results, take no snapshot: the old environment can bring them back.
         self._needs_snapshot |= state.has_inactive_code or state.unconfirmed > Unconfirmed.DIGEST or bool(state.dispute)
         if server.refuses_clients and not was_on_standby:
             self._end_reads(self.refusal(raft))
@@ -385,6 +394,7 @@ class Deployments:
         return self._appended[0] is raft.role and raft.applied_index < self._appended[1]
 
     def _take_step(self, step: Step, leader: Leader, facts: Facts) -> None:
+        """As the leader, execute the deployment's next step, which usually appends an entry."""
         next_index = leader.raft.log.last_index + 1
         if step in (Step.NOTHING, Step.SHARE_STATE) or not leader.may_append:
             return
@@ -416,6 +426,7 @@ class Deployments:
         self._server.arm_flush()
 
     def _activate(self, leader: Leader, facts: Facts, first_index: int) -> None:
+        """Append the entry that makes this server's code the cluster's active code, from `first_index` on."""
         state, level = self._state, recording.level_to_record(facts)
         if facts.has_inactive_code and own_code.lacks_evidence(facts.active):
             self.has_minority_code = peer_codes.is_in_minority(facts)
@@ -489,7 +500,9 @@ class Deployments:
 
     @property
     def is_idle(self) -> bool:
-        """Whether `tick` has nothing to do for now. If it has, it needs each tick, since it counts time by them."""
+        """
+        Whether the node may skip ticks for now. Otherwise `tick` needs each of them, since it counts time in ticks.
+        """
         return not self.is_enabled or self._clock.seconds() < self._due_at
 
     def tick(self, raft: Raft) -> None:
@@ -578,7 +591,9 @@ def _has_history(raft: Raft) -> bool:
 
 def _is_old_cluster(raft: Raft) -> bool:
     """
-    Return whether a log has commands, but no entry about code is yet to be applied. In a new one, that comes first.
+    Return whether the cluster began before txraft tracked a plugin's code, given that no applied entry is about code.
+
+    Such a log has commands, and no entry about code is yet to be applied. In a newer cluster, that entry comes first.
     """
     if not (raft.is_restored and _has_history(raft)):
         return False

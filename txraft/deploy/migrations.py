@@ -231,6 +231,7 @@ class Migrations:
         ]
 
     def _decide(self, leader: Leader, switching: Switching) -> None:
+        """As the leader, end the migration: commit it if all members have the same result, or abort it if one fails."""
         index, statuses = switching.pending_index, self._members(leader.raft)
         results = {name: status for name, status in statuses.items() if status is not None and status.index == index}
         is_late = self._clock.seconds() >= self._pending[1] + SILENCE_S
@@ -359,7 +360,7 @@ class _Work:
         self._child.cancel()
 
     def release(self) -> None:
-        """Cancel, and free the memory in steps. Freeing a large state at once could outlast an election timeout."""
+        """Cancel the migration, and free its memory in steps. Doing that at once could outlast an election timeout."""
         self.cancel()
         self._take(self._attempt.release())
 

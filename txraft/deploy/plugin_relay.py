@@ -46,7 +46,11 @@ _log = Logger()
 
 
 class _Request(msgspec.Struct, array_like=True):
-    """:ivar kind: that of the entries in `items`; None if they are queries."""
+    """
+    Commands or queries that a standby forwards to the leader.
+
+    :ivar kind: the kind of the log entries in `items`; None if they are queries.
+    """
 
     id: int
     kind: EntryKind | None
@@ -55,6 +59,8 @@ class _Request(msgspec.Struct, array_like=True):
 
 class _Reply(msgspec.Struct, array_like=True):
     """
+    The leader's answer to a forwarded `_Request`.
+
     :ivar index: the entry of the last command, or the last entry that the queries have seen. 0 without `results`.
     :ivar results: each encoded result, or why it can't travel. None: the request was declined, or has an `error`.
     """
@@ -71,7 +77,11 @@ class _Reply(msgspec.Struct, array_like=True):
 
 @attrs.define(eq=False)
 class _Call:
-    """:ivar after_index: the applied index when the call was sent. Its entries come later."""
+    """
+    A plugin's request that waits on a standby for the leader's result.
+
+    :ivar after_index: the applied index when the call was sent. Its entries come later.
+    """
 
     request: _Request
     is_many: bool
@@ -88,7 +98,11 @@ class _Call:
 
 
 class PluginRelay:
-    """The `Diversion` of a server with a plugin. It also answers the calls of other servers."""
+    """
+    Forwards a plugin's commands and reads to the leader while a deployment keeps this server from answering them.
+
+    It is the node's `Diversion`. It also answers the calls that other servers forward.
+    """
 
     def __init__(
         self,
@@ -125,12 +139,14 @@ class PluginRelay:
     # -- when to divert
 
     def start(self, raft: Raft) -> None:
-        """Hold calls during the replay, since only the replay shows whether this server's code is the active one."""
+        """Queue the plugin's calls until the log is replayed, which shows whether this server has the active code."""
         if self._deployments.is_enabled and self._server.is_replaying:
             self._replay_index, self._server.diversion = raft.log.last_index, self
 
     def enter_standby(self, refusal: Refusal) -> None:
-        """Divert new calls, and take over the pending reads, which this server's state must no longer answer."""
+        """
+        Begin to forward new calls and pending reads to the leader, since this server's state must not answer them.
+        """
         self._server.diversion = self
         for read in self._reads.take_all():
             if isinstance(read.waiter, _Answer):
@@ -139,7 +155,7 @@ class PluginRelay:
                 self._enqueue(None, read.requests, read.is_many, read.waiter)
 
     def _needs_leader(self, raft: Raft) -> bool:
-        """Return whether the results must come from the leader. If not, the intake answers or refuses the calls."""
+        """Return whether calls must be forwarded to the leader. If not, the node answers or refuses them as usual."""
         server = self._server
         if raft.is_outside or self._tunnels.is_too_old(raft.leader_id or ""):
             return False
@@ -149,7 +165,9 @@ class PluginRelay:
         return server.refuses_clients or may_miss_switch
 
     def reconsider(self, raft: Raft) -> None:
-        """Divert calls if that has become necessary or possible, such as under a new leader. Call this regularly."""
+        """
+        Begin to forward calls if that has become necessary or possible, as under a new leader. Call this regularly.
+        """
         if self._needs_leader(raft):
             self._server.diversion = self
 
@@ -192,7 +210,7 @@ class PluginRelay:
         tell(call.waiter.errback, error)
 
     def _give_up(self, call: _Call, refusal: Refusal, why: str) -> None:
-        """Fail a call that was sent. It gets `refusal` only if it can't have changed anything."""
+        """Fail a forwarded call: with `refusal` if it can't have changed anything, and else with `OutcomeUnknown`."""
         has_no_effect = call.is_read or (call.reply is not None and call.reply.is_declined)
         self._fail(call, refusal if has_no_effect else OutcomeUnknown(0, why))
 
@@ -239,7 +257,7 @@ class PluginRelay:
             server.arm_flush()
 
     def _release(self, raft: Raft) -> None:
-        """End the diversion, and give the waiting calls back to the intake."""
+        """Stop forwarding calls to the leader, and submit the queued ones to this server's node."""
         self._server.diversion = None
         refused: list[tuple[Callable[[Exception], None], Refusal]] = []
         if self._server.refuses_clients:
@@ -259,7 +277,10 @@ class PluginRelay:
     # -- the tunnel
 
     def _check_tunnel(self, raft: Raft) -> None:
-        """Close a tunnel whose peer has declined or no longer leads, once that peer has replied or has had its time."""
+        """
+        Close the channel for forwarded calls if its peer has declined a call or no longer leads, and queue the declined
+        calls again. First wait for the pending replies, up to a timeout.
+        """
         tunnel, now = self._tunnel, self._clock.seconds()
         if tunnel is None:
             return
@@ -309,7 +330,7 @@ class PluginRelay:
             self._arm()
 
     def _finish_sent(self, raft: Raft, now: float) -> None:
-        """Fire the oldest calls, as far as their outcomes are known."""
+        """Give the callers of forwarded calls their results or errors, in order, as far as those are known."""
         sent, own = self._sent, self._own_results
         while sent:
             call, reply = sent[0], sent[0].reply
@@ -353,7 +374,9 @@ class PluginRelay:
 
     def _results(self, raft: Raft, call: _Call, reply: _Reply) -> list[object]:
         """
-        Return the leader's results. This server's own replace those that can't travel, and those of failed queries.
+        Return the leader's results for a forwarded call.
+
+        If a result can't be serialized, or a query has failed on the leader, use this server's own result instead.
 
         :raises CannotTravel: neither server's result is available.
         """
@@ -377,14 +400,18 @@ class PluginRelay:
         return results
 
     def _decoded(self, result: bytes | tuple[str]) -> object:
-        """Return one of `_Reply.results`. A `CannotTravel` takes the place of a missing one."""
+        """Decode one result from the leader. If it couldn't be encoded or decoded, return a `CannotTravel` instead."""
         try:
             return decode_result(result, self._state.code) if isinstance(result, bytes) else CannotTravel(*result)
         except CannotTravel as error:
             return error
 
     def _own_result(self, index: int, error: CannotTravel) -> object:
-        """:raises CannotTravel: a snapshot has skipped this entry."""
+        """
+        Return this server's result for the command at `index`, as a substitute for the leader's.
+
+        :raises CannotTravel: a snapshot has skipped this entry.
+        """
         for first_index, results in self._own_results:
             if 0 <= index - first_index < len(results):
                 return results[index - first_index]
@@ -403,7 +430,11 @@ class PluginRelay:
 
 
 def _submit(intake: Intake, request: _Request, is_many: bool, waiter: Waiter) -> None:
-    """:raises Refusal: nothing was done. The caller's server has already checked `max_command_bytes`."""
+    """
+    Submit a relayed request to this server's node. The caller's server has already checked `max_command_bytes`.
+
+    :raises Refusal: nothing was done.
+    """
     items = request.items
     if request.kind is None:
         intake.submit_read(items, 0, is_many, waiter)
@@ -417,7 +448,7 @@ def _submit(intake: Intake, request: _Request, is_many: bool, waiter: Waiter) ->
 
 @attrs.define(eq=False)
 class _Responder:
-    """Answers the calls in one standby's tunnel. It still does after a transfer of the leadership, as any follower."""
+    """Executes the calls that one standby forwards. After a leadership transfer, it goes on as any follower would."""
 
     server: LocalServer
     intake: Intake
@@ -448,7 +479,7 @@ class _Responder:
 
 @attrs.define(eq=False)
 class _Answer:
-    """The waiter for one call of a standby. It encodes the results at once, before a later command can change them."""
+    """Sends a forwarded call's results to the standby. It encodes them at once, before a command can change them."""
 
     responder: _Responder
     id: int

@@ -28,9 +28,9 @@ from txraft.node.local_server import LocalServer
 
 class Probation:
     """
-    Tracks whether anything has verified this server's replay.
+    Delays extra snapshots after a restart, so that they don't make a wrong replay of the log permanent.
 
-    :ivar is_on: whether nothing has yet. Then call `tick`.
+    :ivar is_on: whether the delay lasts, since nothing has verified the replay yet. Then call `tick`.
     """
 
     def __init__(self, server: LocalServer, state: TrackedState, verifier: ReplayVerifier, peers: PeerStatuses) -> None:
@@ -50,14 +50,18 @@ class Probation:
         self._agreeing: Collection[str] = ()
 
     def start(self, raft: Raft) -> None:
-        """Call this after `ReplayVerifier.start`."""
+        """Begin the probation if commands run the user's code. Call this after `ReplayVerifier.start`."""
         log = raft.log
         self.is_on = self._state.has_users_code
         self._last_entry = log.last_term, log.last_index
         self._evidence_index = self._verifier.unproven[0]
 
     def after_election(self, raft: Raft) -> None:
-        """Judge the replay at the first entry of a leader who was elected after this server had stopped."""
+        """
+        End the probation if state hashes and result checksums from before the restart have verified the whole replay.
+
+        Call this at a leader's first entry. It counts only if that leader was elected after this server had stopped.
+        """
         state = self._state
         verifier = self._verifier
         has_differed = not state.is_trusted or verifier.has_differed
@@ -86,12 +90,19 @@ class Probation:
         return (raft.term, math.inf) if index is None else (raft.log.term(index) or 0, index)
 
     def after_agreement(self, raft: Raft, index: int, server_ids: Collection[str]) -> None:
-        """Record that these servers had this one's state at the check `index`. One from before the start is no news."""
+        """
+        Record that these servers had the same state hash as this server at entry `index`, which may end the probation.
+        A comparison from before the restart doesn't count.
+        """
         if raft.log.term(index) == raft.term and (raft.term, index) > self._last_entry:
             self._agreeing = server_ids
 
     def tick(self, raft: Raft, is_protected: bool) -> None:
-        """End the probation if it is over. The servers of a machine that isn't protected know nothing of each other."""
+        """
+        End the probation once peers have verified the replay, a deployment has ended, or the time is up.
+
+        :param is_protected: whether the cluster tracks code changes. If not, servers exchange no deployment statuses.
+        """
         if self._server.is_replaying or raft.leader_id is None or not raft.has_applied_own_term:
             return
         self._was_standby |= self._state.has_inactive_code

@@ -71,7 +71,10 @@ class RaftNode(Node):
         announce(raft, facts)
 
     def _stop_answering(self, refusal: Refusal) -> None:
-        """Keep this server's state from answering pending reads and watches. On standby, a plugin's go on elsewhere."""
+        """
+        Fail pending reads and watches, since this server's state must no longer answer them. On standby, a plugin's
+        requests stay open instead, and `PluginRelay` takes them over.
+        """
         if self._relay is not None and self._server.refuses_clients:
             self._relay.enter_standby(refusal)
         else:
@@ -81,7 +84,7 @@ class RaftNode(Node):
         return super().leave().addCallback(self._answer_held_calls)
 
     def _answer_held_calls(self, _: None) -> Deferred[None] | None:
-        """Let the calls that have waited for the switch get their results, before the plugin's ports close."""
+        """At shutdown, wait for the results of calls that a deployment has delayed, before the plugin's ports close."""
         if self._relay is None or not self._relay.is_busy or self.tunnels.other_leader_id is None:
             return None
         # The relay answers in order.

@@ -178,7 +178,7 @@ def _cut(runs: Iterable[EntryRun], checksums: ResultChecksums) -> Iterator[Entry
 
 def _require_checksums(state: TrackedState, request: ReplayRequest) -> None:
     found = state.checksums.compare()
-    # Up to its check, the digest decides.
+    # Up to the entry of the expected state hash, that hash decides, and the checksums don't.
     if found is None or (request.expected is not None and found.last_index <= request.expected.index):
         return
     if found.is_of_exceptions or not request.ignores_results:

@@ -93,7 +93,7 @@ class Replays:
         self._tolerance = Tolerance.NONE
         """What the next child may accept."""
         self._stop_index = 0
-        """A child that begins before this entry also ends before it."""
+        """The entry at which a child has crashed or hung. A child that begins before it also ends before it."""
         self._probe: Deferred[Any] | None = None
         self._probed: tuple[Activate | None, str | None] = None, None
         """The code of the last probe, and why it has failed. None while it runs."""
@@ -116,7 +116,7 @@ class Replays:
 
     @property
     def _can_help(self) -> bool:
-        """Whether a child could show more than this server's own replay has."""
+        """Whether a replay in a child process could repair this server's state, or explain why it differs."""
         state = self._state
         if state.unconfirmed is not Unconfirmed.DIGEST:
             return state.unconfirmed >= Unconfirmed.FILES
@@ -192,7 +192,10 @@ class Replays:
         archive.keep_only(self.codes_needed(raft))
 
     def _earliest_start(self) -> int:
-        """Return the entry after the second newest regular snapshot. A replay begins there if others are damaged."""
+        """
+        Return the earliest entry at which a replay may have to begin, if newer snapshots turn out to be damaged. That
+        is the entry after the second newest regular snapshot.
+        """
         regular = [each.meta.last_index for each in self._store.kept() if not each.meta.extra]
         return min(regular[:2], default=0) + 1
 

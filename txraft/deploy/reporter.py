@@ -87,12 +87,19 @@ class Reporter:
 
     @property
     def keys_of_one_host(self) -> Activate | None:
-        """The active entry, if the next server that joins can end the counting of keys. See `warn_of_keys`."""
+        """
+        The entry that names the active code, if it records the plugin's settings (keys) of a single server; else None.
+
+        If the next server joins with other values, changes of those keys stop counting as deployments (`warn_of_keys`).
+        """
         active = self._table.code
         return active if active is not None and active.has_keys_of_one_host else None
 
     async def warn_of_keys(self, before: Activate) -> list[str]:
-        """After servers have joined a cluster of one, return a warning about the keys that have stopped counting."""
+        """
+        After servers have joined a one-server cluster, return a warning about the plugin's settings (keys) in which
+        they differ. Changes of those keys no longer count as deployments.
+        """
         deadline = self._clock.seconds() + STATUS_WAIT_S
         while (raft := self._server.live) is not None:
             facts = self._deployments.facts(raft)
@@ -182,7 +189,7 @@ class Reporter:
 
     def _track_keys(self, facts: Facts) -> None:
         """
-        Notice a switch to keys that no majority has.
+        Detect that the cluster has switched to plugin settings (keys) that no majority has, to warn of a possible typo.
 
         Each server that sees the switch remembers it. The facts alone can't tell, since a majority also lacks the
         active keys in the middle of each rollout.
@@ -195,7 +202,7 @@ class Reporter:
         self._last_active = facts.active
 
     def log_failure(self, error: MachineError) -> None:
-        """Log the traceback of inactive code that has raised."""
+        """Log the traceback of an exception that this server's code has raised while it wasn't the active code."""
         _log.failure("this server's code isn't active, and {why}", Failure(error.__cause__ or error), why=str(error))
 
     def announce(self, raft: Raft, facts: Facts) -> None:

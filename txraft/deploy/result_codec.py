@@ -62,7 +62,11 @@ class CannotTravel(ValueError):
 
 
 def encode_result(result: object) -> bytes:
-    """:raises CannotTravel: a part of the result has an unsupported type, or the result exceeds a limit."""
+    """
+    Serialize the result of a plugin's command or query with its exact types, to send it to another server.
+
+    :raises CannotTravel: a part of the result has an unsupported type, or the result exceeds a limit.
+    """
     data: bytes = _attempt(lambda: msgspec.msgpack.encode(_Codec().encode(result, 0)))
     _require_size(len(data))
     return data
@@ -70,6 +74,8 @@ def encode_result(result: object) -> bytes:
 
 def decode_result(data: bytes, code: Code | None = None) -> object:
     """
+    Rebuild a result that `encode_result` has serialized, without running any of the user's code.
+
     :param code: this server's code, in whose modules to look for a class that has moved.
     :raises CannotTravel: the data is damaged, or a class is missing here, or has fields that the data lacks.
     """
@@ -162,7 +168,7 @@ _BASES: dict[type, tuple[Callable[[Any], Collection[Any]], Callable[[Any, type, 
 """For each built-in type: how to get a value's content, and how to make the value or a subclass from that."""
 
 _OF_NUMBERS = {float, complex, range, date, time, datetime, timedelta}
-"""Their constructors would call methods of other arguments, such as `__index__`."""
+"""Types that take only plain values, since their constructors would call a user's methods, such as `__index__`."""
 
 
 # -- classes
@@ -175,7 +181,11 @@ def _find(name: str) -> Any:
 
 
 def _present_name(name: str, code: Code | None) -> str:
-    """Return the name that a class of the sender has here. :raises CannotTravel: several classes fit."""
+    """
+    Return the local `module:name` of a class that the sender has named, since a release may have moved the class.
+
+    :raises CannotTravel: several classes fit.
+    """
     if code is None or issubclass(type(_find(name)), type):
         return name
     paths = (path.removesuffix(".py").removesuffix("/__init__") for path in code.dependencies)
@@ -205,14 +215,14 @@ def _is_standard(module: str) -> bool:
 
 
 def _is_users(method: object) -> bool:
-    """Return whether a method is neither Python's own, nor generated as for a dataclass."""
+    """Return whether the user has written a method: it is neither Python's own, nor generated as for a dataclass."""
     if not isinstance(method, FunctionType):
         return False
     return not (method.__code__.co_filename.startswith("<") or _is_standard(method.__module__))
 
 
 def _declared_fields(kind: Any) -> dict[str, Any]:
-    """Return the fields of a record. Each has its `Field`, its default, or `_UNSET`."""
+    """Return the fields of a dataclass or a similar class. Each name maps to its `Field`, its default, or `_UNSET`."""
     if fields := fields_of(kind):
         return {each.name: each for each in fields}
     if issubclass(kind, tuple):
@@ -265,7 +275,9 @@ class _Class:
         return "" if is_data else f"{self.name} is not plain data"
 
     def split(self, value: Any) -> tuple[Collection[Any], dict[str, Any]]:
-        """Return the content and the attributes of an instance."""
+        """
+        Take an instance apart for encoding. Return what its built-in base holds, such as items, and its attributes.
+        """
         if self._problem:
             raise CannotTravel(self._problem)
         fields = {name: getattr(value, name, _UNSET) for name in self.fields}
@@ -278,7 +290,9 @@ class _Class:
         return value.args if self.is_error else _BASES[self.base][0](value), attributes
 
     def join(self, content: list[Any], attributes: dict[str, Any]) -> Any:
-        """Return a new instance. A field that the sender's class lacks gets its default."""
+        """
+        Rebuild an instance from what `split` has returned. A field that the sender's class lacks gets its default.
+        """
         if self._problem:
             raise CannotTravel(self._problem)
         attributes |= {name: self._default(name) for name in self.fields if name not in attributes}
@@ -320,7 +334,7 @@ class _Class:
 
 
 class _Codec:
-    """Converts one result, within the limits."""
+    """Encodes or decodes one result, and enforces the limits on its size, depth and number of objects."""
 
     def __init__(self, code: Code | None = None) -> None:
         self._objects = self._bytes = 0
@@ -334,7 +348,7 @@ class _Codec:
             raise CannotTravel(f"it has more than {MAX_OBJECTS:,} objects")
 
     def _raw(self, plain: object, items: Collection[object]) -> msgspec.Raw | None:
-        """Encode `plain`, which consists of `items`, at once. Return None unless MessagePack has all of them."""
+        """Encode `plain` in one fast call, if MessagePack supports all of its `items` natively. Else return None."""
         if not {*map(type, items)} <= _PLAIN:
             return None
         # Check the size first, since a short list can hold the same long text many times.
@@ -380,7 +394,11 @@ class _Codec:
         return [self.encode(item, depth) for item in content]
 
     def decode(self, data: Any, depth: int, is_key: bool) -> Any:
-        """:param is_key: whether the value is going to be hashed, as a part of a set or of a dict's key."""
+        """
+        Rebuild a value from its unpacked MessagePack form.
+
+        :param is_key: whether the value is going to be hashed, as a part of a set or of a dict's key.
+        """
         if type(data) in _PLAIN:
             return data
         self._count(depth)

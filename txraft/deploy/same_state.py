@@ -35,7 +35,7 @@ def _hash(chunks: Iterable[bytes], alive: Callable[[], None] = lambda: None) -> 
 
 
 def control_result(state: State, request: ReplayRequest, alive: Callable[[], None]) -> ControlResult | None:
-    """Return what a child reports at the end of its replay. None: it has to write a snapshot instead."""
+    """Return the hashes that a child process reports after a replay, or None if it must write a snapshot instead."""
     if not (request.is_control or request.known_state):
         return None
     exact = snapshot_hash(state, alive) if request.has_fixed_seed else b""
@@ -46,7 +46,8 @@ def control_result(state: State, request: ReplayRequest, alive: Callable[[], Non
 
 async def comparer(state: TrackedState, snapshot: Snapshot, forker: IForker | None) -> HasState | None:
     """
-    Hash the state that changed code has computed, and return a function that compares it with the chunks of `snapshot`.
+    Return a function that tells whether the chunks of `snapshot` equal the present state, so that a needless `restore`
+    can be skipped. For that, hash the state, which changed code has computed.
 
     Return None if the snapshot is to be restored in any case.
     """

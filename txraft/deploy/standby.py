@@ -33,7 +33,7 @@ class StandbyComparison:
         self._has_digests = replicas.digester.machine is not None
         self._override = override
         self._equal_s = 0.0
-        """See `recording.has_host_files`."""
+        """How long this server has had other data files, yet the same state. Minus infinity once it has differed."""
         self._is_new = False
         """Whether this server has started empty, and has yet to get the cluster's state."""
 
@@ -43,6 +43,7 @@ class StandbyComparison:
 
     @property
     def can_compare(self) -> bool:
+        """Whether this server can verify its state by comparing state hashes with its peers."""
         return self._has_digests and self._state.failure is None and not own_code.lacks_evidence(self._table.code)
 
     @property
@@ -120,12 +121,13 @@ class SnapshotRequests:
 
     @property
     def lacks_snapshot(self) -> bool:
+        """Whether a snapshot is due or an operator has asked for one, but this server's code may not write it."""
         if self._asked_index and self._asked_index > self._snapshots.newest_index:
             return self._state.writes_no_snapshots
         return self._state.has_inactive_plugin and self._snapshots.is_due
 
     def wants(self, offer: Snapshot) -> bool:
-        """Return whether this server has asked for this snapshot, since its own code may write none."""
+        """Return whether to accept the leader's snapshot: this server has asked for it, as its code may write none."""
         return self._state.has_inactive_plugin and 0 < self.wanted_index <= offer.meta.last_index
 
     def ask(self, index: int) -> None:

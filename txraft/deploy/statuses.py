@@ -33,7 +33,7 @@ class PeerStatuses:
         }
 
     def connected(self) -> list[str]:
-        """Return the members that get this server's status."""
+        """Return the connected members whose release of txraft understands deployment statuses."""
         link_status = self._transport.link_status
         return [each for each in peers_with(self._server, _KIND.report.level) if link_status(each) == "connected"]
 

@@ -36,7 +36,7 @@ class TableCheck:
         """
         if not (self._extras.table_refusal and facts.is_current and _has_caught_up(raft)):
             return
-        # New code makes other rows of old calls, at which a script may fail. The confirmed state will tell.
+        # New code may turn old commands into other rows, on which an SQL script fails. So wait for a confirmed state.
         is_unsure = self._state.unconfirmed and self._extras.has_failed_script
         if not is_unsure or next_step(facts) is not Step.NOTHING:
             raise WrongVersion(self._extras.table_refusal)

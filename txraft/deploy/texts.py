@@ -211,7 +211,7 @@ def _standby(found: Found, risk: str) -> str:
 
 
 def _way_out(facts: Facts) -> str:
-    """Return the advice for a server that differs from the active code only in keys; else empty."""
+    """Return the advice for a server that differs from the cluster only in the plugin's settings; else empty."""
     if not (keys := peer_codes.changed_keys(facts.active, facts.code)):
         return ""
     return (
@@ -399,7 +399,9 @@ def uncounted(active: Activate | None) -> str:
 
 
 def uncounted_keys(keys: Sequence[str]) -> str:
-    """Return the warning that these keys have differed between the hosts, and so don't count."""
+    """
+    Return the warning that changes of these plugin settings aren't tracked, since the hosts have differed in them.
+    """
     return (
         f"The servers have differed in {_keys(keys)}, so each one uses its own value, and a change doesn't count as a "
         "deployment until an odd number of members all have the same value. No command may depend on such a key. If "

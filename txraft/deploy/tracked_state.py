@@ -72,13 +72,15 @@ class TrackedState(State):
     # -- this server's code
 
     def use_code(self, code: Code) -> None:
-        """Replace the constructor's `code`. Call this before the first entry is applied."""
+        """
+        Set which code this server runs, instead of the constructor's `code`. Call this before any entry is applied.
+        """
         self._code = code
         self._update_code()
 
     @property
     def code_id(self) -> CodeId:
-        """What identifies `code`, in the form that can be compared with the active code."""
+        """The hashes and versions that identify this server's code, in a form comparable with the active code's."""
         return own_code.id_of(self.code, self._comparisons.code)
 
     @property
@@ -89,12 +91,18 @@ class TrackedState(State):
 
     @property
     def has_inactive_plugin(self) -> bool:
-        """Whether the code isn't active, and is a plugin's, whose `apply` and snapshots txraft can't vouch for."""
+        """
+        Whether this server runs a plugin whose code differs from the cluster's active code. Unlike with a typed class,
+        txraft then knows nothing about how `apply` fails, or about the format of the snapshots.
+        """
         return self.has_inactive_code and self.extras.running_class is None
 
     @property
     def writes_no_snapshots(self) -> bool:
-        """Whether the code isn't active, and its state may be wrong or its snapshots unreadable for the active code."""
+        """
+        Whether this server must get its snapshots from the leader: its code isn't the active code, and either its state
+        may be wrong, or the active code may be unable to read its snapshots.
+        """
         return self.has_inactive_plugin or (self.has_inactive_code and bool(self.unconfirmed))
 
     @property
@@ -215,7 +223,10 @@ class TrackedState(State):
         self.is_trusted = False
 
     def mark_disputed(self, found: Mismatch) -> None:
-        """Record that the active code hasn't repeated what it did the first time, if that makes the state wrong."""
+        """
+        Record that a replay with unchanged code has differed from the first execution, if that means a wrong state.
+        Peers may have made the same mistake; see `dispute`.
+        """
         if self.dispute is None and found.is_of_state and self.changed_index and self._comparisons.code is not None:
             # The entries after the last call need no evidence.
             self.dispute = found._replace(last_index=min(found.last_index, self.changed_index))

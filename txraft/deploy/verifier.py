@@ -121,18 +121,22 @@ class ReplayVerifier:
 
     @property
     def tentative_index(self) -> int:
-        """The first tentative entry; 0 if there is none."""
+        """
+        The first entry that this server has applied since its restart without a checksum to verify it; 0 if none.
+
+        Until the leader takes commands again, a peer's checksums may yet prove such *tentative* entries wrong.
+        """
         return self.unproven[0] + 1 if self.is_starting and self._state.changed_index > self.unproven[0] else 0
 
     def difference(self, raft: Raft) -> Mismatch | None:
-        """Return the gravest difference between this server's own replay and the evidence, or None."""
+        """Return the worst mismatch between this server's replay and the recorded hashes and checksums, or None."""
         found = [self._checksums.overlap(each).mismatch for each in self.expected(raft)]
         known = filter(None, [self._state.other_state, *found])
         return max(known, key=lambda each: each.is_of_exceptions, default=None)
 
     def verdict(self, raft: Raft, is_random: bool) -> Verdict:
         """
-        Return how this server's own replay compares with the evidence.
+        Return whether the recorded state hashes and result checksums support or contradict this server's replay.
 
         :param is_random: whether each part in `TrackedState.other_state` also differs between two fresh interpreters.
         """
@@ -150,7 +154,7 @@ class ReplayVerifier:
 
     def check_tentative(self, raft: Raft, disputes: Iterable[Mismatch]) -> None:
         """
-        Compare the tentative entries with the checksums that peers have sent by now.
+        Use the peers' result checksums to verify or reject the entries that this server has replayed without any.
 
         :param disputes: how the peers' replays went wrong. If this server can't verify those entries, it may have made
             the same mistake.

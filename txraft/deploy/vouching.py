@@ -16,7 +16,10 @@ LEAD_SHARE = 0.1
 
 
 class Vouching:
-    """Remembers the last check at which the state of this process was found right."""
+    """
+    Keeps a state that may be wrong out of the extra snapshots that `max_replay_time` causes. For that, it remembers the
+    last comparison of the replicas at which the state of this process was found right.
+    """
 
     def __init__(self, server: LocalServer, state: TrackedState, replicas: Replicas, deployments: Deployments) -> None:
         self._server = server
@@ -31,11 +34,11 @@ class Vouching:
         return self._table.of(self._server.identity.cluster_id)
 
     def restored(self) -> None:
-        """Forget the checks so far, since a snapshot has replaced the state."""
+        """Forget that comparisons have verified the state, since a snapshot has replaced it."""
         self._agreed_index = 0
 
     def applied(self, raft: Raft) -> None:
-        """Look at the last check, after an entry of the kind CHECK."""
+        """Record whether the last comparison of replicas has verified this state. Call this after each CHECK entry."""
         findings = self._findings
         own = self._replicas.own.report
         if findings is None or own is None or own.problem:
@@ -59,7 +62,11 @@ class Vouching:
         return self._table.code is not None or not self._replicas.checks.why_not(raft, self._findings)
 
     def request_verification(self, raft: Raft, index: int) -> bool:
-        """Return whether a check after this entry has agreed, or there are no checks. If not, see that one comes."""
+        """
+        Have the state at entry `index` verified by a later comparison of the replicas. Repeat until it returns True.
+
+        This may propose an entry that asks the leader for a comparison. If replicas aren't compared, it returns True.
+        """
         if self._agreed_index > index or not self._has_checks(raft):
             return True
         findings = self._findings
@@ -68,7 +75,10 @@ class Vouching:
         return False
 
     def is_check_near(self) -> bool:
-        """Return whether the cost of a digest allows the next check soon."""
+        """
+        Return whether the replicas can be compared again soon, so that a snapshot taken now wouldn't wait long to be
+        verified. The cost of hashing sets the pause between two comparisons.
+        """
         findings = self._findings
         pause_s = self._replicas.checks.pause_s(findings) or 0.0
         if findings is not None and findings.previous is not None:

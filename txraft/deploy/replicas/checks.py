@@ -48,9 +48,10 @@ _log = Logger("txraft.node.replicas.comparison.Replicas")
 
 class Checks:
     """
-    Decides when a check or this server's report is due, and proposes one entry at a time.
+    Schedules the comparisons of replicas, and proposes their entries one at a time: the leader's *check*, which makes
+    all members hash their states, and this server's *report* of its hash.
 
-    :ivar stale_since: since when the last check is outdated, in seconds of the clock; None if it isn't.
+    :ivar stale_since: since when a new check is needed, in seconds of the clock; None if none is.
     """
 
     def __init__(
@@ -85,14 +86,14 @@ class Checks:
         self._hurried_until = 0.0
 
     def update_staleness(self, raft: Raft, now: float) -> None:
-        """Note whether the state or the members have changed since the last check."""
+        """Record since when the replicas need a new comparison, because the state or the members have changed."""
         if not self._table.needs_check(self._server.identity.cluster_id, directories_of(raft)):
             self.stale_since = None
         elif self.stale_since is None:
             self.stale_since = now
 
     def report_if_due(self, raft: Raft, findings: Findings) -> None:
-        """Propose this server's report on the last check, unless the table has it."""
+        """Propose an entry with this server's state hash for the last comparison, unless one was already applied."""
         current = findings.current
         is_busy = self._own.digesting or self._own.confirming or self._quarantine.rebuild_index
         if is_busy or raft.server_id not in current.check.members:
@@ -111,7 +112,7 @@ class Checks:
             self.propose_quietly(own)
 
     def ask_for_check(self, raft: Raft, findings: Findings) -> None:
-        """Have the leader append another check, unless a change of the state calls for one anyway."""
+        """Ask the leader to compare the replicas again, unless a change of the state will make it do so anyway."""
         has_reported = raft.server_id in findings.current.reports
         if has_reported and not self._table.is_stale and self.may_propose(raft):
             index = findings.current.at.index
@@ -131,7 +132,7 @@ class Checks:
     # -- as the leader
 
     def append_if_due(self, raft: Raft, findings: Findings | None, now: float) -> None:
-        """Append a regular or a timed check, if this server leads and one is due."""
+        """As the leader, start a comparison of the replicas if one is due, by state hashes or by timed snapshots."""
         if isinstance(raft.role, Leader) and self._is_check_due(raft.role, findings, now):
             self.propose_quietly(self.entry(raft))
         elif self._timed.is_on:
@@ -167,9 +168,9 @@ class Checks:
 
     def _spreading(self, raft: Raft, findings: Findings) -> dict[str, int]:
         """
-        As the leader, return the outliers whose state a rollout may spread, with the ids of their data directories.
+        As the leader, return the diverged servers whose state a rollout may spread, with their data directories' ids.
 
-        All servers get the state of the last old one. If that is an outlier, acknowledged writes are lost.
+        All servers get the state of the last one with the old code. If it has diverged, acknowledged writes are lost.
         """
         if not findings.suspicions or not isinstance(raft.role, Leader) or not self._server.may_append_own_entries:
             return {}
@@ -211,13 +212,16 @@ class Checks:
         return ""
 
     def entry(self, raft: Raft) -> Check:
-        """Return a new check of the present members."""
+        """Return a log entry that makes all present members hash their states for a comparison."""
         return Check(self._server.identity.cluster_id, tuple(raft.membership.halves), directories_of(raft))
 
     # -- proposing
 
     def may_propose(self, raft: Raft) -> bool:
-        """Return whether this server is up to date, and no earlier entry is on its way or has just been refused."""
+        """
+        Return whether this server may propose an entry about a comparison: it has caught up, and its previous proposal
+        is neither pending nor has just failed.
+        """
         is_free = not self._is_proposing and self._clock.seconds() >= self._propose_at
         return is_free and is_up_to_date(raft)
 

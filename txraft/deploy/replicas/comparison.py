@@ -90,7 +90,7 @@ class Replicas:
 
     @property
     def rebuild_index(self) -> int:
-        """See `Quarantine.rebuild_index`."""
+        """The log index that a snapshot must reach to replace this server's diverged state; 0: no repair is due."""
         return self.quarantine.rebuild_index
 
     @property
@@ -104,7 +104,10 @@ class Replicas:
     # -- events
 
     def start(self, raft: Raft) -> None:
-        """Call this before the log is replayed, if the code may be protected."""
+        """
+        Find the last state hash and timed snapshot from before the restart. Call this before the log is replayed, if
+        the cluster may track code changes.
+        """
         self.own.check_replay(raft)
         self.timed.start(raft)
 
@@ -163,7 +166,7 @@ class Replicas:
     def _poll_soon(self) -> None:
         self._due_at = 0.0
 
-    # -- who should lead
+    # -- preferred leaders
 
     def quarantined(self) -> list[str]:
         """Return the members that must not answer clients, because their state has diverged from the others'."""
@@ -208,11 +211,11 @@ class Replicas:
         self.quarantine.shared = wanted
 
     def hurry(self) -> None:
-        """See `Checks.hurry`."""
+        """As the leader, compare the replicas soon despite the CPU cost, since a follower needs its state verified."""
         self.checks.hurry()
 
     def check_at_once(self, raft: Raft) -> bool:
-        """See `Checks.at_once`."""
+        """As the leader, put a hash of the state into the log for peers to compare. Repeat until it returns True."""
         self._poll_soon()
         return self.checks.at_once(raft, self._findings)
 

@@ -142,6 +142,6 @@ def unapplied(raft: Raft) -> Iterator[tuple[int, Entry | None]]:
 
 
 def checks_from(raft: Raft, index: int) -> Iterator[tuple[int, Entry | None]]:
-    """Like `unapplied`, from this index on. The log must reach back to it."""
+    """Yield (index, entry) for each entry about comparisons or code from `index` on, which the log must still have."""
     for at, data in raft.log.entries_of(EntryKind.CHECK, index):
         yield at, decode(data)

@@ -73,7 +73,10 @@ class Digester:
 
     @property
     def method(self) -> str:
-        """The machine's `digest_method`. It is easy to forget, and that must not stop the servers."""
+        """
+        The version of the machine's way of hashing, since only hashes with the same `digest_method` are comparable.
+        That attribute has a default, because forgetting it must not stop the servers.
+        """
         return str(getattr(self.machine, "digest_method", "1"))
 
     def digest(self, new_bytes: int, is_exact: bool = False) -> Deferred[Digest]:
@@ -133,7 +136,11 @@ class Digester:
         return Digest(digests, int((self.cpu_s() - began) * 1000), is_partial, exact)
 
     def _hash_snapshot(self, is_exact: bool, progress: Callable[[int], None]) -> dict[str, bytes]:
-        """Unless `is_exact`, ignore the order of the bytes, since a set has another one in each process."""
+        """
+        Hash the snapshot of a machine that has no `digest` method.
+
+        Unless `is_exact`, ignore the order of the bytes, since a set has another one in each process.
+        """
         hashed, counts = hashlib.blake2b(), Counter[int]()
         for chunk in chunks_of(self._state.machine):
             progress(1 + len(chunk) * INLINE_VALUES // INLINE_BYTES)

@@ -51,13 +51,14 @@ _MAX_PROBLEM_CHARACTERS = 300
 
 class OwnDigest:
     """
-    The hash of this server's state at the last check.
+    Hashes this server's state at each *check*, the log entry at which replicas are compared. If the state may be wrong,
+    it also verifies that hash against the peers'.
 
     :ivar report: what this server has to report on that check; None while it has nothing.
     :ivar digesting: fires when the hash is computed; None if none is being computed.
     :ivar confirming: the comparison for which applying has paused; None if it hasn't.
     :ivar checked_at: when that check was applied here, in seconds of the clock.
-    :ivar confirmation: the result of the last check at which this server's state was in doubt, as after a code change.
+    :ivar confirmation: the result of the last check at which this server's state was unconfirmed, as with new code.
     :ivar verified_replicas: returns the running peers whose state is known to be right.
     :ivar is_rolling: returns whether a rollout is under way. Checks then also hash details such as the order of dicts.
     :ivar is_disputed: returns whether the peers' states may be as wrong as this server's. See `recovery.is_disputed`.
@@ -106,7 +107,10 @@ class OwnDigest:
         """This server's last digest from before its start, if there is one."""
 
     def at_check(self, raft: Raft, findings: Findings) -> None:
-        """Hash the state at the check that was just applied, if that is of use. Call this before the next entry."""
+        """
+        Hash the state if this server needs to, since the entry just applied starts a comparison of the replicas. Call
+        this before the next entry is applied.
+        """
         index = findings.current.at.index
         self.checked_at = self._clock.seconds()
         self.forget()
@@ -147,7 +151,7 @@ class OwnDigest:
             new_bytes += sum(snapshot.size for snapshot in self._store.kept()[:1])
         self._digested_index = index
         if machine is None:
-            # Equal states may have different snapshots. The problem keeps their hashes from raising an alarm.
+            # Equal states may have different snapshots. Setting `problem` keeps their hashes from raising an alarm.
             report = self.new_report(index, problem=NO_DIGEST)
         else:
             report = self.new_report(index, method=self._digester.method)
@@ -179,12 +183,12 @@ class OwnDigest:
         self.report = None if fields is None else self.new_report(index, **fields)
 
     def new_report(self, index: int, **fields: Any) -> Report:
-        """Return this server's report on the check at `index`."""
+        """Return the log entry with this server's state hash, or its reason for having none, at the check `index`."""
         identity = self._server.identity
         return Report(index, identity.server_id, identity.incarnation, self._state.origin, **fields)
 
     def forget(self) -> None:
-        """Drop the digest, and end its child."""
+        """Discard this server's state hash, and kill the child process if one is still computing it."""
         if self.digesting is not None:
             self.digesting.cancel()
         self.digesting = self.report = self.confirming = None
@@ -194,7 +198,7 @@ class OwnDigest:
         self.confirmation = Confirmation()
 
     def restored(self) -> None:
-        """Begin anew, since a snapshot has replaced the state."""
+        """Discard the state hash and the result of its comparison, since a snapshot has replaced the state."""
         self.forget()
         self._digested_index = 0
         self.checked_at = self._clock.seconds()

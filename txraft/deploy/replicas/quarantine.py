@@ -1,7 +1,7 @@
 """
 Keeps a server whose state differs away from clients, until a rebuild has replaced that state.
 
-The replicated table of comparisons says who is quarantined. Such a server refuses its clients and transfers the
+The replicated table of comparisons lists quarantined servers. Such a server refuses its clients and transfers the
 leadership. It still votes, and still stores entries. `rebuilding` has the steps of a rebuild.
 """
 
@@ -34,7 +34,8 @@ _UNVERIFIED = (
 
 class Quarantine:
     """
-    Acts on the verdict of the comparisons: quarantines this server, and runs rebuilds on both sides.
+    Keeps clients away from this server if its state has diverged, and replaces that state by the leader's snapshot (a
+    *rebuild*). On the leader, it sends such snapshots.
 
     :ivar shared: the followers that need this leader's snapshot after a change of their code. See `Replicas.share`.
     """
@@ -76,7 +77,10 @@ class Quarantine:
         return alarm.rebuild_index if alarm is not None and alarm.rebuild_index > self._state.origin else 0
 
     def update(self, raft: Raft) -> None:
-        """Begin or end this server's quarantine, as the table of comparisons says."""
+        """
+        Begin or stop refusing clients, depending on whether the comparisons in the log say that this server has
+        diverged.
+        """
         alarm, was_quarantined = self._own_alarm, self._server.is_quarantined
         self._server.is_quarantined = alarm is not None and alarm.is_quarantined
         if self._server.is_quarantined and not was_quarantined:
@@ -85,7 +89,10 @@ class Quarantine:
             self._track_outlier(raft, findings)
 
     def _track_outlier(self, raft: Raft, findings: Findings) -> None:
-        """Remember that this server's snapshots have differed, since the table forgets that at a rebuild."""
+        """
+        Track whether this server was rebuilt after its snapshots had differed, and has passed no comparison since. The
+        replicated table can't tell, since it forgets the difference at a rebuild.
+        """
         state = self._state
         if findings.outliers({raft.server_id: self._server.identity.incarnation}):
             self._outlier_origin = state.origin
@@ -143,7 +150,7 @@ class Quarantine:
     # -- each poll
 
     def advance(self, raft: Raft, findings: Findings | None, leader: Leader | None) -> None:
-        """Go on with this server's rebuild. As the leader, send snapshots to the servers that need one."""
+        """Continue to replace this server's diverged state. As the leader, send snapshots to servers that need one."""
         if findings is None:
             self._sender.advance(leader, self.shared)
             return

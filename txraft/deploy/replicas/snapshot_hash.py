@@ -42,6 +42,8 @@ _OPAQUE_CHUNKS = 3
 
 class SnapshotHash(msgspec.Struct, frozen=True):
     """
+    The hashes of one snapshot, by which replicas are compared if their machine has no `digest` method.
+
     :ivar value: the hash that ignores the order of the bytes.
     :ivar exact: the ordinary hash.
     :ivar problem: why the snapshot can't be compared; empty if it can.
@@ -56,7 +58,8 @@ class SnapshotHash(msgspec.Struct, frozen=True):
 
 class SnapshotHasher:
     """
-    A `Tap` whose summary is an encoded `SnapshotHash`.
+    Hashes a snapshot's chunks while a child process writes them. It is a `Tap` whose summary is an encoded
+    `SnapshotHash`.
 
     :param delay_s: how long the child sleeps before it calls the machine. Its state stays as it was at the fork.
     """
@@ -107,6 +110,11 @@ def _table(number: int) -> bytes:
 
 
 def _names_this_process(text: bytes) -> bool:
-    """Two of three servers may have such names with the same bytes, such as db-12 and db-21. Short ones mean little."""
+    """
+    Return whether `text` has this host's name or a process id, which makes snapshots useless for a comparison.
+
+    Two of three servers may have names with the same bytes, such as db-12 and db-21, and would outvote the third. Short
+    names are ignored, since they occur by chance.
+    """
     names = socket.gethostname().partition(".")[0], str(os.getpid()), str(os.getppid())
     return any(re.search(rb"\b%b\b" % re.escape(os.fsencode(name)), text) for name in names if len(name) > 2)

@@ -65,7 +65,10 @@ def describe_findings(
 
 
 def with_outliers(status: ComparisonStatus, findings: Findings, members: Mapping[str, int]) -> ComparisonStatus:
-    """Add the servers whose snapshots keep differing from a majority's, unless digests or a rebuild say more."""
+    """
+    Return `status` with the servers marked as diverged whose snapshots keep differing from a majority's. A status that
+    already shows a difference, from state hashes or a rebuild, stays unchanged.
+    """
     outliers = findings.outliers(members)
     if not outliers or status.result == DIFFERS:
         return status
@@ -83,13 +86,13 @@ def with_outliers(status: ComparisonStatus, findings: Findings, members: Mapping
 
 
 def _is_equal(one: Report, other: Report) -> bool:
-    """Return whether two hashes show equal states. Those of timed snapshots do so only with their ordinary hashes."""
+    """Return whether two servers' hashes prove equal states. Timed snapshots must also match in their byte order."""
     is_unordered = bool(one.problem) and one.method == METHOD
     return one.says_same(other) and (not is_unordered or one is other or (bool(one.exact) and one.exact == other.exact))
 
 
 def _cannot_tell(reports: list[Report], shown: Round) -> str:
-    """Return why timed snapshots may differ although their unordered hashes don't; empty if they are equal."""
+    """Return a note for operators if snapshots are only known to match when byte order is ignored; else empty."""
     if shown.compared or all(_is_equal(each, reports[0]) for each in reports):
         return ""
     cause = "their snapshots have the same bytes, but in different orders"
@@ -100,7 +103,9 @@ def _cannot_tell(reports: list[Report], shown: Round) -> str:
 
 
 def _snapshots_differ(reports: list[Report], shown: Round) -> str:
-    """Return what it means if a machine without digests has written different snapshots; else empty."""
+    """
+    Return a note for operators if the replicas of a machine without digests wrote different snapshots; else empty.
+    """
     if shown.compared or all(each.says_same(reports[0]) for each in reports):
         return ""
     return (

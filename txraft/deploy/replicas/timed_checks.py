@@ -72,7 +72,8 @@ _log = Logger()
 
 class TimedChecks:
     """
-    Decides when a timed check is due, and takes this server's snapshot there.
+    Compares the replicas of a plugin without a `digest` method. Soon after a command, the leader appends a *timed
+    check*, an entry at which each server takes a snapshot and hashes it.
 
     :ivar sleep: what a child calls to wait.
     :ivar has_standby: returns whether a peer has other code, or waits for a snapshot because it had.
@@ -101,17 +102,23 @@ class TimedChecks:
 
     @property
     def is_on(self) -> bool:
-        """Whether the cluster has timed checks, unless `check_percent` is 0."""
+        """Whether the cluster compares its replicas by periodic snapshots, provided that `check_percent` isn't 0."""
         code = self._state.sessions.comparisons.code
         return code is not None and code.lacks_digests and code.level >= Level.V0_8
 
     @property
     def disk_s(self) -> float:
-        """What a check costs the disk, in seconds. So by default, timed checks write at most 100 kB a second."""
+        """
+        The estimated seconds that the disk needs for a timed snapshot, which limit how often one is taken. By default,
+        timed checks then write at most 100 kB a second.
+        """
         return self._snapshots.newest_size / DISK_BYTES_PER_S if self.is_on else 0.0
 
     def start(self, raft: Raft) -> None:
-        """Call this before the log is replayed or compacted."""
+        """
+        Record where the log ends at the start, and whether the newest snapshot is a timed one. Call this before the log
+        is replayed or compacted.
+        """
         log, index = raft.log, self._snapshots.newest_index
         self._replayed = log.term(log.last_index) or 0, log.last_index
         self.is_found = ends_timed_snapshot(_check_entry(raft, index))
@@ -119,20 +126,28 @@ class TimedChecks:
             self._snapshots.found_timed()
 
     def stop(self) -> None:
-        """Abort a timed snapshot, and take no more. A successor or the next start needs one with the last command."""
+        """
+        At shutdown, abort a running timed snapshot, and take no more. It would delay the snapshot with the last
+        command, which a successor or the next start needs.
+        """
         if not self._is_stopping:
             self._is_stopping = True
             self._snapshots.taker.abort_timed()
 
     def _is_new(self, raft: Raft, index: int) -> bool:
-        """Return whether an applied entry has come after the start. A later leader may have replaced the log's end."""
+        """
+        Return whether an applied entry was appended after this server's start, and so isn't a replayed one. The term
+        counts, too, since a later leader may have replaced the log's end.
+        """
         return (raft.log.term(max(index, raft.log.base_index)) or 0, index) > self._replayed
 
     # -- when
 
     def tick(self, raft: Raft, findings: Findings | None, is_stale: bool, pause_s: float | None) -> int:
         """
-        Return the `Check.attempt` that this server should append now; 0 if none is due. Make up for a missed snapshot.
+        Decide whether this leader should start a comparison of snapshots. Return its `Check.attempt`; 0 if none is due.
+
+        On any server, also take a snapshot that it had to skip at the last check.
 
         :param is_stale: whether a command, a restart or a new member calls for a check.
         :param pause_s: the time between two checks that their cost demands. None: they are turned off.
@@ -159,7 +174,7 @@ class TimedChecks:
         return 0 if not attempt or self._is_stopping or self._is_paused(raft) else attempt
 
     def _owes_comparison(self, raft: Raft, findings: Findings) -> bool:
-        """Return whether a standby has kept the last check from comparing, and is gone."""
+        """Return whether to repeat the last comparison, because a rollout has prevented it and is now over."""
         own = findings.current.reports.get(raft.server_id)
         if own is None or own.problem not in (BESIDE_STANDBY, CHECKS_PAUSED):
             return False
@@ -167,16 +182,20 @@ class TimedChecks:
         return self._state.changed_index <= self._snapshots.newest_index and not self._is_rolling(raft)
 
     def _is_paused(self, raft: Raft) -> bool:
-        """Return whether this server is on standby, or a peer can't answer clients although it has the active code."""
+        """
+        Return whether timed snapshots must wait: this server is on standby, or a peer can't answer clients although it
+        has the active code.
+        """
         return not self._state.is_trusted or (self._is_rolling(raft) and not self.has_standby(raft))
 
     # -- at a check
 
     def hash_at(self, raft: Raft, round_: Round) -> Deferred[Fields | None]:
         """
-        Take a snapshot at the timed check that was just applied. Cancelling the Deferred doesn't end the snapshot.
+        Take and hash a snapshot, since the entry just applied asks all servers to compare theirs.
 
-        Fires with what to report, or with None if the check is an old one.
+        Fires with the fields of this server's `Report`, or with None if that entry is replayed or superseded.
+        Cancelling the Deferred doesn't end the snapshot.
         """
         if not self._is_new(raft, round_.at.index) or any(_is_timed(entry) for _, entry in unapplied(raft)):
             return succeed(None)
@@ -258,12 +277,12 @@ class TimedChecks:
 
 
 def is_timed_check(raft: Raft, index: int) -> bool:
-    """Return whether the log has a timed check at this index."""
+    """Return whether the log's entry at `index` is a timed check, which makes each server take and hash a snapshot."""
     return _is_timed(decode(_check_entry(raft, index)))
 
 
 def ends_timed_snapshot(data: bytes) -> bool:
-    """Return whether a snapshot counts as timed if it ends with this entry of the kind CHECK."""
+    """Return whether a snapshot was taken to compare replicas, judging by `data`, the CHECK entry at which it ends."""
     entry = decode(data)
     return _is_timed(entry) or (isinstance(entry, Report) and entry.method == METHOD)
 
@@ -280,7 +299,10 @@ def _is_timed(entry: object) -> bool:
 
 
 def _delay_s(check: Check, server_id: str) -> float:
-    """Return how long a server waits with its snapshot. Of each three voters in a row, no two wait equally long."""
+    """
+    Return how long a server delays its snapshot in a repeated comparison, so that time stamps in snapshots can't match
+    by chance. Of each three voters in a row, no two wait equally long.
+    """
     ranked = [*check.halves[0], *check.members, server_id]
     return ranked.index(server_id) % 3 * STAGGER_S * ((check.attempt or 1) - 1)
 
@@ -296,5 +318,5 @@ def _fields_of(summary: bytes | None, own_ms: int) -> Fields:
     fields = {"method": METHOD, "problem": found.problem, "cost_ms": own_ms + found.cost_ms}
     if found.problem:
         return fields
-    # As at an operator's check, the problem keeps the hash from counting as a digest.
+    # As at an operator's check, setting `problem` keeps the hash from counting as a digest.
     return {**fields, "problem": NO_DIGEST, "digests": {"snapshot": found.value}, "exact": found.exact}

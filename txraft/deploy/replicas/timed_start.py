@@ -35,7 +35,8 @@ _log = Logger()
 
 class TimedStart:
     """
-    Restores the newest snapshot that is of use, and withdraws the newer ones.
+    Restores the state at a start, and falls back on an older snapshot or the log if a plugin's `snapshot` or `restore`
+    doesn't work yet. It withdraws the snapshots that it skips.
 
     :ivar build: returns a new machine. Set it before the start. None: no snapshot is skipped.
     :ivar skipped_index: the last entry of the newest snapshot that was skipped; 0 if none was.
@@ -53,7 +54,8 @@ class TimedStart:
 
     async def restore(self, raft: Raft, newest: Snapshot) -> None:
         """
-        Make a snapshot the state, or leave the machine as it was built. The disk changes only once that has worked.
+        Restore the newest usable snapshot, or keep the initial state for a replay from entry 1. Skipped snapshots are
+        withdrawn from the disk only once that has worked.
 
         :raises MachineError: `restore` has raised, and the log can't make up for that snapshot.
         """
@@ -76,7 +78,10 @@ class TimedStart:
             await self._withdraw(skipped, error, first_index)
 
     async def _start_anyway(self, raft: Raft, newest: Snapshot) -> None:
-        """Start from a snapshot that `restore` ignores. The machine may have its state from elsewhere."""
+        """
+        Start with a warning from a snapshot that the plugin's `restore` ignores, since the log can't replace it. The
+        machine may have its state from elsewhere.
+        """
         # `restore` has had its call for this snapshot, unless an older one was tried since.
         restore = await prepare(self._store, self._state, newest, has_state=lambda chunks: not self._skipped)
         if not self._is_starting(raft):
@@ -91,7 +96,10 @@ class TimedStart:
         )
 
     def warn_of_stub(self) -> None:
-        """Before a start from another kind of snapshot, which the log doesn't replace, warn if `restore` ignores it."""
+        """
+        Warn that data may be missing if the plugin's `restore` ignores its argument. Call this before a start from a
+        snapshot that isn't a timed one, since the server then doesn't fall back on the log.
+        """
         machine = self._state.machine
         index = self._keeper.newest_index
         if index and not IPreparedRestore.providedBy(machine) and _never_uses_argument(machine.restore):
@@ -103,14 +111,14 @@ class TimedStart:
             )
 
     def _is_starting(self, raft: Raft) -> bool:
-        """Return False if the server has stopped meanwhile, or has got a newer snapshot from the leader."""
+        """Return whether the state has yet to be restored: the server hasn't stopped, or got the leader's snapshot."""
         return self._server.live is not None and not raft.is_restored
 
     async def _try(self, raft: Raft, snapshot: Snapshot) -> bool:
-        """Make this snapshot the state. Return False if it is to be skipped."""
+        """Try to restore this snapshot. Return False if the server should fall back on an older one, or on the log."""
         restoring = await read_snapshot(self._store, self._state, snapshot)
         index = snapshot.meta.last_index
-        # Release 0.8 has kept these. An empty snapshot elsewhere in the log was asked for, and counts.
+        # Release 0.8 has kept empty timed snapshots. Any other empty snapshot was asked for, and counts.
         if restoring.is_empty and is_timed_check(raft, index) and await self._can_skip(raft, snapshot):
             self._skipped.append((snapshot, None))
             return False
@@ -160,7 +168,8 @@ class TimedStart:
 
     async def _has_own_code(self, raft: Raft, snapshot: Snapshot, restoring: Restoring) -> bool:
         """
-        Return False if other source has written this snapshot, or has applied an entry that would replace it.
+        Return whether this server's code has written this snapshot, and has applied all entries that would replace it.
+        Only then may the snapshot be skipped after `restore` has raised.
 
         New code that can't read the old format must fail now, on one server. At the switch, it would fail on all.
         """
@@ -200,7 +209,7 @@ class _Ignored(Exception):
 
 def _never_uses_argument(method: Callable[..., object]) -> bool:
     """
-    Return whether the code of this method never mentions its argument.
+    Return whether this method's bytecode never mentions its argument, which shows that a `restore` is a stub.
 
     A subclass of `list` can't watch the reads instead: C code bypasses it, as msgpack does, or refuses it.
     """

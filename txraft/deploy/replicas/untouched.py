@@ -33,14 +33,18 @@ _STATELESS = frozenset({"txraft", "twisted", "zope", "asyncio", "logging", "thre
 
 class Untouched:
     """
-    Remembers a machine that has had no command yet, since a failing `restore` may leave it half changed.
+    Records a newly built state machine, to undo what a failing `restore` leaves half changed.
 
     The node and the plugin's service hold that object, so it can't be replaced. It gets a new machine's attributes
     instead, except for those that the service has set up.
     """
 
     def __init__(self, machine: IStateMachine, modules: Iterable[str] = ()) -> None:
-        """:param modules: the names of the user's modules, whose variables and classes may hold state."""
+        """
+        Record what the machine's objects contain now.
+
+        :param modules: the names of the user's modules, whose variables and classes may hold state.
+        """
         self._machine = machine
         self._attributes = _attributes_of(machine)
         self._outlines = _outlines_of(machine)
@@ -64,7 +68,9 @@ class Untouched:
         return found
 
     def _changed(self, ids: Iterable[int]) -> set[int]:
-        """Return the ids of those of these objects whose contents have changed, apart from the machine itself."""
+        """
+        Return which of these objects, by id, have changed since they were recorded. The machine itself is left out.
+        """
         recorded = (self._objects[each] for each in ids if each != id(self._machine))
         return {
             id(value) for value, old in recorded if _marks(old, id) != _marks(_contents_of(value, self._modules), id)
@@ -80,7 +86,7 @@ class Untouched:
         return before == [_marks(contents, type) for _, contents in self._find_objects().values()]
 
     def has_state(self, chunks: Sequence[bytes]) -> bool:
-        """Return whether the machine's snapshot has the bytes of these chunks."""
+        """Return whether the machine already has the state in `chunks`: its own snapshot has the same bytes."""
         try:
             return _bytes_of(self._machine) == b"".join(chunks)
         except Exception:
@@ -89,7 +95,7 @@ class Untouched:
 
     def bring_back(self, build: Callable[[], IStateMachine], raised: BaseException | None) -> bool:
         """
-        Make the machine a newly built one again. Return False if a trace of `restore` remains.
+        Reset the machine to its initial state after a failed `restore`. Return False if a trace of that call remains.
 
         :param raised: what `restore` has raised. After a stub, the machine usually keeps all its objects.
         """
@@ -120,7 +126,10 @@ class Untouched:
 
 
 def _contents_of(value: Any, modules: Collection[str]) -> list[object]:
-    """Return the values in an object. Classes, functions and modules have some only if they belong to `modules`."""
+    """
+    Return the values that an object refers to, in the search for a plugin's state. Classes, functions and modules are
+    searched only if they belong to `modules`.
+    """
     kind = type(value)
     module = str(getattr(kind, "__module__", ""))
     package = module.partition(".")[0]
