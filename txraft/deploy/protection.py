@@ -212,7 +212,7 @@ class Protection(Extension):
     def is_check_near(self) -> bool:
         return self.vouching.is_check_near()
 
-    def vouches_for(self, raft: Raft, index: int) -> bool:
+    def request_verification(self, raft: Raft, index: int) -> bool:
         return self.vouching.request_verification(raft, index)
 
     def before_taking(self, meta: SnapshotMeta) -> None:

@@ -97,10 +97,10 @@ class Extension:
         return ""
 
     def is_check_near(self) -> bool:
-        """Return False if a snapshot of the present state would wait long for `vouches_for`."""
+        """Return False if a snapshot of the present state would wait long for `request_verification`."""
         return True
 
-    def vouches_for(self, raft: Raft, index: int) -> bool:
+    def request_verification(self, raft: Raft, index: int) -> bool:
         """Return True once the state at this entry is known to have been right. A waiting snapshot asks each tick."""
         return True
 

@@ -21,7 +21,7 @@ from txraft.core.messages import Readiness
 from txraft.core.raft import Raft
 from txraft.deploy.replicas.confirmation import is_up_to_date
 from txraft.deploy.replicas.digests import Digester
-from txraft.deploy.replicas.own_digest import PATIENCE_S, OwnDigest
+from txraft.deploy.replicas.own_digest import REPORT_TIMEOUT_S, OwnDigest
 from txraft.deploy.replicas.quarantine import Quarantine, directories_of, rebuilds_in
 from txraft.deploy.replicas.timed_checks import TimedChecks
 from txraft.deploy.tracked_state import TrackedState
@@ -121,7 +121,7 @@ class Checks:
     def awaited(self, raft: Raft, findings: Findings) -> list[str]:
         """Return the running members that have yet to report the hash of their state for the last comparison."""
         own = self._own
-        if own.digesting is None and self._clock.seconds() >= own.checked_at + PATIENCE_S + 2 * _cost_s(findings):
+        if own.digesting is None and self._clock.seconds() >= own.checked_at + REPORT_TIMEOUT_S + 2 * _cost_s(findings):
             return []
         down = getattr(raft.role, "silent_voters", ())
         if isinstance(raft.role, Leader):

@@ -18,7 +18,7 @@ from txraft.core.raft import Raft
 from txraft.deploy.replicas.checks import DELAY_S, POLL_S, Checks
 from txraft.deploy.replicas.confirmation import is_up_to_date
 from txraft.deploy.replicas.digests import Digester
-from txraft.deploy.replicas.own_digest import PATIENCE_S, OwnDigest
+from txraft.deploy.replicas.own_digest import REPORT_TIMEOUT_S, OwnDigest
 from txraft.deploy.replicas.quarantine import Quarantine, directories_of, rebuilds_in
 from txraft.deploy.replicas.rebuilding import can_take
 from txraft.deploy.replicas.status import alarm_of, describe_findings, with_outliers
@@ -330,7 +330,7 @@ class Replicas:
             why = only_asked or why or ("check_percent is 0" if pause_s is None else "no check has been made yet")
             return ComparisonStatus(unchecked=tuple(raft.membership.members), why_unchecked=why)
         stale_s = self._clock.seconds() - self.checks.stale_since if self.checks.stale_since is not None else 0.0
-        if not why and stale_s > (0.0 if pause_s is None else DELAY_S + pause_s + PATIENCE_S):
+        if not why and stale_s > (0.0 if pause_s is None else DELAY_S + pause_s + REPORT_TIMEOUT_S):
             why = only_asked or "the state has changed since the last check"
         is_pending = bool(self.checks.awaited(raft, findings))
         return describe_findings(findings, directories_of(raft), raft.time_ms, is_pending, why)

@@ -42,7 +42,7 @@ from txraft.node.snapshots.keeper import SnapshotKeeper
 from txraft.seams import ISnapshotStore
 from txraft.sessions.comparisons import Check, Findings, Report, differing_parts
 
-PATIENCE_S = 30.0
+REPORT_TIMEOUT_S = 30.0
 """How long the next check waits for the report of a member that is up, beyond what the last digest took."""
 
 _UNCONFIRMED = "its code has changed, and nothing has confirmed its state"
@@ -222,7 +222,7 @@ class OwnDigest:
             return
         # A leader doesn't wait. It holds commands back while it is unconfirmed, and so also the reports that it would
         # wait for.
-        is_waiting = self._clock.seconds() < self.checked_at + PATIENCE_S and not isinstance(raft.role, Leader)
+        is_waiting = self._clock.seconds() < self.checked_at + REPORT_TIMEOUT_S and not isinstance(raft.role, Leader)
         state = self._state
         found = confirm(raft, findings, own, self.verified_replicas(raft), is_waiting and bool(state.unconfirmed))
         if found is None:

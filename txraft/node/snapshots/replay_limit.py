@@ -84,7 +84,7 @@ class ReplayLimit:
     def _settle(self, raft: Raft) -> None:
         if self._obstacle(raft):
             self._taker.abort_extra()
-        elif self._server.extension.vouches_for(raft, self._waiting_index) and not _is_sending(raft):
+        elif self._server.extension.request_verification(raft, self._waiting_index) and not _is_sending(raft):
             self._waiting_index = 0
             if not self._vouched.called:
                 self._vouched.callback(None)

@@ -16,7 +16,7 @@ from txraft.core.change import DEPARTURE_TIMEOUTS, MAX_IDLE_TIMEOUTS, Change
 from txraft.core.errors import InvariantBroken
 from txraft.core.membership import Membership
 from txraft.core.raft import Raft
-from txraft.deploy.replicas.own_digest import PATIENCE_S
+from txraft.deploy.replicas.own_digest import REPORT_TIMEOUT_S
 from txraft.errors import CheckRefused, Overloaded
 from txraft.node import RaftNode
 from txraft.node.diagnosis.machine_status import EQUAL
@@ -185,7 +185,7 @@ class Endings:
     def _require_equal_replicas(self) -> None:
         """The servers' own comparison must end, and find their states equal. A simulated child may die at any time."""
         for _ in range(CHECKS):
-            outcomes = self._wait_for(self._cluster.elect(self._leader_within_s).replicas.check(), 2 * PATIENCE_S)
+            outcomes = self._wait_for(self._cluster.elect(self._leader_within_s).replicas.check(), 2 * REPORT_TIMEOUT_S)
             require(bool(outcomes), "a comparison did not end")
             if outcomes[0].check(CheckRefused) if isinstance(outcomes[0], Failure) else outcomes[0].result == EQUAL:
                 return
