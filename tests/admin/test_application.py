@@ -13,6 +13,7 @@ from twisted.internet.defer import CancelledError, Deferred, succeed
 
 from tests.support.admin_stub import SimulatedServers
 from tests.support.http import Admin, started
+from tests.support.nodes import stop_serving
 from tests.support.raftctl import Terminal
 from tests.support.stored import Shop
 from txraft import Machine, command, query
@@ -326,7 +327,7 @@ REQUESTS = {
 }
 
 
-@pytest.mark.parametrize("flag", ["is_quarantined", "refuses_clients"])
+@pytest.mark.parametrize("flag", ["restriction", "refuses_clients"])
 def test_monitor_gets_nothing_and_unfit_server_gives_nothing(site, flag):
     admin = Admin(site.cluster, site.node, token=TOKEN, monitor_token=MONITOR)
 
@@ -335,7 +336,7 @@ def test_monitor_gets_nothing_and_unfit_server_gives_nothing(site, flag):
 
     assert (codes(TOKEN), codes(MONITOR)) == ({200}, {403})
     for path, body in REQUESTS.items():
-        setattr(site.node._server, flag, True)
+        stop_serving(site.node, flag)
         assert site.admin.post(path, body).code == 503, path
 
 

@@ -8,6 +8,7 @@ import pytest
 from twisted.internet.defer import Deferred, succeed
 
 from tests.support.client_bank import Bank
+from tests.support.nodes import stop_serving
 from tests.support.simulated_clients import Network
 from txraft.client.driver import result_of
 from txraft.client.server_choice import ServerChoice
@@ -97,11 +98,11 @@ def test_a_program_leaves_its_server_while_that_is_cut_off_and_comes_back():
     assert program.wires == []
 
 
-@pytest.mark.parametrize("state", ["is_quarantined", "refuses_clients"])
+@pytest.mark.parametrize("state", ["restriction", "refuses_clients"])
 def test_an_own_server_that_must_not_serve_gives_no_result(state):
     program = Program(leads=False)
     program.work(1)
-    setattr(program.node._server, state, True)
+    stop_serving(program.node, state)
     program.deposit(5)
     assert program.has_each_deposit_once()
     assert program.wires == [program.leader_id]
@@ -121,7 +122,7 @@ def test_a_program_leaves_its_server_while_that_is_behind():
 def test_a_server_that_seems_ready_and_refuses_does_not_keep_the_calls_from_the_leader():
     program = Program(leads=False)
     program.client.protocol.home = lambda: f"{program.own_id}:1"
-    program.node._server.is_quarantined = True
+    stop_serving(program.node, "restriction")
     # Otherwise, it would pass the calls on.
     program.node.typed_tunnels.is_too_old = lambda peer_id: True
     program.deposit()

@@ -7,7 +7,7 @@ import pytest
 from tests.support.nodes import started
 from txraft.errors import Quarantined
 
-FLAGS = ("is_quarantined", "refuses_clients", "must_not_lead", "must_not_append", "is_replaying", "may_owe_floor")
+FLAGS = ("restrictions", "refuses_clients", "must_not_lead", "must_not_append", "is_replaying", "may_owe_floor")
 
 
 def each_combination(server):
@@ -20,7 +20,7 @@ def test_requests_are_refused_exactly_when_the_server_may_not_answer(monkeypatch
     """`running_raft` has a copy of the formula, to save a call."""
     _, leader = started(size=3)
     server = leader._server
-    monkeypatch.setattr(server.extension, "refusal", lambda raft: Quarantined(None))
+    monkeypatch.setattr(server, "refusal", lambda raft: Quarantined(None))
     for _ in each_combination(server):
         assert server.running_raft(0) is leader.raft
         if server.may_answer:

@@ -8,6 +8,7 @@ from typing import Any
 from twisted.internet.defer import Deferred
 
 from txraft.node import RaftNode
+from txraft.node.local_server import Restriction
 from txraft.testing.workloads.recording import RecordingMachine
 from txraft.testing.world.cluster import Cluster
 
@@ -29,3 +30,11 @@ def started(size: int = 1, machine: Callable[[], Any] = RecordingMachine, **sett
     cluster = Cluster(seed=1, size=size, machine=machine, **settings)
     cluster.start()
     return cluster, cluster.elect()
+
+
+def stop_serving(node, cause):
+    """Let a node refuse its clients, by a "restriction" such as a quarantine, or by `refuses_clients`."""
+    if cause == "restriction":
+        node._server.restrict(node.raft, Restriction(node.replicas.quarantine.refusal, "a test says so", None))
+    else:
+        node._server.refuses_clients = True

@@ -161,7 +161,7 @@ class PluginRelay:
             return False
         # The switch doesn't wait for learners. So it may come between a learner's command and its result.
         is_learner = not raft.membership.is_voter(raft.server_id) and raft.leader_id != raft.server_id
-        may_miss_switch = is_learner and not server.is_quarantined and self._deployments.is_rolling(raft)
+        may_miss_switch = is_learner and not server.restrictions and self._deployments.is_rolling(raft)
         return server.refuses_clients or may_miss_switch
 
     def reconsider(self, raft: Raft) -> None:
@@ -382,7 +382,7 @@ class PluginRelay:
         """
         state, items, results = self._state, call.request.items, [*map(self._decoded, reply.results or ())]
         # With the active code, an unconfirmed state is the outcome of a wrong replay.
-        is_fit = (state.has_inactive_code or state.is_trusted) and not self._server.is_quarantined
+        is_fit = (state.has_inactive_code or state.is_trusted) and not self._server.restrictions
         has_own = is_fit and state.failure is None and raft.is_restored and reply.index <= raft.applied_index
         for number, result in enumerate(results):
             if isinstance(result, CannotTravel) and not has_own:

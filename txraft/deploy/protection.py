@@ -65,9 +65,7 @@ class Protection(Extension):
         :param end_reads: fails all pending reads and watches with the given error (`Node.end_reads`).
         """
         self._server, self._state, self._proposals = server, state, proposals
-        self.replicas = replicas = Replicas(
-            server, state, store.snapshots, snapshots, upgrades, forker, propose, end_reads
-        )
+        self.replicas = replicas = Replicas(server, state, store.snapshots, snapshots, upgrades, forker, propose)
         self.timed_start = TimedStart(server, state, store.snapshots, snapshots)
         self.verifier = verifier = ReplayVerifier(server, state)
         self.replays = replays = Replays(server, state, store.snapshots, snapshots, verifier, replicas.digester)
@@ -131,8 +129,6 @@ class Protection(Extension):
             self.replicas.applied(raft, run)
             if self.replicas.own.report is not None:
                 self.vouching.applied(raft)
-        elif self._server.is_quarantined:
-            self._proposals.end("the state of this server differs from the others'", kept_index=0)
         elif self._state.unconfirmed_index:
             self._proposals.end("this server is on standby during a deployment", kept_index=0)
         if is_trusted and not is_check and not self.deployments.is_busy:
@@ -166,7 +162,7 @@ class Protection(Extension):
         return self.migrations.is_running
 
     def refusal(self, raft: Raft) -> Refusal:
-        return (self.replicas.quarantine if self._server.is_quarantined else self.deployments).refusal(raft)
+        return self.deployments.refusal(raft)
 
     def excluded_leaders(self) -> Collection[str]:
         return self.replicas.quarantined()

@@ -194,7 +194,7 @@ class Health:
         server = self.node.inspector.server
         # On standby, each write after a check leaves the state unconfirmed again. Clients go to the leader anyway.
         is_proven = self.node.rollout.is_proven
-        is_ready = self._has_caught_up and (server.may_lead or (is_proven and not server.is_quarantined))
+        is_ready = self._has_caught_up and (server.may_lead or (is_proven and not server.restrictions))
         return "" if is_ready else "This server has yet to catch up with the leader."
 
     def _track_leader(self, status: NodeStatus, leaders: ServerReport | None, now: float) -> None:

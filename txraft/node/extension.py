@@ -73,7 +73,7 @@ class Extension:
         return False
 
     def refusal(self, raft: Raft) -> Refusal:
-        """Return the error for clients while `LocalServer.may_answer` is false."""
+        """Return the error for clients while `LocalServer.refuses_clients` is set."""
         return Quarantined(None)
 
     def excluded_leaders(self) -> Collection[str]:

@@ -308,7 +308,7 @@ class Succession:
         server = self._server
         if self._is_leaving:
             return "it stops"
-        if server.is_replaying and not server.is_quarantined:
+        if server.is_replaying and not server.restrictions:
             # After a restart of all servers, a short replay isn't worth another election.
             return "it still replays the log" if self._backlog.is_behind else ""
         if not server.may_lead:

@@ -14,8 +14,9 @@ from txraft.core.follower import Follower
 from txraft.core.leader import Leader
 from txraft.core.levels import Level
 from txraft.core.raft import Raft
-from txraft.errors import CommandTooLarge, FatalError, NotLeader, Stopped
+from txraft.errors import CommandTooLarge, FatalError, NotLeader, Refusal, Stopped
 from txraft.node.extension import Diversion, Extension
+from txraft.node.reason import Reason
 from txraft.node.settings import TICKS_PER_HEARTBEAT, NodeSettings
 from txraft.seams import Addresses, Identity, ITransport
 from txraft.util.clock import unstoppable_clock
@@ -60,18 +61,34 @@ class PlannedTransfer:
         return min(self.write_s, self.command_s) < inf
 
 
+@attrs.frozen
+class Restriction:
+    """
+    A reason for a server to stop answering clients from its state. See `LocalServer.restrict`.
+
+    :ivar refusal: returns the error for a request. It is called each time, so that it can name the present leader.
+    :ivar why: the cause in a few words, for the `OutcomeUnknown` of commands that were already accepted.
+    :ivar reason: what health and `raftctl why` report, with `is_out=True`. None only if they find the cause elsewhere.
+    """
+
+    refusal: Callable[[Raft], Refusal]
+    why: str
+    reason: Reason | None
+
+
 class LocalServer:
     """
     This server, as its components see it. They know nothing else of `Node`.
 
-    **What it may do.** A running server answers a client from its own state unless it is quarantined, or a deployment
-    makes it refuse clients. Each *cause* below is an attribute with one writer. Other components ask for a
+    **What it may do.** A running server answers a client from its own state unless it is restricted, or a deployment
+    makes it refuse clients. Each *cause* below is an attribute. Other components ask for a
     *consequence*, which is a property. Only the writers, diagnostics and repairs read the causes. No consequence is
     stored, because some also depend on the role, the core's transfer, and a conversion of the state.
 
     | cause            | it is set                                                 | by                     |
     |------------------|-----------------------------------------------------------|------------------------|
-    | is_quarantined   | while the state differs from the majority's               | `deploy.replicas`      |
+    | restrictions     | from `restrict` until `lift`                              | any component          |
+    | is_quarantined   | with a restriction, while the state differs from others'  | `deploy.replicas`      |
     | refuses_clients  | while the code isn't active, or the state isn't confirmed | `deploy.deployments`   |
     | must_not_lead    | while the state isn't confirmed, and may be wrong         | the same               |
     | must_not_append  | while a deployment lets it append no commands             | the same               |
@@ -82,12 +99,12 @@ class LocalServer:
 
     | consequence            | it is false with                                                                  |
     |------------------------|-----------------------------------------------------------------------------------|
-    | may_answer             | is_quarantined, or refuses_clients                                                |
+    | may_answer             | restrictions, or refuses_clients                                                  |
     | may_answer_stale       | the same, or is_replaying, or must_not_lead                                       |
     | may_read_machine       | the same as may_answer, or diversion                                              |
     | may_take_requests      | the same as may_answer, unless it has both refuses_clients and diversion          |
     | may_share_state        | is_quarantined                                                                    |
-    | may_lead               | is_quarantined, or is_replaying, or must_not_lead                                 |
+    | may_lead               | restrictions, or is_replaying, or must_not_lead                                   |
     | may_accept_entries     | both refuses_clients and must_not_append                                          |
     | may_append_own_entries | must_not_append                                                                   |
     | may_share_read_index   | both refuses_clients and may_owe_floor                                            |
@@ -99,7 +116,7 @@ class LocalServer:
     | are_commands_stuck | both must_not_append and must_not_lead                                                |
 
     `MAY` in `txraft.deploy.rules.switch` says which causes each stage of a deployment sets. None of them takes away
-    the server's vote.
+    the server's vote. They are no restrictions, because such a server may still lead, or pass requests on.
 
     :ivar live: the core while this server may act, which is from the start until it closes or fails; else None.
     :ivar extension: see `Extension`.
@@ -120,9 +137,11 @@ class LocalServer:
         flush: Callable[[], None],
         fail_with: Callable[[BaseException], None],
         wake: Callable[[], None],
+        stop_answering: Callable[[Refusal], None],
     ) -> None:
         self.settings, self.transport, self.clock = settings, transport, clock
         self._flush, self.fail_with, self.wake = flush, fail_with, wake
+        self._stop_answering = stop_answering
         self.lease_clock = unstoppable_clock(clock)
         self.identity = Identity("", settings.server_id, 0)
         self.extension, self._tick_s = Extension(), settings.tick_s
@@ -132,6 +151,7 @@ class LocalServer:
         self.phase = Phase.NEW
         self.failure: FatalError | None = None
         self.is_flush_armed = False
+        self.restrictions: list[Restriction] = []
         self.is_quarantined = False
         self.refuses_clients = False
         self.must_not_lead = False
@@ -147,6 +167,26 @@ class LocalServer:
 
     # -- what this server may do
 
+    def restrict(self, raft: Raft, restriction: Restriction) -> None:
+        """
+        Stop serving clients from this server's state until `lift`. The server still votes and replicates.
+
+        New requests are refused, and pending reads and watches end now. Pending commands fail with `OutcomeUnknown`
+        when the next entry is applied, so none gets its result. A leader transfers the leadership.
+        """
+        if restriction not in self.restrictions:
+            self.restrictions.append(restriction)
+            self._stop_answering(restriction.refusal(raft))
+
+    def lift(self, restriction: Restriction) -> None:
+        """End a restriction, if it is active. The server serves clients again unless another one remains."""
+        if restriction in self.restrictions:
+            self.restrictions.remove(restriction)
+
+    def refusal(self, raft: Raft) -> Refusal:
+        """Return the error for clients while `may_answer` is false."""
+        return self.restrictions[0].refusal(raft) if self.restrictions else self.extension.refusal(raft)
+
     @property
     def may_answer(self) -> bool:
         """
@@ -154,22 +194,22 @@ class LocalServer:
 
         A replay doesn't matter, because such a request waits until the state has caught up.
         """
-        return not (self.is_quarantined or self.refuses_clients)
+        return not (self.restrictions or self.refuses_clients)
 
     @property
     def may_answer_stale(self) -> bool:
         """Whether stale reads may, too. They don't wait, so the state must have caught up already."""
-        return not (self.is_quarantined or self.refuses_clients or self.is_replaying or self.must_not_lead)
+        return not (self.restrictions or self.refuses_clients or self.is_replaying or self.must_not_lead)
 
     @property
     def may_read_machine(self) -> bool:
         """Whether a plugin may read its machine directly. No diversion can hold back such a read, or pass it on."""
-        return not (self.is_quarantined or self.refuses_clients or self.diversion is not None)
+        return not (self.restrictions or self.refuses_clients or self.diversion is not None)
 
     @property
     def may_take_requests(self) -> bool:
         """Whether a port may give this server requests. If it refuses clients, a diversion asks the leader."""
-        return self.diversion is not None if self.refuses_clients else not self.is_quarantined
+        return self.diversion is not None if self.refuses_clients else not self.restrictions
 
     @property
     def may_share_state(self) -> bool:
@@ -183,7 +223,7 @@ class LocalServer:
     @property
     def may_lead(self) -> bool:
         """Whether this server may be a successor, and stay the leader. It may even while it refuses clients."""
-        return not (self.is_quarantined or self.is_replaying or self.must_not_lead)
+        return not (self.restrictions or self.is_replaying or self.must_not_lead)
 
     @property
     def may_accept_entries(self) -> bool:
@@ -233,8 +273,8 @@ class LocalServer:
         if longest > self.settings.max_command_bytes:
             raise CommandTooLarge(longest, "max_command_bytes", self.settings.max_command_bytes)
         # This is `may_answer` without the call, which each request would pay for.
-        if needs_state and (self.is_quarantined or self.refuses_clients):
-            raise self.extension.refusal(raft)
+        if needs_state and (self.restrictions or self.refuses_clients):
+            raise self.refusal(raft)
         return raft
 
     # -- its place in the cluster, its life cycle and its clocks

@@ -163,7 +163,9 @@ class Node(Service):
         self._store = log_store = with_defaults(log_store, LogStoreDefaults())
         self._transport = transport = with_defaults(transport, TransportDefaults())
         self._clock, self._rng, self._wall_ms = clock, rng, wall_ms
-        self._server = server = LocalServer(settings, transport, clock, self._flush, self.fail_with, self._wake)
+        self._server = server = LocalServer(
+            settings, transport, clock, self._flush, self.fail_with, self._wake, self._stop_answering
+        )
         self._ticker = Ticker(clock, settings.tick_s, self._tick, self._make_up_tick)
         self.on_report: Callable[[str, bytes], None] = lambda sender, payload: None
         self.meters = Meters(clock.seconds, getattr(log_store, "sync_times", None))
@@ -215,7 +217,7 @@ class Node(Service):
         self.purger = Purger(server, snapshots, store, self.catch_up)
         self._extension = server.extension = extension = self._make_extension(forker)
         slice_s = self.settings.apply_slice_ms / 1000
-        self.applier = Applier(state, self._proposals, self._clock, slice_s, extension.on_applied)
+        self.applier = Applier(state, self._proposals, self._clock, slice_s, extension.on_applied, server.restrictions)
         self.succession = Succession(server, state, self.applier, extension.excluded_leaders, self._transfer)
         self.admission: Any = None  # The queue of a typed class's ports; see `txraft.frontend.admission`.
         self.inspector = Inspector(
@@ -385,7 +387,7 @@ class Node(Service):
         raft = self.raft
         if raft is None or self._server.phase is not Phase.RUNNING:
             return self._server.stopped()
-        return None if self._server.may_take_requests else self._extension.refusal(raft)
+        return None if self._server.may_take_requests else self._server.refusal(raft)
 
     # -- reads
 
@@ -430,6 +432,10 @@ class Node(Service):
         self._reads.refuse_all(refusal)
         self.watches.end(refusal)
         self.slow_queries.end(refusal)
+
+    def _stop_answering(self, refusal: Refusal) -> None:
+        """Keep this server's state from answering pending reads and watches. A subclass may pass them on instead."""
+        self.end_reads(refusal)
 
     # -- operators
 

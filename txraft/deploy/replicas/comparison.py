@@ -54,12 +54,11 @@ class Replicas:
         upgrades: Upgrades,
         forker: IForker | None,
         propose: Callable[..., Deferred[Any]],
-        end_reads: Callable[[Refusal], None],
     ) -> None:
-        """`propose` replicates a log entry about a comparison. `end_reads` fails all pending reads and watches."""
+        """`propose` replicates a log entry about a comparison."""
         self.digester = Digester(state, forker)
         self.timed = TimedChecks(server, state, snapshots, self.digester, lambda raft: self.own.is_rolling(raft))
-        self.quarantine = Quarantine(server, state, store, snapshots, forker, end_reads)
+        self.quarantine = Quarantine(server, state, store, snapshots, forker)
         self.own: OwnDigest = OwnDigest(
             server, state, store, snapshots, self.digester, self.timed, self.quarantine, self._poll_soon
         )

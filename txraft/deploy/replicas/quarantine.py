@@ -7,7 +7,7 @@ leadership. It still votes, and still stores entries. `rebuilding` has the steps
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 
 from twisted.internet.defer import Deferred, succeed
 
@@ -17,9 +17,9 @@ from txraft.core.raft import Raft
 from txraft.deploy.replicas.confirmation import is_up_to_date, unapplied
 from txraft.deploy.replicas.rebuilding import Rebuilder, RebuildSender
 from txraft.deploy.tracked_state import TrackedState
-from txraft.errors import Quarantined, Refusal
+from txraft.errors import Quarantined
 from txraft.node.forking import IForker
-from txraft.node.local_server import LocalServer
+from txraft.node.local_server import LocalServer, Restriction
 from txraft.node.reason import Reason
 from txraft.node.snapshots.keeper import SnapshotKeeper
 from txraft.seams import ISnapshotStore, Snapshot
@@ -47,14 +47,13 @@ class Quarantine:
         store: ISnapshotStore,
         snapshots: SnapshotKeeper,
         forker: IForker | None,
-        end_reads: Callable[[Refusal], None],
     ) -> None:
-        """`end_reads` fails all pending reads and watches."""
         self.shared: Mapping[str, int] = {}
         self._server = server
         self._state = state
         self._table = state.sessions.comparisons
-        self._end_reads = end_reads
+        # No reason here, because each server reports all differences from the table of comparisons.
+        self._restriction = Restriction(self.refusal, "the state of this server differs from the others'", reason=None)
         self.rebuilder = Rebuilder(server, state, store, snapshots, forker)
         self._sender = RebuildSender(server, store, snapshots)
         self._outlier_origin: int | None = None
@@ -81,10 +80,12 @@ class Quarantine:
         Begin or stop refusing clients, depending on whether the comparisons in the log say that this server has
         diverged.
         """
-        alarm, was_quarantined = self._own_alarm, self._server.is_quarantined
+        alarm = self._own_alarm
         self._server.is_quarantined = alarm is not None and alarm.is_quarantined
-        if self._server.is_quarantined and not was_quarantined:
-            self._end_reads(self.refusal(raft))
+        if self._server.is_quarantined:
+            self._server.restrict(raft, self._restriction)
+        else:
+            self._server.lift(self._restriction)
         if (findings := self._findings) is not None:
             self._track_outlier(raft, findings)
 

@@ -262,7 +262,7 @@ class Inspector:
         if raft is None:
             return None
         links = [*map(server.transport.link_status, raft.membership.members)]
-        troubles = server.is_quarantined, raft.has_room, raft.is_disk_stalled, why.silent_voters(raft)
+        troubles = [*server.restrictions], raft.has_room, raft.is_disk_stalled, why.silent_voters(raft)
         return server.phase, raft.term, raft.leader_id, raft.membership, links, troubles, self._checked()
 
     def _reasons(self, storage: StorageStatus, snapshots: SnapshotsStatus, compared: ComparisonStatus) -> list[Reason]:
@@ -274,6 +274,7 @@ class Inspector:
         if raft is None or self.cluster_identity is None or server.phase is not Phase.RUNNING:
             return [Reason(reason_codes.NOT_RUNNING, "This server is not running.", is_out=True)]
         found = [*server.extension.differences(compared)]
+        found += [each.reason for each in server.restrictions if each.reason is not None]
         found += why.storage_problems(raft, storage, snapshots, self.snapshots.taker.private_failure)
         if server.is_waiting(raft):
             found.append(self.cluster_identity.reason())

@@ -11,6 +11,7 @@ from txraft.core.raft import Raft
 from txraft.errors import DatabaseFailed, WrongVersion
 from txraft.node.diagnosis.replay_watch import ReplayWatch
 from txraft.node.extension import Diversion
+from txraft.node.local_server import Restriction
 from txraft.node.machine.state import State
 from txraft.node.requests.proposals import Proposals
 from txraft.util.replay import replay
@@ -42,12 +43,15 @@ class Applier:
         clock: IReactorTime,
         slice_s: float,
         on_applied: Callable[[Raft, EntryRun], bool | None] = lambda raft, run: None,
+        restrictions: Sequence[Restriction] = (),
     ) -> None:
         """
         :param slice_s: about how long a slice may take, in seconds.
         :param on_applied: called after each run, before its results go out. Returns whether to stop at that run.
+        :param restrictions: `LocalServer.restrictions`. While there is one, no command gets its result.
         """
         self._on_applied = on_applied
+        self._restrictions = restrictions
         self._state = state
         self._proposals = proposals
         self._clock = clock
@@ -115,6 +119,8 @@ class Applier:
             raft.applied(run.last_index)
             if diversion is not None:
                 diversion.on_results(run.first_index, results)
+            if self._restrictions and run.kind is not _CHECK:
+                self._proposals.end(self._restrictions[0].why, kept_index=0)
             must_stop = self._on_applied(raft, run)
             # Call this even without results: another leader's entry may have replaced one that a proposal waits
             # for.

@@ -141,7 +141,7 @@ class Intake:
             self._server.arm_flush()
             return
         if not needs_state and not self._server.may_accept_entries:
-            raise self._server.extension.refusal(raft)
+            raise self._server.refusal(raft)
         if leader is not self._reserved_by:
             # Proposals from before this leadership don't count towards its limit yet. Move them to the outbox, which
             # checks the limits when it appends them.
