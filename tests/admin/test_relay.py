@@ -38,7 +38,7 @@ class Forwarded(SimulatedServers):
         super().__init__(cluster)
         cluster.elect().transfer_leadership("s1")
         cluster.run(1)
-        assert cluster.node("s2").inspector.server.transport.addresses("s1").admin == "s1:29998"
+        assert cluster.node("s2")._server.transport.addresses("s1").admin == "s1:29998"
         self.report_down("s1", "s5")
         self.elsewhere: Any = lambda *_, **__: fail(ConnectionRefusedError(111))
         self.posts: list[str] = []
@@ -62,7 +62,7 @@ class Forwarded(SimulatedServers):
 
     def report_down(self, server_id: str, *peers: str, why: str = "cannot connect: Connection refused") -> None:
         """The simulator's links always count as connected."""
-        transport = self.cluster.node(server_id).inspector.server.transport
+        transport = self.cluster.node(server_id)._server.transport
         before = transport.link_status
         transport.link_status = lambda peer: why if peer in peers else before(peer)
 

@@ -85,12 +85,9 @@ class Node:
         self.sessions = SessionTable()
         self.running = True
         self.inspector = SimpleNamespace(client_addresses=lambda: ("c.0.1", ("s1:1", "s2:1"), "s1:1"))
-        self.inspector.server = SimpleNamespace(
-            live=SimpleNamespace(leader_id="s1", term=7),
-            addresses=SimpleNamespace(client="s2:1"),
-            stalled_at=-100,
-            patient_until=-1,
-        )
+        self.inspector.slow_commands = lambda: (-1, -100)
+        self.live_raft = lambda: SimpleNamespace(leader_id="s1", term=7)
+        self.addresses = SimpleNamespace(client="s2:1")
         self.watches = SimpleNamespace(wait=lambda request, is_news, index: self._ask(is_news))
         self.watches.shared_query = None
         self.watches.index_of_known = self.watches.record_answer = lambda request, answer: None

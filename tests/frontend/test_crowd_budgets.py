@@ -205,7 +205,7 @@ def test_a_follower_names_the_leader_and_only_servers_with_a_port():
     leader_id = cluster.elect().raft.server_id
     cluster.run(1)
     inspector = next(each.inspector for each in cluster.running() if each.raft.server_id != leader_id)
-    inspector.server.transport.addresses = lambda server_id: Addresses("leader:1" if server_id == leader_id else "")
+    inspector._server.transport.addresses = lambda server_id: Addresses("leader:1" if server_id == leader_id else "")
     assert inspector.client_addresses()[1:] == (("leader:1",), "leader:1")
 
 

@@ -179,7 +179,7 @@ class SubscribingTests(SynchronousTestCase):
 
     def test_a_quarantined_server_disconnects_subscribers_instead_of_telling_them(self) -> None:
         pair = Subscribed(Server(), "SUBSCRIBE", "__keyspace@0__:a")
-        pair.server.node.inspector.server.is_quarantined = True
+        pair.server.node.inspector.is_quarantined = True
         pair.writer.ask("SET", "a", "1")
         self.assertEqual(pair.messages(), b"")
         self.assertTrue(pair.subscriber.transport.disconnected or pair.subscriber.transport.disconnecting)

@@ -128,7 +128,7 @@ def test_callers_that_give_up_for_another_cause_are_no_overload(cause):
         for server_id in cluster.followers:
             cluster.crash(server_id)
     else:
-        callers.node.inspector.server.must_not_append = True
+        callers.node._server.must_not_append = True
     callers.keep_calling(2)
     assert callers.admission.waiting > 0
     assert "overloaded" not in codes_in_why(callers.node)

@@ -148,7 +148,7 @@ def test_a_new_server_of_a_distant_cluster_has_time_for_its_handshakes():
 def test_a_near_cluster_waits_longer_only_for_a_new_server_that_tcp_has_found_distant(connect_s, is_added):
     cluster, leader_id, _ = started(passive=1)
     leader, network = cluster.node(leader_id), cluster.network
-    leader.inspector.server.transport.diagnose_link = lambda _: LinkDiagnosis(LinkState.CONNECTED, connect_s=connect_s)
+    leader._server.transport.diagnose_link = lambda _: LinkDiagnosis(LinkState.CONNECTED, connect_s=connect_s)
     send = network._send
     # Its own link to the leader is still connecting.
     network._send = lambda delay_s, sender, *rest: sender.server_id == "s4" or send(delay_s, sender, *rest)
@@ -168,7 +168,7 @@ def test_a_ping_gets_no_answer_if_a_busy_host_reads_it_soon_after_a_slow_command
 ):
     cluster, leader_id, (follower_id, _) = started()
     node, sent = cluster.node(follower_id), []
-    server = node.inspector.server
+    server = node._server
     server.after_commands(node.raft, server.clock.seconds() - command_s)
     cluster.run(read_after_s)
     monkeypatch.setattr(server.transport, "send", lambda receiver, report: sent.append(report.payload))

@@ -280,7 +280,7 @@ def test_a_server_that_stays_overloaded_does_not_replay_for_ever():
     cluster.servers["s2"].disk_seconds = lambda: 1.1
     keep_writing(cluster, "s1")
     cluster.start("s2")
-    server = cluster.node("s2").inspector.server
+    server = cluster.node("s2")._server
     assert server.is_replaying
     assert cluster.run_until(lambda: server.may_lead, 15)
 
@@ -295,7 +295,7 @@ def test_a_follower_that_replays_quick_commands_does_not_make_the_leader_slow():
     assert leaders_during(cluster, 4) == ["s1"]
     assert leader.raft.leader().progress["s2"].apply_ns == 0
     assert leaders_during(cluster, 6) == ["s1"]
-    assert cluster.node("s2").inspector.server.may_lead
+    assert cluster.node("s2")._server.may_lead
 
 
 # -- priority

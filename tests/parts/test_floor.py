@@ -134,7 +134,7 @@ def test_a_query_at_a_new_member_waits_for_the_floor_too(old: Cluster, monkeypat
 def test_a_login_does_not_wait_for_a_floor_that_a_standby_cannot_append(old: Cluster) -> None:
     new = recovered(old)
     new.start("s1")
-    server, caught_up = new.node("s1").inspector.server, []
+    server, caught_up = new.node("s1")._server, []
     server.refuses_clients = server.must_not_append = True
     new.node("s1").catch_up().addCallback(caught_up.append)
     assert new.run_until(caught_up.copy, 2)
@@ -144,7 +144,7 @@ def test_a_login_does_not_wait_for_a_floor_that_a_standby_cannot_append(old: Clu
 def test_a_query_at_a_new_member_waits_while_the_leader_is_on_standby(old: Cluster) -> None:
     new = recovered(old, ("s1", "s2", "s3"))
     new.start()
-    server = new.node("s1").inspector.server
+    server = new.node("s1")._server
     server.refuses_clients = server.must_not_append = True
     new.run(2)
     token = ask(new, "s2", locks.token, "a", "first")

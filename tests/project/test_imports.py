@@ -261,6 +261,19 @@ class ImportTests(SynchronousTestCase):
     def test_ports_reach_the_server_only_through_the_frontend(self) -> None:
         self.assertEqual(imports_between(("api", "kv", "parts", "typed"), ("node", "deploy", "server")), [])
 
+    def test_monitoring_and_admin_read_the_node_only_through_its_inspector(self) -> None:
+        """Beside the node's own interface, they only call the components that execute an operator's command."""
+        components = "applier|admission|deployments|migrations|replicas|rollout|sessions|snapshots|succession|upgrades"
+        found = {
+            used
+            for name, _, text in modules()
+            if is_in(name, ("monitoring", "admin"))
+            for used in re.findall(rf"(?<!txraft\.)\bnode\.((?:{components})\.\w+|_\w+)", text)
+        }
+        commands = {"migrations.retry", "replicas.check", "replicas.rebuild", "snapshots.hold"}
+        self.assertEqual(found, commands | {"rollout.keys_of_one_host", "rollout.warn_of_keys"})
+        self.assertEqual([name for name, _, text in modules() if re.search(r"inspector\.(_|server\b)", text)], [])
+
     def test_only_raftctl_names_the_package_of_raftctl_dev(self) -> None:
         """Even a string counts, since it could be imported. `compat.moved` has the old paths."""
         found = [

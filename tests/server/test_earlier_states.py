@@ -207,7 +207,7 @@ def request_of(world, name, index, time_ms, wait_s):
             requests.append(request)
 
     history = History(LogArchive(None, PATHS, code_in), 1, None, node._wall_ms)
-    service = Recording(node.inspector.server.clock, SimpleNamespace(config=PATHS), node, history)
+    service = Recording(node._server.clock, SimpleNamespace(config=PATHS), node, history)
     service.running = True
     service.prepare("id", index, time_ms, False)
     world.run(wait_s)

@@ -48,7 +48,7 @@ class LocalNode:
         self.role = "leader"
         self.sessions = SessionTable()
         self.logins: Logins | None = None
-        self.inspector = SimpleNamespace(server=SimpleNamespace(is_quarantined=False))
+        self.inspector = SimpleNamespace(is_quarantined=False)
         self.running = True
         self.client_address = ""
         self.time_ms = 0

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, cast
 
 from twisted.internet.defer import Deferred
 
@@ -15,6 +15,7 @@ from txraft.deploy.rules.facts import Facts
 from txraft.deploy.tracked_state import TrackedState
 from txraft.errors import Refusal
 from txraft.machine_extras import MachineExtras
+from txraft.node.diagnosis.status import Inspector
 from txraft.node.forking import IForker
 from txraft.node.members.cluster_identity import ClusterIdentity
 from txraft.node.node import Node
@@ -24,6 +25,38 @@ if TYPE_CHECKING:
     from txraft.deploy.plugin_relay import PluginRelay
 
 
+class DeploymentInspector(Inspector):
+    """Adds the facts about deployments to the view of a server that monitoring and operators have."""
+
+    @property
+    def _protection(self) -> Protection:
+        return cast(Protection, self._server.extension)
+
+    def is_fit_for_clients(self) -> bool:
+        """Return whether a load balancer may send clients here, once this server has caught up."""
+        # On standby, each write after a check leaves the state unconfirmed again. Clients go to the leader anyway.
+        return self._server.may_lead or (self._protection.reporter.is_proven and not self._server.restrictions)
+
+    def is_rolling(self) -> bool:
+        """Return whether a deployment of new code is under way."""
+        raft = self._server.raft
+        return raft is not None and self._protection.deployments.is_rolling(raft)
+
+    def outlook(self, spare: int) -> tuple[int, list[str]]:
+        """Return how many of the `spare` voters may fail during a deployment, and the voters that answer clients."""
+        return self._protection.reporter.outlook(spare)
+
+    @property
+    def distribution(self) -> str:
+        """The installed package that has the user's class, such as "shop 1.4.0"; empty if none is known."""
+        return self._protection.migrations.distribution
+
+    @property
+    def takes_timed_snapshots(self) -> bool:
+        """Whether this server compares its plugin's state with its peers' by frequent snapshots."""
+        return self._protection.replicas.timed.is_on
+
+
 class RaftNode(Node):
     """
     One server of a cluster: Raft, with the comparison of replicas and with safe deployments of changed code.
@@ -31,6 +64,8 @@ class RaftNode(Node):
     `Node` explains the arguments and the methods.
     """
 
+    inspector: DeploymentInspector
+    _inspector_class = DeploymentInspector
     _state: TrackedState
     _relay: PluginRelay | None = None
 

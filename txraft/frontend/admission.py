@@ -457,6 +457,6 @@ class Admission:
 def admission_of(host: Host) -> Admission:
     """Return the queue of a server. Its first port makes it."""
     node = host._node
-    admission: Admission = node.admission or Admission(host.reactor, node.pace, node.meters)
-    node.admission = admission
-    return admission
+    if not isinstance(node.admission, Admission):
+        node.admission = Admission(host.reactor, node.pace, node.meters)
+    return node.admission

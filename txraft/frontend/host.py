@@ -206,15 +206,15 @@ class Host(MultiService):
     def _about_servers(self) -> tuple[str, tuple[str, ...], str, int, str, bool, bool, bool]:
         """Return the fields of a `Welcome` that describe this server and its cluster."""
         inspector = self._node.inspector
-        server = inspector.server
-        term = 0 if (raft := server.live) is None or raft.leader_id is None else raft.term
+        term = 0 if (raft := self._node.live_raft()) is None or raft.leader_id is None else raft.term
         now = self.reactor.seconds()
-        was_busy = now < server.patient_until
-        was_stalled = now < server.stalled_at + _RECENT_STALL_S
+        busy_until, stalled_at = inspector.slow_commands()
+        was_busy = now < busy_until
+        was_stalled = now < stalled_at + _RECENT_STALL_S
         cluster_id, servers, leader = inspector.client_addresses()
         # A follower answers from its own state. A leader keeps its clients, because no other server is ahead for long.
         is_cut_off = self.isolation.is_cut_off or (leader != "" and self._node.succession.has_backlog)
-        return cluster_id, servers, leader, term, server.addresses.client, was_busy, was_stalled, is_cut_off
+        return cluster_id, servers, leader, term, self._node.addresses.client, was_busy, was_stalled, is_cut_off
 
     def elapsed_ms(self) -> int:
         """Return the cluster's elapsed time, by which timers are due. It is 0 before the start."""
@@ -243,7 +243,7 @@ class Host(MultiService):
     @property
     def is_quarantined(self) -> bool:
         """Whether this server's state differs from the others'. Then `query` may give wrong answers."""
-        return self._node.inspector.server.is_quarantined
+        return self._node.inspector.is_quarantined
 
     @property
     def may_read_machine(self) -> bool:

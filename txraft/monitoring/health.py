@@ -18,7 +18,7 @@ from txraft.node.diagnosis.machine_status import MachineStatus
 from txraft.node.diagnosis.status import LINKED, VOTING
 from txraft.node.diagnosis.why import silent_voters
 from txraft.node.lag import Lag, Target
-from txraft.node.notices import FRESH_S, NoticeKind, Notices
+from txraft.node.notices import FRESH_S, NoticeKind
 from txraft.node.reason import USUAL_WAIT_S, Reason
 from txraft.node.report_kinds import ReportKind
 from txraft.seams import LinkDiagnosis, LinkState
@@ -109,7 +109,7 @@ class Health:
     ) -> None:
         """:param warnings: returns sentences about this server's certificate, or its ports without encryption."""
         self.node = node
-        self.notices = Notices(node.inspector.server, _KIND)
+        self.notices = node.inspector.notices(_KIND)
         self.own = ServerReport()
         self.leaders: ServerReport | None = None
         self.load: tuple[float, float | None] = 0.0, None
@@ -167,7 +167,7 @@ class Health:
     def _judge(self, known: Mapping[str, ServerReport]) -> Verdict:
         node = self.node
         membership = node.raft.membership if node.raft else Membership("", ())
-        return judge(node.settings.server_id, membership, known, node.rollout.outlook)
+        return judge(node.settings.server_id, membership, known, node.inspector.outlook)
 
     def may_be_absent(self, server_id: str) -> bool:
         """Return whether a server has announced its stop, or hasn't reported since this server started."""
@@ -191,10 +191,7 @@ class Health:
                 health.server_id in problem.server_ids and (problem.is_out or is_down)
             ):
                 return problem.sentence
-        server = self.node.inspector.server
-        # On standby, each write after a check leaves the state unconfirmed again. Clients go to the leader anyway.
-        is_proven = self.node.rollout.is_proven
-        is_ready = self._has_caught_up and (server.may_lead or (is_proven and not server.restrictions))
+        is_ready = self._has_caught_up and self.node.inspector.is_fit_for_clients()
         return "" if is_ready else "This server has yet to catch up with the leader."
 
     def _track_leader(self, status: NodeStatus, leaders: ServerReport | None, now: float) -> None:
@@ -235,7 +232,7 @@ class Health:
             lags={each.server_id: each.lag for each in status.members if each.lag is not None and each.match_index},
             writes_per_s=self.load[0],
             latency_s=self.load[1],
-            distribution=self.node.migrations.distribution,
+            distribution=self.node.inspector.distribution,
         )
 
     def _down(self, status: NodeStatus, now: float) -> dict[str, Absence]:

@@ -62,13 +62,13 @@ class Metrics:
         yield from _of_requests(status, node.meters)
         yield _counter("busy_seconds_total", "The time for commands and queries.", node.inspector.busy_s())
         yield _gauge("requests_queued", "Requests of this server's clients that wait before the log.", status.queued)
-        given_up = node.admission.given_up if node.admission else 0
+        given_up = node.inspector.requests_given_up()
         yield _counter("requests_given_up_total", "Requests that callers gave up after a wait in the queue.", given_up)
         by_lease = node.raft.lease_reads if node.raft else 0
         kinds = {"lease": by_lease, "majority": node.meters.reads_confirmed - by_lease}
         text = "How this server has confirmed reads as the leader. Reads that arrive together count once."
         yield _labelled(CounterMetricFamily, "read_confirmations_total", text, "by", kinds)
-        keys, size = node.sessions.idempotency.usage()
+        keys, size = node.inspector.idempotency_usage()
         yield _gauge("idempotency_keys", "The most idempotency keys that one user has.", keys)
         yield _gauge("idempotency_bytes", "The most memory that one user's idempotency keys take.", size)
         yield from _of_disk(status, node.meters.syncs)

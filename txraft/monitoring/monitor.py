@@ -203,7 +203,7 @@ class Monitor(Periodic):
             return
         before = {server.server_id: server for server in self._last.servers}
         # Timed snapshots would push out all other events within minutes.
-        are_rare = not self._health.node.replicas.timed.is_on
+        are_rare = not self._health.node.inspector.takes_timed_snapshots
         for server in health.servers:
             old, role = before.pop(server.server_id, None), _place(server.role)
             if old is None or _place(old.role) != role:
@@ -218,7 +218,7 @@ class Monitor(Periodic):
     def _switch(self, health: ClusterHealth) -> Iterator[tuple[str, str]]:
         """Yield an event if other code has become active. The switches in a replayed log are no news."""
         active, (before, had_other) = health.machine.fingerprint, self._announced_code
-        if not active or self._health.node.inspector.server.is_replaying:
+        if not active or self._health.node.inspector.is_replaying:
             return
         has_other = any(each.server_id == health.server_id and each.has_active_code is False for each in health.servers)
         self._announced_code = active, has_other

@@ -103,7 +103,7 @@ def judge(
     Return the verdict.
 
     :param reports: this server's, and the fresh ones of other members, by server id.
-    :param in_deployment: see `Deployments.outlook`.
+    :param in_deployment: see `Reporter.outlook`.
     """
     if own_id not in membership.members:
         alone = tuple(_problems(own_id, {own_id: reports[own_id]}, {}))

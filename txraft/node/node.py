@@ -66,6 +66,7 @@ from txraft.node.members.joining import Joining
 from txraft.node.members.membership import PendingChanges
 from txraft.node.meters import Meters
 from txraft.node.notices import broadcast, peers_with
+from txraft.node.ports import Authenticator, RequestQueue
 from txraft.node.reason import Check, Reason
 from txraft.node.report_kinds import ReportKind
 from txraft.node.requests.forwarding import Forwarder
@@ -135,7 +136,10 @@ class Node(Service):
     _diversion: Diversion | None = None
     _closed: Deferred[None] | None = None
 
-    logins: Any = None
+    _inspector_class = Inspector
+
+    logins: Authenticator | None = None
+    admission: RequestQueue | None = None
     on_failing: Callable[[FatalError], None] | None = None
 
     def __init__(
@@ -219,9 +223,8 @@ class Node(Service):
         slice_s = self.settings.apply_slice_ms / 1000
         self.applier = Applier(state, self._proposals, self._clock, slice_s, extension.on_applied, server.restrictions)
         self.succession = Succession(server, state, self.applier, extension.excluded_leaders, self._transfer)
-        self.admission: Any = None  # The queue of a typed class's ports; see `txraft.frontend.admission`.
-        self.inspector = Inspector(
-            server, store, self.sessions, snapshots, upgrades, self.meters, lambda: self.admission
+        self.inspector = self._inspector_class(
+            server, store, self.sessions, snapshots, upgrades, self.succession, self.meters, lambda: self.admission
         )
         self.checks: list[Check] = self.inspector.checks
 

@@ -316,6 +316,7 @@ def front_end_maker(
     """Return a function that makes the part for the state machine's ports. It gets the config line of their key."""
     takes_passwords = plan.config.accept_no_client_certificate and node.logins is not None
     if tls is not None and takes_passwords:
+        assert node.logins is not None
         node.logins.on_open = tls.close_anonymous
     # Only a plugin's protocol may begin with the server's greeting. In production, a silent client may yet begin TLS.
     silence_s = 0.1 if development.is_on and not type(node.machine).__module__.startswith("txraft.") else 0

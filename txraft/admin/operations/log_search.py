@@ -80,7 +80,7 @@ class LogSearch:
                 return work(node.settings.apply_slice_ms / 1000)
             child = self._forker.run(Bounded(partial(work, PAGE_S), MAX_BYTES))
             try:
-                return await child.addTimeout(LIMIT_S, node.inspector.server.clock) or b""
+                return await child.addTimeout(LIMIT_S, node.inspector.clock) or b""
             except defer.TimeoutError:
                 raise BadRequest(
                     f"the search was stuck for {LIMIT_S} s; use a simpler pattern, or check the disk"

@@ -28,7 +28,6 @@ from txraft.admin.operations.relay import Relay
 from txraft.admin.operations.sql import Sql
 from txraft.admin.operations.watching import for_caller
 from txraft.admin.problems import BadRequest, NoLeaderToMove
-from txraft.compat.links import diagnose_link
 from txraft.core.change import Change
 from txraft.core.leader import Leader
 from txraft.core.log import EntryRun
@@ -93,8 +92,8 @@ def sql_of(host: Host, node: RaftNode) -> Sql:
         host,
         node.machine,
         in_child=lambda *work: for_caller(node.slow_queries.run(*work)),
-        old_members=lambda level: [] if node.upgrades.all_know(level) else node.upgrades.behind(level),
-        is_rolling=lambda: node.raft is not None and node.deployments.is_rolling(node.raft),
+        old_members=node.inspector.old_members,
+        is_rolling=node.inspector.is_rolling,
     )
 
 
@@ -148,7 +147,7 @@ class Operations:
         self.earlier: EarlierStates | None = None
         self._certificate_end_s = certificate_end_s
         # These reach the machine like the ports for clients do.
-        host = Host(node, node.inspector.server.clock)
+        host = Host(node, node.inspector.clock)
         self.application = Application(host, node.machine, forker)
         self.coordination = Coordination(host, node.machine)
         self.sql = sql_of(host, node)
@@ -453,7 +452,7 @@ class Operations:
         return caught_up.addCallback(lambda _: self._users())
 
     def _users(self) -> Answer:
-        return as_answer(answers.Users(users=[*map(_user, self.node.sessions.users)]))
+        return as_answer(answers.Users(users=[*map(_user, self.node.inspector.users)]))
 
     def add_user(
         self, name: str, password: str, may_write: bool = True, prefix: str = "", may_run_scripts: bool = True
@@ -480,7 +479,7 @@ class Operations:
 
     def remove_user(self, name: str, last: bool = False) -> Deferred[Answer]:
         """Remove a user. See `add_user`. `last` must be true for the last one, because all clients then get in."""
-        users = self.node.sessions.users
+        users = self.node.inspector.users
         if not last and len(users) == 1 and users.get(name) is not None:
             raise UserRefused(
                 f"the user {name} is the last one, and without users, every client can do everything. If you want "
@@ -561,7 +560,7 @@ class Operations:
         members = sorted(({*change.voters} & {*now.voters}) | ({*change.learners} & {*now.learners}))
         if self._unlinked(members):
             # The operator may just have started it with an empty disk.
-            await deferLater(self.node.inspector.server.clock, REDIAL_S)
+            await deferLater(self.node.inspector.clock, REDIAL_S)
         return {
             server_id: f"{server_id} is a member, but has no link to the leader ({link}). If its disk was wiped, first "
             f"run `remove {server_id}`, and then add it again"
@@ -571,15 +570,15 @@ class Operations:
     def _unlinked(self, server_ids: Iterable[str]) -> dict[str, str]:
         """Return why there is no link, for each of these servers that has none."""
         peers = (server_id for server_id in server_ids if server_id != self.node.settings.server_id)
-        link_status = self.node.inspector.server.transport.link_status
+        link_status = self.node.inspector.link_status
         return {server_id: link for server_id in peers if (link := link_status(server_id)) not in LINKED}
 
     def _is_refused(self, server_id: str) -> bool:
-        return diagnose_link(self.node.inspector.server.transport, server_id).state is LinkState.REFUSED
+        return self.node.inspector.link(server_id).state is LinkState.REFUSED
 
     def _transfer(self, server_id: str) -> Deferred[Answer]:
         notes = [f"{server_id} is already the leader."] if self.node.status().leader_id == server_id else []
-        notes += self.node.succession.notes_on_transfer(server_id)
+        notes += self.node.inspector.notes_on_transfer(server_id)
         return self.node.transfer_leadership(server_id).addCallback(lambda _: self._changed(notes))
 
     def _changed(self, notes: list[str], warnings: Iterable[str] = ()) -> Answer:

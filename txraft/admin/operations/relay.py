@@ -61,7 +61,9 @@ class Relay:
 
     def __init__(self, node: RaftNode) -> None:
         self.token: Callable[[], bytes | None] = lambda: None
-        self.server, self.tunnels = node.inspector.server, node.operator_tunnels
+        self.server_id = node.settings.server_id
+        self.inspector = node.inspector
+        self.tunnels = node.operator_tunnels
         self._senders: dict[str, _Sender] = {}
 
     def serve(self, execute: Execute, has_certificates: bool) -> None:
@@ -77,7 +79,7 @@ class Relay:
         """
         if self.tunnels.is_too_old(leader_id):
             raise self.refusal(leader_id, "runs a release before 0.7, and must be asked directly")
-        if self.server.transport.link_status(leader_id) != "connected":
+        if self.inspector.link_status(leader_id) != "connected":
             raise self.refusal(leader_id)
         token = self.read_token()
         if leader_id not in self._senders or self._senders[leader_id].tunnel.is_closed:
@@ -89,12 +91,12 @@ class Relay:
         try:
             return self.token()
         except ConfigError as error:
-            raise Forbidden(f"{self.server.settings.server_id}: {error}") from None
+            raise Forbidden(f"{self.server_id}: {error}") from None
 
     def refusal(self, leader_id: str, why: str = "doesn't answer this server") -> NotLeader:
         """Return the error for a request that has had no effect at the leader."""
-        address = self.server.transport.addresses(leader_id).admin
-        error = NotLeader(leader_id, admin_address=address, is_removed=self.server.is_removed)
+        address = self.inspector.addresses(leader_id).admin
+        error = NotLeader(leader_id, admin_address=address, is_removed=self.inspector.is_removed)
         error.args = (f"{error}, which {why}",)
         return error
 
@@ -186,10 +188,11 @@ class _Receiver:
 
     def _check(self, proof: bytes, message: bytes) -> None:
         """:raises Forbidden: the sender may not operate this server."""
-        sender_id, raft = self._tunnel.peer_id, self._relay.server.running_raft(0)
-        if sender_id not in raft.membership.members:
+        sender_id = self._tunnel.peer_id
+        own_id = self._relay.server_id
+        if sender_id not in self._relay.inspector.running_membership().members:
             raise Forbidden(f"{sender_id} isn't a member of this cluster; ask a member")
         token = None if self._has_certificate else self._relay.read_token()
-        if token and not hmac.compare_digest(proof, _proof(token, self._challenge, raft.server_id, message)):
+        if token and not hmac.compare_digest(proof, _proof(token, self._challenge, own_id, message)):
             advice = "give all servers the same admin_token_file, or ask the leader directly"
-            raise Forbidden(f"{sender_id} lacks the token of the leader, {raft.server_id}; {advice}")
+            raise Forbidden(f"{sender_id} lacks the token of the leader, {own_id}; {advice}")

@@ -3,29 +3,37 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any
+from typing import TypeVar
 
 import attrs
+from twisted.internet.interfaces import IReactorTime
 
 from txraft import __version__, reason_codes
 from txraft.compat.links import diagnose_link
 from txraft.compat.renamed import also_takes
 from txraft.compat.sentences import private_in_comparison
 from txraft.core.leader import Leader
+from txraft.core.levels import Level
 from txraft.core.membership import Membership
 from txraft.core.raft import Raft
 from txraft.errors import HistoryDiffers
 from txraft.node.diagnosis import why
 from txraft.node.diagnosis.machine_status import ComparisonStatus, MachineStatus, MemberCode
+from txraft.node.leadership import Succession
 from txraft.node.local_server import LocalServer, Phase
 from txraft.node.members.cluster_identity import ClusterIdentity
 from txraft.node.members.joining import Joining
 from txraft.node.meters import Meters
+from txraft.node.notices import NoticeKind, Notices
+from txraft.node.ports import RequestQueue
 from txraft.node.reason import Check, Reason, hide, private_in_failure
 from txraft.node.snapshots.keeper import SnapshotKeeper, SnapshotsStatus
 from txraft.node.upgrades import Upgrades
-from txraft.seams import ILogStore, LinkDiagnosis, LinkState, StorageStatus
+from txraft.seams import Addresses, ILogStore, LinkDiagnosis, LinkState, StorageStatus
 from txraft.sessions.table import SessionTable
+from txraft.sessions.users import UserTable
+
+_T = TypeVar("_T")
 
 LINKED = ("connected", "this server")
 """The values of `MemberStatus.link` for a member that this server can talk to."""
@@ -153,22 +161,25 @@ class NodeStatus:
 
 @attrs.define
 class Inspector:
-    """Collects the status and the reasons from the parts of a server. Works in every phase."""
+    """
+    The view of a server for monitoring, operators and ports, which read none of its components. Works in every phase.
+    """
 
-    server: LocalServer
-    store: ILogStore
-    sessions: SessionTable
-    snapshots: SnapshotKeeper
-    upgrades: Upgrades
+    _server: LocalServer
+    _store: ILogStore
+    _sessions: SessionTable
+    _snapshots: SnapshotKeeper
+    _upgrades: Upgrades
+    _succession: Succession
     meters: Meters
-    admission: Callable[[], Any]
+    _admission: Callable[[], RequestQueue | None]
     cluster_identity: ClusterIdentity | None = None
     joining: Joining | None = None
     checks: list[Check] = attrs.field(factory=list)
 
     def inspect(self) -> tuple[NodeStatus, list[Reason]]:
         """Return the status, and each thing that blocks this server."""
-        server, storage, snapshots = self.server, self.store.status(), self.snapshots.status()
+        server, storage, snapshots = self._server, self._store.status(), self._snapshots.status()
         raft, server_id = server.raft, server.settings.server_id
         comparison = server.extension.comparison()
         reasons = self._reasons(storage, snapshots, comparison)
@@ -191,7 +202,7 @@ class Inspector:
             durable_index=raft.log.durable_index,
             commit_index=raft.commit_index,
             applied_index=raft.applied_index,
-            sessions=len(self.sessions),
+            sessions=len(self._sessions),
             members=tuple(
                 _member(server, raft, each, codes.get(each, MemberCode())) for each in raft.membership.members
             ),
@@ -205,23 +216,23 @@ class Inspector:
             machine=machine,
             read_lease_ms=raft.membership.read_lease_ms,
             busy_share=self.meters.busy_share,
-            queued=admission.waiting if (admission := self.admission()) else None,
+            queued=admission.waiting if (admission := self._admission()) else None,
         ), reasons
 
     def busy_s(self) -> float:
         """Return how long this server has run commands and queries since its start."""
-        return self.meters.applying.sum_s + self.server.query_s
+        return self.meters.applying.sum_s + self._server.query_s
 
     def public_status(self) -> NodeStatus:
         """Return the status without the texts that may contain users' data. See `Reason.private`."""
         status, reasons = self.inspect()
         blocking = [each for each in reasons if status.waiting_for and not _is_note(each)]
         taking, unchecked = status.snapshots.taking, status.comparison.why_unchecked
-        taking = attrs.evolve(taking, failure=hide(taking.failure, self.snapshots.taker.private_failure))
+        taking = attrs.evolve(taking, failure=hide(taking.failure, self._snapshots.taker.private_failure))
         return attrs.evolve(
             status,
             waiting_for=tuple(hide(each.sentence, each.private) for each in blocking),
-            failure=hide(status.failure, private_in_failure(self.server.failure)),
+            failure=hide(status.failure, private_in_failure(self._server.failure)),
             snapshots=attrs.evolve(status.snapshots, taking=taking),
             comparison=attrs.evolve(status.comparison, why_unchecked=hide(unchecked, private_in_comparison(unchecked))),
         )
@@ -233,7 +244,7 @@ class Inspector:
 
     def client_addresses(self) -> tuple[str, tuple[str, ...], str]:
         """Return the cluster's id, where the members serve clients, and where the leader does if it is another one."""
-        server, raft = self.server, self.server.raft
+        server, raft = self._server, self._server.raft
         if raft is None:
             return "", (), ""
         found = {
@@ -247,18 +258,74 @@ class Inspector:
 
     def machine(self) -> MachineStatus:
         """Return the field `machine` of the status."""
-        code = self.sessions.comparisons.code
-        return MachineStatus(self.upgrades.title, self.upgrades.active_version, code.fingerprint if code else "")
+        code = self._sessions.comparisons.code
+        return MachineStatus(self._upgrades.title, self._upgrades.active_version, code.fingerprint if code else "")
 
     def link(self, server_id: str) -> LinkDiagnosis:
         """Return the field `link` of a member, for programs."""
-        if server_id == self.server.settings.server_id:
+        if server_id == self._server.settings.server_id:
             return LinkDiagnosis(LinkState.CONNECTED)
-        return diagnose_link(self.server.transport, server_id)
+        return diagnose_link(self._server.transport, server_id)
+
+    def link_status(self, peer_id: str) -> str:
+        """Return "connected", or why this server has no connection to a peer."""
+        return self._server.transport.link_status(peer_id)
+
+    def addresses(self, peer_id: str) -> Addresses:
+        """Return where a peer serves clients and operators."""
+        return self._server.transport.addresses(peer_id)
+
+    def old_members(self, level: Level) -> list[str]:
+        """Return the members whose release of txraft may lack the formats of `level`."""
+        return [] if self._upgrades.all_know(level) else self._upgrades.behind(level)
+
+    def running_membership(self) -> Membership:
+        """Return the cluster's members, or raise `Stopped` if this server isn't running."""
+        return self._server.running_raft(0).membership
+
+    def notices(self, kind: NoticeKind[_T]) -> Notices[_T]:
+        """Return a new channel on which this server and its peers report on themselves, such as on their health."""
+        return Notices(self._server, kind)
+
+    def notes_on_transfer(self, server_id: str) -> list[str]:
+        """Return a sentence for the operator if that server wouldn't keep the leadership for long."""
+        return self._succession.notes_on_transfer(server_id)
+
+    def slow_commands(self) -> tuple[float, float]:
+        """Return until when peers may be busy with a slow command, and when one has last stalled this server."""
+        return self._server.patient_until, self._server.stalled_at
+
+    def requests_given_up(self) -> int:
+        """Return how many requests their callers have given up while they waited in this server's queue."""
+        return admission.given_up if (admission := self._admission()) else 0
+
+    def idempotency_usage(self) -> tuple[int, int]:
+        """Return the most idempotency keys that one user has, and the most bytes that one user's keys take."""
+        return self._sessions.idempotency.usage()
+
+    @property
+    def users(self) -> UserTable:
+        return self._sessions.users
+
+    @property
+    def clock(self) -> IReactorTime:
+        return self._server.clock
+
+    @property
+    def is_quarantined(self) -> bool:
+        return self._server.is_quarantined
+
+    @property
+    def is_replaying(self) -> bool:
+        return self._server.is_replaying
+
+    @property
+    def is_removed(self) -> bool:
+        return self._server.is_removed
 
     def glance(self) -> object:
         """Return a value that changes with the leader, the members, the links, the disk and `checks`. Cheap."""
-        server, raft = self.server, self.server.live
+        server, raft = self._server, self._server.live
         if raft is None:
             return None
         links = [*map(server.transport.link_status, raft.membership.members)]
@@ -266,7 +333,7 @@ class Inspector:
         return server.phase, raft.term, raft.leader_id, raft.membership, links, troubles, self._checked()
 
     def _reasons(self, storage: StorageStatus, snapshots: SnapshotsStatus, compared: ComparisonStatus) -> list[Reason]:
-        server, raft = self.server, self.server.raft
+        server, raft = self._server, self._server.raft
         if server.failure is not None:
             code = reason_codes.LOG_DIFFERS if isinstance(server.failure, HistoryDiffers) else reason_codes.FAILED
             sentence = f"This server has failed: {server.failure}."
@@ -275,16 +342,16 @@ class Inspector:
             return [Reason(reason_codes.NOT_RUNNING, "This server is not running.", is_out=True)]
         found = [*server.extension.differences(compared)]
         found += [each.reason for each in server.restrictions if each.reason is not None]
-        found += why.storage_problems(raft, storage, snapshots, self.snapshots.taker.private_failure)
+        found += why.storage_problems(raft, storage, snapshots, self._snapshots.taker.private_failure)
         if server.is_waiting(raft):
             found.append(self.cluster_identity.reason())
         else:
-            found += why.cluster_problems(server, raft, self.upgrades.missing(raft))
-        if admission := self.admission():
+            found += why.cluster_problems(server, raft, self._upgrades.missing(raft))
+        if admission := self._admission():
             found += why.overload(server, admission, self.meters.busy_share)
         if server.settings.auto_join and self.joining is not None:
             found = self.joining.explain(raft, found)
-        return [*found, *why.delays(server, raft), *why.read_lease(server, raft, self.upgrades), *self._checked()]
+        return [*found, *why.delays(server, raft), *why.read_lease(server, raft, self._upgrades), *self._checked()]
 
     def _checked(self) -> list[Reason]:
         return [reason for check in self.checks for reason in check()]

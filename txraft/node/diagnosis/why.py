@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable, Iterator
-from typing import Any
 
 from txraft import reason_codes
 from txraft.core.candidate import Candidate, PreCandidate, pre_vote_receivers, reported_leaders
@@ -22,6 +21,7 @@ from txraft.core.progress import Progress, ReplicationState
 from txraft.core.quorum import VoteResult, majority_size, vote_result
 from txraft.core.raft import Raft
 from txraft.node.local_server import LocalServer
+from txraft.node.ports import RequestQueue
 from txraft.node.reason import USUAL_WAIT_S, Reason
 from txraft.node.settings import NodeSettings
 from txraft.node.snapshots.keeper import SnapshotsStatus
@@ -79,8 +79,8 @@ def delays(server: LocalServer, raft: Raft) -> Iterator[Reason]:
         yield Reason(reason_codes.LATE_HEARTBEATS, sentence, server_id)
 
 
-def overload(server: LocalServer, admission: Any, busy_share: float) -> Iterator[Reason]:
-    """Say that callers give up in this server's queue. For `admission`, see `txraft.frontend.admission`."""
+def overload(server: LocalServer, admission: RequestQueue, busy_share: float) -> Iterator[Reason]:
+    """Say that callers give up in this server's queue."""
     if server.clock.seconds() - admission.given_up_at < GIVING_UP_S:
         mostly = f", mostly with `{method}`" if (method := admission.busiest()) else ""
         # The advice is in the sentence, because a peer of release 0.8 has none for this code.

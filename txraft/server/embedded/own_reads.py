@@ -5,8 +5,9 @@ from __future__ import annotations
 from math import inf
 from time import monotonic
 
-from txraft.frontend import ANYBODY, Logins, User
+from txraft.frontend import ANYBODY, User
 from txraft.node import RaftNode
+from txraft.node.ports import Authenticator
 from txraft.typed.calls.wire import MAX_RESULT_BYTES
 
 MAX_IN_A_ROW = 32
@@ -64,9 +65,9 @@ class OwnReads:
         self._yield_at = min(self._yield_at, monotonic() + self._node.settings.apply_slice_ms / 1000)
         return monotonic() >= self._yield_at
 
-    def _may_read(self, logins: Logins) -> bool:
+    def _may_read(self, logins: Authenticator | None) -> bool:
         """Return whether the program may read now. After each change of its user, the password is checked again."""
-        if not logins.is_ready:
+        if logins is None or not logins.is_ready:
             return False
         if (anonymous := logins.present()) is ANYBODY or not self._name:
             return anonymous is not None
