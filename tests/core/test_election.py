@@ -31,7 +31,7 @@ from txraft.core.messages import (
     RequestVoteResponse,
     TimeoutNow,
 )
-from txraft.core.raft import MAX_TERM_STEP, STRANGER_TIMEOUTS, RaftSettings
+from txraft.core.raft import MAX_TERM_STEP, NON_MEMBER_TIMEOUTS, RaftSettings
 
 
 class TestVotesAreDurable:
@@ -268,7 +268,7 @@ class TestWhoMayBeElected:
             with pytest.raises(InvariantBroken, match=f"two leaders in term 2: {server.leader_id} and 3"):
                 server.step("3", append_entries(server.term))
         follower = make_server(term=2)
-        follower.leaderless_ticks = STRANGER_TIMEOUTS * SETTINGS.max_election_ticks
+        follower.leaderless_ticks = NON_MEMBER_TIMEOUTS * SETTINGS.max_election_ticks
         follower.step("9", append_entries(2))
         with pytest.raises(InvalidMessage):
             follower.step("2", append_entries(2))

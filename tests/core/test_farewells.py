@@ -30,7 +30,7 @@ from txraft.core.messages import (
     RequestVote,
     RequestVoteResponse,
 )
-from txraft.core.raft import STRANGER_TIMEOUTS
+from txraft.core.raft import NON_MEMBER_TIMEOUTS
 from txraft.node import RaftNode
 from txraft.node.links import contacts
 from txraft.testing.checks.invariants import SentMessages
@@ -195,7 +195,7 @@ def test_a_removed_server_follows_a_leader_that_it_does_not_know():
     """M09: it may be added again. Its own leader is silent, so it must not wait for that one for good."""
     server = make_server("3", voters="1,2", term=1)
     server.step("1", append_entries(1, prev="1@1"))
-    tick(server, (STRANGER_TIMEOUTS + 2) * SETTINGS.max_election_ticks)
+    tick(server, (NON_MEMBER_TIMEOUTS + 2) * SETTINGS.max_election_ticks)
     server.step("9", append_entries(5, prev="1@1"))
     assert (server.term, server.leader_id) == (5, "9")
 

@@ -19,7 +19,7 @@ from txraft.core.messages import (
     PreVoteResponse,
     RequestVote,
 )
-from txraft.core.raft import STRANGER_TIMEOUTS
+from txraft.core.raft import NON_MEMBER_TIMEOUTS
 
 
 class TestPreVote:
@@ -92,7 +92,7 @@ class TestPreVote:
     def test_a_server_promises_a_stranger_its_vote_only_when_it_would_give_it(self):
         """E14: this server has missed that server 9 was added."""
         server = make_server(term=1)
-        tick(server, STRANGER_TIMEOUTS * SETTINGS.max_election_ticks - 1)
+        tick(server, NON_MEMBER_TIMEOUTS * SETTINGS.max_election_ticks - 1)
         assert answer_to_pre_vote(server, "9") == "9< PreVoteResponse term=1 round=1 (stranger)"
         server.step("9", RequestVote(2, 9, 1))
         assert server.voted_for is None

@@ -19,7 +19,7 @@ from txraft.core.follower import Follower
 from txraft.core.log import EntryKind, LogSlice
 from txraft.core.membership import Membership
 from txraft.core.messages import AppendEntries, PreVote, Refusal, RefusalReason, RequestVote, TimeoutNow
-from txraft.core.raft import STRANGER_TIMEOUTS, Raft
+from txraft.core.raft import NON_MEMBER_TIMEOUTS, Raft
 from txraft.core.role import Role
 from txraft.errors import OutcomeUnknown
 from txraft.testing.simulation import Options, Simulation
@@ -95,7 +95,7 @@ def test_a_deposed_leader_must_be_told():
     old = AppendEntries(0, 0, 0, 0, 0, LogSlice(1))
     raft.step(watched.leader_id, old)
     assert watched.reached()["follower AppendEntries: outdated"] == 1
-    raft._is_outdated = lambda sender, message: True
+    raft._reject_old_term = lambda sender, message: True
     with pytest.raises(InvariantBroken, match="outdated, and not told"):
         raft.step(watched.leader_id, old)
 
@@ -212,7 +212,7 @@ def test_a_vote_refused_without_a_reason_is_found(monkeypatch, kind):
     monkeypatch.setattr(Role, "_refusal_in_any_term", lambda role, message: Refusal(RefusalReason.LOG))
     core = watched.cluster.node(watched.others[0]).raft
     core.become_follower(core.term, None)
-    core.leaderless_ticks = STRANGER_TIMEOUTS * core.settings.max_election_ticks
+    core.leaderless_ticks = NON_MEMBER_TIMEOUTS * core.settings.max_election_ticks
     log = 100, core.term
     request = PreVote(core.term + 1, 1, *log) if kind == "PreVote" else RequestVote(core.term + 1, *log)
     with pytest.raises(InvariantBroken, match="refused without a reason"):

@@ -175,7 +175,7 @@ class Candidate(_Campaign):
     def __init__(self, raft: Raft, told_by_leader: bool) -> None:
         super().__init__(raft)
         self._told_by_leader = told_by_leader
-        self._patience_ticks = raft.settings.stalled_disk_ticks
+        self._grace_ticks = raft.settings.stalled_disk_ticks
         self._promises = raft.role.votes if isinstance(raft.role, PreCandidate) else {}
 
     def begin(self) -> None:
@@ -192,9 +192,9 @@ class Candidate(_Campaign):
         if self.raft.server_id not in self.votes:
             return
         is_over = self.elapsed_ticks + 1 >= self.timeout_ticks
-        if is_over and self._misses_promised_vote and self._patience_ticks > 0:
+        if is_over and self._misses_promised_vote and self._grace_ticks > 0:
             # The voters' disks may be slow, too. Asking again would keep others from campaigning.
-            self._patience_ticks -= 1
+            self._grace_ticks -= 1
         else:
             super().advance_timer()
 
@@ -207,7 +207,7 @@ class Candidate(_Campaign):
         request for votes keeps the others from campaigning. A slow voter also answers all candidates at once. Without a
         new random timeout, they would split the vote again.
         """
-        return self._misses_promised_vote or self._patience_ticks < self.raft.settings.stalled_disk_ticks
+        return self._misses_promised_vote or self._grace_ticks < self.raft.settings.stalled_disk_ticks
 
     @property
     def _misses_promised_vote(self) -> bool:

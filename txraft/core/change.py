@@ -120,9 +120,9 @@ def _new_addresses(membership: Membership, change: Change, wanted: set[str]) -> 
 
     :raises ChangeRefused: an address is empty, is another member's, or is given for a server that is no member.
     """
-    strangers = sorted(change.addresses.keys() - wanted)
-    if strangers:
-        raise ChangeRefused(f"{', '.join(strangers)}: not a member, so it can't be given an address")
+    non_members = sorted(change.addresses.keys() - wanted)
+    if non_members:
+        raise ChangeRefused(f"{', '.join(non_members)}: not a member, so it can't be given an address")
     addresses = {**dict(membership.addresses), **change.addresses}
     # A new server without an address is reached at its id, and another member may have moved to that address.
     asked = {server_id: addresses.get(server_id, server_id) for server_id in (*change.voters, *change.learners)}
@@ -230,7 +230,7 @@ class CatchUp:
 
 
 @dataclass(slots=True)
-class Departure:
+class RemovalNotice:
     """A removed server that still gets entries: for how many ticks, and its data directory id, or 0 if unknown."""
 
     ticks: int
@@ -263,7 +263,7 @@ class Reconfiguration:
         self.cancelled: tuple[str, ...] = ()
         self.catching_up: dict[str, CatchUp] = {}
         self.unfit: dict[str, str] = {}
-        self.departing: dict[str, Departure] = {}
+        self.departing: dict[str, RemovalNotice] = {}
         self.uninformed: dict[str, None] = {}
         self.transfer_to: str | None = None
         self.successors: Sequence[str] = ()
@@ -401,14 +401,14 @@ class Reconfiguration:
         members = {*membership.members} - {raft.server_id}
         for server_id in members & self.departing.keys():
             # A removed server that is added again may have an empty disk, so forget what it had.
-            self._end_departure(server_id, progress)
+            self._end_removal_notice(server_id, progress)
         if added := sorted(members - progress.keys()):
             # Its answers from before may still be on their way.
             first_round = raft.leader().reads.skip_round()
             progress |= {server_id: Progress(raft.log.last_index + 1, first_round) for server_id in added}
         for server_id in progress.keys() - members - self.departing.keys():
             before = raft.memberships.at(raft.memberships.current_index - 1)
-            self._begin_departure(server_id, before.incarnation(server_id))
+            self._begin_removal_notice(server_id, before.incarnation(server_id))
         behind = {*newcomers(membership)} - {raft.server_id}
         self.catching_up = {
             server_id: self.catching_up.get(server_id) or CatchUp(raft.log.last_index) for server_id in sorted(behind)
@@ -417,14 +417,16 @@ class Reconfiguration:
     def replicate_to_removed(self, server_id: str, progress: dict[str, Progress]) -> None:
         """Replicate again to a removed server that asks for votes, since it hasn't learned of its removal."""
         progress[server_id] = Progress(self._raft.log.last_index + 1)
-        self._begin_departure(server_id)
+        self._begin_removal_notice(server_id)
         self.uninformed[server_id] = None
 
-    def _begin_departure(self, server_id: str, incarnation: int = 0) -> None:
+    def _begin_removal_notice(self, server_id: str, incarnation: int = 0) -> None:
         incarnation = incarnation or self._raft.incarnations.get(server_id, 0)
-        self.departing[server_id] = Departure(DEPARTURE_TIMEOUTS * self._raft.settings.max_election_ticks, incarnation)
+        self.departing[server_id] = RemovalNotice(
+            DEPARTURE_TIMEOUTS * self._raft.settings.max_election_ticks, incarnation
+        )
 
-    def _end_departure(self, server_id: str, progress: dict[str, Progress]) -> None:
+    def _end_removal_notice(self, server_id: str, progress: dict[str, Progress]) -> None:
         del self.departing[server_id], progress[server_id]
         self.uninformed.pop(server_id, None)
 
@@ -434,11 +436,11 @@ class Reconfiguration:
 
         They needn't learn of their removal, and have nothing of what they had acknowledged.
         """
-        for server_id, departure in [*self.departing.items()]:
+        for server_id, notice in [*self.departing.items()]:
             found = self._raft.incarnations.get(server_id, 0)
-            departure.incarnation = departure.incarnation or found
-            if found not in (0, departure.incarnation):
-                self._end_departure(server_id, progress)
+            notice.incarnation = notice.incarnation or found
+            if found not in (0, notice.incarnation):
+                self._end_removal_notice(server_id, progress)
 
     def tick(self, progress: dict[str, Progress]) -> None:
         """Advance the timeouts of new and removed servers, and of a transfer, by one tick."""
@@ -446,10 +448,10 @@ class Reconfiguration:
             if self._raft.liveness.counts(self._raft.liveness.to_new(server_id)):
                 # A snapshot may take long. `SnapshotProgress` notices if it makes no progress.
                 catch_up.tick(is_idle=progress[server_id].state is not ReplicationState.SNAPSHOT)
-        for server_id, departure in [*self.departing.items()]:
-            departure.ticks -= self._counts_for(server_id)
-            if departure.ticks <= 0:
-                self._end_departure(server_id, progress)
+        for server_id, notice in [*self.departing.items()]:
+            notice.ticks -= self._counts_for(server_id)
+            if notice.ticks <= 0:
+                self._end_removal_notice(server_id, progress)
         self._tick_transfer()
 
     def _counts_for(self, server_id: str) -> bool:

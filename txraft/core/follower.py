@@ -107,13 +107,13 @@ class Follower(Role):
         if not raft.membership.is_voter(raft.server_id):
             return
         up = [voter for voter in raft.membership.voters if voter not in self.silent_voters]
-        turn_ticks, raft.last_election = raft.liveness.lose_leader(leader_id, raft.server_id, up), None
-        if raft.may_campaign and not turn_ticks:
+        delay_ticks, raft.last_election = raft.liveness.lose_leader(leader_id, raft.server_id, up), None
+        if raft.may_campaign and not delay_ticks:
             raft.become_pre_candidate()
             return
         raft.become_follower(raft.term, None)
         if raft.may_campaign and isinstance(waiting := raft.role, Follower):
-            waiting.timeout_ticks, waiting._is_hurried = turn_ticks, True
+            waiting.timeout_ticks, waiting._is_hurried = delay_ticks, True
 
     def on_pre_vote(self, sender: str, message: PreVote) -> None:
         """Answer. A leader that asks has stepped down, so nothing excuses its silence any more."""

@@ -287,7 +287,7 @@ class Leader(Role):
             progress.silence.end(message.match_index - message.unapplied)
         progress.heard(message.round)
         progress.lacks_room, progress.apply_ns = message.lacks_room, message.apply_ns
-        progress.readiness, progress.is_patient = message.readiness, message.is_patient
+        progress.readiness, progress.accepts_late_commits = message.readiness, message.is_patient
         progress.priority = message.priority if message.readiness else DEFAULT_PRIORITY
         if message.refused:
             agree_index, _ = self.raft.log.conflict_hint(message.hint_index, message.hint_term)
@@ -449,7 +449,7 @@ class Leader(Role):
 
         All servers then apply a command at the same time. If it is slow, the followers know why their leader is silent.
         """
-        if progress.is_patient and progress.told_commit >= self._urgent_index:
+        if progress.accepts_late_commits and progress.told_commit >= self._urgent_index:
             return False
         return progress.state is REPLICATE and progress.told_commit < min(
             self.raft.commit_index, progress.next_index - 1

@@ -52,7 +52,7 @@ class Progress:
     """The newest round of `ReadQueue` that the peer has confirmed."""
     told_commit: int = 0
     """The commit index in the last message to the peer."""
-    is_patient: bool = False
+    accepts_late_commits: bool = False
     """See `Raft.is_patient`, by the peer's last answer."""
     has_answered: bool = False
     """Whether the peer has answered in this term. If so, the term is durable there."""

@@ -118,7 +118,7 @@ Higher terms aren't refused: servers whose terms are further apart than this sti
 """
 
 
-STRANGER_TIMEOUTS = 2
+NON_MEMBER_TIMEOUTS = 2
 """A server without a leader follows nobody but members for this many election timeouts."""
 
 
@@ -455,7 +455,7 @@ class Raft:
         if message.term > self.term:
             if self._may_raise_term(sender, message):
                 self._raise_term(message.term)
-        elif message.term < self.term and self._is_outdated(sender, message):
+        elif message.term < self.term and self._reject_old_term(sender, message):
             return
         if message.term == self.term or isinstance(message, PreVote | PreVoteResponse):
             self.role.HANDLERS[type(message)](self.role, sender, message)
@@ -489,12 +489,12 @@ class Raft:
         Return whether this server follows `sender` into a new term, or as a leader.
 
         By this server's log, a new leader or candidate may not be a member yet. So this server believes a stranger if a
-        member has said that it leads, or if there has been no sign of another leader for `STRANGER_TIMEOUTS`.
+        member has said that it leads, or if there has been no sign of another leader for `NON_MEMBER_TIMEOUTS`.
         """
         if not self.is_outsider(sender) or sender in reported_leaders(self):
             return True
-        patience = STRANGER_TIMEOUTS * self.settings.max_election_ticks
-        return self.leaderless_ticks >= patience and not self.hears_leader()
+        wait_ticks = NON_MEMBER_TIMEOUTS * self.settings.max_election_ticks
+        return self.leaderless_ticks >= wait_ticks and not self.hears_leader()
 
     def _record_reported_leader(self, refusal: Refusal) -> None:
         """Record that a member hears a leader, although this server may not."""
@@ -508,7 +508,7 @@ class Raft:
         known = [membership.members for membership in self.memberships.since(self.commit_index)]
         return any(known) and not any(server_id in members for members in known)
 
-    def _is_outdated(self, sender: str, message: Message) -> bool:
+    def _reject_old_term(self, sender: str, message: Message) -> bool:
         """Answer a message of an earlier term. Return False if the role must handle it nevertheless."""
         if isinstance(message, AppendEntries):
             # Tells a deposed leader that there is a higher term.
@@ -653,11 +653,11 @@ class Raft:
         Cost: few entries are counted twice.
         """
         log, settings = self.log, self.settings
-        lowest, room, step = max(index - settings.log_keep_entries, log.base_index), settings.max_kept_bytes, 1 << 12
+        lowest, space, step = max(index - settings.log_keep_entries, log.base_index), settings.max_kept_bytes, 1 << 12
         while step:
-            weight = log.bytes_between(index - step + 1, index + 1) if index - step >= lowest else room + 1
-            if weight <= room:
-                index, room = index - step, room - weight
+            weight = log.bytes_between(index - step + 1, index + 1) if index - step >= lowest else space + 1
+            if weight <= space:
+                index, space = index - step, space - weight
             else:
                 step >>= 1
         return index
