@@ -131,7 +131,7 @@ class TestTheLease:
         leader = leasing()
         confirm(leader, heartbeat(leader, 1000), 1001)
         if obstacle == "holds_reads":
-            leader.holds_reads = True
+            leader.holds.reads = True
         else:
             leader.leader().append_unreserved(EntryKind.COMMAND, b"floor")
             leader.leader().reads.min_index = leader.log.last_index

@@ -228,7 +228,7 @@ class FollowerTests(SynchronousTestCase):
         for _ in range(100):
             leader.propose_many(BATCH).addErrback(lambda failure: failure.trap(Overloaded))
             cluster.run(0.005)
-        assert cluster.node(slow).raft is not None and cluster.node(slow).raft.holds_entries
+        assert cluster.node(slow).raft is not None and cluster.node(slow).raft.holds.entries
         slow_snapshots(cluster, slow, seconds=0.0)
         last_index = leader.status().last_index
         self.assertTrue(cluster.run_until(lambda: cluster.node(slow).status().applied_index >= last_index, 60))
@@ -263,7 +263,7 @@ class FollowerTests(SynchronousTestCase):
         node.snapshots.taker.is_due = lambda *_: False  # type: ignore[method-assign]
         raft = node.raft
         assert raft is not None
-        while not raft.holds_entries or raft.commit_index < raft.log.durable_index + 8:
+        while not raft.holds.entries or raft.commit_index < raft.log.durable_index + 8:
             self.assertTrue(is_accepted(cluster, leader))
         last_index = leader.status().last_index
         taken: list[Any] = []
@@ -296,7 +296,7 @@ class FollowerTests(SynchronousTestCase):
         for _ in range(3 * LIMIT * LOG_BYTES // BATCH_BYTES):
             leader.propose_many(BATCH).addCallbacks(acknowledged.append, lambda _: None)
             cluster.run(0.05)
-        self.assertTrue(all(cluster.node(server_id).raft.holds_entries for server_id in slow))  # type: ignore[union-attr]
+        self.assertTrue(all(cluster.node(server_id).raft.holds.entries for server_id in slow))  # type: ignore[union-attr]
         durable = sorted(cluster.node(server_id).status().durable_index for server_id in slow)
         self.assertLessEqual(4 * len(acknowledged), durable[-1])
         cluster.run(10)
@@ -331,13 +331,13 @@ class FollowerTests(SynchronousTestCase):
             for running in cluster.running():
                 running.propose_many(BATCH).addErrback(lambda _: None)
             cluster.run(0.05)
-            if node.raft.holds_entries and not held_at:
+            if node.raft.holds.entries and not held_at:
                 held_at = node.raft.log.durable_index
         self.assertGreater(node.raft.term, 5, "no leader stepped down")
         self.assertEqual(node.raft.log.durable_index, held_at)
         self.assertLessEqual(log_bytes(node), 2 * LIMIT * LOG_BYTES + 2 * UNCOMMITTED_BYTES)
         slow_snapshots(cluster, slow, seconds=0.0)
-        self.assertTrue(cluster.run_until(lambda: not cast(Raft, node.raft).holds_entries, 60))
+        self.assertTrue(cluster.run_until(lambda: not cast(Raft, node.raft).holds.entries, 60))
         self.assertTrue(is_accepted(cluster, cluster.elect()))
         cluster.check_replay()
 

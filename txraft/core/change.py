@@ -253,7 +253,7 @@ class Reconfiguration:
     :ivar departing: removed servers that still get entries, by server id.
     :ivar uninformed: those that were removed earlier, and have asked for votes. They may only listen.
     :ivar transfer_to: the server that the leadership is being transferred to, or None.
-    :ivar successors: set by the owner: the servers that should take over if this one is removed, the best first.
+    :ivar successors: the servers that should take over if this one is removed, the best first.
     """
 
     def __init__(self, raft: Raft) -> None:
@@ -495,7 +495,7 @@ class Reconfiguration:
             if problem is not None:
                 self._abandon(server_id, f"{server_id} could not catch up: {problem}")
                 return
-        if not slow and not raft.holds_votes:
+        if not slow and not raft.holds.promotions:
             self._begin_joint(raft.membership)
 
     def _begin_joint(self, membership: Membership) -> None:
@@ -538,6 +538,10 @@ class Reconfiguration:
         self._is_ordered |= is_ordered
         if is_ordered and server_id == raft.server_id:
             raft.ordered_term = raft.term
+
+    def prefer_successors(self, server_ids: Sequence[str]) -> None:
+        """Record which servers should take over if this leader is removed from the cluster, the best first."""
+        self.successors = server_ids
 
     def _tick_transfer(self) -> None:
         if self.transfer_to is not None:

@@ -229,8 +229,8 @@ class Follower(Role):
             hint_index=hint_index,
             hint_term=hint_term,
             lacks_room=not raft.has_room,
-            readiness=raft.readiness,
-            priority=raft.priority,
+            readiness=raft.hints.readiness,
+            priority=raft.hints.priority,
             shared_index=raft.shared_index,
         )
         raft.send(leader_id, answer)
@@ -254,13 +254,13 @@ class Follower(Role):
             self.round,
             match_index,
             lacks_room=not raft.has_room,
-            apply_ns=raft.apply_ns,
-            readiness=raft.readiness,
-            priority=raft.priority,
+            apply_ns=raft.hints.apply_ns,
+            readiness=raft.hints.readiness,
+            priority=raft.hints.priority,
             shared_index=raft.shared_index,
             unapplied=max(0, match_index - raft.applied_index),
             is_receiving=is_receiving,
-            is_patient=raft.is_patient,
+            is_patient=raft.hints.accepts_late_commits,
         )
         raft.send(leader_id, answer)
 

@@ -195,6 +195,10 @@ class Leader(Role):
         """Let the next `Ready` have a heartbeat for each peer."""
         self._heartbeat_due = self.raft.has_news = True
 
+    def fence_reads(self) -> None:
+        """Make all reads that aren't confirmed yet wait for the last entry that is now in the log."""
+        self.reads.min_index = self.raft.log.last_index
+
     def tell_commit(self) -> None:
         """Let the next `Ready` tell each peer the commit index, if that was put off."""
         if self._urgent_index < self.raft.commit_index:
@@ -342,7 +346,7 @@ class Leader(Role):
             self._read_by_lease()
         asked: Sequence[str] = ()
         may_begin = not reads.under_way or (self._is_quorum_far and raft.monotonic_ms > self._round_began_ms)
-        if reads.waiting and may_begin and self._has_committed and not raft.holds_reads:
+        if reads.waiting and may_begin and self._has_committed and not raft.holds.reads:
             asked = self._begin_round()
         if (self._heartbeat_due or asked) and raft.memberships.current.read_lease_ms:
             lease.begin_round(reads.skip_round())
@@ -365,7 +369,7 @@ class Leader(Role):
     def _check_lease(self) -> tuple[bool, bool]:
         """Return whether reads may be answered at the commit index now, and whether the lease needs a new round."""
         raft, lease = self.raft, self.lease
-        if not self._has_committed or raft.holds_reads or self.reads.min_index > raft.commit_index:
+        if not self._has_committed or raft.holds.reads or self.reads.min_index > raft.commit_index:
             return False, False
         if lease.rounds:
             lease.confirm(self._confirmed_round())
@@ -383,12 +387,13 @@ class Leader(Role):
             raft.lease_reads += 1
         self._heartbeat_due |= is_half_used
 
-    def confirm_read_now(self) -> bool:
+    def confirm_read_now(self, lease_clock_ms: float) -> bool:
         """
         Return whether the lease confirms a read at the commit index, and there is nothing to send for it.
 
-        Set `Raft.lease_clock_ms` first. After False, use `Raft.request_read`.
+        `lease_clock_ms` is the present time of the lease's clock. After False, use `Raft.request_read`.
         """
+        self.raft.lease_clock_ms = lease_clock_ms
         is_valid, is_half_used = self._check_lease()
         self.raft.lease_reads += (is_confirmed := is_valid and not is_half_used)
         return is_confirmed

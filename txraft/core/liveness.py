@@ -105,6 +105,10 @@ class Liveness:
             self.round_trips_us[server_id] = round_trip_us
         self.are_all_near = self.stretch(max(self.round_trips_us.values(), default=0)) == 1
 
+    def measured_connects(self, connects_us: dict[str, int]) -> None:
+        """Record how long TCP needed to connect to each peer whose round trip is unknown. Replaces earlier values."""
+        self.connects_us = connects_us
+
     def to(self, server_id: str) -> int:
         """Return the round trip to a server, in microseconds."""
         return self.round_trips_us.get(server_id, 0)

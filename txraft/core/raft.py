@@ -109,6 +109,40 @@ class Ready:
     snapshots: tuple[str, ...]
 
 
+@dataclass(slots=True)
+class Holds:
+    """
+    The work that the owner has paused on this server.
+
+    :ivar entries: the log is full. Unless this server leads, it neither writes nor acknowledges entries.
+    :ivar time: new entries get the elapsed time of the last entry, so that no timer of the state machine fires.
+    :ivar promotions: new servers may catch up, but don't become voters yet.
+    :ivar reads: a leader begins no round of reads, and doesn't use its lease.
+    """
+
+    entries: bool = False
+    time: bool = False
+    promotions: bool = False
+    reads: bool = False
+
+
+@dataclass(slots=True)
+class Hints:
+    """
+    What a follower tells its leader about itself, in its answers. Elections don't use these values.
+
+    :ivar apply_ns: how long the state machine has lately needed for a command; 0 if unknown.
+    :ivar readiness: whether this server could take over the leadership.
+    :ivar priority: a leader prefers the successor with the highest value.
+    :ivar accepts_late_commits: no client here waits to see other clients' commands. See `Leader.propose`.
+    """
+
+    apply_ns: int = 0
+    readiness: Readiness = Readiness.UNKNOWN
+    priority: int = 0
+    accepts_late_commits: bool = False
+
+
 MAX_TERM_STEP = 1 << 24
 """
 How much messages can raise the term within an election timeout. Elections never raise it that much.
@@ -195,7 +229,7 @@ class Raft:
         self.is_disk_full = False
         """The disk had no room for entries. This server writes none until `disk_has_room`, also if it leads."""
         self.unkept_index = 0
-        """Set by the owner: `compact` drops the entries up to here even if `log_keep_entries` would keep them."""
+        """`compact` drops the entries up to here even if `log_keep_entries` would keep them."""
 
         # Clocks. The owner reads the real ones, and passes their values in.
         self.time_ms = 0
@@ -211,7 +245,7 @@ class Raft:
         """
         self.lease_clock_ms = 0.0
         """
-        Set by the owner right before each `ready`, if the membership has a `read_lease_ms`. This clock never stands
+        The owner passes this to each `ready`, if the membership has a `read_lease_ms`. This clock never stands
         still, not even while the host is suspended.
         """
 
@@ -222,22 +256,8 @@ class Raft:
         """The highest index that this server may have shared in this term, before an upgrade. See `ReadQueue`."""
 
         # What the owner has paused, and what it wants the leader to know.
-        self.holds_entries = False
-        """The log has no room: unless this server leads, it writes no entries and acknowledges none. See `set_room`."""
-        self.holds_time = False
-        """Set by the owner: new entries get the elapsed time of the last one. So no timer fires at them."""
-        self.holds_votes = False
-        """Set by the owner: new servers may catch up, but don't become voters yet."""
-        self.holds_reads = False
-        """Set by the owner: a leader begins no round of reads yet."""
-        self.apply_ns = 0
-        """Set by the owner: how long the state machine has lately needed for a command, or 0. The leader is told."""
-        self.readiness = Readiness.UNKNOWN
-        """See `set_readiness`."""
-        self.priority = 0
-        """Set by the owner: this server's claim to lead. The leader is told. Elections don't look at it."""
-        self.is_patient = False
-        """Set by the owner: nobody here waits to see other clients' commands. The leader is told; see `Leader.propose`."""
+        self.holds = Holds()
+        self.hints = Hints()
 
         # Output for the next `Ready`.
         self.has_news = True
@@ -399,15 +419,57 @@ class Raft:
         in memory, unwritten and unacknowledged, until there is room.
         """
         self.has_room = for_commands
-        if self.holds_entries == for_entries:
-            self.holds_entries = not for_entries
+        if self.holds.entries == for_entries:
+            self.holds.entries = not for_entries
             self.has_news |= for_entries
 
     def set_readiness(self, readiness: Readiness) -> None:
         """Say whether this server could take over the leadership. Its leader is told at once."""
-        self.readiness = readiness
+        self.hints.readiness = readiness
         if isinstance(self.role, Follower) and self.role.leader_id is not None:
             self.role.answer_soon()
+
+    def report_priority(self, priority: int) -> None:
+        """Tell the leader, with the next answer, how much to prefer this server as its successor."""
+        self.hints.priority = priority
+
+    def report_apply_time(self, apply_ns: int) -> None:
+        """Tell the leader, with the next answer, how long a command takes to apply here; 0 if unknown."""
+        self.hints.apply_ns = apply_ns
+
+    def accept_late_commits(self, accepts: bool) -> None:
+        """Tell the leader, with the next answer, whether it may save messages by announcing commits a little later."""
+        self.hints.accepts_late_commits = accepts
+
+    def hold_time(self, is_held: bool) -> None:
+        """Pause or resume the elapsed time in new entries, and so the state machine's timers."""
+        self.holds.time = is_held
+
+    def hold_reads(self, is_held: bool) -> None:
+        """Pause or resume the confirmation of linearizable reads."""
+        self.holds.reads = is_held
+
+    def begin_recovery(self) -> None:
+        """Pause reads and promotions to voter, while the owner prepares a restored or recovered cluster for clients."""
+        self.holds.promotions = True
+        self.holds.reads = True
+
+    def end_recovery(self) -> None:
+        """Resume the reads and the promotions to voter that `begin_recovery` has paused."""
+        self.holds.promotions = False
+        self.holds.reads = False
+
+    def expect_cluster(self, is_expected: bool) -> None:
+        """Record whether this empty server will probably be a member soon, so that requests may wait for a leader."""
+        self.expects_cluster = is_expected
+
+    def started_with_cluster_id(self) -> None:
+        """Record that the disk already named a cluster at the start. If the log is empty, it may have been lost."""
+        self.may_have_lost_log = self.log.last_index == 0
+
+    def acknowledge_ordered_transfer(self) -> None:
+        """Clear `ordered_term`, since the owner has seen that an operator chose this server as the leader."""
+        self.ordered_term = 0
 
     def allow_checksums(self, all_know: bool) -> None:
         """Say whether all members know checksums. Then a leader begins their chain, unless it is being replaced."""
@@ -586,8 +648,14 @@ class Raft:
         self.applied_index = index
         self.has_news = True
 
-    def ready(self) -> Ready:
-        """Return what to do now. Each message and each read is returned only once."""
+    def ready(self, lease_clock_ms: float | None = None) -> Ready:
+        """
+        Return what the owner must send, write and apply now. Each message and each read is returned only once.
+
+        :param lease_clock_ms: the present time of the lease's clock. Required if the membership has a `read_lease_ms`.
+        """
+        if lease_clock_ms is not None:
+            self.lease_clock_ms = lease_clock_ms
         role = self.role
         role.prepare()
         # If the leader has just stepped down, the new role has something to do, too.
@@ -618,6 +686,10 @@ class Raft:
             elapsed_ms=self.log.elapsed_ms(index),
             chain=self.log.chain_state(index),
         )
+
+    def request_purge(self, index: int) -> None:
+        """Let `compact` drop the entries up to `index`, even those that `log_keep_entries` would keep."""
+        self.unkept_index = index
 
     def compact(self, index: int) -> bool:
         """
@@ -737,7 +809,7 @@ class Raft:
             kind,
             self.time_ms if time_ms is None else time_ms,
             commands,
-            (self.holds_time and self.log.last_elapsed_ms) or self.elapsed_ms,
+            (self.holds.time and self.log.last_elapsed_ms) or self.elapsed_ms,
         )
         if kind is EntryKind.CONFIGURATION:
             self._record_memberships(first_index)
@@ -864,7 +936,7 @@ class Raft:
             return None
         hard_state = None if self._is_state_durable else self.hard_state
         # Without room, a candidate writes no entries either. It may lose often, and write more each time.
-        is_held = self.is_disk_full or (self.holds_entries and not isinstance(self.role, Leader))
+        is_held = self.is_disk_full or (self.holds.entries and not isinstance(self.role, Leader))
         is_written = self.log.written_index == self.log.last_index
         # Write at most what a follower may receive during the write before. A leader may have much more, which could
         # take a slow disk longer than `stalled_disk_ticks`.

@@ -220,8 +220,8 @@ class Watch:
             self._step.answers.append(message)
         inner(receiver, message)
 
-    def _on_ready(self, inner: Callable[[], Ready]) -> Ready:
-        ready, coverage = inner(), self.coverage
+    def _on_ready(self, inner: Callable[[float | None], Ready], lease_clock_ms: float | None = None) -> Ready:
+        ready, coverage = inner(lease_clock_ms), self.coverage
         if self.raft.commit_index > coverage.committed_index:
             coverage.committed_index = self.raft.commit_index
         # Skip the frequent case of nothing to do.
