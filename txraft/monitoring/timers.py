@@ -18,7 +18,7 @@ def failing_timers(node: RaftNode) -> dict[str, str]:
     """Return a sentence for each method that fails, by a name such as `Cinema.wake_at`."""
     raft = node.live_raft()
     # A leader that holds the time may have other code than the active one.
-    if raft is None or not isinstance(raft.role, Leader) or raft.holds_time:
+    if raft is None or not isinstance(raft.role, Leader) or raft.holds.time:
         return {}
     return extras_of(node.machine).failing_timers(raft.elapsed_ms)
 

@@ -164,7 +164,7 @@ class Succession:
     def is_ready(self) -> bool:
         """Whether this server reports that it could lead: it can serve, has caught up, and isn't stopping."""
         raft = self._server.live
-        return raft is not None and raft.readiness is Readiness.READY
+        return raft is not None and raft.hints.readiness is Readiness.READY
 
     @property
     def has_backlog(self) -> bool:
@@ -254,8 +254,10 @@ class Succession:
             readiness = Readiness.UNREADY
         else:
             readiness = Readiness.READY
-        raft.priority = 0 if now < self.speed.rests_until else server.settings.leader_priority
-        if readiness is not raft.readiness:
+        priority = 0 if now < self.speed.rests_until else server.settings.leader_priority
+        if priority != raft.hints.priority:
+            raft.report_priority(priority)
+        if readiness is not raft.hints.readiness:
             raft.set_readiness(readiness)
 
     # -- the choice
@@ -284,11 +286,13 @@ class Succession:
     def _look(self, leader: Leader, now: float) -> None:
         raft, ready = leader.raft, self._ready(leader)
         self._ready_since = {server_id: self._ready_since.get(server_id, now) for server_id in ready}
-        leader.reconfiguration.successors = successors = self._best(ready)
+        successors = self._best(ready)
+        leader.reconfiguration.prefer_successors(successors)
         if raft.has_room:
             self._had_room_at = now
         if raft.ordered_term == raft.term:
-            raft.ordered_term, self._ordered_until = 0, now + REST_S
+            raft.acknowledge_ordered_transfer()
+            self._ordered_until = now + REST_S
         if not ready or self._server.planned_transfer is not None or leader.reconfiguration.transfer_to is not None:
             return
         if why := self._why_unable(now):

@@ -301,7 +301,7 @@ class LocalServer:
     def hold_time(self, raft: Raft, component: object, is_held: bool) -> None:
         """Say whether a component needs the cluster's clock to stand still. The clock runs while no component does."""
         self._time_holds[component] = is_held
-        raft.holds_time = any(self._time_holds.values())
+        raft.hold_time(any(self._time_holds.values()))
 
     def arm_flush(self) -> None:
         """Flush at the end of this reactor turn."""

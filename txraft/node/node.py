@@ -797,7 +797,9 @@ class Node(Service):
         self._has_chores = True
         # A user's wrapper has the extras of the machine inside, but may be slow itself.
         extras: Any = self._state.extras
-        raft.is_patient = extras.is_unobserved and extras is self.machine and not self.watches.waiting
+        is_unobserved = extras.is_unobserved and extras is self.machine and not self.watches.waiting
+        if is_unobserved != raft.hints.accepts_late_commits:
+            raft.accept_late_commits(is_unobserved)
         self._extension.tick(raft)
         if self.snapshots.taker.replay_s > self._replay_limit.limit_s:
             self._replay_limit.tick(raft)
@@ -893,9 +895,8 @@ class Node(Service):
             self._intake.append_proposals(raft)
         if reads.new or (self._has_chores and reads):
             self._intake.request_reads(raft)
-        if raft.memberships.current.read_lease_ms:
-            raft.lease_clock_ms = 1000 * self._server.lease_clock()
-        ready = raft.ready()
+        lease_clock_ms = 1000 * self._server.lease_clock() if raft.memberships.current.read_lease_ms else None
+        ready = raft.ready(lease_clock_ms)
         for receiver, message in ready.messages:
             self._transport.send(receiver, message)
         for read_id in ready.dropped_reads:

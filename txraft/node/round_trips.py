@@ -91,10 +91,11 @@ class RoundTrips:
         self._peers = {each: self._peers.get(each) or _Peer(now) for each in peer_ids}
         for server_id in raft.liveness.round_trips_us.keys() - self._peers.keys():
             raft.liveness.measured(server_id, None)
-        raft.liveness.connects_us = {
+        connects_us = {
             each: round(1e6 * diagnose_link(self._server.transport, each).connect_s)
             for each in self._peers.keys() - raft.liveness.round_trips_us.keys()
         }
+        raft.liveness.measured_connects(connects_us)
         for server_id, peer in self._peers.items():
             if now >= peer.ping_at:
                 self._ping(raft, server_id, now)

@@ -102,7 +102,7 @@ class SlowLeader:
         if not is_current and (self._leader is None or self._server.is_replaying):
             # The time for old commands says nothing about the present ones.
             self._applier.take_measurements()
-            raft.apply_ns = 0
+            raft.report_apply_time(0)
 
     def begin_probe(self, leader: Leader) -> None:
         """Begin to time the last entry, which was just appended."""
@@ -115,7 +115,8 @@ class SlowLeader:
 
     def rest(self, raft: Raft, transfer: PlannedTransfer) -> None:
         """Record that a transfer for speed has begun."""
-        self.last_transfer, self.rests_until, raft.apply_ns = transfer, transfer.decided_at + REST_S, 0
+        self.last_transfer, self.rests_until = transfer, transfer.decided_at + REST_S
+        raft.report_apply_time(0)
 
     def update(self, raft: Raft, leader: Leader | None, now: float) -> PlannedTransfer | None:
         """Measure. Return a transfer if a period is over, and this server is too slow to lead."""
@@ -161,7 +162,7 @@ class SlowLeader:
             return None
         own_s = busy_s / count
         self._rest_while_slow(own_s, now)
-        raft.apply_ns = 0 if now < self.rests_until else max(1, int(own_s * 1e9))
+        raft.report_apply_time(0 if now < self.rests_until else max(1, int(own_s * 1e9)))
         able = []
         if self._leader is not None and busy_s >= NOTABLE_S and own_s >= NOTABLE_COMMAND_S:
             able = [(apply_s, peer) for apply_s, peer in self._speeds(self._leader) if 0 < FACTOR * apply_s <= own_s]

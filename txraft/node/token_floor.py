@@ -37,19 +37,21 @@ class TokenFloor:
         is_reborn = ids.recoveries(identity.cluster_id) or ids.is_restored_to(identity.cluster_id, identity.incarnation)
         is_alone = raft.membership.halves == ((raft.server_id,),)
         if is_reborn and is_alone and self._machine.has_counters:
-            self._server.may_owe_floor = raft.holds_votes = raft.holds_reads = True
+            self._server.may_owe_floor = True
+            raft.begin_recovery()
             self._server.hold_time(raft, self, True)
 
     def propose(self, leader: Leader) -> None:
         """Append the entry if it is due, and let the cluster go on. Call this before each flush of a leader."""
         raft, server = leader.raft, self._server
         # A server that refuses clients answers no queries. It may wait for an operator, whose login needs a read.
-        raft.holds_reads = not server.refuses_clients
+        raft.hold_reads(not server.refuses_clients)
         if not (server.may_append_own_entries and raft.is_restored and raft.has_applied_own_term):
             return
         if (entry := self._machine.floor_entry(server.identity.cluster_id)) is not None:
             leader.append_unreserved(EntryKind.COMMAND, entry)
-            leader.reads.min_index = raft.log.last_index
+            leader.fence_reads()
             self._log.info("this cluster was restored or recovered: tokens and job ids go on from the time of day")
-        server.may_owe_floor = raft.holds_votes = raft.holds_reads = False
+        server.may_owe_floor = False
+        raft.end_recovery()
         server.hold_time(raft, self, False)

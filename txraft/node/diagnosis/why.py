@@ -172,7 +172,7 @@ def _snapshot_problems(raft: Raft, snapshots: SnapshotsStatus, private: str) -> 
         hands_over = " From time to time it asks another server to lead." if len(raft.membership.voters) > 1 else ""
         sentence = _full_log(snapshots, "This leader refuses commands", "a leader") + hands_over
         yield Reason(reason_codes.LOG_FULL, sentence, is_out=True)
-    elif raft.holds_entries:
+    elif raft.holds.entries:
         sentence = _full_log(snapshots, "This server takes no more entries", "a follower twice")
         yield Reason(reason_codes.LOG_FULL, sentence, is_out=True)
     if snapshots.failure:

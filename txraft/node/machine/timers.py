@@ -28,7 +28,7 @@ had passed before the stop.
 def check_timer(raft: Raft, state: State) -> None:
     """As the leader, append an entry if a timer is due or the machine has a command. Call this each tick."""
     leader = raft.role
-    if not isinstance(leader, Leader) or raft.holds_time:
+    if not isinstance(leader, Leader) or raft.holds.time:
         return
     if state.proposing is not None and _may_append_command(raft, leader):
         command = state.run(state.proposing.next_command, raft.elapsed_ms)

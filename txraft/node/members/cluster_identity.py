@@ -158,8 +158,9 @@ class ClusterIdentity:
         is_empty = not stored.cluster_id and raft.log.last_index == 0
         cluster_id = "" if is_empty else known_cluster_id(stored, raft, server.transport)
         server.identity = attrs.evolve(stored, cluster_id=cluster_id, wish=self._wish if is_empty else "")
-        raft.expects_cluster = self._server.is_waiting(raft)
-        raft.may_have_lost_log = bool(stored.cluster_id) and raft.log.last_index == 0
+        raft.expect_cluster(self._server.is_waiting(raft))
+        if stored.cluster_id:
+            raft.started_with_cluster_id()
         if raft.may_have_lost_log and self._has_bootstrapped_alone:
             raise StorageError(
                 f"the log is empty, but this server has written entries of the cluster {cluster_id}. Restore the log, "
@@ -222,11 +223,11 @@ class ClusterIdentity:
         """Bootstrap the cluster, if this server may do so now."""
         raft = self._raft
         if not self._server.is_waiting(raft):
-            raft.expects_cluster = False
+            raft.expect_cluster(False)
             return
         us, peers = self._server.identity, self._transport.identities()
         answers = self._answers(peers)
-        raft.expects_cluster = _Answer.REFUSES not in answers.values()
+        raft.expect_cluster(_Answer.REFUSES not in answers.values())
         ready = [us, *(peers[server_id] for server_id in answers if answers[server_id] is _Answer.READY)]
         has_waited = self._clock.seconds() >= self._waits_until
         if len(ready) > len(answers) and (self.others or has_waited):

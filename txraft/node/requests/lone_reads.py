@@ -43,8 +43,7 @@ class LoneReads:
         # Many connections may each have a query. Once the core has had no input for so long, a heartbeat may be due.
         if 1000 * began - raft.monotonic_ms > raft.settings.tick_ms + server.settings.apply_slice_ms:
             return False
-        raft.lease_clock_ms = 1000 * server.lease_clock()
-        if not leader.confirm_read_now():
+        if not leader.confirm_read_now(1000 * server.lease_clock()):
             return False
         answer = answer_of(self._query, request)
         if type(answer) is Unfinished:

@@ -374,7 +374,8 @@ class SnapshotKeeper:
     def keep_nothing_before(self, index: int) -> None:
         """Drop the entries up to `index` as soon as a snapshot includes them, whatever `log_keep_entries` says."""
         assert self._server.raft is not None
-        self._server.raft.unkept_index, self._compacted = index, ()
+        self._server.raft.request_purge(index)
+        self._compacted = ()
         self._wake()
 
     def restore_files(self) -> Deferred[None]:
