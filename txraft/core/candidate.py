@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 
 class _Campaign(Role):
     """
-    What PreVote and the election itself share.
+    The base class for both phases of an election, PreVote and the real vote: sends requests and counts answers.
 
     Requests are repeated to servers that haven't answered (paper §5.5). After an election timeout, a new campaign
     begins.
@@ -46,7 +46,7 @@ class _Campaign(Role):
         raise NotImplementedError
 
     def won(self) -> None:
-        """Handle that a quorum has granted."""
+        """Move on to the next role, since a quorum has granted the request."""
         raise NotImplementedError
 
     @property
@@ -65,7 +65,7 @@ class _Campaign(Role):
                 self.raft.send(server_id, self.request(server_id))
 
     def awaited(self) -> list[str]:
-        """Return the servers whose distance the timeout must allow for."""
+        """Return the servers whose answers this campaign waits for. Long round trips to them extend its timeout."""
         raise NotImplementedError
 
     def tick(self) -> None:
@@ -116,14 +116,16 @@ class PreCandidate(_Campaign):
         return pre_vote(self.raft, receiver)
 
     def receivers(self) -> list[str]:
-        """Return `pre_vote_receivers`. The answer of a server that isn't a voter doesn't count."""
+        """Return the servers to ask: the other voters, and any server that they named. Only voters' answers count."""
         return pre_vote_receivers(self.raft)
 
     def won(self) -> None:
         self.raft.become_candidate()
 
     def on_pre_vote(self, sender: str, message: PreVote) -> None:
-        """Answer. After a leader's crash, give way to a server whose turn was earlier, or the vote would split."""
+        """
+        Answer a rival's pre-vote. After a leader's crash, yield to a rival with a lower id, to avoid a split vote.
+        """
         raft = self.raft
         super().on_pre_vote(sender, message)
         if raft.liveness.goes_first(sender, raft.server_id) and self._pre_vote_refusal(sender, message) is None:
@@ -146,7 +148,9 @@ class PreCandidate(_Campaign):
 
     def tick(self) -> None:
         """
-        Ask again those that still heard a leader. They may stop long before a distant server lets this campaign end.
+        Advance the timers, and repeat the pre-vote to servers that refused because they still heard a leader.
+
+        They may lose that leader long before this campaign ends, since a distant server extends the timeout.
         """
         raft, self._ticks = self.raft, self._ticks + 1
         is_due = self._ticks % raft.settings.min_election_ticks == 0
@@ -183,7 +187,11 @@ class Candidate(_Campaign):
         self.raft.send(self.raft.server_id, RequestVoteResponse(self.raft.term, granted=True))
 
     def awaited(self) -> list[str]:
-        """Return those that have promised their votes. The others may be far away, and aren't needed."""
+        """
+        Return the voters whose round trips extend the timeout: those that granted the pre-vote, or all in a transfer.
+
+        The others may be far away, and aren't needed.
+        """
         return [voter for voter in self.receivers() if self._told_by_leader or self._promises.get(voter)]
 
     def advance_timer(self) -> None:
@@ -201,7 +209,7 @@ class Candidate(_Campaign):
     @property
     def lets_others_try(self) -> bool:
         """
-        Whether a voter that promised its vote hasn't answered, or answered after the timeout.
+        Whether to back off before the next campaign, because a voter granted the pre-vote but voted late or never.
 
         The voter's disk may be slow, or its answers may not arrive. The next election could end the same way, and each
         request for votes keeps the others from campaigning. A slow voter also answers all candidates at once. Without a
@@ -269,7 +277,11 @@ def reported_leaders(raft: Raft) -> tuple[str, ...]:
 def named_servers(
     raft: Raft, reasons: tuple[RefusalReason, ...] = (RefusalReason.LEADER, RefusalReason.LOG)
 ) -> tuple[str, ...]:
-    """Return the same as `reported_leaders`, and also the members that removed servers named."""
+    """
+    Return the servers that peers named when they refused a vote, sorted. They may help to find the leader.
+
+    A peer names the leader that it hears, and a removed peer names a member. Empty while this server has a leader.
+    """
     if raft.leader_id is not None:
         return ()
     roles = (raft.role, raft.last_election)

@@ -36,7 +36,7 @@ _MARK = struct.Struct(">QQQ")
 
 
 class Mark(NamedTuple):
-    """An entry of a log, and its checksum."""
+    """The index and term of a log entry, with the log's checksum up to that entry."""
 
     at_index: int
     term: int
@@ -45,7 +45,7 @@ class Mark(NamedTuple):
 
 def extended(checksum: int, run: EntryRun) -> int:
     """
-    Return the checksum at the end of `run`. `checksum` is the one of the entry before it.
+    Return the log's running checksum after the entries of `run`, given the `checksum` before them.
 
     The result doesn't depend on how entries are split into runs: each command is followed by four bytes that stand for
     its term, kind and times. Cost: one join and one CRC in C.
@@ -61,7 +61,9 @@ def extended(checksum: int, run: EntryRun) -> int:
 
 def unwound(checksum: int, runs: Iterable[EntryRun]) -> int:
     """
-    Return the checksum of the entry before `runs`, from that at their end. It is 0 if the chain begins among them.
+    Compute the log's running checksum backwards: return its value before `runs`, given the `checksum` after them.
+
+    Return 0 if the checksums begin within `runs`.
 
     A CRC can be undone. As polynomials, the end is the CRC of the entries alone, plus the start times x for each bit.
     """
@@ -93,13 +95,13 @@ def _product(one: int, other: int) -> int:
 
 
 def encode_marks(marks: list[Mark]) -> bytes:
-    """Return the state of a chain for a snapshot: the first entries of the last terms, then the snapshot's last one."""
+    """Encode log checksums for a snapshot: those at the start of each recent term, then that of its last entry."""
     return b"".join(_MARK.pack(*mark) for mark in marks)
 
 
 def decode_marks(data: bytes) -> list[Mark]:
     """
-    Return the argument of `encode_marks`.
+    Decode the log checksums that `encode_marks` has encoded for a snapshot.
 
     :raises ValueError: `encode_marks` didn't make these bytes.
     """
@@ -110,7 +112,7 @@ def decode_marks(data: bytes) -> list[Mark]:
 
 class Chain:
     """
-    The checksums of one log at some indexes. `Log.checksum` computes those in between.
+    A sparse index of a log's running checksums, which reveal diverged logs. `Log.checksum` computes those in between.
 
     :ivar last: the checksum of the log's last entry.
     :ivar term_starts: the first entry of each term, if it has a checksum. These outlast compaction, so that a log can
@@ -126,7 +128,7 @@ class Chain:
         self._checksums = array("Q", [mark.checksum for mark in marks[-1:]])
 
     def extend(self, run: EntryRun, begins_term: bool) -> None:
-        """Add the run that follows the last entry."""
+        """Update the running checksum with entries that were just appended to the log."""
         checksum = extended(self.last, run)
         if not checksum:
             return
@@ -144,7 +146,7 @@ class Chain:
         return (self._indexes[at], self._checksums[at]) if at >= 0 else (index, 0)
 
     def remember(self, index: int, checksum: int) -> None:
-        """Keep a checksum that was computed, so that the next ones needn't begin so far back."""
+        """Cache the checksum at `index`, so that later checksums can be computed from there."""
         at = bisect_right(self._indexes, index)
         self._indexes.insert(at, index)
         self._checksums.insert(at, checksum)
@@ -155,14 +157,14 @@ class Chain:
         return starts[-1].checksum if starts and starts[-1].term == term else 0
 
     def starts_up_to(self, index: int) -> list[Mark]:
-        """Return the last `MAX_TERM_STARTS` of `term_starts` up to `index`."""
+        """Return the checksum at the first entry of each term up to `index`, for the last `MAX_TERM_STARTS` terms."""
         return self.term_starts[: self._count_starts(index)][-MAX_TERM_STARTS:]
 
     def _count_starts(self, index: int) -> int:
         return bisect_right(self.term_starts, index, key=attrgetter("at_index"))
 
     def truncate(self, last_index: int, checksum: int) -> None:
-        """Forget what follows the entry at `last_index`, which has this checksum."""
+        """Drop the checksums after `last_index`, since the log is truncated. `checksum` is the value at that index."""
         keep = bisect_right(self._indexes, last_index) if checksum else 0
         del self._indexes[keep:], self._checksums[keep:], self.term_starts[self._count_starts(last_index) :]
         self.last = checksum

@@ -36,7 +36,7 @@ DEPARTURE_TIMEOUTS = 4
 
 
 class ChangeRefused(Exception):
-    """This change isn't possible, or not now. The text says why. The cluster was not changed."""
+    """A membership change or leadership transfer is refused. The text says why. The cluster was not changed."""
 
 
 class ChangeUnderWay(ChangeRefused):
@@ -55,7 +55,7 @@ class NoMajority(ChangeRefused):
 
 
 class TooEarly(ChangeUnderWay):
-    """Possible soon, when the leader has committed its first entry or the last change."""
+    """The change can be retried soon, such as when the leader has committed its first entry or the last change."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,7 +75,7 @@ class Change:
 
 def first_membership(membership: Membership, change: Change) -> Membership | None:
     """
-    Return the membership with which a change begins, or None if it is already made or in progress.
+    Return the first configuration to append for a change, or None if the change is already made or in progress.
 
     :raises ChangeRefused: the change is contradictory, would leave no voter, or another one is in progress.
     """
@@ -168,7 +168,7 @@ def joint(membership: Membership) -> Membership:
 
 
 def settled(membership: Membership) -> Membership:
-    """Return the configuration in which the new voters decide alone."""
+    """Return the configuration that ends joint consensus: the new voters decide alone."""
     assert membership.outgoing, membership
     return dataclasses.replace(membership, outgoing=())
 
@@ -231,7 +231,11 @@ class CatchUp:
 
 @dataclass(slots=True)
 class RemovalNotice:
-    """A removed server that still gets entries: for how many ticks, and its data directory id, or 0 if unknown."""
+    """
+    Tracks a removed server to which the leader still replicates, so that the server learns of its removal.
+
+    `ticks` is the time left. `incarnation` is the server's data directory id, or 0 if unknown.
+    """
 
     ticks: int
     incarnation: int
@@ -246,12 +250,12 @@ class Reconfiguration:
 
     :ivar has_steps: whether the membership is changing, or this leader has yet to resign after its removal.
     :ivar failure: why this leader has abandoned its last change, or None.
-    :ivar given_up: the server that was the reason.
+    :ivar given_up: the server that caused `failure`.
     :ivar cancelled: the new servers of this leader's last change, if an operator has cancelled it.
     :ivar catching_up: the progress of new servers, by server id.
-    :ivar unfit: those that must not get a vote, and why.
+    :ivar unfit: the new servers that must not get a vote, and why.
     :ivar departing: removed servers that still get entries, by server id.
-    :ivar uninformed: those that were removed earlier, and have asked for votes. They may only listen.
+    :ivar uninformed: servers that were removed earlier, and have asked for votes. They may only listen.
     :ivar transfer_to: the server that the leadership is being transferred to, or None.
     :ivar successors: the servers that should take over if this one is removed, the best first.
     """
@@ -274,7 +278,7 @@ class Reconfiguration:
     # -- changes
 
     def keep_from_voting(self, unfit: Mapping[str, str]) -> None:
-        """Say which of the new servers must not get a vote, and why. This replaces what was said before."""
+        """Record which new servers must not become voters, with the reason for each. Replaces earlier values."""
         self.unfit = dict(unfit)
 
     def begin(self, change: Change) -> None:
@@ -372,7 +376,8 @@ class Reconfiguration:
 
     def set_read_lease(self, length_ms: int) -> None:
         """
-        Write another length of the read lease into the log, unless it is too early for that. Then call this again.
+        Append a configuration with a new length of the read lease. If that isn't safe yet, do nothing: the caller
+        retries.
 
         The first commit of this leader shows that it has waited out the leases of all earlier ones. Before it, a
         shorter length could let the next leader commit while one of them still answers reads.
@@ -385,7 +390,7 @@ class Reconfiguration:
             self._append(dataclasses.replace(raft.membership, read_lease_ms=length_ms))
 
     def leadership_began(self, progress: dict[str, Progress]) -> None:
-        """Continue what the previous leader had begun. Called when a leadership begins."""
+        """Resume, as the new leader, any membership change or removal notice that the previous leader had begun."""
         memberships = self._raft.memberships
         for server_id in memberships.at(memberships.current_index - 1).members:
             if server_id != self._raft.server_id:
@@ -403,7 +408,7 @@ class Reconfiguration:
             # A removed server that is added again may have an empty disk, so forget what it had.
             self._end_removal_notice(server_id, progress)
         if added := sorted(members - progress.keys()):
-            # Its answers from before may still be on their way.
+            # If a server was a member before, its old answers may still be on their way.
             first_round = raft.leader().reads.skip_round()
             progress |= {server_id: Progress(raft.log.last_index + 1, first_round) for server_id in added}
         for server_id in progress.keys() - members - self.departing.keys():
@@ -458,7 +463,7 @@ class Reconfiguration:
         return self._raft.liveness.counts(self._raft.liveness.to(server_id))
 
     def on_receiving(self, server_id: str) -> None:
-        """Record that a long message is arriving at a server. A new one isn't idle then."""
+        """Record that a server is receiving a long message, so that its catch-up doesn't time out as idle."""
         if server_id in self.catching_up:
             self.catching_up[server_id].idle_ticks = 0
 
@@ -499,7 +504,9 @@ class Reconfiguration:
             self._begin_joint(raft.membership)
 
     def _begin_joint(self, membership: Membership) -> None:
-        """Let the new voters decide, too, unless some have stopped since the change began."""
+        """
+        Enter joint consensus. Abandon the change instead if so many new voters are down that they have no majority.
+        """
         try:
             self._require_majority(membership.next_voters)
         except TooEarly:
@@ -510,17 +517,17 @@ class Reconfiguration:
             self._append(joint(membership))
 
     def _abandon(self, server_id: str, why: str) -> None:
-        """Undo the change, because of this server. The id is empty if no server is the reason."""
+        """Undo the membership change in progress. `server_id` is the server that caused this, or empty if none did."""
         self.failure, self.given_up = why, server_id
         self._append(abandoned(self._raft.membership))
 
-    # -- handing over
+    # -- leadership transfer
 
     def transfer(self, server_id: str, is_ordered: bool = False) -> None:
         """
         Transfer the leadership to a voter: bring its log up to date, then let it campaign. Thesis §3.10.
 
-        It is given up after an election timeout. `is_ordered`: an operator asks for it; see `Raft.ordered_term`.
+        The attempt ends after an election timeout. `is_ordered`: an operator asks for it; see `Raft.ordered_term`.
 
         :raises ChangeRefused: the server isn't a voter, or another transfer is in progress.
         """
@@ -551,7 +558,7 @@ class Reconfiguration:
                 self._raft.has_news = True
 
     def advance_transfer(self, progress: dict[str, Progress]) -> None:
-        """Let the chosen server campaign, once it has the whole log."""
+        """Send TimeoutNow to the target of the leadership transfer, once that server has the whole log."""
         raft, server_id = self._raft, self.transfer_to
         if server_id is None or self._is_timeout_now_sent:
             return

@@ -20,18 +20,20 @@ _EPOCH = re.compile(r"(.*)\.(\d+)\.[0-9a-f]{8}", re.DOTALL)
 
 @lru_cache(maxsize=64)
 def _parsed(cluster_id: str) -> re.Match[str] | None:
-    """Return the parts of an id with an epoch, or None. Cached, since a server asks in each of its turns."""
+    """Split a cluster id of the form `NAME.NUMBER.SUFFIX`, or return None. Cached, since each reactor turn needs it."""
     return _EPOCH.fullmatch(cluster_id)
 
 
 def name_of(cluster_id: str) -> str:
-    """Return the part of an id that recoveries keep."""
+    """Return the NAME of a cluster id `NAME.NUMBER.SUFFIX`. It stays the same when the cluster is recovered."""
     found = _parsed(cluster_id)
     return found[1] if found else cluster_id
 
 
 def has_epoch(cluster_id: str) -> bool:
-    """Return whether the id has an epoch, and not only a name."""
+    """
+    Return whether a cluster id has the full form `NAME.NUMBER.SUFFIX`. Before release 0.3, it could be NAME alone.
+    """
     return _parsed(cluster_id) is not None
 
 
@@ -42,7 +44,7 @@ def recoveries(cluster_id: str) -> int:
 
 
 def of_directories(incarnations: Iterable[tuple[str, int]]) -> str:
-    """Return the id of the cluster whose first entry has these pairs of server id and data directory id."""
+    """Derive a new cluster's id from its initial members, given as pairs of server id and data directory id."""
     text = "\n".join(f"{server_id} {incarnation}" for server_id, incarnation in sorted(incarnations))
     digest = hashlib.blake2b(text.encode(), digest_size=20).hexdigest()
     return f"{digest[:32]}.0.{digest[32:]}"
@@ -64,7 +66,7 @@ def next_epoch(cluster_id: str, random_bits: int) -> str:
 
 
 def may_be_one(cluster_id: str, other_id: str) -> bool:
-    """Return whether two ids can mean the same cluster. An empty id can mean any, and a name any of its epochs."""
+    """Return whether two ids can mean the same cluster. An empty id matches any, and a bare NAME any `NAME.*`."""
     if not cluster_id or not other_id:
         return True
     if has_epoch(cluster_id) and has_epoch(other_id):

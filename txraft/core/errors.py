@@ -14,7 +14,7 @@ class TwoHistories(InvariantBroken):
 
 
 CommittedConflict = TwoHistories
-"""An earlier name."""
+"""The earlier name of `TwoHistories`."""
 
 
 class InvalidMessage(Exception):

@@ -59,7 +59,7 @@ class Follower(Role):
         self._quiet_ticks = raft.settings.heartbeat_ticks
         """Ticks since the last answer has left."""
         self._is_hurried = False
-        """Whether `timeout_ticks` is this server's turn to replace a crashed leader."""
+        """Whether `timeout_ticks` is the short delay after a leader's crash. See `replace_leader`."""
 
     def tick(self) -> None:
         raft = self.raft
@@ -80,7 +80,9 @@ class Follower(Role):
             self._ask_who_leads()
 
     def _round_trip_us(self) -> int:
-        """Return the distance to the leader, or to the servers that may elect one."""
+        """
+        Return the round trip that scales the election timeout: to the leader, or else to those that may elect one.
+        """
         raft, liveness = self.raft, self.raft.liveness
         if self.leader_id is not None:
             return liveness.to(self.leader_id)
@@ -92,7 +94,11 @@ class Follower(Role):
         self.answer_soon()
 
     def arriving(self, sender: str) -> None:
-        """Restart the election timer, and answer in place of the heartbeats that wait behind the leader's message."""
+        """
+        Keep both sides from timing out while a long message from the leader is still arriving.
+
+        Heartbeats queue behind that message. So restart the election timer, and answer as if one had arrived.
+        """
         raft = self.raft
         if sender != self.leader_id or self.silence.applied_index is None:
             return
@@ -102,7 +108,7 @@ class Follower(Role):
             self._answer(sender, self._match_index, is_receiving=True)
 
     def replace_leader(self, leader_id: str) -> None:
-        """Forget a leader that has crashed, and campaign when it is this server's turn."""
+        """Forget a leader that has crashed, and campaign early. Voters start in the order of their ids."""
         raft = self.raft
         if not raft.membership.is_voter(raft.server_id):
             return
@@ -116,7 +122,9 @@ class Follower(Role):
             waiting.timeout_ticks, waiting._is_hurried = delay_ticks, True
 
     def on_pre_vote(self, sender: str, message: PreVote) -> None:
-        """Answer. A leader that asks has stepped down, so nothing excuses its silence any more."""
+        """
+        Answer a pre-vote. If our own leader sent it, that server has stepped down, so stop tolerating its silence.
+        """
         if sender == self.leader_id and message.term > self.raft.term:
             self.silence.applied_index = None
         super().on_pre_vote(sender, message)
@@ -127,7 +135,7 @@ class Follower(Role):
     @property
     def _is_needed(self) -> bool:
         """
-        Whether this server is a learner in its own log, and may still be the only one that can be elected.
+        Whether this server must campaign although its log calls it a learner, since no other may be able to win.
 
         Others may count on its vote, because they have an older change that made it a voter. Their logs are shorter, so
         it has to refuse. Its own vote doesn't count.
@@ -154,7 +162,7 @@ class Follower(Role):
             raft.send(server_id, pre_vote(raft, server_id))
 
     def on_pre_vote_response(self, sender: str, message: PreVoteResponse) -> None:
-        """Record the refusal, which may name a leader."""
+        """Record why a peer has refused this server's pre-vote, since the refusal may name the leader."""
         self.refusals.pop(sender, None)
         if message.refusal is not None:
             self.refusals[sender] = message.refusal
@@ -203,7 +211,7 @@ class Follower(Role):
         self._must_answer |= not changed and not is_notice
 
     def prove(self, index: int) -> None:
-        """Note, and tell the leader, that the logs are equal up to `index`, where an installed snapshot ends."""
+        """Acknowledge an installed snapshot: tell the leader that both logs match up to `index`, where it ends."""
         self.proved_index = max(self.proved_index, index)
         self.answer_soon()
 

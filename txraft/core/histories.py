@@ -20,7 +20,11 @@ if TYPE_CHECKING:
 
 
 def compare_terms(raft: Raft, message: AppendEntries) -> None:
-    """Compare what needs no common entry. The leader's log may end before this one begins, or begin after its end."""
+    """
+    Raise `TwoHistories` if an AppendEntries contradicts a committed entry's term, or shows two leaders in a term.
+
+    This needs no common entry: the leader's log may end before this log begins, or begin after its end.
+    """
     entries = message.entries
     if message.prev_log_index <= raft.commit_index:
         _compare_term(raft, message.prev_log_index, message.prev_log_term)
@@ -32,13 +36,13 @@ def compare_terms(raft: Raft, message: AppendEntries) -> None:
 
 
 def compare_checksum(raft: Raft, index: int, checksum: int) -> None:
-    """Compare the logs up to `index`, where both have an entry of the same term."""
+    """Raise `TwoHistories` if the leader's log checksum at `index` differs from ours, although the terms match."""
     if checksum and _differ(raft.log.checksum(index), checksum):
         raise TwoHistories(f"the entries up to {index} have the same terms on both servers, but other contents")
 
 
 def compare_snapshot(raft: Raft, snapshot: SnapshotMeta) -> None:
-    """Compare the log with a leader's snapshot, before that replaces anything."""
+    """Raise `TwoHistories` if a leader's snapshot contradicts this log. Call this before installing the snapshot."""
     marks = snapshot.marks()
     _compare_term(raft, snapshot.last_index, snapshot.last_term)
     own_starts = {start.term: start for start in raft.log.chain.term_starts}
@@ -53,7 +57,9 @@ def compare_snapshot(raft: Raft, snapshot: SnapshotMeta) -> None:
 
 
 def _compare_term(raft: Raft, index: int, term: int) -> None:
-    """Check that a log with this entry can have all entries that are committed here. Terms never decrease in a log."""
+    """
+    Raise `TwoHistories` if a leader with this entry must lack one that is committed here, since terms never decrease.
+    """
     log = raft.log
     nearest = min(max(index, log.base_index), raft.commit_index)
     own = log.term(nearest) or 0

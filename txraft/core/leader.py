@@ -36,17 +36,20 @@ if TYPE_CHECKING:
     from txraft.core.raft import Raft
 
 LONG_MESSAGE_BYTES = 1 << 13
-"""A longer message may not leave at once. Then its commit index would wait until this server has applied entries."""
+"""
+Before a message longer than this, the leader sends a new commit index separately. The long message may not leave at
+once, and would then hold that index back until this server has applied the entries.
+"""
 
 OVERLAP_US = 1000
-"""From this round trip to the quorum on, reads don't wait for the previous round. Nearer, that wait saves more work."""
+"""Rounds of reads overlap if the round trip to the quorum is at least this long. Below it, batching saves more work."""
 
 
 class Leader(Role):
     """
     The leader of one term.
 
-    `uncommitted_bytes` is the size of all entries that aren't committed, with the room that `reserve` has set aside.
+    `uncommitted_bytes` is the size of all entries that aren't committed, with the space that `reserve` has set aside.
     """
 
     name: ClassVar[str] = "leader"
@@ -81,7 +84,7 @@ class Leader(Role):
         self._ticked_index = 0
         """The commit index at the last tick."""
         self._urgent_index = 0
-        """The commit of later entries needs no message of its own to a patient peer. See `propose`."""
+        """Commits up to this index are announced at once, even to peers that accept late commits. See `propose`."""
         self._quick: Sequence[str] = ()
         """The peers that confirmed the last round first, if that was since the last tick. See `_begin_round`."""
         self._prepared: dict[tuple[int, int], AppendEntries] = {}
@@ -96,27 +99,29 @@ class Leader(Role):
         self.reconfiguration.leadership_began(self.progress)
 
     def _begins_chain(self) -> bool:
-        """Return whether the chain of checksums begins with this term. It begins anew when a recovery ends the log."""
+        """Return whether this leader's first no-op starts the log's checksums. They start anew after a recovery."""
         raft = self.raft
         is_recovered = raft.memberships.at(raft.log.last_index - 1).cluster_id != raft.membership.cluster_id
         return raft.all_know_checksums and (is_recovered or not raft.log.chain.last)
 
     def begin_elapsed_time(self) -> None:
-        """Begin to count `Raft.elapsed_ms`, unless a leader has done so."""
+        """Start the cluster's replicated clock, `Raft.elapsed_ms`, unless an earlier leader has started it."""
         self.raft.elapsed_ms = self.raft.elapsed_ms or 1
 
     @property
     def may_append(self) -> bool:
         """
-        Whether this leader may append entries that can wait. During a transfer it may not, because the successor must
-        catch up with the end of the log (thesis §3.10).
+        Whether this leader may append ordinary entries. During a leadership transfer it may not, because the successor
+        must catch up with the end of the log (thesis §3.10).
 
         Only the steps of a membership change in progress, and new data directory ids, are appended regardless.
         """
         return self.reconfiguration.transfer_to is None
 
     def append_time(self) -> None:
-        """Append an entry that only tells the time, unless this leader takes no commands now."""
+        """
+        Append a no-op whose time stamp advances the state machine's clock, unless this leader refuses commands now.
+        """
         if self.raft.has_room and self.may_append:
             with suppress(UncommittedFull):
                 self.reserve(0, 1)
@@ -127,12 +132,16 @@ class Leader(Role):
         self.append_unreserved(EntryKind.CONFIGURATION, membership.encode())
 
     def append_unreserved(self, kind: EntryKind, data: bytes) -> None:
-        """Append an entry for which `reserve` was not called. It counts as uncommitted like any other."""
+        """
+        Append an internal entry even if `max_uncommitted_bytes` is reached. Its size still counts towards that limit.
+        """
         self.uncommitted_bytes += ENTRY_OVERHEAD_BYTES + len(data)
         self.propose([data], kind)
 
     def membership_changed(self) -> None:
-        """Adapt to a new active membership."""
+        """
+        Update the peers to replicate to, and the lowest index for reads, after a configuration entry was appended.
+        """
         # Followers of 0.5 that missed two changes have a quorum that needn't meet ours. What they share is committed.
         self.reads.min_index = max(self.reads.min_index, self.raft.commit_index)
         self.reconfiguration.membership_changed(self.progress)
@@ -210,7 +219,11 @@ class Leader(Role):
         self.send_heartbeat()
 
     def arriving(self, sender: str) -> None:
-        """Count the bytes only if an answer is overdue. A peer whose disk hangs may send long messages, too."""
+        """
+        Count a partly received message as a sign of life from a peer, but only if the peer's answer is overdue.
+
+        Otherwise a peer whose disk hangs could look healthy, since it may send long messages, too.
+        """
         progress = self.progress.get(sender)
         if progress and progress.has_answered and progress.silence.ticks > self.raft.settings.heartbeat_ticks:
             progress.delayed()
@@ -237,7 +250,7 @@ class Leader(Role):
 
     def reserve(self, size: int, count: int) -> None:
         """
-        Reserve room for `count` commands, `size` bytes in total. Pass these commands to `propose` next.
+        Reserve space for `count` commands, `size` bytes in total. Pass these commands to `propose` next.
 
         If nothing is uncommitted, any size is accepted. Otherwise a very long command could never be proposed.
 
@@ -251,10 +264,11 @@ class Leader(Role):
 
     def propose(self, commands: Sequence[bytes], kind: EntryKind = EntryKind.COMMAND, is_quick: bool = False) -> int:
         """
-        Append commands for which `reserve` has made room. Return the index of the first one.
+        Append commands to the log, after `reserve` has accepted them. Return the index of the first one.
 
-        :param is_quick: applying them can't take long, and no follower has proposed them. A patient follower then
-            learns of their commit with the next message, or within two ticks. So a single write wakes it only once.
+        :param is_quick: applying them can't take long, and no follower has proposed them. A follower with
+            `Hints.accepts_late_commits` then learns of their commit with the next message, or within two ticks. So a
+            single write wakes that follower only once.
         """
         raft = self.raft
         if not is_quick:
@@ -262,7 +276,7 @@ class Leader(Role):
         return raft.append(kind, commands)
 
     def on_pre_vote(self, sender: str, message: PreVote) -> None:
-        """Answer, and replicate to a server that has missed its removal, so that it learns of it."""
+        """Answer a pre-vote. If the sender was removed and doesn't know, replicate to it so that it finds out."""
         super().on_pre_vote(sender, message)
         if sender not in self.progress:
             self.reconfiguration.replicate_to_removed(sender, self.progress)
@@ -311,7 +325,7 @@ class Leader(Role):
         )
 
     def durable_advanced(self) -> None:
-        """Commit what a quorum has now. Mostly the peers have yet to answer, and then there is nothing to do."""
+        """Try to commit, since more of the leader's own log is durable. Usually the peers have yet to answer."""
         raft = self.raft
         self._advance_commit()
         raft.has_news |= raft.applied_index < raft.commit_index or raft.log.written_index < raft.log.last_index
@@ -389,7 +403,7 @@ class Leader(Role):
 
     def confirm_read_now(self, lease_clock_ms: float) -> bool:
         """
-        Return whether the lease confirms a read at the commit index, and there is nothing to send for it.
+        Return whether a read may be answered at the commit index at once: the lease is valid, and needs no renewal.
 
         `lease_clock_ms` is the present time of the lease's clock. After False, use `Raft.request_read`.
         """
@@ -400,7 +414,7 @@ class Leader(Role):
 
     def _begin_round(self) -> Sequence[str]:
         """
-        Begin to confirm the waiting reads. Return the peers to ask, unless a heartbeat asks all.
+        Begin a ReadIndex round for the waiting reads. Return the peers to ask; empty if a heartbeat asks all.
 
         The first round after a tick asks all. Later ones only ask the quorum that was quickest, which
         spares the other servers. If one of that quorum doesn't answer, the next tick asks the rest.

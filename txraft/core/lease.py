@@ -32,7 +32,7 @@ How many leases a new leader waits. By default, chrony slews a clock by up to a 
 
 class Lease:
     """
-    The lease of one leader, and its wait for the end of its predecessor's.
+    Lets a leader answer reads without asking a quorum, and delays its first commit until earlier leases expire.
 
     :ivar holds_commits: whether an earlier leader may still answer reads, so that this one must commit nothing.
     :ivar reads: the ids of the new reads that the lease may confirm.
@@ -52,7 +52,7 @@ class Lease:
 
     def end_wait(self) -> bool:
         """
-        Let the leader commit if it has waited long enough, and return whether it has.
+        Allow this new leader to commit if its predecessor's lease must have expired. Return whether that is so.
 
         The wait begins at the first call, since `Raft.lease_clock_ms` may have been read before the election.
         """
@@ -63,14 +63,16 @@ class Lease:
         return not self.holds_commits
 
     def begin_round(self, number: int) -> None:
-        """Record that the messages of a round are about to leave."""
+        """
+        Record when a round of heartbeats is sent. If a quorum confirms the round, the lease counts from this time.
+        """
         self._began_ms = now_ms = self._raft.lease_clock_ms
         while self.rounds and self.rounds[0][1] + self._raft.memberships.current.read_lease_ms <= now_ms:
             self.rounds.popleft()
         self.rounds.append((number, now_ms))
 
     def confirm(self, number: int) -> None:
-        """Record that a quorum has confirmed this round, and so all earlier ones."""
+        """Renew the lease, since a quorum has answered this round of heartbeats, and so all earlier rounds."""
         while self.rounds and self.rounds[0][0] <= number:
             _, self._confirmed_ms = self.rounds.popleft()
 

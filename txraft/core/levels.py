@@ -34,7 +34,7 @@ CURRENT = max(Level)
 
 
 def stated_level(number: int, knows_users: bool) -> Level:
-    """Return the level of a peer. Releases before 0.3 state no number, and a later release knows all that we know."""
+    """Return a peer's feature level from its handshake, at most our own. Releases before 0.3 state no number."""
     if number:
         return Level(min(number, CURRENT))
     return Level.V0_2 if knows_users else Level.V0_1

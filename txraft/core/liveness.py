@@ -5,7 +5,7 @@ The paper has one rule: a server that is silent for an election timeout has fail
 
 - **Distance.** A timeout is at least several round trips long. The timers for a distant peer skip ticks (`counts`), so
   each one stretches alike, and those for near peers stay as configured.
-- **Bytes.** On a thin line, heartbeats queue behind a long message. So its bytes restart the timer (`Raft.arriving`),
+- **Bytes.** On a slow link, heartbeats queue behind a long message. So its bytes restart the timer (`Raft.arriving`),
   and a follower tells its leader that they arrive.
 - **Slow commands.** A server that applies a command sends nothing. An election would gain nothing, since the next
   leader has to apply it, too. So silence is excused while the peer has yet to apply what was slow here (`excuses`).
@@ -29,10 +29,10 @@ if TYPE_CHECKING:
     from txraft.core.raft import RaftSettings
 
 SLOW_FACTOR = 2
-"""A server waits this many times as long as it was busy. The others may be slower, or begin when it has finished."""
+"""After a slow command, peers may be silent this many times as long as it took here. They may be slower or later."""
 
 MAX_SLOW_TIMEOUTS = 100
-"""It waits at most this many election timeouts. Its own process may have been suspended in a quick command."""
+"""The limit for a peer's excused silence, in election timeouts. A suspended process makes a quick command look slow."""
 
 STAGGER_TICKS = 3
 """After a leader's crash, each follower gives the one before it this long to ask for its pre-vote."""
@@ -40,10 +40,10 @@ STAGGER_TICKS = 3
 
 def shortest_timeout_ms(round_trip_ms: float) -> float:
     """
-    Return the floor for `min_election_timeout` at this distance.
+    Return the lower bound for `min_election_timeout` on a link with this round trip time.
 
     Between regions, packets get lost. TCP needs 600 ms and three round trips to repeat one twice. Below 30 ms, the
-    floor falls quickly, so that the default holds within a region.
+    bound falls quickly, so that the default holds within a region.
     """
     return min(600 + 3 * round_trip_ms, 35 * (round_trip_ms - 10))
 
@@ -51,7 +51,9 @@ def shortest_timeout_ms(round_trip_ms: float) -> float:
 @dataclass(slots=True)
 class Silence:
     """
-    What has happened since a peer's last whole message. Neither bytes nor distance change that.
+    Measures how long a peer has sent no complete message, to decide whether a slow command explains that.
+
+    Unlike the election timer, this ignores partly received messages and the round trip time.
 
     :ivar ticks: how many ticks have passed.
     :ivar busy_ticks: how long slow commands have taken here. `ticks` doesn't count that time.
@@ -63,13 +65,13 @@ class Silence:
     applied_index: int | None = None
 
     def end(self, applied_index: int) -> None:
-        """Note a whole message."""
+        """Reset the peer's idle time, since a complete message has arrived. The peer has applied `applied_index`."""
         self.ticks, self.busy_ticks, self.applied_index = 0, 0, applied_index
 
 
 class Liveness:
     """
-    What one server knows about the silence of its peers, in any role.
+    A server's failure detector: adapts its timeouts to distant peers, slow commands and a crashed leader.
 
     :ivar round_trips_us: in microseconds, by server id. A peer that wasn't measured counts as near.
     :ivar connects_us: how long TCP needed to connect to a peer that wasn't measured yet, by server id.
@@ -88,7 +90,7 @@ class Liveness:
         """Index and ticks of each slow entry that was slower than all later ones, by index."""
 
     def tick(self) -> None:
-        """Call this before the role's timers advance."""
+        """Count a tick, and forget a leader's crash after an election timeout. Call this before the role's `tick`."""
         self._ticks += 1
         if self.lost_leader is not None and self.counts(self.to(self.lost_leader)):
             self._lost_ticks += 1
@@ -115,9 +117,10 @@ class Liveness:
 
     def to_new(self, server_id: str) -> int:
         """
-        Like `to`, for a new server. Its handshakes take about ten round trips, and only then can it be measured.
+        Estimate the round trip to a server that is being added, in microseconds.
 
-        Until then, it counts as the farthest peer, or as farther if TCP needed longer to connect to it.
+        It can be measured only after the handshakes, which take about ten round trips. Until then, the server counts as
+        the farthest peer, or as farther if TCP needed longer to connect to it.
         """
         return self.to(server_id) or max(self.to_all(self.round_trips_us), self.connects_us.get(server_id, 0))
 
@@ -130,7 +133,7 @@ class Liveness:
         return -committed_index(membership, lambda voter: -self.to(voter))
 
     def stretch(self, round_trip_us: int) -> float:
-        """Return how many times longer than configured the timeouts are at this distance; at least 1."""
+        """Return the factor by which timeouts are extended for a peer with this round trip time; at least 1."""
         configured_ms = self._settings.min_election_ticks * self._settings.tick_ms
         return max(1.0, shortest_timeout_ms(round_trip_us / 1000) / configured_ms)
 
@@ -140,7 +143,9 @@ class Liveness:
         return ticks * self._settings.tick_ms / 1000
 
     def counts(self, round_trip_us: int) -> bool:
-        """Return whether the timers for a peer at this distance count the present tick."""
+        """
+        Return whether a peer's timers advance at this tick. They skip ticks for a distant peer, to time out later.
+        """
         stretch = self.stretch(round_trip_us)
         return self._ticks // stretch > (self._ticks - 1) // stretch
 
@@ -151,7 +156,7 @@ class Liveness:
         self._slow = [*(each for each in self._slow if each[0] < index and each[1] > ticks), (index, ticks)]
 
     def patience_ticks(self, busy_ticks: int) -> int:
-        """Return how long to wait for the others after a command that took this long here."""
+        """Return how long peers may stay silent while they apply a command that took `busy_ticks` on this server."""
         return min(SLOW_FACTOR * busy_ticks, MAX_SLOW_TIMEOUTS * self._settings.max_election_ticks)
 
     def excuses(self, silence: Silence) -> bool:
@@ -177,5 +182,7 @@ class Liveness:
         return min(STAGGER_TICKS * earlier, self._settings.max_election_ticks)
 
     def goes_first(self, one_id: str, other_id: str) -> bool:
-        """Return whether a leader has just crashed, and the first server's turn to replace it is the earlier one."""
+        """
+        Return whether a leader has just crashed, and `one_id` is to campaign before `other_id`. Lower ids go first.
+        """
         return self.lost_leader not in (None, one_id) and one_id < other_id

@@ -85,7 +85,7 @@ class EntryRun:
         return self.having(self.first_index, self.commands[: index - self.first_index])
 
     def having(self, first_index: int, commands: list[bytes], kind: EntryKind | None = None) -> EntryRun:
-        """Return a run with the term and the times of this one. `kind` is None: with its kind, too."""
+        """Return a run of other commands with this run's term and times, and with its kind unless `kind` is given."""
         return EntryRun(
             first_index, self.term, self.kind if kind is None else kind, self.time_ms, commands, self.elapsed_ms
         )
@@ -137,7 +137,7 @@ _SCANNED_ENTRIES = 256
 
 class Log:
     """
-    The entries after `base_index`. Entries up to there are only in a snapshot; 0 if there are none.
+    The Raft log in memory: the entries after `base_index`. Earlier entries are only in a snapshot; 0 if there are none.
 
     Entries up to `written_index` were handed to the disk (see `take_unwritten`). Those up to `durable_index` are on it
     (see `made_durable`).
@@ -149,7 +149,7 @@ class Log:
         self.base_index = base_index
         self.base_term = base_term
         self._base: _Stamp = (base_term, 0, base_time_ms, base_elapsed_ms)
-        """That of the entry at `base_index`. Its kind doesn't count."""
+        """The stamp of the entry at `base_index`. Its kind doesn't count."""
         self.last_index = base_index
         self.durable_index = base_index
         self.written_index = base_index
@@ -201,7 +201,7 @@ class Log:
         return self._stamp_at(index)[_TIME_MS]
 
     def elapsed_ms(self, index: int) -> int:
-        """Return the cluster's elapsed time when the entry at `index` was appended. The same as for `time_ms` holds."""
+        """Return the cluster's elapsed time at the entry `index`, which must be in the log or at `base_index`."""
         return self._stamp_at(index)[_ELAPSED_MS]
 
     def kind(self, index: int) -> EntryKind:
@@ -234,7 +234,7 @@ class Log:
         return checksum
 
     def chain_state(self, index: int) -> bytes:
-        """Return what a snapshot that ends at `index` keeps of the chain; empty if the chain hasn't begun there."""
+        """Return the log checksums to store in a snapshot that ends at `index`; empty if they hadn't begun there."""
         checksum, term = self.checksum(index), self.term(index) or 0
         return encode_marks([*self.chain.starts_up_to(index), Mark(index, term, checksum)]) if checksum else b""
 
@@ -452,7 +452,9 @@ class Log:
         return bisect_right(list(accumulate(map(ENTRY_OVERHEAD_BYTES.__add__, lengths))), max_bytes)
 
     def weight(self, entries: LogSlice) -> int:
-        """Return the size that counts for a message with these entries of this log."""
+        """
+        Return the size of these entries for flow control: their bytes, plus an overhead per entry and further run.
+        """
         if self._cached_slice is not None and self._cached_slice[0] is entries:
             return self._cached_slice[1]
         more_runs = max(0, len(entries.runs) - 1)
@@ -482,7 +484,9 @@ class Log:
         return runs
 
     def scan(self, first_index: int, stop_index: int) -> Iterator[EntryRun]:
-        """Like `runs`, with only a few of them in memory at a time. The log must not change meanwhile."""
+        """
+        Yield the entries `[first_index, stop_index)` in small batches, to save memory. Don't change the log meanwhile.
+        """
         for index in range(first_index, stop_index, _SCANNED_ENTRIES):
             yield from self.runs(index, min(index + _SCANNED_ENTRIES, stop_index))
 
@@ -519,7 +523,7 @@ class Log:
         return list(entries.runs)
 
     def not_written(self) -> None:
-        """Record that the disk had no room for the entries of the last `take_unwritten`."""
+        """Mark the entries of the last `take_unwritten` as unwritten again, since the disk was full."""
         self.written_index = self.durable_index
 
     def made_durable(self, last_index: int, last_term: int) -> None:

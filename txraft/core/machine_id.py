@@ -33,7 +33,7 @@ def machine_version(machine: str) -> int:
 
 def is_other_machine(machine: str, other: str) -> bool:
     """
-    Return whether data of one state machine must not get to the other.
+    Return whether two ids name different state machines, so that neither may load the other's data.
 
     An empty id can mean any machine. Versions don't matter, as a cluster has two of them during an upgrade.
     """
@@ -42,7 +42,7 @@ def is_other_machine(machine: str, other: str) -> bool:
 
 def label(membership: bytes, machine: str) -> bytes:
     """
-    Return the encoded membership of a snapshot with the id of the snapshot's state machine.
+    Add the state machine's id to a snapshot's encoded membership, so that another machine can refuse the snapshot.
 
     The id is among the addresses, as that of a server called "state machine". Earlier versions of txraft ignore it
     there, so they can still receive the snapshot. They refuse any other addition.
@@ -55,7 +55,7 @@ def label(membership: bytes, machine: str) -> bytes:
 
 
 def split_label(labelled: bytes) -> tuple[bytes, str]:
-    """Return the arguments of `label` for its result. Bytes that aren't a membership are returned as they are."""
+    """Undo `label`: return the encoded membership and the state machine's id. Other bytes return unchanged, with ""."""
     if _LABEL.encode() not in labelled:
         return labelled, ""
     try:

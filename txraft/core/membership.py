@@ -175,11 +175,11 @@ class MembershipHistory:
         return next(filter(None, self._indexes), 0)
 
     def index_at(self, index: int) -> int:
-        """Return the index of the entry that holds `at(index)`."""
+        """Return the index of the configuration entry that was active at `index`."""
         return self._indexes[max(0, bisect_right(self._indexes, index) - 1)]
 
     def since(self, index: int) -> list[Membership]:
-        """Return `at(index)` and all memberships after it."""
+        """Return the membership that was active at `index`, and all later ones."""
         return self._memberships[max(0, bisect_right(self._indexes, index) - 1) :]
 
     def append(self, index: int, membership: Membership) -> None:
@@ -191,7 +191,7 @@ class MembershipHistory:
         self.has_had_lease |= membership.read_lease_ms > 0
 
     def compact(self, index: int) -> None:
-        """Drop the memberships before `at(index)`."""
+        """Drop the memberships that are older than the one active at `index`."""
         gone = bisect_right(self._indexes, index) - 1
         if gone > 0:
             del self._indexes[:gone], self._memberships[:gone]

@@ -66,6 +66,8 @@ class Refusal:
 @dataclass(slots=True)
 class PreVoteResponse:
     """
+    Tell a pre-candidate whether it would get this server's vote.
+
     If `granted`, `term` is the request's term, otherwise the responder's current one. `round` is the request's.
 
     `refusal` is None if granted, or if only the request's term was too low.
@@ -80,9 +82,10 @@ class PreVoteResponse:
 @dataclass(slots=True)
 class RequestVote:
     """
-    Paper, Figure 2. `told_by_leader`: the leader is transferring its leadership to the sender.
+    Ask for the receiver's vote in `term`. Paper, Figure 2.
 
-    Then servers that still hear the leader may vote, too. Thesis §4.2.3.
+    `told_by_leader`: the leader is transferring its leadership to the sender. Then servers that still hear the leader
+    may vote, too. Thesis §4.2.3.
 
     `voter_incarnation` is the data directory that the sender's log names for the receiver; 0 if it names none.
     """
@@ -96,7 +99,7 @@ class RequestVote:
 
 @dataclass(slots=True)
 class RequestVoteResponse:
-    """Paper, Figure 2. `refusal` is None if granted, or if only the request's term was too low."""
+    """Grant or refuse a vote (paper, Figure 2). `refusal` is None if granted, or if only the term was too low."""
 
     term: int
     granted: bool
@@ -106,7 +109,8 @@ class RequestVoteResponse:
 @dataclass(slots=True)
 class AppendEntries:
     """
-    Paper, Figure 2. A heartbeat has no entries. `round` is the newest one of the leader's `ReadQueue`.
+    Replicate entries to a follower (paper, Figure 2). A heartbeat has no entries. `round` is the leader's newest
+    ReadIndex round, see `ReadQueue`.
 
     `silent_voters` are those that the leader hasn't heard for an election timeout.
     `checksum` is the leader's `Log.checksum` at the end of `entries`, and `term_checksum` the one at the first entry of
@@ -141,13 +145,16 @@ class Readiness(IntEnum):
 @dataclass(slots=True)
 class AppendEntriesResponse:
     """
+    Acknowledge or refuse the leader's entries.
+
     The follower's log is durable and equal to the leader's up to `match_index`; 0 if nothing is known to be.
 
     `refused`: the follower lacks the entry at the request's `prev_log_index`, which is repeated here. Then the logs
     differ after `hint_index`, where the follower's entry has the term `hint_term`. Paper §5.3, last part.
 
-    `lacks_room`: the follower would refuse commands if it led. So a leader without room doesn't hand over to it.
-    `apply_ns`, `readiness`, `priority`, `shared_index` and `is_patient` are those of the follower's `Raft`.
+    `lacks_room`: the follower would refuse commands if it led. So the leader doesn't choose it as a successor.
+    `apply_ns`, `readiness`, `priority` and `is_patient` (`accepts_late_commits`) are the follower's `Hints`.
+    `shared_index` is its `Raft.shared_index`.
     `unapplied` is how many entries up to `match_index` the follower has yet to apply. `is_receiving`: this answers no
     message, but the bytes of an unfinished one. See `txraft.core.liveness` for both.
     """
@@ -213,7 +220,7 @@ class ProposeOutcome(IntEnum):
 @dataclass(slots=True)
 class Proposed:
     """
-    Answer a `Propose`, whose `term`, `stream` and `id` are repeated.
+    Tell a follower what became of the commands that it forwarded. `term`, `stream` and `id` repeat its `Propose`.
 
     APPENDED: the commands are in the log from `first_index` on, with `term`. OVERLOADED: the key `bound` in raft.conf
     has the value `limit`.
@@ -244,7 +251,7 @@ class ReadIndex:
 
 @dataclass(slots=True)
 class ReadIndexResponse:
-    """The reads can be answered from a state machine that has applied `index`. Thesis §6.4."""
+    """Tell a follower that it may answer its reads once its state machine has applied `index`. Thesis §6.4."""
 
     term: int
     stream: int

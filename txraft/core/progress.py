@@ -34,7 +34,7 @@ PROBE, REPLICATE = ReplicationState.PROBE, ReplicationState.REPLICATE
 @dataclass(slots=True, eq=False)
 class Progress:
     """
-    One peer of a leader. Paper, Figure 2: matchIndex and nextIndex.
+    What a leader knows about one peer's log, like etcd's `Progress`. Paper, Figure 2: matchIndex and nextIndex.
 
     The peer has all entries up to `match_index` on disk. `match_index` never decreases. `next_index` is the next entry
     to send, and always greater than `match_index`.
@@ -53,7 +53,7 @@ class Progress:
     told_commit: int = 0
     """The commit index in the last message to the peer."""
     accepts_late_commits: bool = False
-    """See `Raft.is_patient`, by the peer's last answer."""
+    """See `Hints.accepts_late_commits`, by the peer's last answer."""
     has_answered: bool = False
     """Whether the peer has answered in this term. If so, the term is durable there."""
     lacks_room: bool = False
@@ -63,7 +63,7 @@ class Progress:
     readiness: int = Readiness.UNKNOWN
     """Whether the peer could take over, by its last answer."""
     priority: int = DEFAULT_PRIORITY
-    """The peer's claim to lead, by its last answer; the default if the peer doesn't say."""
+    """The peer's priority as a successor, by its last answer; the default if the peer doesn't say."""
     silent_ticks: int = 0
     """The timer since the peer's last bytes, or since the leadership began. See `Liveness.counts`."""
     silence: Silence = field(default_factory=Silence)
@@ -79,13 +79,15 @@ class Progress:
     _in_flight: deque[tuple[int, int]] = field(default_factory=deque)
 
     def heard(self, round_: int) -> None:
-        """Note an answer, which confirms `round_`."""
+        """Reset the peer's idle timer, since it has answered. The answer confirms the ReadIndex round `round_`."""
         self.has_answered = True
         self.silent_ticks = 0
         self.confirmed_round = max(self.confirmed_round, round_)
 
     def delayed(self) -> None:
-        """Record that a long message is on its way, to the peer or from it. The wait for an answer is the network's."""
+        """
+        Keep the peer from counting as silent or stalled while a long message, to it or from it, occupies the link.
+        """
         self.stalled_ticks, self.silent_ticks = max(0, self.stalled_ticks - self.silent_ticks), 0
 
     def matched(self, match_index: int, is_accepted: bool) -> bool:
@@ -130,7 +132,9 @@ class Progress:
         return self.state is PROBE and self.probe_age_ticks is None
 
     def sent(self, last_index: int, size: int) -> None:
-        """Note a request with `size` bytes of entries up to `last_index`. A heartbeat has no entries."""
+        """
+        Record an AppendEntries as in flight, with `size` bytes of entries up to `last_index`. A heartbeat has none.
+        """
         if self.state is PROBE:
             self.probe_age_ticks = 0
         elif self.state is REPLICATE and last_index >= self.next_index:
@@ -140,7 +144,8 @@ class Progress:
 
     def refused(self, prev_log_index: int, agree_index: int) -> None:
         """
-        Go back, since the peer lacks the entry at `prev_log_index`. The logs agree at most up to `agree_index`.
+        Lower `next_index` and probe again, since the peer lacks the entry at `prev_log_index`. The logs agree at most
+        up to `agree_index`.
 
         A late refusal of an older request changes nothing.
         """

@@ -22,7 +22,7 @@ class VoteResult(Enum):
 
 def committed_index(membership: Membership, reached: Callable[[str], int]) -> int:
     """
-    Return the highest number that a quorum has reached; 0 without voters.
+    Return the highest log index, or ReadIndex round, that a quorum has reached; 0 without voters.
 
     `reached` returns a voter's number by its server id: its match index, or the last round that it has confirmed.
     """

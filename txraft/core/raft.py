@@ -52,7 +52,7 @@ class RaftSettings:
     log_keep_entries: int = 0
     """How many entries to keep when compacting the log, for followers that are a little behind."""
     max_kept_bytes: int = 64 << 20
-    """The most that these entries may take."""
+    """The size limit for the entries that `log_keep_entries` keeps."""
     max_held_bytes: int = 256 << 20
     """The most of the log that is kept for servers that are receiving a snapshot."""
     max_dropped_entries: int = 100_000
@@ -68,14 +68,15 @@ class RaftSettings:
 
     @property
     def stalled_disk_ticks(self) -> int:
-        """A leader steps down if one write takes this long. A server with a faster disk can lead better."""
+        """How long one write may take before a leader steps down, so that a server with a faster disk can lead."""
         return 4 * self.max_election_ticks
 
 
 @dataclass(slots=True)
 class Persist:
     """
-    One write: first `hard_state`, unless it is None, and then `runs`. Call `Raft.persisted` when all of it is durable.
+    One disk write for the owner to do: first `hard_state`, unless it is None, and then the entries in `runs`. Call
+    `Raft.persisted` when all of it is durable.
 
     `last_index` and `last_term` are where the log on disk ends after the write. `commit_index` is from when the write
     began. It is written with the runs for tools that read the disk. Raft doesn't need it there.
@@ -91,7 +92,7 @@ class Persist:
 @dataclass(slots=True)
 class Ready:
     """
-    What the owner must do now.
+    The work that the core's owner must do now, like etcd's `Ready`.
 
     `messages`: send these pairs of receiver and message. Everything that they depend on is durable.
     `persist`: begin this write; None if there is nothing to write, or if the last write hasn't finished.
@@ -147,8 +148,8 @@ MAX_TERM_STEP = 1 << 24
 """
 How much messages can raise the term within an election timeout. Elections never raise it that much.
 
-A stranger may claim any term. If one message could raise it to the highest possible one, no election would ever follow.
-Higher terms aren't refused: servers whose terms are further apart than this still find together, step by step.
+A non-member may claim any term. If one message could raise the term to its maximum, no election could ever follow.
+Higher terms aren't refused: servers whose terms are further apart than this still converge, step by step.
 """
 
 
@@ -158,9 +159,14 @@ NON_MEMBER_TIMEOUTS = 2
 
 class Raft:
     """
-    One server. `log`, `hard_state` and `snapshot` are from its disk. The state machine begins with that snapshot.
+    The Raft algorithm for one server, without I/O, like etcd's `RawNode`.
 
-    The log may begin before the snapshot's last entry, and never behind it.
+    Its *owner*, `txraft.node`, passes inputs and executes each `Ready`. The owner may read attributes, but changes them
+    only through methods.
+
+    `log`, `hard_state` and `snapshot` are from the server's disk. The state machine begins with that snapshot.
+
+    The log may begin before the snapshot's last entry, but there is never a gap between the two.
 
     `incarnation` is the id of this server's data directory; 0: data directories aren't told apart. `is_restored` is
     false while the owner restores the state machine from `snapshot`: until `restored` is called, this server doesn't
@@ -227,9 +233,9 @@ class Raft:
         self.has_room = True
         """Whether this server takes commands when it leads. See `set_room`."""
         self.is_disk_full = False
-        """The disk had no room for entries. This server writes none until `disk_has_room`, also if it leads."""
+        """The disk had no space for entries. This server writes none until `disk_has_room`, also if it leads."""
         self.unkept_index = 0
-        """`compact` drops the entries up to here even if `log_keep_entries` would keep them."""
+        """See `request_purge`."""
 
         # Clocks. The owner reads the real ones, and passes their values in.
         self.time_ms = 0
@@ -253,7 +259,10 @@ class Raft:
         self.lease_reads = 0
         """How many times a lease has confirmed reads."""
         self.shared_index = 0
-        """The highest index that this server may have shared in this term, before an upgrade. See `ReadQueue`."""
+        """
+        The highest index that this server may have acknowledged to other followers in this term, while it still ran
+        release 0.5. See `ReadQueue.min_index`.
+        """
 
         # What the owner has paused, and what it wants the leader to know.
         self.holds = Holds()
@@ -271,7 +280,7 @@ class Raft:
         self.role: Role = Follower(self, None)
 
     def _continue_from(self, snapshot: SnapshotMeta) -> None:
-        """Take from the snapshot on disk what the log no longer says."""
+        """Restore the log's checksums from the snapshot on disk, and the membership if its entry was compacted."""
         if snapshot.chain:
             self.log.resume_chain(snapshot.last_index, snapshot.chain)
         if snapshot.membership_index <= self.log.base_index:
@@ -301,7 +310,11 @@ class Raft:
 
     @property
     def read_round(self) -> int:
-        """A number that changes whenever reads need a round. With a lease it is 0, since heartbeats are rounds, too."""
+        """
+        A counter that shows read activity: it changes whenever the leader asks a quorum to confirm reads.
+
+        With a read lease it is always 0, because every heartbeat is then such a round.
+        """
         role = self.role
         if self.memberships.current.read_lease_ms:
             return 0
@@ -325,7 +338,9 @@ class Raft:
 
     def may_vote(self, asked_incarnation: int) -> bool:
         """
-        Return whether this server may vote for a candidate whose log names this data directory for it; 0: none.
+        Return whether this server may vote, so that a server which has lost its disk doesn't vote as its former self.
+
+        `asked_incarnation` is the data directory id that the candidate's log has for this server; 0 if it has none.
 
         A member is an id and a data directory. Another directory doesn't know what the member has acknowledged or voted
         for, and must not take its place. The right one may vote even with an empty log: it has promised nothing.
@@ -337,9 +352,9 @@ class Raft:
     @property
     def has_vote(self) -> bool:
         """
-        Whether this server has a vote by its own log.
+        Whether this server may vote in elections, according to the membership in its own log.
 
-        It has none while its log is empty, or names another data directory as the voter with its id. A server that its
+        It may not while its log is empty, or names another data directory as the voter with its id. A server that its
         log doesn't name does vote: it may be a voter by an entry that it has yet to receive. Thesis §4.2.2.
         """
         membership = self.membership
@@ -389,9 +404,9 @@ class Raft:
 
     def introduce(self, incarnations: Mapping[str, int]) -> None:
         """
-        Say which data directories the peers have, by server id. This replaces what was said before.
+        Record the data directory id of each peer, by server id, to detect replaced disks. Replaces earlier values.
 
-        A leader writes new ones into the log at once. Otherwise a server could help to commit entries and then be
+        A leader writes new ids into the log at once. Otherwise a server could help to commit entries and then be
         replaced by one with an empty disk, and no server would notice.
         """
         self.incarnations = {**incarnations, self.server_id: self.incarnation}
@@ -401,7 +416,7 @@ class Raft:
 
     def set_time(self, time_ms: int, monotonic_ms: int) -> None:
         """
-        Say what time it is before a turn's other inputs.
+        Update the clocks with which new entries are stamped. Call this before a reactor turn's other inputs.
 
         :param time_ms: the time of day, in ms since 1970. Somebody may set this clock.
         :param monotonic_ms: a clock that nobody sets, in ms since any moment.
@@ -413,10 +428,10 @@ class Raft:
 
     def set_room(self, for_commands: bool, for_entries: bool) -> None:
         """
-        Say what the log has room for.
+        Apply back-pressure when the log is full: record whether it has space for new commands, and for any entries.
 
-        A server without room for commands is no successor of its leader. A follower without room for entries keeps them
-        in memory, unwritten and unacknowledged, until there is room.
+        A leader doesn't choose a server without space for commands as its successor. A follower without space for
+        entries keeps them in memory, unwritten and unacknowledged, until there is space.
         """
         self.has_room = for_commands
         if self.holds.entries == for_entries:
@@ -472,7 +487,11 @@ class Raft:
         self.ordered_term = 0
 
     def allow_checksums(self, all_know: bool) -> None:
-        """Say whether all members know checksums. Then a leader begins their chain, unless it is being replaced."""
+        """
+        Record whether all members run a release that supports log checksums.
+
+        If so, a leader appends the no-op that starts the checksums, unless it is transferring its leadership.
+        """
         self.all_know_checksums = all_know
         role = self.role
         if all_know and isinstance(role, Leader) and not self.log.chain.last and role.may_append:
@@ -483,30 +502,46 @@ class Raft:
         self.has_news = True
 
     def restored(self) -> None:
-        """The state machine has been restored from the snapshot that this server started with."""
+        """Record that the state machine has loaded the initial snapshot, so that this server may campaign."""
         self.is_restored = True
 
     def restarted(self) -> None:
-        """Say that this server has run before. That may have been with release 0.5: see `shared_index`."""
+        """
+        Record that this isn't the server's first start, to keep reads linearizable after an upgrade from release 0.5.
+
+        Followers of that release could commit entries without their leader's knowledge. See `shared_index`.
+        """
         if self.log.last_term == self.term:
             self.shared_index = self.log.last_index
 
     def was_busy(self, ticks: int) -> None:
-        """Say that the last applied entry has kept this server from all other work for this long. See `Liveness`."""
+        """
+        Record that applying the last entry has blocked this server for `ticks`, to avoid a needless election.
+
+        Peers must apply the same entry, so their silence is tolerated for a while. See `Liveness`.
+        """
         self.liveness.was_busy(self.applied_index, ticks)
         self.role.was_busy(ticks)
 
     def arriving(self, sender: str) -> None:
-        """Say that bytes of an unfinished message have arrived from `sender`."""
+        """Record that a part of a long message has arrived, so that a slow link doesn't make `sender` look dead."""
         self.role.arriving(sender)
 
     def port_closed(self, server_id: str) -> None:
-        """Say that a peer's connections have ended, and that its host has refused a new one."""
+        """
+        Record that a peer has crashed: its connections have ended, and its host has refused a new one.
+
+        If the peer was the leader, this server doesn't wait for the election timeout.
+        """
         if server_id == self.leader_id and isinstance(self.role, Follower):
             self.role.replace_leader(server_id)
 
     def tick(self) -> None:
-        """One tick has passed; a long pause is one tick, too. If `has_news` is false now, there is nothing to do."""
+        """
+        Advance the election and heartbeat timers by one tick. A long pause counts as one tick, too.
+
+        If `has_news` is false afterwards, the owner needn't call `ready`.
+        """
         if self._limit_ticks:
             self._limit_ticks -= 1
         if self.write_age_ticks is not None:
@@ -538,7 +573,7 @@ class Raft:
             self.role.HANDLERS[type(message)](self.role, sender, message)
 
     def _raise_term(self, term: int) -> None:
-        """Follow in a higher term, or in one on the way to it. See `MAX_TERM_STEP`."""
+        """Become a follower in a higher term, but raise the term by at most `MAX_TERM_STEP` per election timeout."""
         if not self._limit_ticks:
             self._term_limit = self.term + MAX_TERM_STEP
             self._limit_ticks = self.settings.max_election_ticks
@@ -563,10 +598,11 @@ class Raft:
 
     def believes(self, sender: str) -> bool:
         """
-        Return whether this server follows `sender` into a new term, or as a leader.
+        Return whether to accept a higher term or a claim to lead from `sender`. This keeps removed servers harmless.
 
-        By this server's log, a new leader or candidate may not be a member yet. So this server believes a stranger if a
-        member has said that it leads, or if there has been no sign of another leader for `NON_MEMBER_TIMEOUTS`.
+        Members are always believed. But a new leader or candidate may not be a member in this server's log yet. So a
+        non-member is believed if a member has named it as the leader, or if there has been no sign of another leader
+        for `NON_MEMBER_TIMEOUTS`.
         """
         if not self.is_outsider(sender) or sender in reported_leaders(self):
             return True
@@ -574,19 +610,23 @@ class Raft:
         return self.leaderless_ticks >= wait_ticks and not self.hears_leader()
 
     def _record_reported_leader(self, refusal: Refusal) -> None:
-        """Record that a member hears a leader, although this server may not."""
+        """
+        Reset `leaderless_ticks` if a refused pre-vote shows that a member leads, although this server may not hear it.
+        """
         if refusal.reason is RefusalReason.LEADER and refusal.server_id and not self.is_outsider(refusal.server_id):
             self.leaderless_ticks = 0
 
     def is_outsider(self, server_id: str) -> bool:
-        """Return whether another server is neither a member nor being added. A new server doesn't know any members."""
+        """Return whether another server is neither a member nor being added. False while no members are known."""
         if server_id in self.memberships.current.members:
             return False
         known = [membership.members for membership in self.memberships.since(self.commit_index)]
         return any(known) and not any(server_id in members for members in known)
 
     def _reject_old_term(self, sender: str, message: Message) -> bool:
-        """Answer a message of an earlier term. Return False if the role must handle it nevertheless."""
+        """
+        Reject a message of an old term. Return False for pre-votes and their answers, which the role still handles.
+        """
         if isinstance(message, AppendEntries):
             # Tells a deposed leader that there is a higher term.
             self.send(sender, AppendEntriesResponse(self.term, 0, 0))
@@ -625,7 +665,9 @@ class Raft:
 
     def write_refused(self) -> None:
         """
-        Record that the disk had no room for the write in the last `Ready.persist`. Its term and vote may be there.
+        Record that the write in the last `Ready.persist` has failed on a full disk, and stop writing entries.
+
+        The term and vote of that write may have reached the disk.
         """
         assert self._outstanding is not None
         self._outstanding = self.write_age_ticks = None
@@ -633,7 +675,7 @@ class Raft:
         self.is_disk_full = True
 
     def disk_has_room(self) -> None:
-        """Write entries again, after `write_refused`."""
+        """Resume writing entries, since the disk that was full at `write_refused` has space again."""
         self.is_disk_full = False
         self.has_news = True
 
@@ -671,7 +713,7 @@ class Raft:
     # -- snapshots
 
     def snapshot_meta(self, index: int = 0) -> SnapshotMeta:
-        """Return what a snapshot of the present state machine stands for, or one that ends at an earlier `index`."""
+        """Return the metadata for a snapshot that ends at `index`. 0 means the last applied entry."""
         index = index or self.applied_index
         term = self.log.term(index)
         assert term is not None, (index, self.log.base_index)
@@ -696,7 +738,7 @@ class Raft:
         Compact the log, since a durable snapshot ends at `index`. Return whether any entries were dropped.
 
         Entries that other servers may need soon stay: see `log_keep_entries` and `SnapshotProgress.limit`. If
-        `max_dropped_entries` were dropped, call this again in another turn.
+        `max_dropped_entries` were dropped, call this again in a later reactor turn.
         """
         index = min(index, self.applied_index)
         index = max(self._last_unkept(index), min(index, self.unkept_index))
@@ -707,7 +749,9 @@ class Raft:
 
     def compact_early(self, index: int, keeps_entries: bool) -> bool:
         """
-        Like `compact`, for a snapshot that the log's size hasn't called for. Peers that answer lose no entry by it.
+        Compact the log after a snapshot that was taken before the log's size required one.
+
+        Unlike `compact`, this keeps all entries that a responsive peer still lacks. Return whether any were dropped.
 
         The earlier memberships stay, since they show which servers were removed.
 
@@ -735,7 +779,9 @@ class Raft:
 
     def _last_unkept(self, index: int) -> int:
         """
-        Return where to compact, so that `log_keep_entries` up to `index` stay, or fewer if `max_kept_bytes` are full.
+        Return the last index that compaction may drop, so that slow followers can still catch up from the log.
+
+        The last `log_keep_entries` entries up to `index` stay, or fewer if they would exceed `max_kept_bytes`.
 
         Cost: few entries are counted twice.
         """
@@ -780,7 +826,7 @@ class Raft:
             self.commit_index = self.applied_index = snapshot.last_index
             self.is_restored = True
         if not isinstance(self.role, Follower) and not (is_here and self.may_campaign):
-            # It campaigns as a voter of a membership that the snapshot has replaced.
+            # This server campaigns as a voter of a membership that the snapshot has replaced.
             self.become_follower(self.term, None)
         if isinstance(self.role, Follower):
             self.role.prove(snapshot.last_index)
@@ -915,7 +961,7 @@ class Raft:
             role.begin()
 
     def void_write(self) -> None:
-        """Let the write in progress prove nothing about the log, since the log has been replaced."""
+        """Keep the write in progress from marking any entries as durable, as after a snapshot has replaced the log."""
         if self._outstanding is not None:
             self._outstanding = replace(self._outstanding, last_index=0, last_term=-1)
 
@@ -935,7 +981,7 @@ class Raft:
         if self._outstanding is not None:
             return None
         hard_state = None if self._is_state_durable else self.hard_state
-        # Without room, a candidate writes no entries either. It may lose often, and write more each time.
+        # With a full log, a candidate writes no entries either. It may lose often, and write more each time.
         is_held = self.is_disk_full or (self.holds.entries and not isinstance(self.role, Leader))
         is_written = self.log.written_index == self.log.last_index
         # Write at most what a follower may receive during the write before. A leader may have much more, which could

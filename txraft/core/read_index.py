@@ -11,7 +11,11 @@ from dataclasses import dataclass
 
 @dataclass(slots=True)
 class _Round:
-    """:ivar index: the commit index when the round began. `ReadQueue.min_index` may raise it at the confirmation."""
+    """
+    A batch of reads that one exchange with a quorum confirms.
+
+    :ivar index: the commit index when the round began. `ReadQueue.min_index` may raise it at the confirmation.
+    """
 
     number: int
     index: int
@@ -34,7 +38,7 @@ class ReadQueue:
         """The number of the newest round, which every AppendEntries carries. 0 before the first round."""
         self.min_index = 0
         """
-        No read is answered from an earlier state than this. The owner may raise it.
+        No read is answered before this index is applied. `Leader.fence_reads` raises it.
 
         So do followers of release 0.5, which may have applied this entry. When a heartbeat is overdue, they *share*
         their acknowledgements, and commit what a quorum of them has. One of that quorum also confirms a later read, and
@@ -53,7 +57,7 @@ class ReadQueue:
         self.waiting = []
 
     def skip_round(self) -> int:
-        """Return a new round, which no answer confirms yet."""
+        """Begin a round without reads, and return its number. It tells answers to later messages from older answers."""
         self.round += 1
         return self.round
 

@@ -55,14 +55,14 @@ class Role:
         """Send what has become due since the last `Ready`. Called before each one."""
 
     def durable_advanced(self) -> None:
-        """Handle that more of this server's log is durable."""
+        """React to a finished write, which may allow this server to acknowledge or commit more entries."""
         self.raft.has_news = True
 
     def was_busy(self, ticks: int) -> None:
-        """Handle `Raft.was_busy`."""
+        """Adjust this role's timers after a slow command has blocked the server for `ticks`."""
 
     def arriving(self, sender: str) -> None:
-        """Handle `Raft.arriving`."""
+        """Adjust this role's timers, since a part of a long message has arrived from `sender`."""
 
     def ignore(self, sender: str, message: Message) -> None:
         """Drop a late answer to a role that this server no longer has."""
@@ -95,7 +95,7 @@ class Role:
         self.raft.send(sender, RequestVoteResponse(self.raft.term, refusal is None, refusal))
 
     def vote_given(self) -> None:
-        """Handle that this server has just granted its vote."""
+        """React to having granted a vote. A follower restarts its election timer."""
 
     def _pre_vote_refusal(self, sender: str, message: PreVote) -> Refusal | None:
         """Return why this server wouldn't vote for the sender in a new term, or None if it would."""
@@ -124,7 +124,9 @@ class Role:
         return self._refusal_in_any_term(message)
 
     def _refusal_in_any_term(self, message: PreVote | RequestVote) -> Refusal | None:
-        """Return why this server votes for no server with such a log, or None if it may. Paper §5.4.1."""
+        """
+        Return a refusal if this server has no vote or the candidate's log is behind; otherwise None. Paper §5.4.1.
+        """
         raft = self.raft
         if not raft.may_vote(message.voter_incarnation):
             return Refusal(RefusalReason.NO_VOTE)
@@ -134,7 +136,7 @@ class Role:
         return None
 
     def _successor(self) -> str:
-        """If this server was removed, return a member that can say more; otherwise return an empty string."""
+        """If this server was removed, return a member that a candidate can ask instead; otherwise an empty string."""
         membership = self.raft.membership
         if self.raft.server_id in membership.members:
             return ""

@@ -23,7 +23,8 @@ if TYPE_CHECKING:
 @dataclass(frozen=True, slots=True)
 class Extra:
     """
-    Marks a snapshot that only shortens the replay. The store keeps it beside the regular ones, until the next snapshot.
+    Marks a snapshot that was taken only to shorten the log's replay at a restart. The store keeps it beside the regular
+    snapshots, until the next snapshot.
 
     :ivar previous_index: the last entry of the snapshot before it; 0 if there was none.
     :ivar log_bytes: the size of the log between the newest regular snapshot and this one.
@@ -36,7 +37,7 @@ class Extra:
 @dataclass(frozen=True, slots=True)
 class SnapshotMeta:
     """
-    What a snapshot stands for: the log up to `last_index`. Paper §7, Figure 12.
+    The metadata of a snapshot, which replaces the log up to `last_index`. Paper §7, Figure 12.
 
     `last_term`, `time_ms` and `elapsed_ms` are those of the entry at `last_index`. `membership` was active there. It
     comes from `Membership.encode` and the entry at `membership_index`. `machine` is the id of the state machine, or
@@ -63,7 +64,7 @@ class SnapshotMeta:
 
     def marks(self) -> list[Mark]:
         """
-        Return the decoded `chain`.
+        Return the log checksums that this snapshot stores in `chain`.
 
         :raises ValueError: no cluster has such a snapshot.
         """
@@ -74,7 +75,7 @@ class SnapshotMeta:
 
     def members(self) -> Membership:
         """
-        Return the decoded `membership`.
+        Validate this metadata, and return the membership at the snapshot's last entry.
 
         :raises ValueError: no cluster has such a snapshot. A server that began with it couldn't go on.
         """
@@ -91,7 +92,7 @@ MAX_STALL_TIMEOUTS = 100
 """A transfer without progress for this many election timeouts is given up. The log isn't kept for it any longer."""
 
 MAX_RESTORE_TIMEOUTS = 400
-"""The same when the whole snapshot has arrived. The peer verifies and restores it, and nobody sees how far it is."""
+"""Replaces `MAX_STALL_TIMEOUTS` once the snapshot has arrived. A peer shows no progress as it verifies and restores."""
 
 MAX_ATTEMPTS = 10
 """A transfer is given up after this many failures, too."""
@@ -153,7 +154,9 @@ class SnapshotProgress:
         )
 
     def answered(self, server_id: str) -> None:
-        """Handle that a peer has answered an AppendEntries. It may have installed its snapshot."""
+        """
+        Resume replication if a peer's answer shows that it has its snapshot. End the transfer once it has caught up.
+        """
         transfer = self.transfers.get(server_id)
         if transfer is None:
             return
@@ -176,7 +179,7 @@ class SnapshotProgress:
             if transfer.sent_ticks is not None:
                 transfer.sent_ticks += 1
             if self._progress.get(server_id) is not progress:
-                del self.transfers[server_id]  # it was removed; if it was added again, it may have an empty disk
+                del self.transfers[server_id]  # The peer was removed. If added again, it may have an empty disk.
             elif self._is_stalled(transfer):
                 progress.lost_snapshots += MAX_ATTEMPTS
                 self._give_up(server_id)
@@ -191,7 +194,7 @@ class SnapshotProgress:
 
     @property
     def held_index(self) -> int | None:
-        """The entries after this index stay in the log for peers; None if none are kept."""
+        """The index after which entries are kept for peers that catch up from a snapshot; None if there are none."""
         held = [self._held_for(transfer) for transfer in self.transfers.values()]
         return min(held, default=None)
 
@@ -218,26 +221,28 @@ class SnapshotProgress:
     # -- for the owner
 
     def begun(self, server_id: str, index: int) -> None:
-        """The owner has begun to send a snapshot that ends at `index` to a peer in `wanted`."""
+        """Record that a snapshot up to `index` is being sent to a peer in `wanted`, so that later entries are kept."""
         self.transfers[server_id].index = index
 
     def hold(self, server_id: str, index: int) -> None:
         """
-        The owner has begun to send a snapshot that ends at `index` to a peer that isn't in `wanted`.
+        Keep the entries after `index` for a peer to which the owner sends a snapshot that Raft didn't ask for.
 
-        Keep the later entries for that peer. Otherwise, one whose log is full would need a second snapshot at once.
+        The snapshot ends at `index`. Without these entries, a peer whose log is full would need a second one at once.
         """
         transfer = self.transfers.setdefault(server_id, _Transfer(self._progress[server_id]))
         transfer.index, transfer.goal_index = min(transfer.index or index, index), UNREACHABLE
 
     def release(self, server_id: str) -> None:
-        """That transfer has ended. The entries stay until the peer has caught up."""
+        """
+        Record that the snapshot transfer announced by `hold` has ended. Entries stay until the peer has caught up.
+        """
         if server_id in self.transfers and self.transfers[server_id].goal_index == UNREACHABLE:
             self.transfers[server_id].goal_index = self._raft.log.last_index
 
     def advanced(self, server_id: str, has_arrived: bool = False) -> None:
         """
-        The peer has received more of its snapshot, so it isn't stalled. See `Leader._check_quorum`.
+        Record that a peer has received more of its snapshot, so it isn't stalled. See `Leader._check_quorum`.
 
         :param has_arrived: whether it has all of it now. Further attempts to send it don't count as progress.
         """
@@ -247,12 +252,12 @@ class SnapshotProgress:
         transfer.has_arrived |= has_arrived
 
     def sent(self, server_id: str) -> None:
-        """The peer has received the whole snapshot. It answers when it has installed it."""
+        """Record that a peer has received its whole snapshot. The peer answers once it has installed the snapshot."""
         if server_id in self.transfers:
             self.transfers[server_id].sent_ticks = 0
 
     def failed(self, server_id: str) -> None:
-        """The transfer has failed. It is repeated after an election timeout. The log is kept meanwhile."""
+        """Record that sending a snapshot has failed, to retry after an election timeout. The log is kept meanwhile."""
         if server_id in self.transfers:
             transfer = self.transfers[server_id]
             transfer.sent_ticks, transfer.rest_ticks = None, self._raft.settings.max_election_ticks
