@@ -30,20 +30,26 @@ class Unconfirmed(IntEnum):
 
 
 class Replay(Enum):
-    """Whether this server can recompute its state with the source archive, after new code has replayed the log."""
+    """
+    Whether this server can recompute its state with an archive of the old code, after new code has replayed the log.
+    """
 
     NO = auto()
     """There is no need, no source archive, or the child has failed."""
     POSSIBLE = auto()
     RUNNING = auto()
     LACKS_LIBRARIES = auto()
-    """The source archive could confirm it, but the installed libraries differ from those of the active code."""
+    """The source archive could confirm the state, but the installed libraries differ from the active code's."""
     OTHER_RESULTS = auto()
-    """The source archive could confirm it, but gives other results than the first time."""
+    """The source archive could confirm the state, but gives other results than the first time."""
 
 
 class Verdict(Enum):
-    """How a server's own replay compares with the evidence: the last digest, and the checksums of the later calls."""
+    """
+    Whether replaying the log has reproduced what the commands did the first time.
+
+    The evidence is the last digest (a hash of the state), and the checksums of the later calls' results.
+    """
 
     SAME_OUTCOMES = auto()
     """Each call since the last equal digest is known to have its first outcome, and none has returned None."""
@@ -84,11 +90,11 @@ class Facts(Struct, frozen=True, kw_only=True):
     :ivar is_handing_over: this server is stopping, and is the last voter with the active code.
     :ivar may_accept: the operator has approved this code with `accept_changed_code`, and no command has come since the
         server started.
-    :ivar accepted_entry: the entry that this setting names after the fingerprint; else 0.
+    :ivar accepted_entry: the entry that `accept_changed_code` names after the fingerprint; else 0.
     :ivar has_waited: there has been a leader for `wait_s` seconds, but no voter has answered clients.
     :ivar has_waited_briefly: the same for `RESULTS_WAIT_S`, which is the shortest of these waits.
     :ivar has_digests: this server's machine can hash its state.
-    :ivar can_compare: so can the active code. Otherwise, no check can confirm this server's state.
+    :ivar can_compare: the active code can hash its state. Otherwise, no check can confirm this server's state.
     :ivar opts_out: this server's plugin wants no protection.
     :ivar is_unmarked: the plugin is protected only in a new cluster, and this one is new, but its log doesn't say so.
     """
@@ -172,10 +178,10 @@ class Facts(Struct, frozen=True, kw_only=True):
 
     @property
     def awaits_no_voter(self) -> bool:
-        """Whether each voter is up, or the cluster has waited long enough for the others."""
+        """Whether recovery may go on without waiting for more voters: all are up, or the wait has timed out."""
         return self.are_all_up or self.has_waited
 
     @property
     def has_verified_replica(self) -> bool:
-        """Whether another running voter has a confirmed state, and has space in its log, so that it can lead."""
+        """Whether another running voter could lead: its state is known to be right, and its log has space."""
         return any(each.is_confirmed and not each.lacks_room for each in self.voters.values())

@@ -21,7 +21,11 @@ UNKNOWN_CODE = "0" * 12
 
 
 def wants_protection(plugin: object, machine: IStateMachine) -> bool | None:
-    """Return whether deployments of this plugin's code are to be protected. None: only in a new cluster."""
+    """
+    Return whether to guard this plugin against changed code that replays old entries with other results.
+
+    None: the plugin doesn't say, so it is guarded only in a new cluster.
+    """
     # An older plugin may have an attribute of this name for another purpose.
     if isinstance(protected := getattr(plugin, "protected", None), bool):
         return protected
@@ -31,7 +35,11 @@ def wants_protection(plugin: object, machine: IStateMachine) -> bool | None:
 
 
 def id_of(code: Code | None, active: Activate | None) -> CodeId:
-    """Return what identifies this server's code, in the form that can be compared with `active`. None: today's form."""
+    """
+    Return the hashes that identify this server's code, to compare it with the cluster's active code.
+
+    Releases of txraft hash code differently, so this uses the form that `active` has, or the newest if that is None.
+    """
     if code is None:
         return CodeId(UNKNOWN_CODE, {})
     code = code if active is None else code.as_named(active.fingerprint)
@@ -118,7 +126,7 @@ def may_lack_writes(active: Activate | None, has_inactive_code: bool, lacked_fie
 
 
 def lacks_evidence(active: Activate | None) -> bool:
-    """Return whether the active code leaves neither digests nor result checksums to compare another state with."""
+    """Return whether replays can't be verified, since the cluster's code records no hashes of its state or results."""
     return active is not None and active.lacks_digests
 
 

@@ -21,7 +21,9 @@ def is_active(active: Activate | None, status: DeploymentStatus) -> bool:
 
 
 def changed_keys(active: Activate | None, code: CodeId) -> list[str]:
-    """Return the keys in which `code` differs from the active code, if it differs in nothing else; else empty."""
+    """
+    Return the configuration keys whose values differ from the cluster's, if nothing else in `code` does; else empty.
+    """
     return active.differing_keys(code) if active is not None and active.names(replace(code, keys=None)) else []
 
 
@@ -48,7 +50,11 @@ def _without_files(codes: Mapping[str, CodeId]) -> dict[str, CodeId]:
 
 
 def _candidates(facts: Facts) -> dict[str, CodeId]:
-    """Return the code of this server and of each running voter, unless that server stops or its code has failed."""
+    """
+    Return the code that the cluster could adopt, by server id: that of this server and of each running voter.
+
+    A server is left out if it is stopping, or if its code has failed.
+    """
     codes = {name: each.code for name, each in facts.staying.items() if not each.has_failed}
     if not (facts.is_leaving or facts.has_failed):
         codes[facts.server_id] = facts.code
@@ -80,10 +86,11 @@ def majority(facts: Facts) -> list[str]:
 
 def undecided_keys(facts: Facts) -> list[str]:
     """
-    Return the keys on which the running voters disagree, while the switch waits for a missing voter; else empty.
+    Return the configuration keys on which the running voters disagree, if that delays a deployment; else empty.
 
-    In a rolling restart, that voter is about to return and to outvote a typo. Only a key that has a counted value
-    causes this wait, since a new key may be meant to differ between the hosts.
+    The switch to the new code then waits for a missing voter. In a rolling restart, that voter is about to return and
+    to outvote a typo. Only a key whose value the log already records causes this wait, since a new key may be meant to
+    differ between the hosts.
     """
     active = facts.active
     if active is None or not active.keys or facts.has_waited_briefly or not facts.missing_voters:
@@ -103,9 +110,11 @@ def undecided_keys(facts: Facts) -> list[str]:
 
 def keys_without_majority(facts: Facts) -> list[str] | None:
     """
-    Return the keys whose active value no quorum has. None: a quorum has all of them, or no code is active.
+    Return the configuration keys that keep a quorum of the voters from matching the values that the log records.
 
-    The list is empty while that is unknown. Only the leader can tell whether a voter without a status is down.
+    None: a quorum has all recorded values, or no code is active.
+
+    The list is empty while the answer is unknown. Only the leader can tell whether a voter without a status is down.
     """
     if (active := facts.active) is None:
         return None
@@ -125,7 +134,7 @@ def keys_without_majority(facts: Facts) -> list[str] | None:
 
 
 def is_in_minority(facts: Facts) -> bool:
-    """Return whether the running voters with this server's fingerprint are no quorum."""
+    """Return whether too few running voters have this server's version of the source to form a quorum."""
     alike = [name for name, each in facts.voters.items() if each.code.fingerprint == facts.code.fingerprint]
     return not is_quorum(facts.membership, [facts.server_id, *alike])
 

@@ -63,12 +63,12 @@ class DeploymentStatus(Struct, frozen=True):
 
     @property
     def is_of_0_4(self) -> bool:
-        """Whether the sender runs txraft 0.4, which accepts a snapshot only after a `Rebuild` entry."""
+        """Whether the sender runs txraft 0.4, which lets a snapshot repair its state only after a `Rebuild` entry."""
         return self.code.libraries is None
 
 
 class _Sent(Struct, omit_defaults=True):
-    """A status as it travels. Each release has added fields at the end, so those of the code stand among the others."""
+    """The wire format of `DeploymentStatus`. Each release has appended fields, so those of `CodeId` are scattered."""
 
     fingerprint: str
     serves: bool
@@ -99,7 +99,7 @@ _decoder = msgpack.Decoder(_Sent)
 
 
 def encode_status(status: DeploymentStatus) -> bytes:
-    """Return the bytes that follow the prefix of `ReportKind.DEPLOYMENT`."""
+    """Encode a deployment status for peers. In a report, these bytes follow the prefix of `ReportKind.DEPLOYMENT`."""
     fields = asdict(status)
     code = asdict(fields.pop("code"))
     return msgpack.encode(_Sent(**fields, **code))

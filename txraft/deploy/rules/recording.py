@@ -1,7 +1,8 @@
 """
 What the leader records in an `Activate` entry, and so what counts as a change of the code from then on.
 
-Each part begins to count once all members know it and agree on it. A file that belongs to its host stops counting.
+A library, file or configuration key *counts* if a server that differs in it is treated as running other code.
+Each begins to count once all members support that and agree on its value. A host-specific file stops counting.
 A plugin's keys follow the rules for files, with two exceptions: a key never stops counting just because time passes,
 and the first server that joins a cluster of one shows which keys belong to the hosts.
 """
@@ -16,7 +17,11 @@ from txraft.sessions.active_code import UNCOUNTED, CodeId, Hashes, differing_nam
 
 
 def may_protect(facts: Facts) -> bool:
-    """Return whether a serving leader should record its code, for the first time or because more of it counts."""
+    """
+    Return whether a serving leader should record its code's hashes in the log, so that later changes are detected.
+
+    It does so once at first, and again when the libraries, files, configuration keys or release to record have changed.
+    """
     if facts.active is None and not facts.has_digests and not (facts.level >= 7 and facts.knows_members):
         # A member sends its status only if its plugin wants the protection.
         return False
@@ -45,7 +50,11 @@ def level_to_record(facts: Facts) -> int | None:
 
 
 def _may_leave_0_6(facts: Facts) -> bool:
-    """Return whether `next_dependencies` may count. They may cover more files, so members show theirs first."""
+    """
+    Return whether the cluster may switch from txraft 0.6's hashes of dependencies to the newer `next_dependencies`.
+
+    The newer hashes may cover more files. If any differ from the old ones, all members must report theirs first.
+    """
     others = facts.others.values()
     is_same = facts.code.next_dependencies is None and all(each.code.next_dependencies is None for each in others)
     is_settled = facts.is_trusted and facts.knows_members and all(is_active(facts.active, each) for each in others)
@@ -91,7 +100,9 @@ def hashes_to_record(facts: Facts) -> tuple[Hashes | None, Hashes | None]:
 
 def keys_to_record(facts: Facts) -> tuple[Hashes | None, bool]:
     """
-    Return `Activate.keys` and `Activate.has_keys_of_one_host` for the leader's next entry. None: keys don't count yet.
+    Return the hashes of the plugin's configuration values that the leader logs as part of the cluster's code.
+
+    The result is `Activate.keys`, which is None while keys aren't compared yet, and `Activate.has_keys_of_one_host`.
 
     A key is marked as ignored if it differs between the servers that must answer clients, from its first use on.
     """
@@ -111,14 +122,20 @@ def keys_to_record(facts: Facts) -> tuple[Hashes | None, bool]:
 
 
 def keys_of_hosts(facts: Facts) -> list[str]:
-    """Return the keys that don't count. The entry may still list one that no server has, as after `service_keys`."""
+    """
+    Return the configuration keys that may differ between hosts without counting as a code change.
+
+    Keys that no server reports any more are left out. The log may still list them, as after a use of `service_keys`.
+    """
     codes = [facts.code, *(each.code for each in facts.others.values())]
     listed = facts.active.uncounted_keys if facts.active else []
     return [name for name in listed if any(name in (code.keys or {}) for code in codes)]
 
 
 def _codes_to_serve(facts: Facts) -> list[CodeId]:
-    """Return the code of each peer that is to answer clients under the leader's next `Activate` entry."""
+    """
+    Return the code of each peer that must be able to answer clients once the leader records its own code in the log.
+    """
     peers = {name: each for name, each in facts.others.items() if each.code.fingerprint == facts.code.fingerprint}
     if facts.has_inactive_code:
         # At a switch, the majority is to serve.

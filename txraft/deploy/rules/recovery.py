@@ -20,7 +20,7 @@ from txraft.sessions.active_code import Activate
 
 
 def may_replay(facts: Facts) -> bool:
-    """Return whether this server may still get the right state, by replaying its log with the source archive."""
+    """Return whether this server may still get the right state, by replaying its log with the archived old code."""
     if facts.replay in (Replay.LACKS_LIBRARIES, Replay.OTHER_RESULTS):
         has_better = any(each.may_replay or each.is_confirmed for each in facts.voters.values())
         return facts.awaits_no_voter and not has_better
@@ -28,16 +28,14 @@ def may_replay(facts: Facts) -> bool:
 
 
 def is_replay_expected(facts: Facts) -> bool:
-    """
-    Return whether any voter may still recompute the right state with the source archive. The cluster then waits.
-    """
+    """Return whether the cluster should wait, since a voter may still recompute the right state with archived code."""
     is_possible = may_replay(facts) or facts.replay is Replay.OTHER_RESULTS
     return is_possible or any(each.may_replay for each in facts.voters.values())
 
 
 def is_replay_due(facts: Facts) -> bool:
     """
-    Return whether to replay the log with the source archive now, because no running voter has the right state.
+    Return whether to replay the log with the archived old code now, because no running voter has the right state.
 
     Each voter runs its own replay, so that none waits for the transfer of a snapshot.
     """
@@ -68,7 +66,11 @@ def settles_for_equal(facts: Facts) -> bool:
 
 
 def awaits_evidence(facts: Facts, knows_peers: bool) -> bool:
-    """Return whether a running peer may yet prove this server's tentative entries wrong."""
+    """
+    Return whether to wait for a running peer's checksums of results, which may yet show that this replay was wrong.
+
+    This concerns *tentative* entries: those that this server applied after a crash, without checksums to verify them.
+    """
     if not (facts.tentative_index and facts.active and facts.can_compare) or _has_witness(facts, facts.changed_index):
         return False
     # A server sends its checksums before its status. If they couldn't be compared here, its own replay must tell.
@@ -78,9 +80,10 @@ def awaits_evidence(facts: Facts, knows_peers: bool) -> bool:
 
 def is_disputed(facts: Facts) -> bool:
     """
-    Return whether this server must keep its log and take no peer's state, although its replay went wrong.
+    Return whether this server's replay went wrong, and no peer's state can be trusted to repair it.
 
-    That is so if no running peer has evidence for those entries. The peers may have made the same mistake unnoticed.
+    That is so if no running peer has verified those entries, since the peers may have made the same mistake unnoticed.
+    The server must then keep its log, and accept no peer's state.
     """
     if facts.dispute is None or after_replay(facts) or is_accepted(facts):
         return False
@@ -88,7 +91,11 @@ def is_disputed(facts: Facts) -> bool:
 
 
 def _has_witness(facts: Facts, index: int) -> bool:
-    """Return whether a confirmed peer has applied this entry when it was new, or has verified its replay of it."""
+    """
+    Return whether a peer can vouch for the result of the entry at `index`.
+
+    The peer's state must be confirmed. It must have applied the entry when that was new, or have verified its replay.
+    """
     peers = (each for each in facts.others.values() if each.is_confirmed and not each.is_verifying)
     return any(not each.unproven[0] < index <= each.unproven[1] for each in peers)
 
@@ -115,13 +122,13 @@ def is_verified_by_peer(facts: Facts, index: int, checkpoint_index: int) -> bool
 
 
 LIBRARY_WAIT_S = 300.0
-"""How long the cluster waits for a voter that is down, since that one may still have the active libraries."""
+"""How long the cluster waits for a voter that is down, since that voter may still have the active libraries."""
 
 
 RESULTS_WAIT_S = 15.0
 """
-The same if no child can repeat the results, or without digests. It is short, since the state may well be right.
-It also limits the wait for `peer_codes.undecided_keys`.
+How long the cluster waits for a voter that is down, if no child can repeat the results or there are no digests.
+This is short, since the state may well be right. It also limits the wait for `peer_codes.undecided_keys`.
 """
 
 
@@ -177,7 +184,11 @@ dependencies, with others). None: the server serves nothing and overwrites nothi
 
 
 def after_replay(facts: Facts) -> OverrideReason | None:
-    """Return why this server's replay may count once all better ways have failed, or None if it needs an operator."""
+    """
+    Return why the cluster may use this server's unverified state as a last resort; None if an operator must decide.
+
+    This applies once neither a peer nor a replay with the archived code can give a confirmed state.
+    """
     if lacks_evidence(facts.active):
         return OverrideReason.NO_EVIDENCE
     if facts.active is None:
@@ -238,9 +249,10 @@ def keeps_writes(facts: Facts) -> bool:
 
 def entry_to_accept(facts: Facts) -> int:
     """
-    Return the entry that `accept_changed_code` must name; 0 if the fingerprint is enough.
+    Return the log index that an operator must give in `accept_changed_code` to approve an unverified state.
 
-    An unchanged fingerprint doesn't tell one crash from the next, so a forgotten setting would excuse them all.
+    0: the code's fingerprint is enough. But an unchanged fingerprint doesn't tell one crash from the next, so without
+    the index a forgotten setting would approve them all.
     """
     if facts.dispute is not None and facts.unconfirmed is Unconfirmed.DIGEST:
         return facts.dispute.last_index
@@ -248,6 +260,8 @@ def entry_to_accept(facts: Facts) -> int:
 
 
 def is_accepted(facts: Facts) -> bool:
-    """Return whether the operator has agreed to give up the results that this server can't repeat."""
+    """
+    Return whether the operator has approved this server's state, although its replay may have changed past results.
+    """
     index = entry_to_accept(facts)
     return index <= facts.accepted_entry <= facts.last_index if index else facts.may_accept

@@ -25,22 +25,22 @@ from txraft.deploy.rules.recovery import OverrideReason, awaits_evidence, is_dis
 
 
 class Stage(Enum):
-    """Where one server is in a deployment."""
+    """Where one server is in a rollout of new code. `MAY` says what the server may do in each stage."""
 
     SERVING = auto()
-    """It has the active code and a confirmed state. Without a deployment, each server is here."""
+    """The server has the active code and a confirmed state. Without a deployment, each server is here."""
     TENTATIVE = auto()
-    """It has applied calls of an earlier term without evidence, and has yet to hear a peer that may have some."""
+    """The server has applied calls of an earlier term unverified, and waits for a peer that may have checksums."""
     HANDING_OVER = auto()
-    """It is the last voter that serves, and is stopping. It stays the leader until another voter is confirmed."""
+    """The server is the last voter that serves, and is stopping. It leads until another voter is confirmed."""
     SWITCHING = auto()
-    """Its code has become active, and the entry with that code's versions has yet to come."""
+    """The server's code has become active, and the entry with that code's versions has yet to come."""
     STANDBY = auto()
-    """Its code isn't the active code, but its state is confirmed."""
+    """The server's code isn't the active code, but its state is confirmed."""
     UNCONFIRMED = auto()
-    """Its state may not be what the active code has made."""
+    """The server's state may not be what the active code has made."""
     OVERRIDDEN = auto()
-    """It is unconfirmed, but its state may become the cluster's. See `OverrideReason`."""
+    """The server's state is unconfirmed, but may become the cluster's. See `OverrideReason`."""
 
 
 class May(NamedTuple):
@@ -96,15 +96,15 @@ class Step(Enum):
     RECORD_NO_CODE = auto()
     """Append `NoActiveCode`: the plugin has opted out, or the cluster is new and can't be protected yet."""
     ACTIVATE = auto()
-    """Activate its code for the entries that follow."""
+    """Activate the leader's code for the entries that follow."""
     CLAIM = auto()
-    """Activate its code also for the entries that have left its state unconfirmed."""
+    """Activate the leader's code also for the entries that have left its state unconfirmed."""
     GO_ON = auto()
-    """Count its state as confirmed, and warn that the past may have changed."""
+    """Count the leader's state as confirmed, and warn that the past may have changed."""
     ADD_VERSIONS = auto()
     """Append the entry with the versions. An earlier leader has activated the code, but that second entry was lost."""
     SHARE_STATE = auto()
-    """Send its snapshot to each unconfirmed server, so that one with the majority's code can lead."""
+    """Send the leader's snapshot to each unconfirmed server, so that one with the majority's code can lead."""
 
 
 def next_step(facts: Facts) -> Step:
@@ -130,9 +130,10 @@ def next_step(facts: Facts) -> Step:
 
 def must_share_state(facts: Facts) -> bool:
     """
-    Return whether a plugin's inactive code has to write a snapshot, since a majority with other code needs its state.
+    Return whether this leader must snapshot a plugin's state during a rollout, although its own code isn't active.
 
-    It writes none otherwise, because the active code may be unable to read its format.
+    That is so if a majority with other code needs the state. Otherwise inactive code writes no snapshot, because the
+    active code may be unable to read its format.
     """
     return next_step(facts) is Step.SHARE_STATE and bool(majority(facts))
 
@@ -172,7 +173,7 @@ def help_of(facts: Facts, changed_index: int) -> Help:
     is_sharing, is_serving = next_step(facts) is Step.SHARE_STATE, facts.is_trusted
     others = facts.others if facts.leader_id == facts.server_id and (is_sharing or is_serving) else {}
     needy = {name: each for name, each in others.items() if is_sharing or each.wants == SNAPSHOT}
-    # At a hand-over, the snapshot must have the last command.
+    # If the last server with the active code is stopping, the snapshot must have the last command.
     least_index = changed_index if facts.is_handing_over else 0
     return Help(
         {name: max(each.wanted_index, least_index) for name, each in needy.items() if each.wanted_index},
@@ -229,9 +230,9 @@ class Leaving(Enum):
 
     NOW = auto()
     SOON = auto()
-    """After a moment. Another server with the active code may be about to stop, too, and one must hand over."""
+    """After a moment. Another server with the active code may stop, too, and the last must pass its state on."""
     NOT_YET = auto()
-    """It has to hand over, but an election has come between. The others will let it lead again."""
+    """The server must pass its state on, but has lost the leadership. The others will let it lead again."""
     HAND_OVER = auto()
     """When another voter has a confirmed state, since this is the last one with the active code."""
 

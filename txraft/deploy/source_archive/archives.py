@@ -39,8 +39,8 @@ FORMAT = 1
 
 Sources = dict[str, dict[str, str]]
 """
-The hashes of the dependencies by fingerprint, as txraft 0.6 has them. Today's are under that plus `SALTED`, and those
-of a plugin's keys under that plus `KEYS`.
+Identifies the code versions in an archive. `fingerprint` maps to the hashes of the dependencies in txraft 0.6's form,
+`fingerprint + SALTED` to those in the present form, and `fingerprint + KEYS` to those of a plugin's configuration.
 """
 SALTED, KEYS = " salted", " keys"
 
@@ -52,8 +52,7 @@ class Manifest(msgspec.Struct, frozen=True):
     """
     The index of a source archive (a zip file of the user's code): its files, and how to build the state machine.
 
-    :ivar codes: how to recompute each fingerprint: for the class, and each old class that it migrates
-        from.
+    :ivar codes: how to recompute each fingerprint: for the class, and each old class that it migrates from.
     :ivar machine: how to import the state machine. If a child process can't load it, this is None, `obstacle` says why,
         and the archive has no modules.
     :ivar options: the configuration options with which the plugin builds the state machine.
@@ -89,7 +88,7 @@ class Manifest(msgspec.Struct, frozen=True):
     variables: dict[str, str | None] = {}
 
     def key_of(self, fingerprint: str) -> str:
-        """Return the key in `codes` that a fingerprint from the log stands for."""
+        """Return the key in `codes` for a code fingerprint from the log, which may be an alias of that key."""
         return self.aliases.get(fingerprint, fingerprint)
 
     def modules(self, contents: dict[str, bytes]) -> list[Module]:
@@ -124,7 +123,7 @@ class Archive:
         if (old := self.sources.get(code.fingerprint)) is None:
             return False
         if (keys := self.sources.get(code.fingerprint + KEYS)) is None and code.keys is not None:
-            # txraft 0.7 has written it, with any values.
+            # txraft 0.7 has written this archive, so its configuration values are unknown.
             return False
         salted = self.sources.get(code.fingerprint + SALTED, old)
         forms = [salted] if code.level >= Level.V0_7 else [old, salted]
@@ -249,14 +248,14 @@ class ArchiveFolder:
 
     def erase_all_but(self, kept: Collection[Archive]) -> None:
         """
-        Durably delete all other archives, also unreadable ones.
+        Durably delete all source archives except those in `kept`, also unreadable ones.
 
         :raises StorageError: a file may remain.
         """
         paths = [os.path.join(self.path, name) for name, _, _ in self._names()]
         for path in {*paths} - {archive.path for archive in kept}:
             self._files.unlink(path)
-        # Also if none was left, since `delete` doesn't sync.
+        # Sync even if nothing was left to delete, since `delete` doesn't sync.
         if paths:
             self._syncs.directory_of(paths[0])
 

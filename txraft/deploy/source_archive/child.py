@@ -42,7 +42,7 @@ from txraft.util.log_levels import inherit_logging
 from txraft.util.orphans import die_with_parent
 
 _ALIVE_S = 0.02
-"""The least time between two signs of life."""
+"""The least time between two heartbeats to the server."""
 _MAX_REASON_CHARACTERS = 1000
 
 
@@ -184,7 +184,11 @@ class _Child:
             self._save(state)
 
     def _require_old_modules(self) -> None:
-        """Where no digest judges a replay, it may use an installed module only if that is older than the archive."""
+        """
+        Fail if the archived code has imported a module of the user's that isn't archived and may have changed since.
+
+        Such a module must be in the project, and older than the archive. Call this if no digest can verify the replay.
+        """
         for name, path in [*self._borrowed.items()]:
             is_in_place = is_below(os.path.realpath(path), self._roots) and mode_of(path)
             if not is_in_place or posix.stat(path).st_ctime >= posix.stat(self._archive).st_mtime:

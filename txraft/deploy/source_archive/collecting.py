@@ -53,7 +53,11 @@ def complete_codes(plugin: object, machine: IStateMachine, config: Config) -> No
 
 
 def keyed_code(plugin: Any, codes: list[Code], options: dict[str, str]) -> Code | None:
-    """Return a protected plugin's code with the hashes of its keys. None for a typed machine, which has no keys."""
+    """
+    Return a plugin's code with hashes of its configuration values, so that a changed value counts as changed code.
+
+    None for an unprotected plugin, and for a typed machine, which has no configuration keys.
+    """
     if not codes or isinstance(plugin, ClassPlugin):
         return None
     return with_keys(codes[0], counted_values(plugin, options))

@@ -90,7 +90,7 @@ class LateImports(Service):
             self._hide_new_files(path or sys.path)
             return None
         if name in self._source.other_modules and _is_unchanged(module):
-            # It may be no part of the machine, so it keeps its bytecode and the program's import hooks.
+            # The module may be no part of the machine, so it keeps its bytecode and the program's import hooks.
             return None
         return importlib.util.spec_from_file_location(name, module.path, loader=_Loader(module, self))
 

@@ -41,7 +41,7 @@ class OldFiles(Overlay):
                 self.add_directory(path if mark == DIRECTORY else os.path.dirname(path))
 
     def share(self, directory: str) -> None:
-        """Let writes reach the real files in a directory, unless the user's code lies there."""
+        """Exempt a directory from this overlay, so that writes reach its real files, unless it has the user's code."""
         if not any(is_below(each, [directory]) for each in self._layout.roots):
             self._shared.append(directory)
 

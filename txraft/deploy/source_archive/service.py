@@ -157,7 +157,7 @@ class SourceArchive(MultiService):
 
     def purge(self, codes: Collection[Activate]) -> Deferred[None]:
         """
-        Durably delete the archives of the past, which may have old secrets. Fails with `StorageError` if one remains.
+        Durably delete the archives of earlier code, which may hold secrets. Fails with `StorageError` if one remains.
 
         Only the running code's archive stays, and those of the `codes` that it lacks, as on a standby.
         """
@@ -185,7 +185,7 @@ class SourceArchive(MultiService):
         return self._begin(Job(code, None), wait)
 
     def replay(self, request: ReplayRequest, runs: Sequence[EntryRun], store: ISnapshotStore) -> Deferred[Any]:
-        """See `ISourceArchive`."""
+        """Replay `runs` with archived code in a child process, to recompute the state. See `ISourceArchive`."""
         return self._begin(Job(request.code, request), lambda process: _replay(process, request, runs, store), runs)
 
     def _begin(self, job: Job, talk: Callable[[Process], Awaitable[R]], runs: Sequence[EntryRun] = ()) -> Deferred[R]:
