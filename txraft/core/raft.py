@@ -173,6 +173,95 @@ class Raft:
     campaign.
     """
 
+    # The paper's Figure 2. The leader's part of it is in `role`.
+    term: int
+    voted_for: str | None
+    log: Log
+    commit_index: int
+    applied_index: int
+    role: Role
+
+    # This server and its cluster.
+    server_id: str
+    settings: RaftSettings
+    rng: random.Random
+    incarnation: int
+    incarnations: dict[str, int]
+    """Data directory ids by server id: this server's, and those of peers that completed a handshake."""
+    memberships: MembershipHistory
+    all_know_checksums = False
+    """See `allow_checksums`."""
+    is_restored: bool
+    may_have_lost_log = False
+    """This server has started with a cluster id and an empty log. It can't tell whether it ever had entries."""
+    expects_cluster = False
+    """This server is empty, but will probably be a member soon. So requests may wait for a leader."""
+
+    # Elections.
+    liveness: Liveness
+    leaderless_ticks: int
+    """Ticks since this server last heard a leader, or heard of one."""
+    pre_vote_round: int
+    last_election: PreCandidate | Candidate | None
+    """The previous campaign since this server last knew a leader. Only for operators, and to find a leader."""
+    ordered_term = 0
+    """The term in which an operator wants this server to lead; 0 if there is none. Only for the owner."""
+    _term_limit: int
+    _limit_ticks: int
+
+    # The disk.
+    durable_state: HardState
+    """The term and vote on disk."""
+    _outstanding: Persist | None
+    write_age_ticks: int | None
+    """Ticks since the write in progress began; None if there is none."""
+    has_room = True
+    """Whether this server takes commands when it leads. See `set_room`."""
+    is_disk_full = False
+    """The disk had no space for entries. This server writes none until `disk_has_room`, also if it leads."""
+    unkept_index = 0
+    """See `request_purge`."""
+
+    # Clocks. The owner reads the real ones, and passes their values in.
+    time_ms = 0
+    """Wall clock in ms since 1970. Entries are stamped with it. See `set_time`."""
+    monotonic_ms = 0
+    elapsed_ms = 0
+    """
+    The cluster's elapsed time, which doesn't depend on anybody's time of day. Entries are stamped with it, too.
+
+    The leader's value counts. Followers learn it with each AppendEntries and count on from there, so that the next
+    leader can go on with it. It may stand still, but it never runs ahead: between any two entries of a log, it
+    counts no more than the time that has passed. 0: nobody has begun to count.
+    """
+    lease_clock_ms = 0.0
+    """
+    The owner passes this to each `ready`, if the membership has a `read_lease_ms`. This clock never stands
+    still, not even while the host is suspended.
+    """
+
+    # Reads.
+    lease_reads = 0
+    """How many times a lease has confirmed reads."""
+    shared_index = 0
+    """
+    The highest index that this server may have acknowledged to other followers in this term, while it still ran
+    release 0.5. See `ReadQueue.min_index`.
+    """
+
+    # What the owner has paused, and what it wants the leader to know.
+    holds: Holds
+    hints: Hints
+
+    # Output for the next `Ready`.
+    has_news: bool
+    """Whether `ready` would return something new."""
+    confirmed_reads: list[tuple[int, int]]
+    dropped_reads: list[int]
+    _outbox: list[tuple[str, Message]]
+    _waiting: dict[tuple[str, type[Message]], Message]
+    """Messages that wait for the disk. Only the newest for each receiver and class, so that they stay few."""
+
     def __init__(
         self,
         server_id: str,
@@ -186,98 +275,37 @@ class Raft:
     ) -> None:
         if hard_state.term < log.last_term:
             raise InvariantBroken(f"the log has term {log.last_term}, the stored term is {hard_state.term}")
-
-        # The paper's Figure 2. The leader's part of it is in `role`.
         self.term = hard_state.term
         self.voted_for = hard_state.voted_for
         self.log = log
         self.commit_index = self.applied_index = snapshot.last_index if snapshot is not None else 0
         assert log.base_index <= self.commit_index <= log.last_index, (log.base_index, snapshot, log.last_index)
-
-        # This server and its cluster.
         self.server_id = server_id
         self.settings = settings
         self.rng = rng
         self.incarnation = incarnation
-        self.incarnations: dict[str, int] = {}
-        """Data directory ids by server id: this server's, and those of peers that completed a handshake."""
+        self.incarnations = {}
         self.memberships = MembershipHistory()
         if snapshot is not None:
             self._continue_from(snapshot)
         self._record_memberships(log.base_index + 1)
-        self.all_know_checksums = False
-        """See `allow_checksums`."""
         self.is_restored = is_restored
-        self.may_have_lost_log = False
-        """This server has started with a cluster id and an empty log. It can't tell whether it ever had entries."""
-        self.expects_cluster = False
-        """This server is empty, but will probably be a member soon. So requests may wait for a leader."""
-
-        # Elections.
         self.liveness = Liveness(settings)
         self.leaderless_ticks = 0
-        """Ticks since this server last heard a leader, or heard of one."""
         self.pre_vote_round = 0
-        self.last_election: PreCandidate | Candidate | None = None
-        """The previous campaign since this server last knew a leader. Only for operators, and to find a leader."""
-        self.ordered_term = 0
-        """The term in which an operator wants this server to lead; 0 if there is none. Only for the owner."""
+        self.last_election = None
         self._term_limit, self._limit_ticks = 0, 0
-
-        # The disk.
         self.durable_state = HardState(hard_state.term, hard_state.voted_for)
-        """The term and vote on disk."""
-        self._outstanding: Persist | None = None
-        self.write_age_ticks: int | None = None
-        """Ticks since the write in progress began; None if there is none."""
-        self.has_room = True
-        """Whether this server takes commands when it leads. See `set_room`."""
-        self.is_disk_full = False
-        """The disk had no space for entries. This server writes none until `disk_has_room`, also if it leads."""
-        self.unkept_index = 0
-        """See `request_purge`."""
-
-        # Clocks. The owner reads the real ones, and passes their values in.
-        self.time_ms = 0
-        """Wall clock in ms since 1970. Entries are stamped with it. See `set_time`."""
-        self.monotonic_ms = 0
-        self.elapsed_ms = 0
-        """
-        The cluster's elapsed time, which doesn't depend on anybody's time of day. Entries are stamped with it, too.
-
-        The leader's value counts. Followers learn it with each AppendEntries and count on from there, so that the next
-        leader can go on with it. It may stand still, but it never runs ahead: between any two entries of a log, it
-        counts no more than the time that has passed. 0: nobody has begun to count.
-        """
-        self.lease_clock_ms = 0.0
-        """
-        The owner passes this to each `ready`, if the membership has a `read_lease_ms`. This clock never stands
-        still, not even while the host is suspended.
-        """
-
-        # Reads.
-        self.lease_reads = 0
-        """How many times a lease has confirmed reads."""
-        self.shared_index = 0
-        """
-        The highest index that this server may have acknowledged to other followers in this term, while it still ran
-        release 0.5. See `ReadQueue.min_index`.
-        """
-
-        # What the owner has paused, and what it wants the leader to know.
+        self._outstanding = None
+        self.write_age_ticks = None
         self.holds = Holds()
         self.hints = Hints()
-
-        # Output for the next `Ready`.
         self.has_news = True
-        """Whether `ready` would return something new."""
-        self.confirmed_reads: list[tuple[int, int]] = []
-        self.dropped_reads: list[int] = []
-        self._outbox: list[tuple[str, Message]] = []
-        self._waiting: dict[tuple[str, type[Message]], Message] = {}
-        """Messages that wait for the disk. Only the newest for each receiver and class, so that they stay few."""
-
-        self.role: Role = Follower(self, None)
+        self.confirmed_reads = []
+        self.dropped_reads = []
+        self._outbox = []
+        self._waiting = {}
+        self.role = Follower(self, None)
 
     def _continue_from(self, snapshot: SnapshotMeta) -> None:
         """Restore the log's checksums from the snapshot on disk, and the membership if its entry was compacted."""
