@@ -140,7 +140,7 @@ def test_a_leader_stays_awake_until_it_has_told_a_commit():
     for server in cluster.servers.values():
         server.disk_seconds = lambda: 0.001
     for node in followers:
-        node._tick_components = lambda raft: setattr(raft, "is_patient", True)
+        node._tick_components = lambda raft: raft.accept_late_commits(True)
     cluster.run(0.5)
     fall_asleep(cluster, leader)
     cluster.run(TICK_S)
