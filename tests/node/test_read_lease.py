@@ -13,6 +13,7 @@ from tests.support.nodes import Outcome, started
 from tests.support.seeds import seeds
 from txraft.core.levels import Level
 from txraft.errors import NotLeader
+from txraft.node.requests.waiters import PortWaiter
 from txraft.testing.faults.kinds import DRIFTS
 from txraft.testing.simulation import Options, run_options
 from txraft.testing.world.cluster import Cluster
@@ -61,7 +62,7 @@ def test_an_idle_leader_answers_each_read_at_once_but_in_a_later_turn():
     assert (leader.raft.lease_reads, leader.raft.log.last_index) == (40, last_index)
 
 
-class Port:
+class Port(PortWaiter):
     """The waiter of a connection that is the only one with a request."""
 
     txraft_is_alone = True
@@ -322,5 +323,6 @@ def test_a_real_server_has_a_clock_that_counts_a_suspend(monkeypatch):
 @pytest.mark.parametrize("seed", seeds(2, 40))
 def test_reads_are_linearizable_under_faults(seed, monkeypatch):
     """With odd seeds, the reads are like those of a port that has a single client."""
-    monkeypatch.setattr(Deferred, "txraft_is_alone", seed % 2, raising=False)
+    waiter = type("Waiter", (Deferred, PortWaiter), {"txraft_is_alone": seed % 2})
+    monkeypatch.setattr("txraft.node.requests.intake.Deferred", waiter)
     assert not run_options(Options.expand(seed, "read-leases")).is_undecided

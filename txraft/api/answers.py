@@ -14,6 +14,7 @@ from txraft.api.exchange import BaseExchange
 from txraft.api.problems import Kind, Problem
 from txraft.frontend import User
 from txraft.frontend.admission import Charge
+from txraft.frontend.host import PortWaiter
 from txraft.typed.calls.methods import decode_outcome
 from txraft.typed.json.description import MethodInfo
 from txraft.typed.json.json_calls import result_as_json
@@ -30,7 +31,7 @@ Later = Callable[..., None]
 """Takes an exchange, a function and its arguments. See `Turns.add`."""
 
 
-class Answer:
+class Answer(PortWaiter):
     """Waits for the outcome of one call, and responds with it. A watch has no `charge`."""
 
     __slots__ = ("_charge", "_exchange", "_later", "_method", "_user")

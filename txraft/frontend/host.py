@@ -20,7 +20,8 @@ from txraft.frontend.port import Port
 from txraft.net.addresses import format_address, is_wildcard, parse_address
 from txraft.node.diagnosis.memory import peak_bytes, resident_bytes
 from txraft.node.reason import Check, Reason
-from txraft.node.requests.waiters import Waiter
+from txraft.node.requests.waiters import PortWaiter as PortWaiter
+from txraft.node.requests.waiters import SharedRead, Waiter
 from txraft.util.exiting import refuses_threads
 from txraft.util.presence import presence_of, with_presence
 
@@ -160,8 +161,8 @@ class Host(MultiService):
             if (index := watches.index_of_known(request, is_news)) is not None:
                 await self.read_many(())
             else:
-                reading = self.read(request)
-                vars(reading)["txraft_query"] = watches.shared_query
+                reading = SharedRead(watches.shared_query)
+                self.submit_read(request, reading)
                 answer = await with_presence(reading, lambda: presence_of(watching))
                 index = watches.record_answer(request, answer)
                 if is_news(answer):

@@ -35,6 +35,7 @@ from txraft.errors import (
 )
 from txraft.frontend import ANYBODY, Connection, ConnectionFactory, ConnectionLimits, Host, Session
 from txraft.frontend.admission import COMMANDS, QUERIES, Busy, Charge, Line, admission_of
+from txraft.frontend.host import PortWaiter
 from txraft.frontend.tunnels import Tunnel
 from txraft.sessions.table import SessionCommand, SessionPack
 from txraft.typed.calls.packs import MAX_PACK_CALLS, calls_in
@@ -625,7 +626,7 @@ class RelayedConnection(ClientConnection):
         self._tunnel.close()
 
 
-class _Lone(msgspec.Struct):
+class _Lone(msgspec.Struct, PortWaiter):
     """Waits for the outcome of one request."""
 
     connection: ClientConnection

@@ -31,6 +31,7 @@ from twisted.python.failure import Failure
 
 from txraft.errors import CommandTooLarge, FatalError, Refusal
 from txraft.frontend import Connection
+from txraft.frontend.host import PortWaiter
 from txraft.kv.server.batch import ALONE, MERGE_BYTES, Batch, memory_of
 from txraft.kv.server.connection import Session
 from txraft.kv.server.transactions import InOrder, not_stored, pack_loads
@@ -57,7 +58,7 @@ _NOTHING = bytes([Op.DELETE])
 _WRITE, _READ, _FIRST_COSTLY = Kind.WRITE, Kind.READ, int(Query.CALL)
 
 
-class Pipeline:
+class Pipeline(PortWaiter):
     """
     The requests of one connection whose replies aren't sent yet. It keeps the connection's counts up to date.
 

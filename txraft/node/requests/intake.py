@@ -30,7 +30,7 @@ from txraft.node.requests.lone_reads import LoneReads
 from txraft.node.requests.proposals import Many, Proposals
 from txraft.node.requests.reads import Reads, Separate
 from txraft.node.requests.session import repeat_if_unknown
-from txraft.node.requests.waiters import OnlyHere, Waiter
+from txraft.node.requests.waiters import OnlyHere, PortWaiter, Waiter
 from txraft.node.snapshots.keeper import SnapshotKeeper
 from txraft.util.presence import Presence
 
@@ -238,7 +238,8 @@ class Intake:
         except Refusal:
             self._proposals.meters.reads_refused += len(requests)
             raise
-        may_answer = raft.memberships.current.read_lease_ms and getattr(waiter, "txraft_is_alone", False)
+        has_lease = raft.memberships.current.read_lease_ms
+        may_answer = has_lease and isinstance(waiter, PortWaiter) and waiter.txraft_is_alone
         if may_answer and self._lone_reads.answer(raft, requests[0], waiter):
             return
         self._server.arm_flush()

@@ -20,11 +20,13 @@ import msgspec
 
 from txraft.machine_extras import Unfinished
 from txraft.node.meters import Meters
-from txraft.node.requests.waiters import OnlyHere, Waiter, tell
+from txraft.node.requests.waiters import OnlyHere, PortWaiter, Waiter, tell
 from txraft.util.presence import Presence
 
 READS_TOGETHER = 16
 """So many queries of different connections run before their replies are sent."""
+
+_PLAIN = PortWaiter()
 
 
 def answer_of(query: Callable[[bytes], object], request: bytes) -> object:
@@ -44,7 +46,7 @@ def _as_answer(error: BaseException) -> Exception:
 
 
 @dataclass(slots=True, eq=False)
-class Separate:
+class Separate(PortWaiter):
     """
     The waiter for independent queries that arrived together. They may see different states, and none waits for another.
 
@@ -268,12 +270,12 @@ class Reads:
             queued_s = reads[0].queued_s if reads else 0.0
             while reads and not is_late and reads[0].queued_s == queued_s:
                 read = reads[0]
-                if len(reads) > 1 and hasattr(read.waiter, "txraft_only_replies"):
+                port = read.waiter if isinstance(read.waiter, PortWaiter) else _PLAIN
+                if len(reads) > 1 and port.txraft_only_replies:
                     answered += self._answer_together(reads, query, is_over)
                     is_late = is_over()
                     continue
-                # The read with which a watch begins has `Watches.shared_query`.
-                answers = read.evaluate(applied_index, getattr(read.waiter, "txraft_query", query), is_over)
+                answers = read.evaluate(applied_index, port.txraft_query or query, is_over)
                 if len(answers) < len(read.requests) or (answers and type(answers[-1]) is Unfinished):
                     answered += self._answer_partly(reads, answers, applied_index)
                 else:
@@ -297,10 +299,12 @@ class Reads:
         Run the first queries, and only then send their replies. Return how many they were.
 
         A system call after each query would push the query's code out of the processor's caches. This is for
-        waiters with `txraft_only_replies`: each has one query, and a quick `callback` that takes errors, too.
+        waiters with `txraft_only_replies`.
         """
         done: list[tuple[_Read, object]] = []
-        while reads and len(done) < READS_TOGETHER and hasattr(reads[0].waiter, "txraft_only_replies"):
+        while reads and len(done) < READS_TOGETHER:
+            if not (isinstance(waiter := reads[0].waiter, PortWaiter) and waiter.txraft_only_replies):
+                break
             read = reads.popleft()
             done.append((read, answer_of(query, read.requests[0])))
             if is_over():

@@ -26,7 +26,7 @@ from txraft.errors import ChildFailed, DatabaseError, DatabaseFailed, Refusal, S
 from txraft.machine_extras import Unfinished
 from txraft.node.forking import Bounded, IForker
 from txraft.node.local_server import LocalServer
-from txraft.node.requests.waiters import Waiter, tell
+from txraft.node.requests.waiters import PortWaiter, Waiter, tell
 from txraft.util.presence import Presence, presence_of, with_presence
 
 MAX_CHILDREN = 2
@@ -97,9 +97,8 @@ class SlowQueries:
         `Unfinished` answer of the query that was interrupted.
         """
         machine = first.machine
-        # A port may admit other requests meanwhile.
-        if release := getattr(waiter, "txraft_release", None):
-            release()
+        if isinstance(waiter, PortWaiter):
+            waiter.txraft_release()
 
         def work(limit_s: float) -> bytes:
             return msgspec.msgpack.encode([machine.finish_query(each, limit_s) for each in requests])

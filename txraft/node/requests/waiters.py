@@ -8,6 +8,8 @@ from typing import Any, Protocol
 from twisted.internet.defer import Deferred
 from twisted.logger import Logger
 
+from txraft.util.presence import Presence
+
 _log = Logger()
 
 
@@ -17,6 +19,42 @@ class Waiter(Protocol):
     def callback(self, result: Any, /) -> None: ...
 
     def errback(self, error: Exception, /) -> None: ...
+
+
+class PortWaiter:
+    """
+    The base class of the waiters of txraft's own ports. It declares all that the node may ask beyond `Waiter`.
+
+    A Deferred or a plugin's waiter has none of these members, and is treated as the defaults describe.
+    """
+
+    __slots__ = ()
+
+    txraft_only_replies = False
+    """Whether it has one query, and a quick `callback` that takes errors, too. Such queries run in groups."""
+
+    txraft_query: Callable[[bytes], object] | None = None
+    """Evaluates its queries in place of the state machine's `query`. See `Watches.shared_query`."""
+
+    @property
+    def txraft_is_alone(self) -> bool:
+        """Whether no other connection has a request in this turn, so that a lease may answer this query at once."""
+        return False
+
+    def txraft_release(self) -> None:
+        """Let the port admit other requests, since this one needs no more time of this process."""
+
+    def txraft_presence(self) -> Presence:
+        """Return whether the caller still waits, so that a slow query can end early. Ask through `presence_of`."""
+        return Presence.WAITING
+
+
+class SharedRead(Deferred[Any], PortWaiter):
+    """The Deferred of the read with which a watch begins. It shares the run of its query with other watches."""
+
+    def __init__(self, query: Callable[[bytes], object]) -> None:
+        super().__init__()
+        self.txraft_query = query
 
 
 def tell(method: Callable[[Any], None], outcome: object) -> None:
