@@ -207,15 +207,11 @@ class Host(MultiService):
     def _about_servers(self) -> tuple[str, tuple[str, ...], str, int, str, bool, bool, bool]:
         """Return the fields of a `Welcome` that describe this server and its cluster."""
         inspector = self._node.inspector
-        term = 0 if (raft := self._node.live_raft()) is None or raft.leader_id is None else raft.term
-        now = self.reactor.seconds()
-        busy_until, stalled_at = inspector.slow_commands()
-        was_busy = now < busy_until
-        was_stalled = now < stalled_at + _RECENT_STALL_S
+        term, address, was_busy, was_stalled = inspector.for_new_clients(_RECENT_STALL_S)
         cluster_id, servers, leader = inspector.client_addresses()
         # A follower answers from its own state. A leader keeps its clients, because no other server is ahead for long.
         is_cut_off = self.isolation.is_cut_off or (leader != "" and self._node.succession.has_backlog)
-        return cluster_id, servers, leader, term, self._node.addresses.client, was_busy, was_stalled, is_cut_off
+        return cluster_id, servers, leader, term, address, was_busy, was_stalled, is_cut_off
 
     def elapsed_ms(self) -> int:
         """Return the cluster's elapsed time, by which timers are due. It is 0 before the start."""

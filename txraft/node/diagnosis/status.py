@@ -291,9 +291,15 @@ class Inspector:
         """Return a sentence for the operator if that server wouldn't keep the leadership for long."""
         return self._succession.notes_on_transfer(server_id)
 
-    def slow_commands(self) -> tuple[float, float]:
-        """Return until when peers may be busy with a slow command, and when one has last stalled this server."""
-        return self._server.patient_until, self._server.stalled_at
+    def for_new_clients(self, stall_s: float) -> tuple[int, str, bool, bool]:
+        """
+        Return what helps a new client to choose a server: the leader's term or 0, this server's address, whether peers
+        may still be busy with a slow command, and whether one has stalled this server in the last `stall_s`.
+        """
+        server = self._server
+        term = 0 if (raft := server.live) is None or raft.role.leader_id is None else raft.term
+        now = server.clock.seconds()
+        return term, server.addresses.client, now < server.patient_until, now < server.stalled_at + stall_s
 
     def requests_given_up(self) -> int:
         """Return how many requests their callers have given up while they waited in this server's queue."""
