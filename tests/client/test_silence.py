@@ -99,7 +99,7 @@ def test_a_follower_that_may_be_in_a_slow_command_keeps_its_clients():
     assert reads(site, client, 1)
     for each in site.others(site.follower):
         server = site.cluster.node(each)._server
-        server.patient_until = server.clock.seconds() + 3
+        server.peers_busy_until = server.clock.seconds() + 3
     site.network.frozen.add(site.follower)
     assert not reads(site, client, 2)
 

@@ -170,19 +170,19 @@ class TestWithoutRoom:
     def test_a_follower_without_room_acknowledges_entries_once_it_has_room(self):
         follower = make_server(term=1, log="1:a")
         flush(follower)
-        follower.set_room(for_commands=False, for_entries=False)
+        follower.set_space(for_commands=False, for_entries=False)
         follower.step("2", append_entries(1, "2@1", "1:b 1:c", leader_commit=4))
         assert sent(follower) == ["2< AppendEntriesResponse term=1 match_index=2 lacks_room"]
         assert (follower.log.last_index, follower.log.durable_index) == (4, 2)
         follower.step("2", append_entries(1, "4@1", leader_commit=4))
         assert sent(follower) == ["2< AppendEntriesResponse term=1 match_index=2 lacks_room"]
-        follower.set_room(for_commands=True, for_entries=True)
+        follower.set_space(for_commands=True, for_entries=True)
         assert sent(follower) == ["2< AppendEntriesResponse term=1 match_index=4"]
 
     def test_a_follower_without_room_still_votes(self):
         follower = make_server(term=1, log="1:a")
         flush(follower)
-        follower.set_room(for_commands=False, for_entries=False)
+        follower.set_space(for_commands=False, for_entries=False)
         follower.step("2", append_entries(1, "2@1", "1:b"))
         follower.step("3", RequestVote(2, 9, 1, told_by_leader=True))
         assert sent(follower)[-1:] == ["3< RequestVoteResponse term=2 granted"]
@@ -199,7 +199,7 @@ class TestWithoutRoom:
         follower.step("3", RequestVote(2, 9, 1, told_by_leader=True))
         assert sent(follower)[-1:] == ["3< RequestVoteResponse term=2 granted"]
         assert (follower.log.last_index, follower.log.durable_index) == (4, 2)
-        follower.disk_has_room()
+        follower.disk_has_space()
         flush(follower)
         assert follower.log.durable_index == 4
 
@@ -210,7 +210,7 @@ class TestWithoutRoom:
         """
         follower = make_server(term=1, log="1:a")
         flush(follower)
-        follower.set_room(for_commands=False, for_entries=False)
+        follower.set_space(for_commands=False, for_entries=False)
         for term in range(2, 9):
             last_index, last_term = follower.log.last_index, follower.log.last_term
             follower.step("2", append_entries(term, f"{last_index}@{last_term}", f"{term}:b", leader_commit=last_index))
@@ -227,7 +227,7 @@ class TestWithoutRoom:
         """D03: until then they are only in memory, and don't count."""
         follower = make_server(term=1, log="1:a")
         flush(follower)
-        follower.set_room(for_commands=False, for_entries=False)
+        follower.set_space(for_commands=False, for_entries=False)
         follower.step("2", append_entries(1, "2@1", "1:b"))
         follower.step("2", TimeoutNow(1))
         assert sent(follower)[:2] == [

@@ -91,7 +91,7 @@ def test_the_others_take_over_when_the_disk_of_the_last_old_server_is_full():
     world = before_the_last_restart()
     world.cluster.servers["s3"].disk.fill()
     world.keep_selling([5000], pause_s=0.1)
-    world.wait(lambda: not world.node("s3").raft.has_room)
+    world.wait(lambda: not world.node("s3").raft.has_space)
     world.run(0.5)
     world.goes_on()
     world.kill("s3")

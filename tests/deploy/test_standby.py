@@ -73,7 +73,7 @@ def test_a_transfer_to_an_unconfirmed_server_is_refused_for_now():
 def test_a_leader_without_space_may_transfer_to_a_standby():
     world = with_standbys("s1", "s2")
     leader = world.cluster.elect()
-    leader.raft.set_room(for_commands=False, for_entries=True)
+    leader.raft.set_space(for_commands=False, for_entries=True)
     leader.succession.check_transfer(leader.raft.role, "s1")
 
 

@@ -19,7 +19,7 @@ class Server:
     def __init__(self):
         self.clock, self.commit_s, self.is_held, self.has_leader = Clock(), 0.0, False, True
         pace = SimpleNamespace(
-            patience_s=5,
+            leader_wait_s=5,
             commit_s=lambda: self.commit_s,
             share_of_backlog_s=float,
             are_commands_held=lambda: self.is_held,

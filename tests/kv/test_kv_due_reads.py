@@ -122,8 +122,8 @@ def test_a_later_read_does_not_overtake_one_that_waits(monkeypatch) -> None:
 def test_without_the_entry_reads_go_by_the_servers_clock_and_wait_only_once(monkeypatch, trouble: str) -> None:
     store = Store(monkeypatch)
     if trouble == "refused":
-        monkeypatch.setattr(store.leader._disk_room, "update", lambda raft: None)
-        store.leader._disk_room.problem = "no space"
+        monkeypatch.setattr(store.leader._disk_space, "update", lambda raft: None)
+        store.leader._disk_space.problem = "no space"
     else:
         store.leader._server.must_not_append = True
     requests = resp("GET", "b") + resp("GET", "a") + resp("DBSIZE") + resp("TTL", "b")

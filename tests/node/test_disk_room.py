@@ -11,7 +11,7 @@ from twisted.internet.task import Clock
 from tests.support.core_text import make_server
 from txraft.errors import DiskFull, NoSpace
 from txraft.node import RaftNode
-from txraft.node.diagnosis.disk_space import DiskRoom
+from txraft.node.diagnosis.disk_space import DiskSpace
 from txraft.storage.state_file import StateFile
 from txraft.testing.world.cluster import Cluster
 
@@ -115,7 +115,7 @@ def test_servers_that_could_not_store_a_term_go_on_when_they_can(cluster: Cluste
 
 
 class Store:
-    """What `DiskRoom` needs of a log store. `full` is set by the test, as by the thread that writes."""
+    """What `DiskSpace` needs of a log store. `full` is set by the test, as by the thread that writes."""
 
     full = ""
 
@@ -126,15 +126,15 @@ class Store:
 def test_a_server_writes_again_although_room_was_found_before_it_heard_of_the_refused_write() -> None:
     """D08, D16: the writer's thread is ahead of the reactor. Nothing would be written until the next restart."""
     server, store = make_server(), Store()
-    disk_room = DiskRoom(store, Clock())  # type: ignore[arg-type]
+    disk_space = DiskSpace(store, Clock())  # type: ignore[arg-type]
     store.full = "No space left on device"
-    disk_room.update(server)
+    disk_space.update(server)
     server.become_follower(1 + server.term, None)
     assert server.ready().persist is not None
     store.full = ""
-    disk_room.update(server)
+    disk_space.update(server)
     server.write_refused()
-    disk_room.update(server)
+    disk_space.update(server)
     assert not server.is_disk_full
 
 

@@ -16,7 +16,7 @@ from txraft.errors import ChangeRefused, OutdatedData, Stopped
 from txraft.formats.codec import decode_hello
 from txraft.interfaces import Identity, Recovered
 from txraft.node.members.cluster_identity import REDIAL_S
-from txraft.node.startup import without_stored_wish
+from txraft.node.startup import without_unfinished_bootstrap
 from txraft.testing.world.cluster import Cluster
 from txraft.testing.world.disk import FakeDisk
 from txraft.testing.world.network import SimulatedTransport
@@ -257,7 +257,7 @@ def test_what_an_earlier_release_wrote_before_any_leader_counts_as_empty(stored,
         EntryRun(1, 1, EntryKind.CONFIGURATION, 0, [Membership("blue", ("s1", "s2")).encode()]),
         EntryRun(2, 2, EntryKind.NOOP, 0, [b""]),
     ][:entries]
-    found = without_stored_wish(Recovered(Identity(stored, "s1", 7), HardState(2), runs))
+    found = without_unfinished_bootstrap(Recovered(Identity(stored, "s1", 7), HardState(2), runs))
     assert found.runs == ([] if is_dropped else runs)
     assert found.identity.cluster_id == ("" if is_dropped and stored == "blue" else stored)
 

@@ -137,9 +137,9 @@ def quarantine(cluster, server_id):
 def fill_disk(cluster, server_id):
     """Take away the space for commands, but not that for the leader's entries."""
     raft = cluster.node(server_id).raft
-    set_room = raft.set_room
-    raft.set_room = lambda for_commands, for_entries: set_room(False, for_entries)
-    raft.set_room(False, True)
+    set_space = raft.set_space
+    raft.set_space = lambda for_commands, for_entries: set_space(False, for_entries)
+    raft.set_space(False, True)
 
 
 def make_unfit(cluster, server_id, how):

@@ -7,7 +7,7 @@ import pytest
 from tests.support.nodes import started
 from txraft.errors import Quarantined
 
-FLAGS = ("restrictions", "refuses_clients", "must_not_lead", "must_not_append", "is_replaying", "may_owe_floor")
+FLAGS = ("restrictions", "refuses_clients", "must_not_lead", "must_not_append", "is_replaying", "is_recovering")
 
 
 def each_combination(server):

@@ -205,7 +205,7 @@ class SendingTests(SynchronousTestCase):
         cluster = Cluster()
         leader, away = behind(cluster)
         assert leader.raft is not None
-        leader.snapshots.carry_out(leader.raft, (away,))
+        leader.snapshots.update(leader.raft, (away,))
         self.assertEqual(leader.status().snapshots.transfers, ())
         cluster.network.heal()
         self.assertTrue(cluster.run_until(lambda: everybody_has(cluster, 10)))

@@ -138,7 +138,7 @@ def test_a_login_does_not_wait_for_a_floor_that_a_standby_cannot_append(old: Clu
     server.refuses_clients = server.must_not_append = True
     new.node("s1").catch_up().addCallback(caught_up.append)
     assert new.run_until(caught_up.copy, 2)
-    assert server.may_owe_floor
+    assert server.is_recovering
 
 
 def test_a_query_at_a_new_member_waits_while_the_leader_is_on_standby(old: Cluster) -> None:

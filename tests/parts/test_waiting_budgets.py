@@ -17,7 +17,7 @@ from txraft import Machine, command, query
 from txraft.client import Remote
 from txraft.client.remote import LoopCaller, part_for
 from txraft.errors import NotLeader
-from txraft.node.requests.wait_queues import PATIENCE_S
+from txraft.node.requests.wait_queues import REACTION_S
 from txraft.parts import Jobs, Locks
 from txraft.parts.jobs.state import QUIET, ROLL_CALL
 from txraft.parts.jobs.working import MAX_TURNS, TURN_S, _Loop
@@ -131,7 +131,7 @@ def site() -> Site:
 def test_idle_workers_add_nothing_to_the_cost_of_a_job_or_of_another_write(site: Site, workers: int) -> None:
     site.add_workers(workers)
     for _ in range(2):
-        cost = site.cost(lambda: site.put(1, PATIENCE_S / 2), 0.5)
+        cost = site.cost(lambda: site.put(1, REACTION_S / 2), 0.5)
         assert cost == {"jobs.put": 1, "jobs.turn": 2, "jobs.claim_next": 2}
         assert (len(site.node.watches), len(site.node.watches.waiting)) == (workers, 1), "all are asleep"
     assert site.cost(lambda: site.call(Shop.jobs.put, 1, queue="other")) == {"jobs.put": 1}
@@ -152,18 +152,18 @@ def test_a_steady_flow_of_jobs_leaves_the_other_workers_asleep(site: Site) -> No
 
 def test_a_burst_of_jobs_reaches_all_workers_at_once(site: Site) -> None:
     site.add_workers(200, "slow")
-    cost = site.cost(lambda: site.put(200, PATIENCE_S / 2))
+    cost = site.cost(lambda: site.put(200, REACTION_S / 2))
     assert cost == {"jobs.put": 200, "jobs.turn": 200, "jobs.claim_next": 200}
 
 
 @pytest.mark.parametrize(
     ("kind", "count", "jobs", "within_s"),
     [
-        ("dead", 1, 1, PATIENCE_S + TURN_S),
-        ("frozen", 1, 1, PATIENCE_S + TURN_S),
-        ("dead", 120, 1, PATIENCE_S + MAX_TURNS * TURN_S),
-        ("frozen", 120, 1, 7 * PATIENCE_S + MAX_TURNS * TURN_S),
-        ("frozen", 40, 20, 2 * PATIENCE_S + 2 * TURN_S),
+        ("dead", 1, 1, REACTION_S + TURN_S),
+        ("frozen", 1, 1, REACTION_S + TURN_S),
+        ("dead", 120, 1, REACTION_S + MAX_TURNS * TURN_S),
+        ("frozen", 120, 1, 7 * REACTION_S + MAX_TURNS * TURN_S),
+        ("frozen", 40, 20, 2 * REACTION_S + 2 * TURN_S),
     ],
 )
 def test_workers_that_do_not_react_delay_jobs_briefly(
@@ -178,7 +178,7 @@ def test_one_worker_answers_a_roll_call_and_a_delayed_job(site: Site) -> None:
     site.add_workers(20)
     cost = site.cost(lambda: None, (QUIET + ROLL_CALL).total_seconds())
     assert cost == {"jobs.turn": 2, "jobs.claim_next": 1}
-    site.cost(lambda: site.call(Shop.jobs.put, 1, delay=timedelta(seconds=1)), 1 + PATIENCE_S)
+    site.cost(lambda: site.call(Shop.jobs.put, 1, delay=timedelta(seconds=1)), 1 + REACTION_S)
     assert len(site.began) == 1
 
 
@@ -236,7 +236,7 @@ def test_watches_follow_a_part_that_a_migration_has_replaced(site: Site) -> None
     site.replica.become(other)
     assert site.cost(lambda: site.call(Shop.open)) == {"open": 1, "jobs.turn": 3}
     assert site.cost(lambda: site.call(Shop.open)) == {"open": 1}
-    site.put(1, PATIENCE_S / 2)
+    site.put(1, REACTION_S / 2)
 
 
 def test_sleeping_watches_end_like_others_and_leave_nothing_behind(site: Site) -> None:
@@ -245,7 +245,7 @@ def test_sleeping_watches_end_like_others_and_leave_nothing_behind(site: Site) -
     site.watch(Shop.locks.token, "a", "x")[0].cancel()
     assert (len(watches), watches.waiting) == (0, {})
     _, results = site.watch(Shop.jobs.turn, "a")
-    site.cost(lambda: site.call(Shop.jobs.put, 1), PATIENCE_S / 2)
+    site.cost(lambda: site.call(Shop.jobs.put, 1), REACTION_S / 2)
     (queue,) = watches.waiting.values()
     timer = queue._timer
     watches.end(error)

@@ -54,7 +54,7 @@ class LocalNode:
         self.time_ms = 0
         self.elapsed_ms = 1000
         self.outdated: list[str] = []
-        self.upgrades = SimpleNamespace(outdated=lambda: self.outdated)
+        self.upgrades = SimpleNamespace(not_upgraded=lambda: self.outdated)
         if machine.upgrade is not None:
             # As the first leader does. It has an index of its own there.
             machine.apply(0, [machine.upgrade], 0)

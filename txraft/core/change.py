@@ -31,7 +31,7 @@ if TYPE_CHECKING:
 MAX_IDLE_TIMEOUTS = 10
 """A change is abandoned if a new server makes no progress for this many election timeouts."""
 
-DEPARTURE_TIMEOUTS = 4
+REMOVAL_NOTICE_TIMEOUTS = 4
 """A leader replicates to a removed server for this many election timeouts, so that it learns of its removal."""
 
 
@@ -254,7 +254,7 @@ class Reconfiguration:
     :ivar cancelled: the new servers of this leader's last change, if an operator has cancelled it.
     :ivar catching_up: the progress of new servers, by server id.
     :ivar unfit: the new servers that must not get a vote, and why.
-    :ivar departing: removed servers that still get entries, by server id.
+    :ivar removal_notices: removed servers that still get entries, by server id.
     :ivar uninformed: servers that were removed earlier, and have asked for votes. They may only listen.
     :ivar transfer_to: the server that the leadership is being transferred to, or None.
     :ivar successors: the servers that should take over if this one is removed, the best first.
@@ -267,7 +267,7 @@ class Reconfiguration:
         self.cancelled: tuple[str, ...] = ()
         self.catching_up: dict[str, CatchUp] = {}
         self.unfit: dict[str, str] = {}
-        self.departing: dict[str, RemovalNotice] = {}
+        self.removal_notices: dict[str, RemovalNotice] = {}
         self.uninformed: dict[str, None] = {}
         self.transfer_to: str | None = None
         self.successors: Sequence[str] = ()
@@ -385,7 +385,7 @@ class Reconfiguration:
         raft = self._raft
         is_committed = raft.commit_index >= raft.memberships.current_index
         # A removed server of an earlier release would refuse this entry, and might not learn of its removal.
-        is_busy = self.has_steps or self.transfer_to or self.departing
+        is_busy = self.has_steps or self.transfer_to or self.removal_notices
         if raft.has_committed_own_term and is_committed and not is_busy:
             self._append(dataclasses.replace(raft.membership, read_lease_ms=length_ms))
 
@@ -404,14 +404,14 @@ class Reconfiguration:
         membership = raft.membership
         self.has_steps = bool(membership.outgoing or membership.next_voters) or raft.server_id not in membership.voters
         members = {*membership.members} - {raft.server_id}
-        for server_id in members & self.departing.keys():
+        for server_id in members & self.removal_notices.keys():
             # A removed server that is added again may have an empty disk, so forget what it had.
             self._end_removal_notice(server_id, progress)
         if added := sorted(members - progress.keys()):
             # If a server was a member before, its old answers may still be on their way.
             first_round = raft.leader().reads.skip_round()
             progress |= {server_id: Progress(raft.log.last_index + 1, first_round) for server_id in added}
-        for server_id in progress.keys() - members - self.departing.keys():
+        for server_id in progress.keys() - members - self.removal_notices.keys():
             before = raft.memberships.at(raft.memberships.current_index - 1)
             self._begin_removal_notice(server_id, before.incarnation(server_id))
         behind = {*newcomers(membership)} - {raft.server_id}
@@ -427,12 +427,12 @@ class Reconfiguration:
 
     def _begin_removal_notice(self, server_id: str, incarnation: int = 0) -> None:
         incarnation = incarnation or self._raft.incarnations.get(server_id, 0)
-        self.departing[server_id] = RemovalNotice(
-            DEPARTURE_TIMEOUTS * self._raft.settings.max_election_ticks, incarnation
+        self.removal_notices[server_id] = RemovalNotice(
+            REMOVAL_NOTICE_TIMEOUTS * self._raft.settings.max_election_ticks, incarnation
         )
 
     def _end_removal_notice(self, server_id: str, progress: dict[str, Progress]) -> None:
-        del self.departing[server_id], progress[server_id]
+        del self.removal_notices[server_id], progress[server_id]
         self.uninformed.pop(server_id, None)
 
     def forget_replaced(self, progress: dict[str, Progress]) -> None:
@@ -441,7 +441,7 @@ class Reconfiguration:
 
         They needn't learn of their removal, and have nothing of what they had acknowledged.
         """
-        for server_id, notice in [*self.departing.items()]:
+        for server_id, notice in [*self.removal_notices.items()]:
             found = self._raft.incarnations.get(server_id, 0)
             notice.incarnation = notice.incarnation or found
             if found not in (0, notice.incarnation):
@@ -453,7 +453,7 @@ class Reconfiguration:
             if self._raft.liveness.counts(self._raft.liveness.to_new(server_id)):
                 # A snapshot may take long. `SnapshotProgress` notices if it makes no progress.
                 catch_up.tick(is_idle=progress[server_id].state is not ReplicationState.SNAPSHOT)
-        for server_id, notice in [*self.departing.items()]:
+        for server_id, notice in [*self.removal_notices.items()]:
             notice.ticks -= self._counts_for(server_id)
             if notice.ticks <= 0:
                 self._end_removal_notice(server_id, progress)

@@ -122,7 +122,7 @@ class Leader(Role):
         """
         Append a no-op whose time stamp advances the state machine's clock, unless this leader refuses commands now.
         """
-        if self.raft.has_room and self.may_append:
+        if self.raft.has_space and self.may_append:
             with suppress(UncommittedFull):
                 self.reserve(0, 1)
                 self.propose([b""], EntryKind.NOOP)
@@ -165,7 +165,7 @@ class Leader(Role):
             and peer.has_answered
             and not self.is_silent(server_id)
             and peer.readiness in (Readiness.READY, Readiness.UNKNOWN)
-            and not peer.lacks_room
+            and not peer.lacks_space
             and peer.stalled_ticks < timeout
             and peer.state is not ReplicationState.SNAPSHOT
         ]
@@ -304,7 +304,7 @@ class Leader(Role):
         else:
             progress.silence.end(message.match_index - message.unapplied)
         progress.heard(message.round)
-        progress.lacks_room, progress.apply_ns = message.lacks_room, message.apply_ns
+        progress.lacks_space, progress.apply_ns = message.lacks_room, message.apply_ns
         progress.readiness, progress.accepts_late_commits = message.readiness, message.is_patient
         progress.priority = message.priority if message.readiness else DEFAULT_PRIORITY
         if message.refused:

@@ -155,7 +155,7 @@ class Liveness:
         """Record that applying the entry at `index` has just taken this long."""
         self._slow = [*(each for each in self._slow if each[0] < index and each[1] > ticks), (index, ticks)]
 
-    def patience_ticks(self, busy_ticks: int) -> int:
+    def grace_ticks(self, busy_ticks: int) -> int:
         """Return how long peers may stay silent while they apply a command that took `busy_ticks` on this server."""
         return min(SLOW_FACTOR * busy_ticks, MAX_SLOW_TIMEOUTS * self._settings.max_election_ticks)
 
@@ -165,7 +165,7 @@ class Liveness:
             return False
         slowest = next((ticks for index, ticks in self._slow if index > silence.applied_index), 0)
         # The time for other commands counts as waiting. Otherwise a backlog would excuse a dead peer until its end.
-        return silence.ticks + max(0, silence.busy_ticks - slowest) < self.patience_ticks(slowest)
+        return silence.ticks + max(0, silence.busy_ticks - slowest) < self.grace_ticks(slowest)
 
     # -- a closed port
 

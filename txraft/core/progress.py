@@ -56,7 +56,7 @@ class Progress:
     """See `Hints.accepts_late_commits`, by the peer's last answer."""
     has_answered: bool = False
     """Whether the peer has answered in this term. If so, the term is durable there."""
-    lacks_room: bool = False
+    lacks_space: bool = False
     """Whether the peer would refuse commands if it led, by its last answer."""
     apply_ns: int = 0
     """How long the peer's state machine needs for a command, by its last answer; 0 if unknown."""

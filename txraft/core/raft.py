@@ -215,10 +215,10 @@ class Raft:
     _outstanding: Persist | None
     write_age_ticks: int | None
     """Ticks since the write in progress began; None if there is none."""
-    has_room = True
-    """Whether this server takes commands when it leads. See `set_room`."""
+    has_space = True
+    """Whether this server takes commands when it leads. See `set_space`."""
     is_disk_full = False
-    """The disk had no space for entries. This server writes none until `disk_has_room`, also if it leads."""
+    """The disk had no space for entries. This server writes none until `disk_has_space`, also if it leads."""
     unkept_index = 0
     """See `request_purge`."""
 
@@ -454,14 +454,14 @@ class Raft:
             self.elapsed_ms += monotonic_ms - self.monotonic_ms
         self.monotonic_ms = monotonic_ms
 
-    def set_room(self, for_commands: bool, for_entries: bool) -> None:
+    def set_space(self, for_commands: bool, for_entries: bool) -> None:
         """
         Apply back-pressure when the log is full: record whether it has space for new commands, and for any entries.
 
         A leader doesn't choose a server without space for commands as its successor. A follower without space for
         entries keeps them in memory, unwritten and unacknowledged, until there is space.
         """
-        self.has_room = for_commands
+        self.has_space = for_commands
         if self.holds.entries == for_entries:
             self.holds.entries = not for_entries
             self.has_news |= for_entries
@@ -702,7 +702,7 @@ class Raft:
         self.log.not_written()
         self.is_disk_full = True
 
-    def disk_has_room(self) -> None:
+    def disk_has_space(self) -> None:
         """Resume writing entries, since the disk that was full at `write_refused` has space again."""
         self.is_disk_full = False
         self.has_news = True

@@ -272,7 +272,7 @@ class Deployments:
             wanted_index=self.snapshot_requests.wanted_index,
             has_copy=has_copy,
             may_replay=recovery.may_replay(facts),
-            lacks_room=not raft.has_room,
+            lacks_room=not raft.has_space,
             unproven=self.verifier.unproven,
             agrees=self.verifier.agreeing([name for name, each in facts.others.items() if not each.is_confirmed]),
             has_host_files=self.comparison.has_host_files(facts),

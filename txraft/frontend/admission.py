@@ -448,7 +448,7 @@ class Admission:
             return
         now = self._clock.seconds()
         self._hopeless_since = min(self._hopeless_since, now)
-        if self._hopeless_since <= (late_at := now - self._pace.patience_s):
+        if self._hopeless_since <= (late_at := now - self._pace.leader_wait_s):
             for line in [*self.lines]:
                 if late := [key for key, ticket in line.tickets.items() if ticket.arrived_at <= late_at]:
                     self.refuse(line, late, refusal)

@@ -254,7 +254,7 @@ class Host(MultiService):
 
     def outdated_servers(self) -> list[str]:
         """Return the members that aren't known to have this server's version of the state machine."""
-        return self._node.upgrades.outdated()
+        return self._node.upgrades.not_upgraded()
 
     def all_have_this_release(self) -> bool:
         """Return whether all members know the formats of this server's release of txraft."""

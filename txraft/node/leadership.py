@@ -45,7 +45,7 @@ LOOK_S = 0.1
 RETRY_S = 1.0
 """How long a leader waits after an attempt to transfer. Writes wait during each attempt."""
 
-NO_ROOM_TIMEOUTS = 10
+NO_SPACE_TIMEOUTS = 10
 """A leader without space for commands transfers its leadership after this many election timeouts."""
 
 STEADY_S = 10.0
@@ -98,7 +98,7 @@ class Succession:
         self._takeovers: dict[str, tuple[float, float]] = {}
         """For each server that was asked to lead for its priority: when, and how long it has to wait the next time."""
         # In seconds of the clock.
-        self._look_at = self._had_room_at = self._ordered_until = 0.0
+        self._look_at = self._had_space_at = self._ordered_until = 0.0
         self._ready_since: dict[str, float] = {}
 
     def start(self, raft: Raft) -> None:
@@ -129,7 +129,7 @@ class Succession:
             self._leader = leader
             self._server.planned_transfer = None
             self._ready_since = {}
-            self._look_at, self._had_room_at, self._ordered_until = now, now, now
+            self._look_at, self._had_space_at, self._ordered_until = now, now, now
         for_speed = self.speed.update(raft, leader, now)
         self._server.planned_transfer = planned = self._server.planned_transfer or for_speed
         if leader is not None and planned is not None:
@@ -191,7 +191,7 @@ class Succession:
         if server_id == raft.server_id or not raft.membership.is_voter(server_id):
             return
         # Only a server that is able to lead can get the leadership back.
-        able = [raft.server_id] if self.is_ready and raft.has_room else []
+        able = [raft.server_id] if self.is_ready and raft.has_space else []
         able += self._ready(leader)
         problem = f"{server_id} would give the leadership straight back, because"
         if able and server_id in self._quarantined():
@@ -213,7 +213,7 @@ class Succession:
         if raft is None or not isinstance(leader := raft.role, Leader):
             return []
         peer = leader.progress.get(server_id)
-        if peer is not None and (peer.lacks_room or peer.readiness not in (Readiness.READY, Readiness.UNKNOWN)):
+        if peer is not None and (peer.lacks_space or peer.readiness not in (Readiness.READY, Readiness.UNKNOWN)):
             return [f"Warning: {server_id} was not ready to lead, and may transfer again. See `raftctl health`."]
         ranks = {each: other.priority for each, other in leader.progress.items() if other.readiness}
         ranks[raft.server_id] = self._server.settings.leader_priority
@@ -288,8 +288,8 @@ class Succession:
         self._ready_since = {server_id: self._ready_since.get(server_id, now) for server_id in ready}
         successors = self._best(ready)
         leader.reconfiguration.prefer_successors(successors)
-        if raft.has_room:
-            self._had_room_at = now
+        if raft.has_space:
+            self._had_space_at = now
         if raft.ordered_term == raft.term:
             raft.acknowledge_ordered_transfer()
             self._ordered_until = now + REST_S
@@ -297,7 +297,7 @@ class Succession:
             return
         if why := self._why_unable(now):
             # Don't wait for earlier entries: this server may never write or apply them.
-            self._had_room_at = now
+            self._had_space_at = now
             self._begin(leader, PlannedTransfer(successors[0], why, now), now)
         elif self.has_backlog and not raft.has_applied_own_term and (candidates := self._candidates(leader)):
             self._begin(leader, PlannedTransfer(candidates[0], "its state machine is behind", now), now)
@@ -317,7 +317,7 @@ class Succession:
             return "it still replays the log" if self._backlog.is_behind else ""
         if not server.may_lead:
             return "it can't serve clients"
-        is_full = now - self._had_room_at >= NO_ROOM_TIMEOUTS * server.settings.max_election_timeout / 1000
+        is_full = now - self._had_space_at >= NO_SPACE_TIMEOUTS * server.settings.max_election_timeout / 1000
         return "it has no space for commands" if is_full else ""
 
     def _for_priority(self, leader: Leader, now: float) -> PlannedTransfer | None:

@@ -88,10 +88,10 @@ def contacts(raft: Raft) -> tuple[Contact, ...]:
     server_ids = {*now.members, raft.leader_id or raft.server_id, *named_servers(raft)}
     if raft.commit_index < raft.memberships.current_index:
         server_ids |= {*before.members}
-    is_leading, departing = isinstance(raft.role, Leader), {}
+    is_leading, removal_notices = isinstance(raft.role, Leader), {}
     if isinstance(raft.role, Leader):
         server_ids |= raft.role.progress.keys()
-        departing = raft.role.reconfiguration.departing
+        removal_notices = raft.role.reconfiguration.removal_notices
     if raft.server_id not in now.members:
         server_ids.discard(raft.server_id)
     known = {server_id: now if server_id in now.members else before for server_id in server_ids}
@@ -101,7 +101,9 @@ def contacts(raft: Raft) -> tuple[Contact, ...]:
             known[server_id].address(server_id),
             # Use the data directory that the server had at its removal. It may have another one now, from a failed
             # attempt to add it again.
-            departing[server_id].incarnation if server_id in departing else known[server_id].incarnation(server_id),
+            removal_notices[server_id].incarnation
+            if server_id in removal_notices
+            else known[server_id].incarnation(server_id),
             is_leaving=is_leading and server_id not in now.members,
         )
         for server_id in sorted(known)

@@ -94,7 +94,7 @@ class LocalServer:
     | must_not_append  | while a deployment lets it append no commands             | the same               |
     | diversion        | while a queue takes the requests of a plugin's clients    | `deploy.plugin_relay`  |
     | is_replaying     | from a start or a new snapshot until it has caught up     | `node.backlog`         |
-    | may_owe_floor    | until the counters of a restored state are raised         | `node.token_floor`     |
+    | is_recovering    | until the counters of a restored state are raised         | `node.token_floor`     |
     | planned_transfer | while a transfer waits for earlier entries                | `node.leadership`      |
 
     | consequence            | it is false with                                                                  |
@@ -107,12 +107,12 @@ class LocalServer:
     | may_lead               | restrictions, or is_replaying, or must_not_lead                                   |
     | may_accept_entries     | both refuses_clients and must_not_append                                          |
     | may_append_own_entries | must_not_append                                                                   |
-    | may_share_read_index   | both refuses_clients and may_owe_floor                                            |
+    | may_share_read_index   | both refuses_clients and is_recovering                                            |
 
     | consequence        | it is true with                                                                       |
     |--------------------|---------------------------------------------------------------------------------------|
     | are_commands_held  | a conversion of the state; on a leader also a transfer, planned_transfer,             |
-    |                    | must_not_append, or may_owe_floor                                                     |
+    |                    | must_not_append, or is_recovering                                                     |
     | are_commands_stuck | both must_not_append and must_not_lead                                                |
 
     `MAY` in `txraft.deploy.rules.switch` says which causes each stage of a deployment sets. None of them takes away
@@ -125,7 +125,7 @@ class LocalServer:
     :ivar lease_clock: returns seconds for `Raft.lease_clock_ms`.
     :ivar was_busy_at: when the last slow command has ended here, or with a lease the last slow query.
     :ivar stalled_at: when the last command of at least `STALL_S` has ended here.
-    :ivar patient_until: until then, other servers may be busy with a command that was slow here.
+    :ivar peers_busy_until: until then, other servers may be busy with a command that was slow here.
     :ivar query_s: how long this server has evaluated queries and watches since its start, not counting its children.
     """
 
@@ -158,10 +158,10 @@ class LocalServer:
         self.must_not_append = False
         self.diversion: Diversion | None = None
         self.is_replaying = False
-        self.may_owe_floor = False
+        self.is_recovering = False
         self.planned_transfer: PlannedTransfer | None = None
         self.found_level = Level.V0_1
-        self.was_busy_at = self.stalled_at = self.patient_until = self._slow_began = -inf
+        self.was_busy_at = self.stalled_at = self.peers_busy_until = self._slow_began = -inf
         self.query_s = 0.0
         self._time_holds: dict[object, bool] = {}
 
@@ -243,7 +243,7 @@ class LocalServer:
         A leader that refuses clients confirms its own reads before the token floor, since an operator's login needs
         one. But a follower would answer queries with that index.
         """
-        return not (self.refuses_clients and self.may_owe_floor)
+        return not (self.refuses_clients and self.is_recovering)
 
     @property
     def are_commands_held(self) -> bool:
@@ -252,7 +252,7 @@ class LocalServer:
             return True
         if self.raft is None or not isinstance(leader := self.raft.role, Leader):
             return False
-        return not leader.may_append or self.planned_transfer is not None or self.must_not_append or self.may_owe_floor
+        return not leader.may_append or self.planned_transfer is not None or self.must_not_append or self.is_recovering
 
     @property
     def are_commands_stuck(self) -> bool:
@@ -315,9 +315,9 @@ class LocalServer:
         ticks = int((now - began) / tick_s)
         if ticks >= TICKS_PER_HEARTBEAT // 2:
             raft.was_busy(ticks)
-            self.was_busy_at, until = now, now + raft.liveness.patience_ticks(ticks) * tick_s
-            if until > self.patient_until:
-                self._slow_began, self.patient_until = began, until
+            self.was_busy_at, until = now, now + raft.liveness.grace_ticks(ticks) * tick_s
+            if until > self.peers_busy_until:
+                self._slow_began, self.peers_busy_until = began, until
             if now - began >= STALL_S:
                 self.stalled_at = now
 
@@ -329,10 +329,10 @@ class LocalServer:
         and has had an election timeout to answer.
         """
         role, now = raft.role, self.clock.seconds()
-        if now >= self.patient_until:
+        if now >= self.peers_busy_until:
             return now
         if not isinstance(role, Leader) and not (isinstance(role, Follower) and raft.liveness.excuses(role.silence)):
-            self.patient_until = min(self.patient_until, now + raft.liveness.longest_timeout_s())
+            self.peers_busy_until = min(self.peers_busy_until, now + raft.liveness.longest_timeout_s())
         return self._slow_began
 
     def after_queries(self, began: float) -> None:

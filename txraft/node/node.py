@@ -48,7 +48,7 @@ from txraft.errors import (
     Refusal,
 )
 from txraft.interfaces import IStateMachine
-from txraft.node.diagnosis.disk_space import DiskRoom
+from txraft.node.diagnosis.disk_space import DiskSpace
 from txraft.node.diagnosis.log_lines import LogLines
 from txraft.node.diagnosis.status import Inspector, NodeStatus
 from txraft.node.diagnosis.why import timing_of
@@ -73,7 +73,7 @@ from txraft.node.requests.forwarding import Forwarder
 from txraft.node.requests.intake import Intake
 from txraft.node.requests.isolation import Isolation
 from txraft.node.requests.keyed_commands import KeyedCommands
-from txraft.node.requests.lone_reads import LoneReads
+from txraft.node.requests.lone_reads import SingleReads
 from txraft.node.requests.pace import Pace
 from txraft.node.requests.proposals import Proposals
 from txraft.node.requests.reads import Reads
@@ -88,7 +88,7 @@ from txraft.node.settings import NodeSettings
 from txraft.node.snapshots.keeper import SnapshotKeeper
 from txraft.node.snapshots.purging import Purger
 from txraft.node.snapshots.replay_limit import ReplayLimit
-from txraft.node.startup import raft_from_disk, without_stored_wish
+from txraft.node.startup import raft_from_disk, without_unfinished_bootstrap
 from txraft.node.ticker import REST_MS, Ticker
 from txraft.node.upgrades import Upgrades
 from txraft.seams import Addresses, Identity, ILogStore, ITransport, Snapshot
@@ -96,7 +96,7 @@ from txraft.sessions.table import Opening, SessionCommand, SessionTable
 from txraft.util.clock import use_monotonic_clock
 from txraft.util.patches import nothing_to_undo
 
-LONE_ENTRIES = 4
+FEW_ENTRIES = 4
 """With at most this many uncommitted entries, a leader may block briefly for its disk write, to save a flush."""
 
 _log = Logger("txraft.node.node.RaftNode")
@@ -180,13 +180,13 @@ class Node(Service):
         self._state = state = self._make_state()
         self.query = partial(state.run, machine.query)  # type: ignore[call-arg]
         self._make_tunnels()
-        self._disk_room = DiskRoom(log_store, clock)
+        self._disk_space = DiskSpace(log_store, clock)
         self._round_trips = RoundTrips(server)
         self._make_keepers(forker)
         self._make_readers(forker)
         self._intake = Intake(
-            server, self._proposals, self._reads, self._forwarder, self._disk_room, self.snapshots, self.succession,
-            state.extras, self._lone_reads,
+            server, self._proposals, self._reads, self._forwarder, self._disk_space, self.snapshots, self.succession,
+            state.extras, self._single_reads,
         )  # fmt: skip
         self.read_each: Callable[..., None] = self._intake.read_each
         self._joining = self.inspector.joining = Joining(server, log_store, wall_ms, self.change_membership)
@@ -201,7 +201,7 @@ class Node(Service):
         self.slow_queries = slow = SlowQueries(server, forker, self._state.run, self.why_not_serving)
         self.watches = Watches(server, self.query, partial(self.read_many, ()), slow, self._state.extras.place_of)
         self.isolation = Isolation()
-        self._lone_reads = LoneReads(server, self._reads, self.meters, self.snapshots.taker, self.query)
+        self._single_reads = SingleReads(server, self._reads, self.meters, self.snapshots.taker, self.query)
         self.stale_reads = StaleReads(
             server, self.query, self.submit_read, self.snapshots.receiver, self.why_not_serving, slow
         )
@@ -427,7 +427,7 @@ class Node(Service):
         return self._intake.read((), True, True, needs_state=False)
 
     def submit_read(self, request: bytes, waiter: Waiter) -> None:
-        """Do what `read` does, without a Deferred. See `submit`, and `LoneReads` for txraft's own ports."""
+        """Do what `read` does, without a Deferred. See `submit`, and `SingleReads` for txraft's own ports."""
         self._intake.submit_read((request,), len(request), False, waiter)
 
     def end_reads(self, refusal: Refusal) -> None:
@@ -573,7 +573,7 @@ class Node(Service):
         self._restore_clock = use_monotonic_clock(self._clock)
         self.meters.seconds = self._clock.seconds
         try:
-            recovered = without_stored_wish(recovered)
+            recovered = without_unfinished_bootstrap(recovered)
             raft = raft_from_disk(self.settings, self._core_settings, self._rng, recovered)
             cluster_identity = ClusterIdentity(self._server, raft, recovered.identity, self._store)
             self._transport.watch_claims(cluster_identity.claimed)
@@ -788,7 +788,7 @@ class Node(Service):
             self.fail_with(error)
         # Most ticks of a follower need no flush. It flushes at the leader's next message, or when it campaigns.
         awaits_help = self._forwarder.outbox if isinstance(raft.role, Leader) else self._has_requests
-        if raft.has_news or self.snapshots.has_news or awaits_help or self._disk_room.is_due(raft):
+        if raft.has_news or self.snapshots.has_news or awaits_help or self._disk_space.is_due(raft):
             self._flush()
         if self._server.live is not None:
             self._ticker.sleep_if_idle(raft, self._is_idle)
@@ -816,7 +816,7 @@ class Node(Service):
         server = self._server
         if server.phase is not Phase.RUNNING or not server.may_lead or server.diversion is not None:
             return False
-        if self._has_requests or self.succession.has_work or not raft.has_room:
+        if self._has_requests or self.succession.has_work or not raft.has_space:
             return False
         return self._extension.is_idle() and can_wait(raft, self._state, REST_MS)
 
@@ -849,7 +849,7 @@ class Node(Service):
         try:
             if give_input is not None:
                 give_input(raft)
-            self._carry_out(raft)
+            self._process_ready(raft)
         except Exception as error:
             self.fail_with(error)
             return
@@ -860,7 +860,7 @@ class Node(Service):
     def _must_drain(self) -> bool:
         return self._has_requests or self.tunnels.is_needed() or bool(self._diversion and self._diversion.is_busy)
 
-    def _carry_out(self, raft: Raft) -> None:
+    def _process_ready(self, raft: Raft) -> None:
         ready = self._advance(raft)
         while ready.persist is not None and self._write(raft, ready.persist):
             # A follower acknowledges these entries before it applies any.
@@ -917,18 +917,18 @@ class Node(Service):
 
     def _keep_space(self, raft: Raft, lacking: tuple[str, ...]) -> None:
         """Check free space and snapshots, and tell the core what its log can take. `lacking` is `Ready.snapshots`."""
-        self._disk_room.update(raft)
-        self.snapshots.carry_out(raft, lacking)
+        self._disk_space.update(raft)
+        self.snapshots.update(raft, lacking)
         limit = self.snapshots.limit
-        is_refusing = limit.is_reached or self._disk_room.problem or not self._server.may_share_state
-        raft.set_room(for_commands=not is_refusing, for_entries=not limit.is_held)
+        is_refusing = limit.is_reached or self._disk_space.problem or not self._server.may_share_state
+        raft.set_space(for_commands=not is_refusing, for_entries=not limit.is_held)
 
     def _write(self, raft: Raft, persist: Persist) -> bool:
         """Begin a disk write, and return whether it is durable already. If it isn't, `_written` goes on later."""
         self._is_beginning_write, self._is_written = True, False
         written = self._store.write(persist.hard_state, persist.runs, persist.commit_index)
         written.addCallbacks(self._written, self._not_written)
-        is_busy = isinstance(raft.role, Leader) and raft.log.last_index - raft.commit_index > LONE_ENTRIES
+        is_busy = isinstance(raft.role, Leader) and raft.log.last_index - raft.commit_index > FEW_ENTRIES
         can_answer = self._reads.confirmed or (raft.applied_index < self._apply_index and self._proposals)
         if not is_busy and not can_answer:
             self._store.wait()

@@ -125,7 +125,7 @@ class RoundTrips:
         it is a tick, or about a fifth of the command's time.
         """
         server, now = self._server, self._clock.seconds()
-        return now <= server.was_busy_at + max(server.settings.tick_s, (server.patient_until - now) / 8)
+        return now <= server.was_busy_at + max(server.settings.tick_s, (server.peers_busy_until - now) / 8)
 
     def _answered(self, server_id: str, mark: bytes) -> None:
         raft, peer, now = self._server.live, self._peers.get(server_id), self._clock.seconds()

@@ -95,7 +95,7 @@ class SlowLeader:
         """:param is_current: whether this server applies the same commands as the leader at about the same time."""
         server, self.wants_probe = self._server, self._probe is None
         self._longest_write_ticks = max(self._longest_write_ticks, raft.write_age_ticks or 0)
-        if server.patient_until > server.clock.seconds() + server.settings.max_election_timeout / 1000:
+        if server.peers_busy_until > server.clock.seconds() + server.settings.max_election_timeout / 1000:
             # The followers may still be applying the same slow command. If they are much quicker, they elect another
             # leader by themselves.
             self.count_anew()

@@ -14,7 +14,7 @@ from txraft.node.settings import NodeSettings
 from txraft.seams import Recovered
 
 
-def without_stored_wish(recovered: Recovered) -> Recovered:
+def without_unfinished_bootstrap(recovered: Recovered) -> Recovered:
     """
     Return what is on a disk, without a cluster that was configured but never began.
 
@@ -26,8 +26,8 @@ def without_stored_wish(recovered: Recovered) -> Recovered:
         runs and (runs[-1].last_index > 1 or runs[0].kind != EntryKind.CONFIGURATION)
     ):
         return recovered
-    wished = decode_memberships(runs[0].commands)[0].cluster_id if runs else ""
-    if ids.has_epoch(wished) or (ids.has_epoch(stored) and ids.name_of(stored) == wished):
+    configured_id = decode_memberships(runs[0].commands)[0].cluster_id if runs else ""
+    if ids.has_epoch(configured_id) or (ids.has_epoch(stored) and ids.name_of(stored) == configured_id):
         return recovered
     identity = attrs.evolve(recovered.identity, cluster_id=stored if ids.has_epoch(stored) else "")
     return attrs.evolve(recovered, identity=identity, runs=[], commit_index=0)

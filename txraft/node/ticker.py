@@ -135,7 +135,7 @@ def _quiet_ticks(raft: Raft) -> int:
         return max(0, settings.heartbeat_ticks - role.silence.ticks)
     if not isinstance(role, Leader) or role.reads.under_way:
         return 0
-    if (change := role.reconfiguration).has_steps or change.departing or change.transfer_to:
+    if (change := role.reconfiguration).has_steps or change.removal_notices or change.transfer_to:
         return 0
     ticks = role.ticks_to_heartbeat - 1
     for peer in role.progress.values():

@@ -23,7 +23,7 @@ from txraft.node.local_server import LocalServer
 
 
 class TokenFloor:
-    """Appends the token floor, and holds the cluster back until then. See `LocalServer.may_owe_floor`."""
+    """Appends the token floor, and holds the cluster back until then. See `LocalServer.is_recovering`."""
 
     _log = Logger()
 
@@ -37,7 +37,7 @@ class TokenFloor:
         is_reborn = ids.recoveries(identity.cluster_id) or ids.is_restored_to(identity.cluster_id, identity.incarnation)
         is_alone = raft.membership.halves == ((raft.server_id,),)
         if is_reborn and is_alone and self._machine.has_counters:
-            self._server.may_owe_floor = True
+            self._server.is_recovering = True
             raft.begin_recovery()
             self._server.hold_time(raft, self, True)
 
@@ -52,6 +52,6 @@ class TokenFloor:
             leader.append_unreserved(EntryKind.COMMAND, entry)
             leader.fence_reads()
             self._log.info("this cluster was restored or recovered: tokens and job ids go on from the time of day")
-        server.may_owe_floor = False
+        server.is_recovering = False
         raft.end_recovery()
         server.hold_time(raft, self, False)

@@ -41,7 +41,7 @@ class Upgrades:
         self._machine_levels = Level(self._extras.newest_level), Level.V0_3
         self.switching = self._extras.switching
         self._transport = server.transport
-        self._token_floor = TokenFloor(server, self._extras)
+        self._token_recovery = TokenFloor(server, self._extras)
         self.is_settled = False
         self._required = Level.V0_1
         self._proposed: tuple[Leader, bytes] | None = None
@@ -52,8 +52,8 @@ class Upgrades:
 
     def start(self, raft: Raft) -> None:
         """Call this before the first flush."""
-        self._token_floor.start(raft)
-        if self._server.may_owe_floor:
+        self._token_recovery.start(raft)
+        if self._server.is_recovering:
             # A server of release 0.3 would stop at the entry with the floor, so keep it out. This server is the only
             # voter, so no member is affected.
             self.found(Level.V0_4)
@@ -117,9 +117,9 @@ class Upgrades:
             self._propose_upgrade(leader)
         else:
             self.is_settled = False
-        if self._server.may_owe_floor:
+        if self._server.is_recovering:
             self.is_settled = False
-            self._token_floor.propose(leader)
+            self._token_recovery.propose(leader)
 
     def _keep_read_lease(self, raft: Raft) -> None:
         """If this server leads, give the cluster its `read_lease`. Once the log has one, keep earlier releases out."""
@@ -163,7 +163,7 @@ class Upgrades:
         if self._machine.version_in_force:
             # A recovered server doesn't wait for the empty servers that it adds. So the new version is active before
             # the entry with its token floor.
-            return not self.missing(raft) or (self._server.may_owe_floor and not raft.membership.learners)
+            return not self.missing(raft) or (self._server.is_recovering and not raft.membership.learners)
         # The log may activate a version that this machine has yet to learn of.
         return raft.applied_index >= self._earlier_index
 
@@ -171,8 +171,8 @@ class Upgrades:
         """Return the new servers that would stop at the upgrade in the log, and why."""
         server = self._server
         # A recovered server activates its version just before the token floor, and a conversion does so when it ends.
-        is_floor_due = server.may_owe_floor and server.may_append_own_entries
-        is_changing = self._version_proposer is leader or is_floor_due or server.extension.is_converting_state()
+        is_recovery_ending = server.is_recovering and server.may_append_own_entries
+        is_changing = self._version_proposer is leader or is_recovery_ending or server.extension.is_converting_state()
         needed = _versions_in(server.identity.machine) if is_changing else self._active_versions()
         machines = {server_id: found.machine for server_id, found in self._transport.identities().items()}
         return {
@@ -207,7 +207,7 @@ class Upgrades:
             server_id for server_id, found in self._machines(raft).items() if found != self._server.identity.machine
         ]
 
-    def outdated(self) -> list[str]:
+    def not_upgraded(self) -> list[str]:
         """Return the members that are only known to have the active version, or none at all."""
         if self._machine is None or self._server.raft is None:
             return []

@@ -47,7 +47,7 @@ from txraft.net.refused import FILE as REFUSED_FILE
 from txraft.net.tcp import host_endpoint
 from txraft.node import RaftNode
 from txraft.node.forking import Forker
-from txraft.node.members.cluster_identity import outdated_list, restored_alone
+from txraft.node.members.cluster_identity import bootstrap_list_warnings, restored_alone
 from txraft.node.reason import Reason
 from txraft.node.settings import DEFAULT_REPLAY_MS, NodeSettings
 from txraft.server.collector import COUNTING_S, Collector
@@ -162,7 +162,7 @@ def make_server(plan: Plan, reactor: Any, max_wait_s: float = 0.0, machine: ISta
 
 def _advice(config: Config, node: RaftNode) -> list[str]:
     """Return what the log says about a started server's settings."""
-    return [*lack_of_files(config), *outdated_list(node.raft, node.settings.bootstrap)]
+    return [*lack_of_files(config), *bootstrap_list_warnings(node.raft, node.settings.bootstrap)]
 
 
 def _node_services(

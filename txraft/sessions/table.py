@@ -89,7 +89,7 @@ _CHECKSUM = struct.Struct(">I")
 _OPEN, _OPEN_CHECKED, _IN_SESSION, _PACK, _ANSWERED, _PIECE = b"o", b"O", b"c", b"p", b"a", b"+"
 _ID = re.compile(r"([1-9]\d{0,18})-([0-9a-f]{8})", re.ASCII)
 _PENDING = b""
-CARRY_OUT = object()
+EXECUTE = object()
 PENDING = object()
 
 Key = tuple[int, int]
@@ -265,7 +265,7 @@ class SessionTable:
     def __len__(self) -> int:
         return len(self._sessions)
 
-    def has_room(self, count: int) -> bool:
+    def has_space(self, count: int) -> bool:
         """
         Whether there is room for the answers to `count` commands, however long they are. A pack may need more.
 
@@ -295,7 +295,7 @@ class SessionTable:
         """
         Decide what to do with a command.
 
-        Return `CARRY_OUT` if it is new, and `PENDING` until the caller has passed its result to `answer`. Otherwise
+        Return `EXECUTE` if it is new, and `PENDING` until the caller has passed its result to `answer`. Otherwise
         return what the client gets: the answer from the first time, or a `Failure`.
         """
         session = self._use(entry.session)
@@ -316,7 +316,7 @@ class SessionTable:
         session.answers[entry.sequence] = _PENDING
         if session.checksums is not None:
             session.checksums[entry.sequence] = crc32(entry.command)
-        return CARRY_OUT
+        return EXECUTE
 
     def answer(self, entry: SessionCommand, result: object) -> object:
         """
@@ -341,7 +341,7 @@ class SessionTable:
         """
         Do the same as `admit` for many entries, but much faster. Pass the results to `answer_all`.
 
-        The table must have room for them, see `has_room`.
+        The table must have space for them, see `has_space`.
 
         Return None, and admit nothing, unless all are new commands of one session. So they mostly are if a client has
         many in flight.

@@ -22,7 +22,7 @@ from txraft.core.progress import ReplicationState
 from txraft.core.raft import Persist, Raft, Ready
 from txraft.core.role import Role
 from txraft.core.snapshot import SnapshotMeta
-from txraft.sessions.table import CARRY_OUT, Key, NewCommands, SessionCommand
+from txraft.sessions.table import EXECUTE, Key, NewCommands, SessionCommand
 from txraft.testing.checks.invariants import broken, require
 from txraft.testing.simulation import Simulation
 from txraft.testing.world.cluster import Cluster
@@ -250,7 +250,7 @@ class Watch:
 
     def _on_admit(self, inner: Callable[[SessionCommand], object], entry: SessionCommand) -> object:
         outcome, command = inner(entry), (entry.session, entry.sequence)
-        if outcome is CARRY_OUT:
+        if outcome is EXECUTE:
             self._carried_out.add(command)
         elif not isinstance(outcome, Failure):
             is_before = isinstance(self.raft.role, Leader) and command not in self._carried_out

@@ -44,7 +44,7 @@ from txraft.node import MemberStatus, NodeStatus, RaftNode
 from txraft.node.diagnosis.machine_status import ComparisonStatus
 from txraft.node.diagnosis.status import LINKED
 from txraft.node.forking import IForker
-from txraft.node.members.cluster_identity import outdated_list
+from txraft.node.members.cluster_identity import bootstrap_list_warnings
 from txraft.node.members.dry_run import ChangePlan, Constitution, already_so
 from txraft.node.snapshots.keeper import HeldSnapshot
 from txraft.seams import REFUSED, LinkState, Snapshot
@@ -247,7 +247,7 @@ class Operations:
     def notes(self) -> list[str]:
         """Return advice that may last for ever. It isn't in `why`, which programs take for a health check."""
         node = self.node
-        return [*node.inspector.notes(self._is_public), *outdated_list(node.raft, node.settings.bootstrap)]
+        return [*node.inspector.notes(self._is_public), *bootstrap_list_warnings(node.raft, node.settings.bootstrap)]
 
     def progress(self) -> Answer:
         """Return `answers.Progress` for a pending change. Only the leader has any."""

@@ -12,7 +12,7 @@ RETRY_S = 1.0
 """How often a server with a full disk checks for free space, in seconds."""
 
 
-class DiskRoom:
+class DiskSpace:
     """
     Tracks whether this server's disk has space for the log to grow.
 
@@ -22,9 +22,9 @@ class DiskRoom:
     :ivar problem: why there is no space; empty if there is.
     """
 
-    _log = Logger()
-
     def __init__(self, store: ILogStore, clock: IReactorTime) -> None:
+        # Users may filter their log by this namespace, so it doesn't follow the name of the class.
+        self._log = Logger("txraft.node.diagnosis.disk_space.DiskRoom", self)
         self.problem = ""
         self._store = store
         self._clock = clock
@@ -40,7 +40,7 @@ class DiskRoom:
         if raft.is_disk_full and not problem:
             # The writer may have found space before the core heard of the refused write, so `self.problem` can't decide
             # this.
-            raft.disk_has_room()
+            raft.disk_has_space()
         if not problem and not self.problem:
             return
         if problem and not self.problem:

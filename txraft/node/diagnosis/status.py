@@ -299,7 +299,7 @@ class Inspector:
         server = self._server
         term = 0 if (raft := server.live) is None or raft.role.leader_id is None else raft.term
         now = server.clock.seconds()
-        return term, server.addresses.client, now < server.patient_until, now < server.stalled_at + stall_s
+        return term, server.addresses.client, now < server.peers_busy_until, now < server.stalled_at + stall_s
 
     def requests_given_up(self) -> int:
         """Return how many requests their callers have given up while they waited in this server's queue."""
@@ -335,7 +335,7 @@ class Inspector:
         if raft is None:
             return None
         links = [*map(server.transport.link_status, raft.membership.members)]
-        troubles = [*server.restrictions], raft.has_room, raft.is_disk_stalled, why.silent_voters(raft)
+        troubles = [*server.restrictions], raft.has_space, raft.is_disk_stalled, why.silent_voters(raft)
         return server.phase, raft.term, raft.leader_id, raft.membership, links, troubles, self._checked()
 
     def _reasons(self, storage: StorageStatus, snapshots: SnapshotsStatus, compared: ComparisonStatus) -> list[Reason]:

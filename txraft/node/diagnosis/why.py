@@ -169,8 +169,8 @@ def _snapshot_problems(raft: Raft, snapshots: SnapshotsStatus, private: str) -> 
         )
         yield Reason(reason_codes.RESTORING, sentence, is_out=True)
     if isinstance(raft.role, Leader) and 0 < snapshots.log_limit_bytes <= snapshots.log_bytes:
-        hands_over = " From time to time it asks another server to lead." if len(raft.membership.voters) > 1 else ""
-        sentence = _full_log(snapshots, "This leader refuses commands", "a leader") + hands_over
+        transfer_note = " From time to time it asks another server to lead." if len(raft.membership.voters) > 1 else ""
+        sentence = _full_log(snapshots, "This leader refuses commands", "a leader") + transfer_note
         yield Reason(reason_codes.LOG_FULL, sentence, is_out=True)
     elif raft.holds.entries:
         sentence = _full_log(snapshots, "This server takes no more entries", "a follower twice")

@@ -28,7 +28,7 @@ from txraft.machine_extras import extras_of
 from txraft.seams import ISnapshotReader, ISnapshotStore, Snapshot
 from txraft.sessions.comparisons import Point
 from txraft.sessions.idempotency import KeyedCommand
-from txraft.sessions.table import CARRY_OUT, PENDING, Opening, SessionCommand, SessionPack, SessionTable, decode_entry
+from txraft.sessions.table import EXECUTE, PENDING, Opening, SessionCommand, SessionPack, SessionTable, decode_entry
 from txraft.sessions.users import UserChange
 
 # Python finds a constant much faster than a member of an enum.
@@ -195,8 +195,8 @@ class State:
     def _apply_session_entries(self, run: EntryRun, is_late: Callable[[], bool] | None) -> Sequence[object]:
         """Give the machine the new commands, as many in one call as follow each other in the log."""
         table = self.sessions
-        has_room = table.has_room(len(run.commands))
-        new = table.admit_all(run.commands) if has_room else None
+        has_space = table.has_space(len(run.commands))
+        new = table.admit_all(run.commands) if has_space else None
         if new is not None:
             return table.answer_all(new, self._apply_commands(run.first_index, new.commands, run.time_ms))
         results: list[object] = []
@@ -204,9 +204,9 @@ class State:
         for index, data in enumerate(run.commands, run.first_index):
             entry = _decode(index, data)
             outcome = PENDING
-            if has_room and type(entry) is SessionCommand:
+            if has_space and type(entry) is SessionCommand:
                 outcome = table.admit(entry)
-                if outcome is CARRY_OUT:
+                if outcome is EXECUTE:
                     admitted.append(entry)
                     continue
             # One call of the machine takes only consecutive entries, and this entry isn't among them. So apply the
@@ -218,7 +218,7 @@ class State:
                 # check the time after each pack.
                 if is_late is not None and is_late():
                     return results
-                has_room = table.has_room(run.last_index - index)
+                has_space = table.has_space(run.last_index - index)
         self._apply_admitted(run, admitted, results)
         return results
 
@@ -229,7 +229,7 @@ class State:
         table = self.sessions
         if isinstance(entry, SessionCommand):
             outcome = table.admit(entry)
-            if outcome is CARRY_OUT:
+            if outcome is EXECUTE:
                 return table.answer(entry, self._apply_commands(index, [entry.command], run.time_ms)[0])
             return outcome
         if isinstance(entry, Opening):

@@ -56,7 +56,7 @@ def first_membership(servers: Iterable[Identity]) -> Membership:
     return Membership(ids.of_directories(incarnations), voters, incarnations=incarnations)
 
 
-def wish_of(settings: NodeSettings) -> str:
+def bootstrap_list_digest(settings: NodeSettings) -> str:
     """Return a digest of the cluster's name and the bootstrap list; empty if the list doesn't name this server."""
     if settings.server_id not in settings.bootstrap:
         return ""
@@ -110,7 +110,7 @@ def restored_alone(us: Identity, raft: Raft | None, listed: Iterable[str], resto
         yield Reason(reason_codes.RESTORED_ALONE, sentence)
 
 
-def outdated_list(raft: Raft | None, listed: Collection[str]) -> Iterator[str]:
+def bootstrap_list_warnings(raft: Raft | None, listed: Collection[str]) -> Iterator[str]:
     """Yield a warning if the bootstrap list names no member but this one, so that none would stop a new bootstrap."""
     if raft is None or raft.membership.is_changing:
         return
@@ -127,7 +127,7 @@ class _Answer(Enum):
 
     READY = "is ready"
     SILENT = "doesn't answer"
-    OTHER_WISH = "has another `servers` or `cluster_name`"
+    OTHER_LIST = "has another `servers` or `cluster_name`"
     HAS_DATA = "has data"
     OLD_RELEASE = "has begun a cluster with a release before 0.3, and needs an upgrade"
     REFUSES = "refuses this server"
@@ -148,8 +148,8 @@ class ClusterIdentity:
         self._server, self._raft, self._store = server, raft, store
         self._transport, self._clock = server.transport, server.clock
         self._stored_id = stored.cluster_id
-        self._wish = wish_of(server.settings)
-        self.others = sorted({*server.settings.bootstrap} - {stored.server_id}) if self._wish else []
+        self._list_digest = bootstrap_list_digest(server.settings)
+        self.others = sorted({*server.settings.bootstrap} - {stored.server_id}) if self._list_digest else []
         self._waits_until = server.clock.seconds() + REDIAL_S
         self._requests: list[Deferred[Membership]] = []
         self._is_writing_entry_1 = False
@@ -157,7 +157,7 @@ class ClusterIdentity:
         """The membership at which the whole id was stored. `update` has nothing to do until the membership changes."""
         is_empty = not stored.cluster_id and raft.log.last_index == 0
         cluster_id = "" if is_empty else known_cluster_id(stored, raft, server.transport)
-        server.identity = attrs.evolve(stored, cluster_id=cluster_id, wish=self._wish if is_empty else "")
+        server.identity = attrs.evolve(stored, cluster_id=cluster_id, wish=self._list_digest if is_empty else "")
         raft.expect_cluster(self._server.is_waiting(raft))
         if stored.cluster_id:
             raft.started_with_cluster_id()
@@ -202,7 +202,7 @@ class ClusterIdentity:
         If the id came first, a crash between the two writes could leave a new cluster without a majority for ever.
         """
         log = self._raft.log
-        if log.durable_index or self._stored_id or not self._wish:
+        if log.durable_index or self._stored_id or not self._list_digest:
             return False
         # With any other first entry, the id comes first: a restart couldn't tell which cluster the entries belong to.
         return log.last_index == 0 or _cluster_of_entry_1(self._server.identity, self._raft) == cluster_id
@@ -257,8 +257,8 @@ class ClusterIdentity:
             elif peer is None or link != "connected":
                 answers.setdefault(server_id, _Answer.SILENT)
             elif server_id not in answers:
-                is_ready = peer.cluster_id or peer.wish in (None, self._wish)
-                answers[server_id] = _Answer.READY if is_ready else _Answer.OTHER_WISH
+                is_ready = peer.cluster_id or peer.wish in (None, self._list_digest)
+                answers[server_id] = _Answer.READY if is_ready else _Answer.OTHER_LIST
         return answers
 
     def _bootstrap(self, servers: list[Identity]) -> None:
@@ -277,7 +277,7 @@ class ClusterIdentity:
         """See `RaftNode.bootstrap`."""
         if self._server.identity.cluster_id or self._raft.log.last_index:
             return fail(ChangeRefused(f"this server already belongs to the cluster {self._server.identity.cluster_id}"))
-        if not self._wish:
+        if not self._list_digest:
             us = self._server.identity.server_id
             return fail(ChangeRefused(f"`servers` in raft.conf doesn't name {us}; ask a server that it names"))
         self._requests.append(Deferred())

@@ -173,12 +173,14 @@ class Joining:
         addresses.update(answer.leader for answer in self._answers.values() if answer.leader)
         addresses.pop(raft.server_id, None)
         self._answers = {sender: answer for sender, answer in self._answers.items() if sender in addresses}
-        self._update_obstacle(raft, is_founder=(raft.expects_cluster and not met) or rules.added_index(raft) == 1)
+        self._update_obstacle(
+            raft, is_initial_member=(raft.expects_cluster and not met) or rules.added_index(raft) == 1
+        )
         for server_id, address in sorted(addresses.items()):
             self._send(server_id, address, self._request(raft), self._answered)
 
-    def _update_obstacle(self, raft: Raft, is_founder: bool) -> None:
-        obstacle = "" if is_founder or raft.hears_leader() else self._choose()[1]
+    def _update_obstacle(self, raft: Raft, is_initial_member: bool) -> None:
+        obstacle = "" if is_initial_member or raft.hears_leader() else self._choose()[1]
         if not obstacle:
             self._obstacle, self._unhindered_at = "", self._asked_at
         elif obstacle != self._obstacle and self._asked_at >= self._unhindered_at + USUAL_OBSTACLE_S:

@@ -339,7 +339,7 @@ class Forwarder:
 
     # -- commands of this server's clients
 
-    def make_room(self, size: int, count: int) -> None:
+    def reserve_space(self, size: int, count: int) -> None:
         """:raises Refusal: `count` commands that take `size` bytes in the log can't be forwarded."""
         settings = self._server.settings
         if count > 1 and size > settings.max_append_bytes:

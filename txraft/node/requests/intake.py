@@ -22,11 +22,11 @@ from txraft.core.log import ENTRY_OVERHEAD_BYTES, EntryKind
 from txraft.core.raft import Raft
 from txraft.errors import DiskFull, Overloaded, Refusal
 from txraft.machine_extras import MachineExtras
-from txraft.node.diagnosis.disk_space import DiskRoom
+from txraft.node.diagnosis.disk_space import DiskSpace
 from txraft.node.leadership import Succession
 from txraft.node.local_server import LocalServer
 from txraft.node.requests.forwarding import Forwarder
-from txraft.node.requests.lone_reads import LoneReads
+from txraft.node.requests.lone_reads import SingleReads
 from txraft.node.requests.proposals import Many, Proposals
 from txraft.node.requests.reads import Reads, Separate
 from txraft.node.requests.session import repeat_if_unknown
@@ -45,11 +45,11 @@ class Intake:
     _proposals: Proposals
     _reads: Reads
     _forwarder: Forwarder
-    _disk_room: DiskRoom
+    _disk_space: DiskSpace
     _snapshots: SnapshotKeeper
     _succession: Succession
     _machine: MachineExtras
-    _lone_reads: LoneReads
+    _single_reads: SingleReads
     _reserved_by: Leader | None = None
     """The leadership of this server that has counted the gathered proposals towards its limit."""
     _reads_requested_of: Leader | None = None
@@ -137,7 +137,7 @@ class Intake:
         if not isinstance(leader, Leader):
             if not forward or raft.is_outside:
                 raise self._server.not_leader(raft)
-            self._forwarder.make_room(size + count * ENTRY_OVERHEAD_BYTES, count)
+            self._forwarder.reserve_space(size + count * ENTRY_OVERHEAD_BYTES, count)
             self._server.arm_flush()
             return
         if not needs_state and not self._server.may_accept_entries:
@@ -147,8 +147,8 @@ class Intake:
             # checks the limits when it appends them.
             self._forwarder.set_aside(raft)
             self._reserved_by = leader
-        if self._disk_room.problem:
-            raise DiskFull(self._disk_room.problem)
+        if self._disk_space.problem:
+            raise DiskFull(self._disk_space.problem)
         if self._snapshots.limit.is_reached:
             raise Overloaded("snapshot_log_limit", self._server.settings.snapshot_log_limit)
         try:
@@ -219,7 +219,7 @@ class Intake:
         """
         Add queries to the next round of reads. Every read of this server comes through here.
 
-        A waiter with `txraft_is_alone` may get its answer during this call. See `LoneReads`.
+        A waiter with `txraft_is_alone` may get its answer during this call. See `SingleReads`.
 
         :param is_many: whether `waiter` gets a list of answers, or the answer to the one request.
         :raises Refusal: nothing was done, and `waiter` isn't called.
@@ -240,7 +240,7 @@ class Intake:
             raise
         has_lease = raft.memberships.current.read_lease_ms
         may_answer = has_lease and isinstance(waiter, PortWaiter) and waiter.txraft_is_alone
-        if may_answer and self._lone_reads.answer(raft, requests[0], waiter):
+        if may_answer and self._single_reads.answer(raft, requests[0], waiter):
             return
         self._server.arm_flush()
         self._reads.add(requests, is_many, waiter)

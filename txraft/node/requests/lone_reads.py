@@ -23,7 +23,7 @@ from txraft.node.snapshots.taking import SnapshotTaker
 
 
 @attrs.define(eq=False)
-class LoneReads:
+class SingleReads:
     """Answers single queries by the leader's lease."""
 
     _server: LocalServer

@@ -37,13 +37,13 @@ class Pace:
     The lowest recent time to commit, and what stops requests altogether.
 
     :ivar flushes_left: for how many more flushes to `measure`. Only a server whose queue asks pays for that.
-    :ivar patience_s: how long a request waits for a leader.
+    :ivar leader_wait_s: how long a request waits for a leader.
     """
 
     def __init__(self, server: LocalServer, proposals: Proposals, reads: Reads, outbox: Outbox) -> None:
         self._server, self._proposals, self._reads, self._outbox = server, proposals, reads, outbox
         self.flushes_left = 0
-        self.patience_s = server.settings.forward_timeout / 1000
+        self.leader_wait_s = server.settings.forward_timeout / 1000
         self._commits_s = deque([0.0], SAMPLES)
         self._confirmations_s = deque([0.0], SAMPLES)
         self._last_confirmed: object = None
@@ -95,7 +95,7 @@ class Pace:
             return True
         now = server.clock.seconds()
         began = min(self._outbox.began, self._proposals.oldest_uncommitted(raft.commit_index))
-        return now >= max(server.patient_until, began + LATE_S + 2 * self.commit_s())
+        return now >= max(server.peers_busy_until, began + LATE_S + 2 * self.commit_s())
 
     def lacks_leader(self) -> bool:
         """Return whether all requests would have to wait for a leader."""
@@ -103,7 +103,7 @@ class Pace:
         return raft is not None and raft.leader_id is None and not raft.is_outside and self._server.may_answer
 
     def refusal(self) -> Refusal | None:
-        """Return the error for a request that has waited for `patience_s`. None: requests may wait for any time."""
+        """Return the error for a request that has waited for `leader_wait_s`. None: requests may wait for any time."""
         raft = self._server.live
         if raft is not None and (self.lacks_leader() or self._server.are_commands_stuck):
             return self._server.not_leader(raft)

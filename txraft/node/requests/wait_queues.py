@@ -18,7 +18,7 @@ from twisted.internet.interfaces import IDelayedCall, IReactorTime
 
 from txraft.machine_extras import Front
 
-PATIENCE_S = 0.1
+REACTION_S = 0.1
 """How long clients may take to use their turn, before the server wakes further ones."""
 
 
@@ -48,7 +48,7 @@ class WaitQueue:
             self._late, substitutes = called, 0
             self.cancel_timer()
         if called and (substitutes or self._timer is None):
-            self._timer = self.clock.callLater(PATIENCE_S, self.check, 2 * substitutes or 1)
+            self._timer = self.clock.callLater(REACTION_S, self.check, 2 * substitutes or 1)
         for name in sorted(self.sleepers.keys() & called):
             self.wake(self.sleepers[name])
         if substitutes:

@@ -207,11 +207,11 @@ class Watches:
 
     def update(self, applied_index: int) -> None:
         """The state machine has applied everything up to this index."""
-        if self.waiting and self._evaluation is None and self._is_outdated(applied_index):
+        if self.waiting and self._evaluation is None and self._needs_evaluation(applied_index):
             delay_s = max(0.0, self._rest_until - self._clock.seconds())
             self._evaluation = self._clock.callLater(delay_s, self._evaluate)
 
-    def _is_outdated(self, applied_index: int) -> bool:
+    def _needs_evaluation(self, applied_index: int) -> bool:
         return bool(self.waiting) and next(iter(self.waiting.values())).index < applied_index
 
     def _evaluate(self) -> None:
@@ -221,7 +221,7 @@ class Watches:
         if raft is None:
             return
         began = now = self._clock.seconds()
-        while self._is_outdated(raft.applied_index) and now - began < SLICE_S:
+        while self._needs_evaluation(raft.applied_index) and now - began < SLICE_S:
             self._evaluate_first(raft.applied_index)
             now = self._clock.seconds()
         self._server.query_s += now - began

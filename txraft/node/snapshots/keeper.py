@@ -107,7 +107,7 @@ class SnapshotKeeper:
     """
     The snapshots of one server.
 
-    :ivar look_at_bytes: once `Log.added_bytes` reaches this, call `carry_out` in each flush. Before, once a tick is
+    :ivar look_at_bytes: once `Log.added_bytes` reaches this, call `update` in each flush. Before, once a tick is
         enough.
     :ivar cannot_restore: whether the start has skipped a snapshot because `restore` has raised. The server then takes
         only the snapshots that it can't do without.
@@ -201,7 +201,7 @@ class SnapshotKeeper:
         kept = self._store.kept()
         return bool(kept) and self._compacted[:1] != (kept[0].meta.last_index,)
 
-    def carry_out(self, raft: Raft, wanted: tuple[str, ...]) -> None:
+    def update(self, raft: Raft, wanted: tuple[str, ...]) -> None:
         """
         Do the work that is due at a flush: send and take snapshots, and compact the log.
 
@@ -209,7 +209,7 @@ class SnapshotKeeper:
         """
         leader = raft.role if isinstance(raft.role, Leader) else None
         # A quarantined leader sends no snapshot. Its wrong state could become the majority's.
-        self._sender.carry_out(leader, wanted if self._server.may_share_state else ())
+        self._sender.update(leader, wanted if self._server.may_share_state else ())
         kept = self._store.kept()
         newest, newest_index = (kept[0], kept[0].meta.last_index) if kept else (None, 0)
         is_busy = self._waiters or self._sender.is_sending

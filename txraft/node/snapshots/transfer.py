@@ -106,7 +106,7 @@ class SnapshotSender:
     _failing: dict[str, float] = attrs.field(factory=dict)
     """By server id: when a failed transfer was last logged, in seconds of the clock."""
 
-    def carry_out(self, leader: Leader | None, wanted: tuple[str, ...]) -> None:
+    def update(self, leader: Leader | None, wanted: tuple[str, ...]) -> None:
         """
         Send the newest snapshot to the servers in `wanted`, and stop sending to any other.
 
@@ -230,7 +230,7 @@ class SnapshotSender:
 
     def stop(self) -> None:
         """Stop sending."""
-        self.carry_out(None, ())
+        self.update(None, ())
 
     def status(self) -> list[TransferStatus]:
         """Return how far each transfer has come, by server id."""

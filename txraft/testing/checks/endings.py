@@ -12,7 +12,7 @@ from twisted.internet.defer import Deferred
 from twisted.python.failure import Failure
 
 from txraft.core import snapshot
-from txraft.core.change import DEPARTURE_TIMEOUTS, MAX_IDLE_TIMEOUTS, Change
+from txraft.core.change import MAX_IDLE_TIMEOUTS, REMOVAL_NOTICE_TIMEOUTS, Change
 from txraft.core.errors import InvariantBroken
 from txraft.core.membership import Membership
 from txraft.core.raft import Raft
@@ -175,12 +175,12 @@ class Endings:
             return [
                 server_id
                 for server_id, raft in self._members().items()
-                if not raft.has_room or self._cluster.node(server_id).snapshots.taker.is_pausing(is_urgent=True)
+                if not raft.has_space or self._cluster.node(server_id).snapshots.taker.is_pausing(is_urgent=True)
             ]
 
         limit_s = SNAPSHOT_RETRY_S + self._commit_s
-        has_room = self._cluster.run_until(lambda: self._cluster.leader() is not None and not unready(), limit_s)
-        require(has_room, "a server did not find room for commands in time", limit_s, unready())
+        has_space = self._cluster.run_until(lambda: self._cluster.leader() is not None and not unready(), limit_s)
+        require(has_space, "a server did not find room for commands in time", limit_s, unready())
 
     def _require_equal_replicas(self) -> None:
         """The servers' own comparison must end, and find their states equal. A simulated child may die at any time."""
@@ -253,7 +253,7 @@ class Endings:
         self._cluster.crash(away, keep="all")
         self._transfer_to_a_new_server()
         self._require_change(Change(removed=(away,)), "a stopped server was not removed in time")
-        self._cluster.run((DEPARTURE_TIMEOUTS + 1) * self._election_s)
+        self._cluster.run((REMOVAL_NOTICE_TIMEOUTS + 1) * self._election_s)
         self._cluster.start(away)
         self._require_removed_know()
 

@@ -143,7 +143,7 @@ def _draw_words(rng: random.Random, profile: Profile, kind: str, target: str, id
         case "disk":
             return (target, _mostly(rng, DISKS, "fast"))
         case "fill-disk":
-            # A leader transfers its leadership after `NO_ROOM_TIMEOUTS`.
+            # A leader transfers its leadership after `NO_SPACE_TIMEOUTS`.
             return (target, str(int(10 ** rng.uniform(1.3, 4.3))))
         case "change":
             return (_draw_asked(rng), *_draw_change(rng, ids))
