@@ -84,7 +84,7 @@ class Backlog:
             self._lags.append((now, max(known_commit_index(raft), raft.log.last_index) - raft.applied_index))
 
     def forecast(self) -> str:
-        """Return a space and a sentence on how long the replay will last; empty if it is too early to tell."""
+        """Return a sentence on how long the replay will last, with a leading space; empty if that isn't known yet."""
         if len(self._lags) < 2:
             return ""
         began_at, first_lag = self._lags[0]

@@ -70,7 +70,7 @@ class Capture:
 
 
 class _Lines(io.RawIOBase):
-    """Stands for stdout or stderr. It passes on whole lines, so that they don't mix with those of the server."""
+    """A child's stdout or stderr. It sends only whole lines, so that they don't mix with the server's output."""
 
     def __init__(self, descriptor: int, send: Callable[[str, str], None]) -> None:
         self.name, self.rest = "stdout" if descriptor == 1 else "stderr", bytearray()
@@ -92,7 +92,7 @@ class _Lines(io.RawIOBase):
 
 
 def deliver(message: bytes) -> None:
-    """In the server, print or log what `Capture` has sent."""
+    """In the server, print or log the output that a forked child has sent through `Capture`."""
     # A closed stdout or a broken handler is no reason to fail the child's job.
     with contextlib.suppress(Exception):
         kind, content = json.loads(message)

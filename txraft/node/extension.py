@@ -53,7 +53,7 @@ class Extension:
         return False
 
     def after_slice(self, raft: Raft) -> None:
-        """Called after the entries of one slice of time, before reads are answered. See `needs_after_slice`."""
+        """Called after each time slice of applying entries, before reads are answered, if `needs_after_slice`."""
 
     def on_role_change(self, raft: Raft) -> None:
         """Called when this server has become a follower, a candidate or the leader."""
@@ -81,7 +81,7 @@ class Extension:
         return ()
 
     def why_not_preferred(self, raft: Raft, server_id: str) -> str:
-        """Return why `preferred_leaders` omit a server until an operator acts, and what to do; else ""."""
+        """Return why a server shouldn't lead until an operator acts, and what to do, or "". See `preferred_leaders`."""
         return ""
 
     def check_change(self, raft: Raft, change: Change) -> None:
@@ -93,22 +93,30 @@ class Extension:
         """Raise `SnapshotRefused` if the present state must not get into a snapshot."""
 
     def why_no_extra_snapshot(self) -> str:
-        """Return why `max_replay_time` must cause no snapshot now, to follow the word "because"; else ""."""
+        """Return why no snapshot may be taken now for `max_replay_time`, as a clause after "because"; else ""."""
         return ""
 
     def is_check_near(self) -> bool:
-        """Return False if a snapshot of the present state would wait long for `request_verification`."""
+        """Return whether a snapshot of the present state could be verified soon. See `request_verification`."""
         return True
 
     def request_verification(self, raft: Raft, index: int) -> bool:
-        """Return True once the state at this entry is known to have been right. A waiting snapshot asks each tick."""
+        """
+        Ask for the state at `index` to be verified, and return True once it is known to have been right.
+
+        The node calls this each tick while a snapshot of that state waits to be kept.
+        """
         return True
 
     def before_taking(self, meta: SnapshotMeta) -> None:
         """Called when the present state is about to become a snapshot."""
 
     def restore_timed(self, raft: Raft, snapshot: Snapshot) -> Deferred[None]:
-        """Restore the state at the start, if `start` has called `SnapshotKeeper.found_timed` for this snapshot."""
+        """
+        Restore the state at the start from a timed snapshot: one that was taken only to shorten the replay.
+
+        The node calls this if `start` has called `SnapshotKeeper.found_timed` for this snapshot.
+        """
         return succeed(None)
 
     def uses_leaders_snapshots(self, raft: Raft) -> bool:
@@ -132,7 +140,7 @@ class Extension:
     # -- the status
 
     def comparison(self) -> ComparisonStatus:
-        """Return the field `comparison` of `NodeStatus`."""
+        """Return the result of the last comparison of the members' states, for `NodeStatus`."""
         return ComparisonStatus()
 
     def differences(self, comparison: ComparisonStatus) -> Iterable[Reason]:
@@ -162,7 +170,9 @@ class Extension:
 
 class Diversion(Protocol):
     """
-    Answers clients in place of this server's state, while it is `LocalServer.diversion`.
+    Takes over clients' requests while this server's state must not answer them directly.
+
+    It is active while it is `LocalServer.diversion`.
 
     The node calls the last three methods at all times, like those of `Extension`.
     """
@@ -172,7 +182,7 @@ class Diversion(Protocol):
         """Whether a stopping server has calls left to answer."""
 
     def submit(self, kind: EntryKind | None, items: Sequence[bytes], is_many: bool, waiter: Waiter) -> None:
-        """Take entries of this kind, or queries if it is None. Raise a `Refusal`, or call `waiter` later."""
+        """Take a client's commands, or queries if `kind` is None. Raise a `Refusal`, or call `waiter` later."""
 
     def on_results(self, first_index: int, results: Sequence[object]) -> None:
         """Called after each run of entries, with this server's own results."""

@@ -55,14 +55,16 @@ _running: set[int] = set()
 
 
 def has_children() -> bool:
-    """Return whether a job is running that isn't `Bounded`. Each may need as much memory as this process."""
+    """Return whether a child without a memory limit (`Bounded`) runs. It may need as much memory as this process."""
     return bool(_running)
 
 
 @dataclass(frozen=True)
 class Bounded:
     """
-    A job with a user's code, which doesn't call `alive` and may use too much memory. The caller limits its time.
+    A job that runs a user's code in a child, with a limit on its memory.
+
+    The code needn't call `alive`, so the caller must limit its time.
 
     :ivar max_bytes: on Linux, it gets a `MemoryError` if it needs more than this beyond its parent's memory.
     """
@@ -74,7 +76,7 @@ class Bounded:
         return self.work()
 
     def in_child(self, alive: Callable[[], None]) -> bytes:
-        """Do the work within the limit. This changes the whole process."""
+        """Do the work within the memory limit. Call this only in a child, since it changes the whole process."""
         with contextlib.suppress(OSError), open("/proc/self/statm") as sizes:
             limit = int(sizes.read().split()[0]) * resource.getpagesize() + self.max_bytes
             soft, hard = resource.getrlimit(resource.RLIMIT_AS)
@@ -118,7 +120,7 @@ class Forker:
 
     def run(self, job: Job, take_locks: Callable[[], None] | None = None) -> Deferred[bytes | None]:
         """
-        See `IForker`.
+        Run `job` in a forked child, and fire with its result. See `IForker`.
 
         :param take_locks: takes and releases the locks that the job needs, and that another thread may hold now. If
             that hangs in a child, the child is replaced before this method returns. So the new child sees the same
@@ -139,7 +141,7 @@ class Forker:
         return _Child(self._reactor, pid, reports, self._silence_s).done
 
     def _start(self, job: Job, take_locks: Callable[[], None] | None, limit_s: float) -> tuple[int, int]:
-        """Return the child's pid, and the pipe with its reports."""
+        """Fork a child for `job`. Return its pid, and the pipe on which it reports."""
         reports, report_to = os.pipe()
         parent = os.getpid()
         # The child collects no garbage: that would copy the pages of all objects, and run their finalizers.
@@ -262,7 +264,7 @@ class _Pipe:
         self._writing = threading.Lock()
 
     def open(self) -> int:
-        """Return the descriptor."""
+        """Prepare the pipe for use in the new child, and return the descriptor to which the child writes."""
         os.close(self._parents_end)
         if self._descriptor in _STREAMS:
             # The program has closed its standard streams, but a library may still write to their numbers.
@@ -278,7 +280,7 @@ class _Pipe:
             self._writing.release()
 
     def send(self, kind: bytes, data: bytes) -> None:
-        """Send a whole report. Exit after a result or a failure, so that no thread of the job can add to it."""
+        """Send a report to the parent. Exit after a result or a failure, so that no thread of the job can add to it."""
         rest = memoryview(kind + len(data).to_bytes(_LENGTH_BYTES) + data)
         with self._writing:
             os.set_blocking(self._descriptor, True)
@@ -332,7 +334,7 @@ class _Child:
 
     def _take_reports(self) -> bool:
         """
-        Consume what comes before the result. Return whether the child has shown progress.
+        Handle the child's signs of life and its output. Return whether the child has shown progress.
 
         Output doesn't count as progress, since an endless loop may print.
         """

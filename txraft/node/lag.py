@@ -9,7 +9,7 @@ import msgspec
 
 class Target(msgspec.Struct, frozen=True):
     """
-    An entry that the cluster had committed at the time `since`, in the caller's unit.
+    An entry that a server must apply to catch up: the cluster had committed it at `since`, in the caller's unit.
 
     :ivar term: the server must also apply an entry of this term or a later one; 0: any term will do.
     """

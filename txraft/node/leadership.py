@@ -66,7 +66,9 @@ Preference = Callable[[], Collection[str] | None]
 
 class Succession:
     """
-    Applies this module's rule on one server: reports whether it is ready, and as a leader chooses its successor.
+    Moves the leadership to the best server, by the rules in this module's docstring.
+
+    Each server reports whether it is ready to lead, and a leader chooses its successor.
 
     :ivar preferred: functions that name the servers that should lead. Each narrows the choice of the earlier ones,
         unless none of its servers can lead.
@@ -102,12 +104,16 @@ class Succession:
         self._ready_since: dict[str, float] = {}
 
     def start(self, raft: Raft) -> None:
-        """Call this before the first message arrives."""
+        """Set the readiness to lead that this server reports at first. Call this before the first message arrives."""
         self._backlog.start(raft)
         self._tell(raft, self._clock.seconds())
 
     def tick(self, raft: Raft) -> None:
-        """Call this after each tick."""
+        """
+        Update this server's readiness to lead. As the leader, check whether another server should take over.
+
+        Call this after each tick of the core.
+        """
         now = self._clock.seconds()
         self._backlog.tick(raft, now)
         self.speed.tick(raft, is_current=not (self._server.is_replaying or self._backlog.is_behind))
@@ -118,7 +124,7 @@ class Succession:
             self._look(self._leader, now)
 
     def begin_probe(self, leader: Leader) -> None:
-        """Measure the write of the last entry, which was just appended. Call this if `speed.wants_probe`."""
+        """Time the write of the entry just appended, to detect a slow disk. Call this if `speed.wants_probe`."""
         self.speed.begin_probe(leader)
         self.has_work = True
 
@@ -137,7 +143,7 @@ class Succession:
         self.has_work = self.speed.is_probing or self._server.planned_transfer is not None
 
     def leave(self) -> Deferred[None]:
-        """Prepare a stop: be no successor from now on, and transfer the leadership. Never fails."""
+        """Prepare a stop: report this server as unready to lead, and transfer its leadership. Never fails."""
         self._is_leaving, raft = True, self._server.live
         if raft is None or self._server.phase is not Phase.RUNNING:
             return succeed(None)
@@ -173,7 +179,11 @@ class Succession:
         return raft is not None and self._backlog.is_behind and raft.applied_index < known_commit_index(raft)
 
     def step_aside(self, why: str) -> None:
-        """Plan a transfer if this server leads and another may take over. `why` follows the word "because"."""
+        """
+        Plan a leadership transfer, if this server leads and another may take over.
+
+        `why` is for the log, where it follows the word "because".
+        """
         leader = self._leader
         if leader is None or self._server.planned_transfer or leader.reconfiguration.transfer_to is not None:
             return
@@ -276,7 +286,9 @@ class Succession:
 
     def _candidates(self, leader: Leader) -> list[str]:
         """
-        Return the successors for an optional transfer, the best first. None of them is less preferred than the leader.
+        Return the voters that may take over from a leader that could also stay, the best first.
+
+        None of them is less preferred than the leader.
         """
         raft = leader.raft
         if raft.membership.is_changing:

@@ -27,7 +27,7 @@ class Links:
         self._peers: tuple[Contact, ...] | None = None
 
     def contacts(self) -> tuple[Contact, ...]:
-        """Return the servers to keep links to. Until the log names members, these include the listed ones."""
+        """Return the servers to stay connected to. Until the log names members, these include the bootstrap list."""
         claimed = self._raft.membership.members if _knows_the_members(self._raft) else ()
         found = tuple(replace(each, is_claimed=each.server_id in claimed) for each in contacts(self._raft))
         if self._raft.membership.members:
@@ -35,14 +35,14 @@ class Links:
         return (*found, *(Contact(other) for other in self._listed if other not in {one.server_id for one in found}))
 
     def update(self) -> None:
-        """Keep links to the right servers. Call this whenever `contacts_key` has changed."""
+        """Tell the transport which servers to stay connected to. Call this whenever `contacts_key` has changed."""
         if (peers := self.contacts()) != self._peers:
             self._peers = peers
             self._transport.set_peers(peers)
             self.introduce(self._raft)
 
     def introduce(self, raft: Raft) -> None:
-        """Give the core the peers' data directories, as known from the handshakes."""
+        """Tell the core the id of each peer's data directory, as known from the handshakes."""
         peers = self._transport.identities()
         raft.introduce({server_id: peer.incarnation for server_id, peer in peers.items()})
         self._met(raft)
@@ -50,7 +50,7 @@ class Links:
 
 def _knows_the_members(raft: Raft) -> bool:
     """
-    Return whether no server is known to have a newer membership than this one.
+    Return whether this server may trust its membership to be the newest one in the cluster.
 
     A server that has just started, or catches up, may have members that were removed long ago. So normally only the
     leader trusts its membership. The others do so only after a while without a leader.

@@ -41,7 +41,7 @@ class Phase(IntEnum):
 @attrs.frozen
 class PlannedTransfer:
     """
-    A decision to transfer the leadership. `why` follows the word "because".
+    A decision to transfer the leadership. `why` is for the log, where it follows the word "because".
 
     Proposals wait until it begins: an entry that isn't committed and on this disk by then would end with
     `OutcomeUnknown`.
@@ -198,17 +198,21 @@ class LocalServer:
 
     @property
     def may_answer_stale(self) -> bool:
-        """Whether stale reads may, too. They don't wait, so the state must have caught up already."""
+        """Whether this server's state may answer stale reads. They don't wait, so it must have caught up already."""
         return not (self.restrictions or self.refuses_clients or self.is_replaying or self.must_not_lead)
 
     @property
     def may_read_machine(self) -> bool:
-        """Whether a plugin may read its machine directly. No diversion can hold back such a read, or pass it on."""
+        """
+        Whether a plugin may read its state machine directly, bypassing the node.
+
+        This is false during a `Diversion`, which could neither delay such a read nor pass it on.
+        """
         return not (self.restrictions or self.refuses_clients or self.diversion is not None)
 
     @property
     def may_take_requests(self) -> bool:
-        """Whether a port may give this server requests. If it refuses clients, a diversion asks the leader."""
+        """Whether this server accepts clients' requests, to answer them itself or to divert them to the leader."""
         return self.diversion is not None if self.refuses_clients else not self.restrictions
 
     @property
@@ -222,32 +226,40 @@ class LocalServer:
 
     @property
     def may_lead(self) -> bool:
-        """Whether this server may be a successor, and stay the leader. It may even while it refuses clients."""
+        """Whether this server may receive or keep the leadership. `refuses_clients` alone doesn't prevent that."""
         return not (self.restrictions or self.is_replaying or self.must_not_lead)
 
     @property
     def may_accept_entries(self) -> bool:
-        """Whether, as the leader, it accepts entries that need no result from its state: forwarded ones, and checks."""
+        """Whether this leader accepts entries that need no result from its state: forwarded ones and replica checks."""
         return not (self.refuses_clients and self.must_not_append)
 
     @property
     def may_append_own_entries(self) -> bool:
-        """Whether a deployment lets it append upgrades, checks, a lease and the floor. See `Leader.may_append`, too."""
+        """
+        Whether a deployment of new code lets this leader append the entries that come from no client.
+
+        These are upgrades, replica checks, the read lease and the entry of `TokenFloor`. See `Leader.may_append`, too.
+        """
         return not self.must_not_append
 
     @property
     def may_share_read_index(self) -> bool:
         """
-        Whether, as the leader, it may confirm a follower's read.
+        Whether this leader may answer a follower's request for the read index.
 
-        A leader that refuses clients confirms its own reads before the token floor, since an operator's login needs
+        A leader that refuses clients confirms its own reads while `is_recovering`, since an operator's login needs
         one. But a follower would answer queries with that index.
         """
         return not (self.refuses_clients and self.is_recovering)
 
     @property
     def are_commands_held(self) -> bool:
-        """Whether accepted commands must wait before the log. Of the causes, a follower knows only a conversion."""
+        """
+        Whether accepted commands must wait before they are appended, for example during a leadership transfer.
+
+        A follower knows only one of the causes: a conversion of the state to a new version.
+        """
         if self.extension.may_convert_state and self.extension.is_converting_state():
             return True
         if self.raft is None or not isinstance(leader := self.raft.role, Leader):
@@ -256,12 +268,12 @@ class LocalServer:
 
     @property
     def are_commands_stuck(self) -> bool:
-        """Whether a leader's held commands may have to wait for an operator, so that they need a deadline."""
+        """Whether this leader may be unable to append commands until an operator acts, so that they need a deadline."""
         return self.must_not_append and self.must_not_lead
 
     def running_raft(self, longest: int, needs_state: bool = False) -> Raft:
         """
-        Return the core, for commands and requests of up to `longest` bytes.
+        Check that this server can take a request of `longest` bytes, and return the core.
 
         :param needs_state: whether their results come from this server's state.
         :raises Refusal: this server isn't running, `longest` is above `max_command_bytes`, or the state is needed and
@@ -299,12 +311,12 @@ class LocalServer:
         self.live = self.raft if self.phase in (Phase.RUNNING, Phase.DRAINING) else None
 
     def hold_time(self, raft: Raft, component: object, is_held: bool) -> None:
-        """Say whether a component needs the cluster's clock to stand still. The clock runs while no component does."""
+        """Stop or release the replicated clock of timers for one component. It runs while no component stops it."""
         self._time_holds[component] = is_held
         raft.hold_time(any(self._time_holds.values()))
 
     def arm_flush(self) -> None:
-        """Flush at the end of this reactor turn."""
+        """Schedule a flush, which sends, writes and applies what is pending, for the end of this reactor turn."""
         if not self.is_flush_armed and self.raft is not None:
             self.is_flush_armed = True
             self.clock.callLater(0, self._armed_flush)
@@ -337,7 +349,7 @@ class LocalServer:
 
     def after_queries(self, began: float) -> None:
         """
-        Call this after evaluating queries since `began`. If that took long, a leader sends a heartbeat next.
+        Record the time spent on queries since `began`. If it was long, a leader sends a heartbeat next.
 
         A reactor turn has at most one tick. With a query of 40 ms in each turn, the ticks alone would send a heartbeat
         only every 320 ms.
@@ -347,7 +359,7 @@ class LocalServer:
         if now - began > self._tick_s / 2:
             raft = self.live
             if raft is not None and raft.membership.read_lease_ms:
-                # No round shows this load, so a ping that has waited for it would pass for distance.
+                # Reads by a lease send no messages, so a ping that they delay would look like a slow network.
                 self.was_busy_at = now
             if raft is not None and isinstance(raft.role, Leader):
                 raft.role.send_heartbeat()
@@ -358,13 +370,13 @@ class LocalServer:
         self._flush()
 
     def on_failure(self, failure: Failure) -> None:
-        """Stop for good. This is the errback for Deferreds whose failure is fatal."""
+        """Stop this server for good. This is the errback for Deferreds whose failure is fatal."""
         assert failure.value is not None
         self.fail_with(failure.value)
 
     def leadership(self) -> Leader:
         """
-        Return the leadership of this server.
+        Return the core's `Leader` role, for an operation that only the leader can do.
 
         :raises Refusal: this server isn't running, or isn't the leader.
         """
@@ -374,7 +386,7 @@ class LocalServer:
         return raft.role
 
     def not_leader(self, raft: Raft) -> NotLeader:
-        """The refusal that names the leader, if one is known, and where it serves clients."""
+        """Return the error that redirects a client. It names the leader and its addresses, if one is known."""
         leader_id = raft.leader_id
         if self.is_waiting(raft) and not raft.is_outside:
             return NotLeader(None, why="no leader is known yet: not all of `servers` have answered; see `raftctl why`")
@@ -386,13 +398,13 @@ class LocalServer:
         return NotLeader(leader_id, addresses.client, addresses.admin, is_removed=self.is_removed)
 
     def stopped(self) -> Stopped:
-        """The refusal of a server that isn't running."""
+        """Return the error for a request to a server that isn't running."""
         return Stopped(f"this server has stopped: {self.failure}" if self.failure else "this server is not running")
 
     def forward_deadline(self) -> float:
-        """When to give up a request that begins now, if another server leads."""
+        """Return the deadline for a request that begins now and is forwarded to the leader."""
         return self.clock.seconds() + self.settings.forward_timeout / 1000
 
     def is_waiting(self, raft: Raft) -> bool:
-        """Whether this server is empty and listed, so that it may still bootstrap a cluster."""
+        """Return whether this server may still bootstrap a cluster: it has no data, and is in the bootstrap list."""
         return bool(self.identity.wish) and raft.log.last_index == 0 and raft.leader_id is None

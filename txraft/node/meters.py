@@ -57,7 +57,7 @@ class Meters:
             self.refused += count
 
     def count_term(self, term: int, is_candidate: bool, has_leader: bool) -> None:
-        """Count a campaign, and a leader, once for each term."""
+        """Update the counters of campaigns and of leader changes, each at most once for a term."""
         if is_candidate and term > self._campaign_term:
             self._campaign_term = term
             self.campaigns += 1

@@ -235,7 +235,7 @@ class Node(Service):
         return Extension()
 
     def _wire(self) -> None:
-        """Let each component call those that were created after it. No component sets a callback of another one."""
+        """Set the callbacks from each component to those created after it. No component sets another one's callback."""
         receiver, extension = self.snapshots.receiver, self._extension
         self._state.extras.answer_for(self._proposals.is_awaited)
         self._reads.finish = self.slow_queries.finish
@@ -263,7 +263,7 @@ class Node(Service):
 
     @property
     def addresses(self) -> Addresses:
-        """See `advertise`."""
+        """Where this server serves clients and operators. See `advertise`."""
         return self._server.addresses
 
     @property
@@ -304,14 +304,14 @@ class Node(Service):
 
     def submit(self, command: bytes, waiter: Waiter) -> None:
         """
-        Do what `propose` does, without a Deferred. `waiter` is called in a later flush.
+        Replicate a command like `propose`, without the cost of a Deferred. `waiter` is called in a later flush.
 
         :raises Refusal: nothing was done, and `waiter` isn't called.
         """
         self._intake.submit((command,), EntryKind.COMMAND, len(command), len(command), waiter)
 
     def submit_in_session(self, entry: bytes, longest: int, waiter: Waiter) -> None:
-        """Like `submit`, for one entry of `propose_session_entries`. Its result may be a `Failure`."""
+        """Replicate one encoded entry of a client's session, like `submit`. Its result may be a `Failure`."""
         repeating = Repeating(waiter, self._intake.repetition([entry]))
         self._intake.submit((entry,), EntryKind.SESSION, len(entry), longest, repeating)
 
@@ -371,14 +371,18 @@ class Node(Service):
         return self.propose_session_entries([entry.encode() for entry in entries], longest, forward)
 
     def propose_session_entries(self, entries: list[bytes], longest: int, forward: bool) -> Deferred[Any]:
-        """Replicate entries of the kind SESSION. See `propose_in_sessions`."""
+        """Replicate encoded entries of client sessions (the kind SESSION). See `propose_in_sessions`."""
         outcome = self._intake.propose_many(entries, EntryKind.SESSION, longest, forward)
         if forward:
             outcome.addErrback(self._intake.repetition(entries))
         return outcome
 
     def propose_check_entry(self, entry: bytes, forward: bool) -> Deferred[Any]:
-        """Replicate an entry of the kind CHECK, also on a quarantined server. Fires with its index."""
+        """
+        Replicate a CHECK entry, with which replicas compare their states. Fires with its index.
+
+        This works also on a quarantined server.
+        """
         return self._intake.propose(entry, EntryKind.CHECK, 0, forward)
 
     def reserve(self, size: int, longest: int, count: int, forward: bool, needs_state: bool = True) -> None:
@@ -427,7 +431,11 @@ class Node(Service):
         return self._intake.read((), True, True, needs_state=False)
 
     def submit_read(self, request: bytes, waiter: Waiter) -> None:
-        """Do what `read` does, without a Deferred. See `submit`, and `SingleReads` for txraft's own ports."""
+        """
+        Query linearizably like `read`, without the cost of a Deferred. `waiter` gets the answer.
+
+        See `submit`, and `SingleReads` for txraft's own ports.
+        """
         self._intake.submit_read((request,), len(request), False, waiter)
 
     def end_reads(self, refusal: Refusal) -> None:
@@ -532,11 +540,11 @@ class Node(Service):
         return self.inspector.inspect()[0]
 
     def reasons(self) -> list[Reason]:
-        """Return each thing that blocks this server, and its notes. `status` has only the sentences of the former."""
+        """Return this server's problems, and advice for its operator. `status` has only the problems, as sentences."""
         return self.inspector.inspect()[1]
 
     def send_report(self, payload: bytes) -> None:
-        """Send a `Report` to the members that understand it. It is lost if a link is down."""
+        """Send a `Report`, a message outside of the log, to the members that understand it. It may get lost."""
         broadcast(self._server, payload, peers_with(self._server, ReportKind.HEALTH.level))
 
     def advertise(self, client_address: str = "", admin_address: str = "") -> None:
@@ -754,7 +762,7 @@ class Node(Service):
             self._forwarder.receive(raft, sender, message)
 
     def _met_peer(self) -> None:
-        """A handshake with another server is complete."""
+        """Tell the core and the components that a handshake with another server is complete."""
         self._has_chores = True
         self._round_trips.met()
         self._flush(self._links.introduce)
@@ -812,7 +820,7 @@ class Node(Service):
             self._server.diversion.tick(raft)
 
     def _is_idle(self, raft: Raft) -> bool:
-        """Return whether the components can do without ticks for `REST_MS`."""
+        """Return whether this server has no work, so that its components can do without ticks for `REST_MS`."""
         server = self._server
         if server.phase is not Phase.RUNNING or not server.may_lead or server.diversion is not None:
             return False
@@ -916,7 +924,11 @@ class Node(Service):
         return ready
 
     def _keep_space(self, raft: Raft, lacking: tuple[str, ...]) -> None:
-        """Check free space and snapshots, and tell the core what its log can take. `lacking` is `Ready.snapshots`."""
+        """
+        Check the disk's free space, take and send snapshots, and tell the core whether its log may grow.
+
+        `lacking` are the peers that need a snapshot: `Ready.snapshots`.
+        """
         self._disk_space.update(raft)
         self.snapshots.update(raft, lacking)
         limit = self.snapshots.limit

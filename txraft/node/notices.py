@@ -28,7 +28,7 @@ _T = TypeVar("_T")
 @attrs.frozen
 class NoticeKind(Generic[_T]):
     """
-    How one kind of notice travels.
+    The encoding and the interval of one kind of notice: a status that each member sends to its peers.
 
     :ivar report: says how its payload begins, and which level a member needs to get it.
     :ivar repeat_s: a server repeats an unchanged notice after this time.
@@ -42,7 +42,7 @@ class NoticeKind(Generic[_T]):
 
 class Notices(Generic[_T]):
     """
-    The notices of one kind: what this server has heard from the others, and has told them.
+    Exchanges one kind of status with the peers, such as health, and keeps each peer's latest notice.
 
     :ivar heard: when each sender's last notice has arrived, and that notice. `fresh` removes the expired ones.
     """
@@ -53,14 +53,14 @@ class Notices(Generic[_T]):
         self._told: tuple[float, object] = -math.inf, None
 
     def receive(self, sender: str, payload: bytes) -> bool:
-        """Take the payload of a `Report` if it is of this kind, and return whether it is."""
+        """Store a peer's notice if the payload of a `Report` is of this kind, and return whether it is."""
         prefix = self._kind.report.prefix
         if not payload.startswith(prefix):
             return False
         try:
             notice = self._kind.decode(payload[len(prefix) :])
         except (ValueError, RecursionError, msgspec.DecodeError):
-            # That is no reason to close a link of Raft.
+            # A malformed notice is no reason to close a link of Raft.
             notice = None
         self.keep(sender, notice)
         return True
@@ -84,7 +84,7 @@ class Notices(Generic[_T]):
 
     def tell(self, notice: _T, news: object, peers: Iterable[str] | None = None) -> None:
         """
-        Send a notice if `news` differs from the last one's, or if a repetition is due.
+        Send this server's status to its peers, if `news` has changed since the last call or a repetition is due.
 
         :param peers: the receivers; None for all members that know this kind.
         """
@@ -94,7 +94,7 @@ class Notices(Generic[_T]):
             self.send(notice, peers)
 
     def send(self, notice: _T, peers: Iterable[str] | None = None) -> None:
-        """Send a notice now. See `tell`."""
+        """Send this server's status to its peers now, even if it is unchanged. For `peers` see `tell`."""
         report = self._kind.report
         if peers is None:
             peers = peers_with(self._server, report.level)
@@ -102,7 +102,7 @@ class Notices(Generic[_T]):
 
 
 def peers_with(server: LocalServer, level: Level) -> list[str]:
-    """Return the other members that are known to have a level. A server that isn't running has none."""
+    """Return the other members whose release is known to support `level`; none if this server isn't running."""
     raft, known = server.live, server.transport.identities()
     if raft is None:
         return []

@@ -53,11 +53,11 @@ def private_span(text: str, private: str) -> slice:
 
 
 def hide(text: str, private: str) -> str:
-    """Return a text without its private part."""
+    """Return `text` with a placeholder instead of `private`, the part that may contain users' data."""
     span = private_span(text, private)
     return f"{text[: span.start]}{HIDDEN}{text[span.stop :]}" if span.stop else text
 
 
 def private_in_failure(failure: BaseException | None) -> str:
-    """Return the text of an error, unless it is of a kind that names only files, entries and classes."""
+    """Return an error's text if it may contain users' data; empty if its kind names only files, entries and classes."""
     return "" if failure is None or isinstance(failure, StorageError | HistoryDiffers | MachineError) else str(failure)

@@ -41,6 +41,8 @@ KEEP_S = 600.0
 @attrs.define
 class _Peer:
     """
+    The measurements of the round trip to one peer.
+
     :ivar sent: the pending ping's payload, when it left, and `_work` then.
     :ivar longer: the last times in a row that were longer than the known one, although the cluster was idle.
     :ivar shortest_s: the shortest time since `period_began`.
@@ -53,7 +55,7 @@ class _Peer:
     shortest_s: float = math.inf
 
     def estimate(self, known_s: float, took_s: float, was_idle: bool, now: float) -> float:
-        """Return the round trip after a ping that took `took_s`."""
+        """Return the new estimate of the round trip, from the old one, `known_s`, and a ping that took `took_s`."""
         self.shortest_s = min(self.shortest_s, took_s)
         self.longer = [*self.longer, took_s] if was_idle and _is_much_longer(took_s, known_s) else []
         if len(self.longer) >= PINGS_IN_A_ROW:
@@ -67,7 +69,7 @@ class _Peer:
 
 
 class RoundTrips:
-    """Pings the members that understand it, and answers their pings."""
+    """Measures the round trip to each member whose release supports pings, and answers their pings."""
 
     def __init__(self, server: LocalServer) -> None:
         self._server, self._clock = server, server.clock
@@ -75,7 +77,7 @@ class RoundTrips:
         self._look_at = -math.inf
 
     def met(self) -> None:
-        """Note a handshake. A ping may have been lost before it."""
+        """Repeat the unanswered pings soon after a handshake, since they may have been lost with the old connection."""
         self._look_at = -math.inf
         for peer in self._peers.values():
             if peer.sent is not None:
@@ -152,7 +154,9 @@ def _is_much_longer(one_s: float, other_s: float) -> bool:
 
 def _work(raft: Raft) -> object:
     """
-    Return a value that changes with each write and read; None while a member has entries to apply.
+    Return a value that shows, by staying the same, that the cluster was idle during a ping.
+
+    It changes with each write and read, and is None while a member has entries to apply.
 
     A follower can't see the reads that its leader answers by a lease.
     """

@@ -43,7 +43,7 @@ class _Probe:
 
 @attrs.define
 class _Writes:
-    """The probes of one period: their total time until they were on this disk, and until they were committed."""
+    """The timed entries of one period: their total time until they were on this disk, and until their commit."""
 
     count: int = 0
     own_s: float = 0.0
@@ -92,7 +92,11 @@ class SlowLeader:
         return max(self._slow_disk_periods, self._slow_machine_periods) >= SLOW_PERIODS - 1
 
     def tick(self, raft: Raft, is_current: bool) -> None:
-        """:param is_current: whether this server applies the same commands as the leader at about the same time."""
+        """
+        Allow the next entry to be timed, and discard measurements that can't be compared with the peers'.
+
+        :param is_current: whether this server applies the same commands as the leader at about the same time.
+        """
         server, self.wants_probe = self._server, self._probe is None
         self._longest_write_ticks = max(self._longest_write_ticks, raft.write_age_ticks or 0)
         if server.peers_busy_until > server.clock.seconds() + server.settings.max_election_timeout / 1000:
@@ -105,21 +109,21 @@ class SlowLeader:
             raft.report_apply_time(0)
 
     def begin_probe(self, leader: Leader) -> None:
-        """Begin to time the last entry, which was just appended."""
+        """Begin to time the entry that was just appended, to compare this leader's disk with the followers'."""
         self._probe = _Probe(leader.raft.log.last_index, self._server.clock.seconds())
         self.wants_probe = False
 
     def count_anew(self) -> None:
-        """Forget the slow periods so far."""
+        """Reset the count of consecutive periods in which this leader was slower than its followers."""
         self._slow_disk_periods = self._slow_machine_periods = 0
 
     def rest(self, raft: Raft, transfer: PlannedTransfer) -> None:
-        """Record that a transfer for speed has begun."""
+        """Keep this server from being chosen to lead for `REST_S`, after it has begun a transfer because it is slow."""
         self.last_transfer, self.rests_until = transfer, transfer.decided_at + REST_S
         raft.report_apply_time(0)
 
     def update(self, raft: Raft, leader: Leader | None, now: float) -> PlannedTransfer | None:
-        """Measure. Return a transfer if a period is over, and this server is too slow to lead."""
+        """Measure this server's speed. After each period, return a leadership transfer if it is too slow to lead."""
         if leader is not self._leader:
             self._leader, self._probe, self._writes = leader, None, _Writes()
             self.count_anew()
@@ -174,7 +178,7 @@ class SlowLeader:
         return PlannedTransfer(peer, why, now, command_s=own_s)
 
     def _rest_while_slow(self, command_s: float, now: float) -> None:
-        """Extend `rests_until` if this server is still about as slow as it was at its transfer."""
+        """Keep this server from being chosen to lead for longer, if it is still about as slow as when it gave way."""
         write_s, self._longest_write_ticks = self._longest_write_ticks * self._server.settings.tick_s, 0
         last = self.last_transfer
         if last is None or now >= self.rests_until:
@@ -187,7 +191,7 @@ class SlowLeader:
             self.rests_until = now + REST_S
 
     def _speeds(self, leader: Leader) -> list[tuple[float, str]]:
-        """Return the candidates with their time for a command, or 0 if that is unknown: by priority, then by speed."""
+        """Return (seconds for a command, id) of each possible successor, by priority and then speed. 0 is unknown."""
         peers = {server_id: leader.progress[server_id] for server_id in self._candidates(leader)}
         ranked = sorted((-peer.priority, not peer.readiness, peer.apply_ns, each) for each, peer in peers.items())
         # Release 0.3 also reports the time for the commands of a replay, and doesn't say so.

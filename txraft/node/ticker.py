@@ -62,7 +62,7 @@ class Ticker:
 
     def _fire(self) -> None:
         """
-        If this tick is late, up to `MAX_MADE_UP_TICKS` follow at once.
+        Run a tick, and schedule the next one. If this tick is late, up to `MAX_MADE_UP_TICKS` follow at once.
 
         Each of these ticks has its own reactor turn. So after a pause, the server reads the messages that have arrived
         before it counts further towards a timeout.
@@ -75,13 +75,17 @@ class Ticker:
         self._tick()
 
     def catch_up(self) -> None:
-        """Make up the skipped ticks that have passed. Call this before the core gets an input."""
+        """Give the core the ticks that this idle server has slept through. Call this before the core gets an input."""
         while self.skipped and self._due <= self._clock.seconds():
             self._make_up(self._due)
             self._due, self.skipped = self._due + self._tick_s, self.skipped - 1
 
     def sleep_if_idle(self, raft: Raft, is_idle: Callable[[Raft], bool]) -> None:
-        """Call this after each tick. `is_idle` says whether the components can rest."""
+        """
+        Sleep through the next ticks if this server has no work, to save CPU time. Call this after each tick.
+
+        `is_idle` says whether the components beside the core can do without ticks.
+        """
         role_and_members = raft.role, raft.memberships.current_index
         self._stable_ticks = self._stable_ticks + 1 if role_and_members == self._role_and_members else 0
         self._role_and_members = role_and_members
@@ -113,7 +117,7 @@ class Ticker:
         self.rest_ticks = left if left >= raft.settings.heartbeat_ticks else 0
 
     def wake(self) -> None:
-        """Have the next tick on time, for the core and for the components."""
+        """End an idle server's sleep, so that the core and the other components get the next tick on time."""
         self.rest_ticks = 0
         if self.skipped:
             self.catch_up()
@@ -126,12 +130,12 @@ def _activity(raft: Raft) -> object:
 
 
 def _quiet_ticks(raft: Raft) -> int:
-    """Return for how many ticks the core will only count, unless it gets an input."""
+    """Return how many ticks this server can sleep through, since without an input the core would only count them."""
     role, last_index, settings = raft.role, raft.log.last_index, raft.settings
     if raft.write_age_ticks is not None or raft.applied_index < last_index:
         return 0
     if isinstance(role, Follower) and role.leader_id is not None:
-        # No longer, although the timeout is later: if the process is paused meanwhile, all of these ticks count.
+        # Sleep only until the next heartbeat: if the process is paused, all skipped ticks count towards the timeout.
         return max(0, settings.heartbeat_ticks - role.silence.ticks)
     if not isinstance(role, Leader) or role.reads.under_way:
         return 0

@@ -23,7 +23,11 @@ from txraft.node.local_server import LocalServer
 
 
 class TokenFloor:
-    """Appends the token floor, and holds the cluster back until then. See `LocalServer.is_recovering`."""
+    """
+    Keeps a restored or recovered cluster from issuing fencing tokens and job ids a second time.
+
+    It appends the entry that raises their counters, and pauses the cluster until then. See `LocalServer.is_recovering`.
+    """
 
     _log = Logger()
 
@@ -32,7 +36,11 @@ class TokenFloor:
         self._machine = machine
 
     def start(self, raft: Raft) -> None:
-        """Hold the cluster back if it may need a floor. Only the state tells whether it has one already."""
+        """
+        After a restore or a recovery, pause commands, reads and timers, so that no fencing token is issued twice.
+
+        The counters may have been raised before this start. But only the state tells that, so `propose` decides later.
+        """
         identity = self._server.identity
         is_reborn = ids.recoveries(identity.cluster_id) or ids.is_restored_to(identity.cluster_id, identity.incarnation)
         is_alone = raft.membership.halves == ((raft.server_id,),)
@@ -42,7 +50,11 @@ class TokenFloor:
             self._server.hold_time(raft, self, True)
 
     def propose(self, leader: Leader) -> None:
-        """Append the entry if it is due, and let the cluster go on. Call this before each flush of a leader."""
+        """
+        Append the entry that raises fencing tokens and job ids after a restore, if needed, and resume service.
+
+        Call this before each flush of a leader.
+        """
         raft, server = leader.raft, self._server
         # A server that refuses clients answers no queries. It may wait for an operator, whose login needs a read.
         raft.hold_reads(not server.refuses_clients)

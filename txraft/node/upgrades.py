@@ -24,7 +24,7 @@ from txraft.node.token_floor import TokenFloor
 
 class Upgrades:
     """
-    The versions of txraft and of the state machine, on this server and on its peers.
+    Tracks the members' versions of txraft and of the state machine, and activates those that all support.
 
     :ivar is_settled: whether `propose` has nothing to do before the next tick, handshake or change of the leader. That
         doesn't hold while a new voter catches up.
@@ -51,16 +51,16 @@ class Upgrades:
         """The end of the log when `_leader` began to lead; 0 if there was no command in it."""
 
     def start(self, raft: Raft) -> None:
-        """Call this before the first flush."""
+        """Prepare a restored or recovered cluster to raise its fencing tokens. Call this before the first flush."""
         self._token_recovery.start(raft)
         if self._server.is_recovering:
-            # A server of release 0.3 would stop at the entry with the floor, so keep it out. This server is the only
+            # A server of release 0.3 would stop at the entry of `TokenFloor`, so keep it out. This server is the only
             # voter, so no member is affected.
             self.found(Level.V0_4)
 
     @property
     def active_level(self) -> Level:
-        """The level that the cluster is known to use already."""
+        """The feature level that the cluster is known to use already: the release whose formats all members need."""
         raft = self._server.raft
         if raft is None:
             return Level.V0_1
@@ -68,18 +68,22 @@ class Upgrades:
         return max(self._server.found_level, of_log)
 
     def found(self, level: Level) -> None:
-        """Record that the cluster uses this level, as the state shows."""
+        """Record that the cluster already uses the features of release `level`, as its state shows."""
         self._server.found_level, self.is_settled = max(self._server.found_level, level), False
 
     def all_know(self, level: Level) -> bool:
-        """Return whether this server may propose or send what is new at `level`. Never call this in `apply`."""
+        """
+        Return whether all members are known to support release `level`, so that this server may use its formats.
+
+        Never call this in `apply`.
+        """
         raft = self._server.raft
         if self.active_level >= level:
             return True
         return raft is not None and isinstance(raft.role, Leader) and not self.behind(level)
 
     def behind(self, level: Level) -> list[str]:
-        """Return the other members that have a lower level, or that this server hasn't met since its start."""
+        """Return the other members with a release before `level`, or that this server hasn't met since its start."""
         raft = self._server.raft
         if raft is None:
             return []
@@ -122,7 +126,11 @@ class Upgrades:
             self._token_recovery.propose(leader)
 
     def _keep_read_lease(self, raft: Raft) -> None:
-        """If this server leads, give the cluster its `read_lease`. Once the log has one, keep earlier releases out."""
+        """
+        As the leader, replicate this server's `read_lease` setting to the cluster.
+
+        Once the log has had a lease, every server keeps out the releases that don't support leases.
+        """
         server, leader, wanted_ms = self._server, raft.role, raft.settings.read_lease_ms
         is_due = isinstance(leader, Leader) and wanted_ms != raft.membership.read_lease_ms
         # A leader that can't serve may soon give way, and may be the one with the outdated raft.conf.
@@ -168,7 +176,7 @@ class Upgrades:
         return raft.applied_index >= self._earlier_index
 
     def _unfit(self, leader: Leader) -> dict[str, str]:
-        """Return the new servers that would stop at the upgrade in the log, and why."""
+        """Return the new servers whose state machine is too old for the log, and so must get no vote, with reasons."""
         server = self._server
         # A recovered server activates its version just before the token floor, and a conversion does so when it ends.
         is_recovery_ending = server.is_recovering and server.may_append_own_entries
@@ -182,7 +190,7 @@ class Upgrades:
         }
 
     def _active_versions(self) -> dict[str, int]:
-        """Return the active versions, as `_versions_in` does."""
+        """Return the active versions of the state machine's parts, by name. Its own version has the empty name."""
         parts = self._machine.parts_in_force if IMachineWithParts.providedBy(self._machine) else {}
         return {"": self._machine.version_in_force, **parts}
 
@@ -200,7 +208,11 @@ class Upgrades:
         return ",".join(f"{path}={version}".lstrip("=") for path, version in sorted(self._active_versions().items()))
 
     def missing(self, raft: Raft) -> list[str]:
-        """Return the members that aren't known to have this server's version, if that isn't active yet."""
+        """
+        Return the members that a pending upgrade of the state machine waits for.
+
+        These aren't known to have this server's version. The list is empty if that version is already active.
+        """
         if self._machine is None or self._machine.upgrade is None:
             return []
         return [
@@ -208,7 +220,7 @@ class Upgrades:
         ]
 
     def not_upgraded(self) -> list[str]:
-        """Return the members that are only known to have the active version, or none at all."""
+        """Return the members whose state machine still has the active version, or whose version is unknown."""
         if self._machine is None or self._server.raft is None:
             return []
         active, machines = self._active_versions(), self._machines(self._server.raft)

@@ -31,7 +31,7 @@ class DiskSpace:
         self._retry_at = 0.0
 
     def is_due(self, raft: Raft) -> bool:
-        """Whether to flush now, only to check for free space and to retry a refused write."""
+        """Return whether the disk is full, and it is time to flush, to check for space and retry a refused write."""
         return raft.is_disk_full and self._clock.seconds() >= self._retry_at
 
     def update(self, raft: Raft) -> None:

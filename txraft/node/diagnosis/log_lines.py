@@ -12,7 +12,7 @@ from txraft.node.local_server import LocalServer
 
 
 class LogLines:
-    """Remembers what was logged, so that each fact is logged once."""
+    """Logs changes of this server's role and membership, and peers' unsuitable timeouts, each only once."""
 
     def __init__(self, server: LocalServer, log: Logger) -> None:
         self._server, self._log = server, log
@@ -41,7 +41,7 @@ class LogLines:
             self._log.info("{role} in term {term}, leader {leader}", role=role, term=raft.term, leader=leader_id)
 
     def check_timing(self, raft: Raft) -> None:
-        """Log the new sentences of `late_heartbeats`. Call this after a handshake."""
+        """Warn once of each voter whose heartbeats are too rare for a peer's timeout. Call this after a handshake."""
         before, self._late = self._late, late_heartbeats(raft, self._server)
         for server_id, text in self._late.items():
             if server_id not in before:

@@ -44,7 +44,7 @@ def _checked_in(period: float) -> list[Reason]:
 
 def check_memory(root: Path = Path("/")) -> list[Reason]:
     """
-    Return a reason if this process is near one of its memory limits. This works only on Linux.
+    Return a health warning if this process is near one of its memory limits. This works only on Linux.
 
     :param root: where `proc` and `sys` are.
     """
@@ -83,7 +83,11 @@ def _usage(root: Path) -> list[int]:
 
 
 def _read(path: Path) -> str:
-    """Make few system calls. After each, an embedded server waits 5 ms for a thread of its program that computes."""
+    """
+    Return the text of a small file, or an empty string if it can't be read.
+
+    This makes few system calls. After each, an embedded server waits 5 ms for the GIL if another thread computes.
+    """
     try:
         descriptor = os.open(path, os.O_RDONLY)
         try:

@@ -33,7 +33,9 @@ _MARK = Struct(">QQQ")  # first index, last index, how many starts will have end
 
 class ReplayWatch:
     """
-    Marks the entries that are being applied, up to `last_index`. Errors of the disk are ignored.
+    Records in a file which entries are being replayed, so that the start after a crash can name the fatal one.
+
+    This record is the *mark*. It is kept for entries up to `last_index`. Errors of the disk are ignored.
 
     The file isn't synced, as it only has to outlive the process.
 
@@ -79,25 +81,33 @@ class ReplayWatch:
         )
 
     def stop_index(self, first_index: int, stop_index: int) -> int:
-        """Return `stop_index`, or a lower index if an entry in `[first_index, stop_index)` must be applied alone."""
+        """
+        Return where the next batch must end, so that an entry which may crash the server is applied alone.
+
+        The result is `stop_index`, unless `[first_index, stop_index)` has such an entry.
+        """
         for alone in (self._suspects, range(self.last_index - LAST_ENTRIES + 1, self.last_index + 1)):
             if alone and first_index < alone.stop:
                 stop_index = min(stop_index, max(alone.start, first_index + 1))
         return stop_index
 
     def begin(self, first_index: int, last_index: int) -> None:
-        """Record that the state machine gets these entries now. They may be many, since a mark costs a system call."""
+        """
+        Record on disk which entries are about to be applied, in case one of them kills the process.
+
+        Pass many entries at once, since each mark costs a system call.
+        """
         self.marked_index = last_index
         self._write(first_index, last_index, self._deaths + 1 if first_index in self._suspects else 1)
 
     def end(self) -> None:
-        """Record that the state machine has returned."""
+        """Clear the record of the entries being applied, since the process has survived them."""
         if self.marked_index:
             self.marked_index = 0
             self._write(0, 0, 0)
 
     def blame(self, first_index: int, last_index: int) -> None:
-        """Narrow the mark to the entries at which the state machine has raised. `end` leaves it for the next start."""
+        """Record the entries at which the state machine has raised, for the next start. `end` keeps this record."""
         self.begin(first_index, last_index)
         self.marked_index = 0
 

@@ -162,7 +162,9 @@ class NodeStatus:
 @attrs.define
 class Inspector:
     """
-    The view of a server for monitoring, operators and ports, which read none of its components. Works in every phase.
+    What monitoring, operators and ports may ask about a server, so that they need none of its components.
+
+    It also works before the server's start and after its stop.
     """
 
     _server: LocalServer
@@ -238,12 +240,12 @@ class Inspector:
         )
 
     def notes(self, is_public: bool) -> list[str]:
-        """Return the sentences of the reasons that are only advice. `is_public`: see `public_status`."""
+        """Return advice for operators that doesn't affect health. With `is_public`, users' data is hidden in it."""
         notes = filter(_is_note, self.inspect()[1])
         return [hide(each.sentence, each.private) if is_public else each.sentence for each in notes]
 
     def client_addresses(self) -> tuple[str, tuple[str, ...], str]:
-        """Return the cluster's id, where the members serve clients, and where the leader does if it is another one."""
+        """Return the cluster's id, the members' addresses for clients, and the leader's if another server leads."""
         server, raft = self._server, self._server.raft
         if raft is None:
             return "", (), ""
@@ -257,12 +259,12 @@ class Inspector:
         return server.identity.cluster_id, tuple(filter(None, found.values())), leader
 
     def machine(self) -> MachineStatus:
-        """Return the field `machine` of the status."""
+        """Return the state machine's name, and the version and code that are active in the cluster."""
         code = self._sessions.comparisons.code
         return MachineStatus(self._upgrades.title, self._upgrades.active_version, code.fingerprint if code else "")
 
     def link(self, server_id: str) -> LinkDiagnosis:
-        """Return the field `link` of a member, for programs."""
+        """Return the state of the connection to a member: `MemberStatus.link` in a form for programs."""
         if server_id == self._server.settings.server_id:
             return LinkDiagnosis(LinkState.CONNECTED)
         return diagnose_link(self._server.transport, server_id)
@@ -288,13 +290,15 @@ class Inspector:
         return Notices(self._server, kind)
 
     def notes_on_transfer(self, server_id: str) -> list[str]:
-        """Return a sentence for the operator if that server wouldn't keep the leadership for long."""
+        """Return a warning for the operator if `server_id` wouldn't keep the leadership for long after a transfer."""
         return self._succession.notes_on_transfer(server_id)
 
     def for_new_clients(self, stall_s: float) -> tuple[int, str, bool, bool]:
         """
-        Return what helps a new client to choose a server: the leader's term or 0, this server's address, whether peers
-        may still be busy with a slow command, and whether one has stalled this server in the last `stall_s`.
+        Return the facts that help a newly connected client to choose a server.
+
+        They are: the leader's term or 0, this server's address, whether peers may still be busy with a slow command,
+        and whether such a command has stalled this server in the last `stall_s`.
         """
         server = self._server
         term = 0 if (raft := server.live) is None or raft.role.leader_id is None else raft.term
@@ -330,7 +334,11 @@ class Inspector:
         return self._server.is_removed
 
     def glance(self) -> object:
-        """Return a value that changes with the leader, the members, the links, the disk and `checks`. Cheap."""
+        """
+        Return a cheap value to compare with an earlier one, to notice that this server's health may have changed.
+
+        It changes with the leader, the members, the links, the disk and the results of `checks`.
+        """
         server, raft = self._server, self._server.live
         if raft is None:
             return None

@@ -55,7 +55,7 @@ def storage_problems(raft: Raft, storage: StorageStatus, snapshots: SnapshotsSta
 
 
 def cluster_problems(server: LocalServer, raft: Raft, old_machines: list[str]) -> Iterator[Reason]:
-    """Yield what is wrong with this server's place in its cluster. For `old_machines` see `Upgrades.missing`."""
+    """Yield problems of membership, elections and replication. For `old_machines` see `Upgrades.missing`."""
     transport = server.transport
     if raft.server_id not in raft.membership.members:
         yield Reason(reason_codes.NOT_A_MEMBER, _not_a_member(server, raft, transport), is_out=True)
@@ -74,13 +74,13 @@ def cluster_problems(server: LocalServer, raft: Raft, old_machines: list[str]) -
 
 
 def delays(server: LocalServer, raft: Raft) -> Iterator[Reason]:
-    """Yield late heartbeats."""
+    """Yield a problem for each voter whose heartbeats are too rare for another voter's election timeout."""
     for server_id, sentence in late_heartbeats(raft, server).items():
         yield Reason(reason_codes.LATE_HEARTBEATS, sentence, server_id)
 
 
 def overload(server: LocalServer, admission: RequestQueue, busy_share: float) -> Iterator[Reason]:
-    """Say that callers give up in this server's queue."""
+    """Report an overload if a caller has recently given up while its request waited in this server's queue."""
     if server.clock.seconds() - admission.given_up_at < GIVING_UP_S:
         mostly = f", mostly with `{method}`" if (method := admission.busiest()) else ""
         # The advice is in the sentence, because a peer of release 0.8 has none for this code.
@@ -113,7 +113,7 @@ def read_lease(server: LocalServer, raft: Raft, upgrades: Upgrades) -> Iterator[
 
 
 def _is_current_follower(raft: Raft) -> bool:
-    """Return whether this server is a follower and has what its leader had committed, with an entry of that leader."""
+    """Return whether this is a follower with all that its leader had committed, and an entry of the current term."""
     role = raft.role
     return (
         isinstance(role, Follower) and 0 < role.leader_commit <= raft.commit_index and raft.log.last_term == raft.term
@@ -121,7 +121,7 @@ def _is_current_follower(raft: Raft) -> bool:
 
 
 def late_heartbeats(raft: Raft, server: LocalServer) -> dict[str, str]:
-    """Return a sentence for each voter whose heartbeats are too late for others, by server id."""
+    """Return a warning for each voter whose heartbeats are too rare for a peer's election timeout, by server id."""
     known = {**server.transport.timings(), raft.server_id: timing_of(server.settings)}
     voters = [(server_id, known[server_id]) for server_id in raft.membership.members if server_id in known]
     voters = [(server_id, timing) for server_id, timing in voters if raft.membership.is_voter(server_id)]
@@ -147,7 +147,7 @@ def timing_of(settings: NodeSettings) -> Timing:
 
 
 def _waits(code: str, sentence: str, server_id: str = "") -> Reason:
-    """Return a reason that a healthy server has, too, but only for a moment."""
+    """Return a `Reason` that affects health only if it lasts, since a healthy server also has it for a moment."""
     return Reason(code, sentence, server_id, grace_s=USUAL_WAIT_S)
 
 
@@ -362,7 +362,7 @@ def spare_voters(membership: Membership, failed: Iterable[str]) -> int:
 
 
 def outlook(spare: int) -> str:
-    """Say what a result of `spare_voters` means."""
+    """Return a sentence on how many more failures the cluster survives. `spare` is the result of `spare_voters`."""
     if spare < 0:
         return "The cluster has no majority and takes no writes."
     if spare == 0:

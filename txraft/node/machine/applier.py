@@ -64,7 +64,7 @@ class Applier:
         self.watch: ReplayWatch | None = None
 
     def take_measurements(self) -> tuple[int, float]:
-        """Return `command_count` and the seconds that these commands took, and begin to count anew."""
+        """Return how many commands were applied since the last call, and how many seconds they took."""
         measured, self.command_count, self._busy_s = (self.command_count, self._busy_s), 0, 0.0
         return measured
 
@@ -95,7 +95,7 @@ class Applier:
                 self.watch = None
 
     def _apply_chunk(self, raft: Raft, stop_index: int, deadline: float, diversion: Diversion | None) -> None:
-        """Apply the entries before `stop_index`, unless the slice ends sooner."""
+        """Apply the entries before `stop_index`, and deliver their results. Stop early at `deadline`."""
         seconds_now = self._clock.seconds
         watch = self.watch
         count = 0
@@ -155,6 +155,6 @@ class Applier:
         return results
 
     def _adapt(self, count: int, seconds: float) -> None:
-        """Choose the next chunk so that it takes half a slice, if it is as fast as the last run."""
+        """Size the next batch so that applying it takes half a time slice, if `count` commands took `seconds`."""
         fitting = int(count * self._slice_s / 2 / seconds) if seconds > 0 else MAX_CHUNK
         self._chunk = max(1, min(fitting, self._chunk * FIRST_CHUNK, MAX_CHUNK))

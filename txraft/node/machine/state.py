@@ -75,12 +75,12 @@ class State:
         self.extras = extras_of(machine)
 
     def restored(self, snapshot: Snapshot) -> None:
-        """Call this after the machine and the sessions were restored from this snapshot."""
+        """Record the index and the time of a snapshot, after the machine and the sessions were restored from it."""
         self.elapsed_ms, self.origin, self.changed_index = snapshot.meta.elapsed_ms, snapshot.meta.last_index, 0
 
     @property
     def next_timer_ms(self) -> int | None:
-        """See `ITimedStateMachine`. None: the machine has no timer."""
+        """The elapsed time at which the machine's next timer is due; None if it has none. See `ITimedStateMachine`."""
         return None if self._timed is None else self._timed.next_timer_ms
 
     def is_due_by_day(self, time_ms: int) -> bool:
@@ -126,7 +126,11 @@ class State:
         """A hook for subclasses: the machine has applied entries of the kind COMMAND."""
 
     def _skip(self, first_index: int, error: MachineError) -> None:
-        """A hook for subclasses: the machine has failed, at this entry or before. Return to go on without it."""
+        """
+        Raise the error of a state machine that has failed at this entry or before.
+
+        A subclass may return instead, so that the server goes on without the machine.
+        """
         raise error
 
     def _fail(self, first_index: int, why: str, cause: BaseException | None = None) -> None:
@@ -135,7 +139,7 @@ class State:
         self._skip(first_index, error)
 
     def _apply_check_entries(self, run: EntryRun) -> Sequence[object]:
-        """Apply entries that concern the replicas, and never reach the machine. The result of each is its index."""
+        """Apply entries for the comparison of replicas, which never reach the machine. Each result is the index."""
         for index, data in enumerate(run.commands, run.first_index):
             self._apply_check(Point(index, run.time_ms), data)
         return range(run.first_index, run.last_index + 1)
@@ -193,7 +197,7 @@ class State:
         return results
 
     def _apply_session_entries(self, run: EntryRun, is_late: Callable[[], bool] | None) -> Sequence[object]:
-        """Give the machine the new commands, as many in one call as follow each other in the log."""
+        """Apply entries of client sessions, without repeating a command. Consecutive new commands go in one call."""
         table = self.sessions
         has_space = table.has_space(len(run.commands))
         new = table.admit_all(run.commands) if has_space else None
@@ -242,7 +246,11 @@ class State:
         return self._apply_commands(index, [command], time_ms)[0]
 
     def _apply_admitted(self, run: EntryRun, admitted: list[SessionCommand], results: list[object]) -> None:
-        """Apply the admitted commands, which follow the entries that already have results."""
+        """
+        Apply the session commands that were found to be new, and append their results to `results`.
+
+        In `run`, these commands directly follow the entries that already have results.
+        """
         if admitted:
             first_index = run.first_index + len(results)
             made = self._apply_commands(first_index, [entry.command for entry in admitted], run.time_ms)
@@ -292,7 +300,7 @@ def prepare(
 def read_snapshot(
     store: ISnapshotStore, state: State, snapshot: Snapshot, has_state: HasState | None = None
 ) -> Generator[Deferred[Any], Any, Restoring]:
-    """Do the same as `prepare`, but fire with the `Restoring`."""
+    """Read a snapshot without changing the state, like `prepare`. Fires with the `Restoring` that can install it."""
     restoring = Restoring(state, snapshot, has_state)
     reader: ISnapshotReader = yield store.open(snapshot)
     try:
@@ -340,7 +348,7 @@ class Restoring:
         self._prepared = self._machine.restoring()
 
     def add_sessions(self, chunk: bytes) -> None:
-        """Add a chunk of the table of sessions. `finish` raises what is wrong with it."""
+        """Add a chunk of the table of sessions. If it is invalid, `finish` raises the error later."""
         if self._bad_table is None:
             try:
                 self.sessions.add(chunk)
@@ -348,7 +356,7 @@ class Restoring:
                 self._bad_table = error
 
     def add(self, chunk: bytes) -> None:
-        """Add a chunk of the machine's state. `finish` raises what the machine raises."""
+        """Add a chunk of the machine's state. If the machine raises an exception, `finish` reports it later."""
         self.is_empty &= not chunk
         if self._prepared is None:
             self.chunks.append(chunk)
@@ -356,7 +364,7 @@ class Restoring:
             self._attempt(lambda: self._prepared.add(chunk))
 
     def finish(self) -> None:
-        """Make the snapshot the state."""
+        """Replace the state of the machine and the sessions by the snapshot's."""
         index = self._snapshot.meta.last_index
         if self._bad_table is not None:
             raise FatalError(f"the sessions in the snapshot at entry {index} cannot be read: {self._bad_table}")
@@ -377,7 +385,9 @@ class Restoring:
 
     def _attempt(self, step: Callable[[], None]) -> None:
         """
-        Keep what the machine raises for `finish`: the snapshot may never be needed, and then the error is harmless.
+        Run one step of the restore, and keep any exception for `finish`.
+
+        The snapshot may never be needed, and then the error is harmless.
         """
         try:
             step()

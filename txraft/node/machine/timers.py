@@ -39,7 +39,7 @@ def check_timer(raft: Raft, state: State) -> None:
 
 
 def can_wait(raft: Raft, state: State, wait_ms: int) -> bool:
-    """Return whether the next call of `check_timer` can wait so long, if no entry is applied meanwhile."""
+    """Return whether an idle server may skip `check_timer` for `wait_ms`, if no entry is applied meanwhile."""
     if not isinstance(raft.role, Leader):
         return True
     # A plugin's machine is asked at every tick. A typed machine without new entries answers only once a second.

@@ -94,8 +94,9 @@ def _cluster_of_entry_1(identity: Identity, raft: Raft) -> str:
 
 def restored_alone(us: Identity, raft: Raft | None, listed: Iterable[str], restored_name: str) -> Iterator[Reason]:
     """
-    Yield a reason while a restored server is the only member, although `servers` lists others. The operator may have
-    restored each of them, and so made separate clusters.
+    Warn while a server that was restored from a backup is the only member, although `servers` lists others.
+
+    The operator may have restored each of them, and so made separate clusters.
 
     :param restored_name: how the cluster's id begins after `raftctl restore` on this server.
     """
@@ -111,7 +112,7 @@ def restored_alone(us: Identity, raft: Raft | None, listed: Iterable[str], resto
 
 
 def bootstrap_list_warnings(raft: Raft | None, listed: Collection[str]) -> Iterator[str]:
-    """Yield a warning if the bootstrap list names no member but this one, so that none would stop a new bootstrap."""
+    """Warn if `servers` names no other member, so that this server could bootstrap anew after losing its disk."""
     if raft is None or raft.membership.is_changing:
         return
     members = raft.membership.members
@@ -196,7 +197,7 @@ class ClusterIdentity:
 
     def _awaits_entry_1(self, cluster_id: str) -> bool:
         """
-        Return whether entry 1 may name this server, and has yet to reach its disk. The id is stored after that entry.
+        Return whether storing the cluster's id must wait until entry 1, which may name this server, is on disk.
 
         The order matters. A server that starts with an id and an empty log may have lost entries, so it doesn't vote.
         If the id came first, a crash between the two writes could leave a new cluster without a majority for ever.
@@ -241,7 +242,11 @@ class ClusterIdentity:
             self._bootstrap(ready)
 
     def _answers(self, peers: Mapping[str, Identity]) -> dict[str, _Answer]:
-        """Return the answers of the other listed servers, and of any server with data that has connected."""
+        """
+        Return for each peer whether it is ready to bootstrap a cluster with this server, or why not.
+
+        This covers the other servers of the bootstrap list, and any server with data that has connected.
+        """
         listed = [peers[server_id] for server_id in self.others if server_id in peers]
         # A quicker server may have written the very entry that this one is about to write.
         ours = first_membership([self._server.identity, *listed]).cluster_id if len(listed) == len(self.others) else ""
@@ -274,7 +279,7 @@ class ClusterIdentity:
         self._raft.become_follower(self._raft.term, None)
 
     def bootstrap(self) -> Deferred[Membership]:
-        """See `RaftNode.bootstrap`."""
+        """Begin a new cluster without waiting for missing servers, as an operator asks. See `RaftNode.bootstrap`."""
         if self._server.identity.cluster_id or self._raft.log.last_index:
             return fail(ChangeRefused(f"this server already belongs to the cluster {self._server.identity.cluster_id}"))
         if not self._list_digest:
@@ -284,7 +289,7 @@ class ClusterIdentity:
         return self._requests[-1]
 
     def end(self, refusal: Refusal) -> None:
-        """Fail the pending requests."""
+        """Fail the pending calls of `bootstrap`."""
         while self._requests:
             self._requests.pop(0).errback(refusal)
 
@@ -313,7 +318,7 @@ class ClusterIdentity:
     # -- for operators
 
     def reason(self) -> Reason:
-        """Say what a server waits for while `LocalServer.is_waiting`."""
+        """Explain to operators why this empty server hasn't bootstrapped a cluster. See `LocalServer.is_waiting`."""
         answers = self._answers(self._transport.identities())
         if exists := self._describe(answers, *_MAY_HAVE_DATA):
             sentence = (
@@ -358,7 +363,7 @@ class PeerDisks:
         self._positions: dict[tuple[str, int], Position] = {}
 
     def position(self, server_id: str, incarnation: int) -> Position:
-        """Return the last known position of a peer's data directory, or (0, 0)."""
+        """Return the term and the last index that a peer's data directory is known to have stored, or (0, 0)."""
         if isinstance(self._raft.role, Leader):
             self.record_followers(self._raft.role)
         return self._positions.get((server_id, incarnation), (0, 0))

@@ -84,6 +84,6 @@ def already_so(membership: Membership, change: Change) -> list[str]:
 
 
 def constitution(voters: tuple[str, ...], learners: tuple[str, ...]) -> Constitution:
-    """Return the constitution of a cluster with these members. A majority of the voters decides."""
+    """Return the quorum of a cluster with these members, a majority of the voters, and how many of them may fail."""
     quorum = majority_size(len(voters))
     return Constitution(voters, learners, quorum, len(voters) - quorum)

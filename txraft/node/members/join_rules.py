@@ -35,7 +35,7 @@ DEGRADED_MS = 600_000
 
 class Mark(msgspec.Struct, frozen=True):
     """
-    What a data directory that began empty stores about joining.
+    The progress of `auto_join`, which a server that began empty stores in its data directory.
 
     :ivar replaces: the id of the data directory that the cluster had for this server; 0 if it had none.
     :ivar added_index: the highest `added_index` so far. A snapshot may replace that entry.
@@ -50,7 +50,7 @@ class Mark(msgspec.Struct, frozen=True):
 
 class Request(msgspec.Struct, frozen=True, tag=True):
     """
-    What an applicant sends to the listed servers, and answers to a `Probe`.
+    A new server's request to join. This *applicant* sends it to the listed servers, and in reply to a `Probe`.
 
     :ivar cluster: the `cluster_digest` of the cluster that it wants to join; empty while it has chosen none.
     :ivar replaces: see `Mark`, also for `added_index`.
@@ -66,6 +66,8 @@ class Request(msgspec.Struct, frozen=True, tag=True):
 
 class Answer(msgspec.Struct, frozen=True, tag=True):
     """
+    A server's reply to a request to join its cluster.
+
     :ivar cluster: the `cluster_digest` of the sender's cluster; empty if it has none.
     :ivar leader: the leader's id and address, if the sender knows them.
     :ivar obstacle: why the sender doesn't add the applicant.
@@ -80,12 +82,16 @@ class Answer(msgspec.Struct, frozen=True, tag=True):
 
 
 class Probe(msgspec.Struct, frozen=True, tag=True):
-    """The leader asks which `Request` the server at an applicant's id has now."""
+    """The leader's check that a joining server is reachable at its id. That server replies with its `Request`."""
 
 
 @attrs.define
 class Applicant:
-    """What a leader knows of one data directory that asks. Probes have met it from `met_since` to `met_at`."""
+    """
+    What a leader knows of a server, with one data directory, that asks to join.
+
+    The leader's probes have reached that server from `met_since` to `met_at`.
+    """
 
     server_id: str
     request: Request
@@ -114,13 +120,17 @@ def was_named(raft: Raft, server_id: str, incarnation: int) -> bool:
 
 
 def added_index(raft: Raft) -> int:
-    """Return the index of this server's newest membership if that adds it, else 0. It may have become a voter since."""
+    """
+    Return the index of the newest membership entry if it adds this server, else 0.
+
+    The cluster may have made this server a voter since.
+    """
     is_named = raft.membership.incarnation(raft.server_id) == raft.incarnation
     return raft.memberships.current_index if is_named or raft.server_id in newcomers(raft.membership) else 0
 
 
 def choose_cluster(own_cluster: str, answers: Mapping[str, Answer]) -> tuple[str, str]:
-    """Return the digest of the cluster to ask, and what keeps this server from joining. Each may be empty."""
+    """Return the digest of the cluster to join, and what keeps this server from joining. Each may be empty."""
     clusters = {answer.cluster: server_id for server_id, answer in sorted(answers.items()) if answer.cluster}
     if own_cluster:
         clusters.setdefault(own_cluster, "this server's data directory")
@@ -137,7 +147,7 @@ def choose_cluster(own_cluster: str, answers: Mapping[str, Answer]) -> tuple[str
 
 
 def why_refused(raft: Raft, settings: NodeSettings, machine: str, server_id: str, request: Request) -> str:
-    """Return why a leader with these settings and this state machine refuses an applicant; empty if it doesn't."""
+    """Return why a leader with these settings and this state machine refuses a request to join; else ""."""
     membership = raft.membership
     if not settings.auto_join:
         return "the leader has auto_join=no; set the key there, or run `raftctl add`"
@@ -153,21 +163,25 @@ def why_refused(raft: Raft, settings: NodeSettings, machine: str, server_id: str
 
 
 def may_be_removed(raft: Raft, server_id: str, request: Request) -> bool:
-    """Return whether entries that the log has dropped may have made an applicant a voter, and have removed it."""
+    """Return whether a server that asks to join may have been a voter, and removed, in entries that are compacted."""
     # After a restart, the membership at the log's beginning may be unknown.
     known_from = raft.memberships.index_at(0) or raft.log.base_index
     return server_id not in raft.membership.members and 0 < request.added_index < known_from
 
 
 def back_off_s(last_s: float) -> float:
-    """Return how long an applicant waits after a failed change. `last_s` is its previous wait, or 0."""
+    """Return how long to wait after a failed attempt to add a server. `last_s` is the previous wait, or 0."""
     return min(2 * last_s or STEADY_S / 2, MAX_BACK_OFF_S)
 
 
 def next_change(
     membership: Membership, applicants: Iterable[Applicant], silent_s: Mapping[str, float], now: float
 ) -> Change | None:
-    """Return the change to begin now, if any. `silent_s` says for how long the leader hasn't heard each member."""
+    """
+    Return the membership change that the leader should begin now for servers that ask to join, or None.
+
+    `silent_s` says for how long the leader hasn't heard each member.
+    """
     if membership.is_changing:
         return None
     steady = [
@@ -187,7 +201,7 @@ def next_change(
 
 
 def why_waiting(membership: Membership, applicant: Applicant, silent_s: Mapping[str, float]) -> str:
-    """Return why `next_change` passes over an applicant; empty if that is only a matter of time."""
+    """Return why the leader doesn't yet add a server that asks to join; empty if that is only a matter of time."""
     if membership.is_changing:
         return ""
     failure = applicant.probe_failure or applicant.change_failure

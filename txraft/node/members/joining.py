@@ -40,7 +40,7 @@ _Said = Request | Answer | Probe
 
 
 def _decode(payload: bytes | str) -> _Said:
-    """Return what a peer has said. A string is the transport's reason why it has said nothing."""
+    """Decode a peer's message about joining. A string is the transport's error, and becomes an `Answer` with it."""
     if isinstance(payload, str):
         return Answer(obstacle=payload)
     try:
@@ -52,7 +52,9 @@ def _decode(payload: bytes | str) -> _Said:
 
 class Joining:
     """
-    Both sides of `auto_join` on one server. With the key off, it only tells applicants who leads.
+    Implements `auto_join`: a new server asks to join, and a leader adds such servers.
+
+    With `auto_join=no`, a server only tells applicants who leads.
 
     :param store: keeps the `Mark`. With a program's own store or transport, the server doesn't ask.
     :param change: see `Node.change_membership`.
@@ -79,7 +81,7 @@ class Joining:
         self._own_change: Change | None = None
 
     def start(self, raft: Raft) -> None:
-        """Read the mark, or give one to an empty data directory."""
+        """Load the stored progress of joining, or begin to join with `auto_join` if the data directory is empty."""
         if self._exchanges is None or not hasattr(self._store, "join_mark"):
             if self._settings.auto_join:
                 _log.warn("auto_join has no effect with a program's own transport or log store; use `raftctl add`")
@@ -89,11 +91,11 @@ class Joining:
             self._mark = msgspec.json.decode(self._store.join_mark, type=Mark)
         elif self._settings.auto_join and not self._server.identity.cluster_id and raft.log.last_index == 0:
             self._set_mark(Mark())
-        # Also with the key off, a mark must end when an operator adds this server.
+        # Even with `auto_join=no`, the stored `Mark` must stop asking when an operator adds this server.
         self.has_work = self._settings.auto_join or self._mark.is_asking
 
     def tick(self, raft: Raft) -> None:
-        """Ask again if that is due. As a leader, begin the next change."""
+        """Repeat this server's request to join when that is due. As the leader, begin the next change for others."""
         if self._mark.is_asking and rules.was_named(raft, raft.server_id, raft.incarnation):
             self._stop_asking()
         elif self._mark.is_asking and (index := rules.added_index(raft)) > self._mark.added_index:
@@ -106,7 +108,7 @@ class Joining:
             self._lead(raft)
 
     def explain(self, raft: Raft, reasons: list[Reason]) -> list[Reason]:
-        """Return a server's reasons with those of joining, which replace the advice to run `raftctl add`."""
+        """Return `reasons` plus the problems of `auto_join`, which replace the advice to run `raftctl add`."""
         if self._is_asking:
             others = [reason for reason in reasons if reason.code not in _OUTSIDE]
             if self._obstacle:
@@ -123,7 +125,7 @@ class Joining:
         return [*reasons, *(Reason(reason_codes.RECENTLY_REPLACED, f"{name} {lost}", name) for name in recent)]
 
     def _send(self, server_id: str, address: str, said: _Said, then: Callable[[str, _Said], None]) -> None:
-        """Begin an exchange, unless the last one with that server is pending."""
+        """Send a message and give its reply to `then`, unless one of this type to that server is still unanswered."""
         key = server_id, type(said)
 
         def answered(payload: bytes | str) -> None:
@@ -203,7 +205,7 @@ class Joining:
     # -- as a member
 
     def dismiss(self, membership: Membership, change: Change) -> Membership:
-        """Never add the applicants that an operator has removed or cancelled. This is a callback of that change."""
+        """Keep `auto_join` from adding servers that an operator has removed or cancelled. A callback of that change."""
         if change is not self._own_change:
             self._dismissed.update(key for key in self._applicants if key[0] in change.removed)
         return membership

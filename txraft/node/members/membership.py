@@ -31,8 +31,10 @@ Outcome = Membership | Exception | None
 @attrs.frozen
 class _Waiter:
     """
-    A pending request. `outcome` is called at every flush. `if_stopped` returns the error for the case that this server
-    stops first. It gets the reason for the stop, and the error for requests that have had no effect.
+    An operator's pending request to change the membership or the leader.
+
+    `outcome` is called at every flush. `if_stopped` returns the error for the case that this server stops first. It
+    gets the reason for the stop, and the error for requests that have had no effect.
     """
 
     deferred: Deferred[Membership]
@@ -50,7 +52,7 @@ class PendingChanges:
 
     def change(self, leader: Leader, change: Change) -> Deferred[Membership]:
         """
-        Ask `leader` for a change, as soon as a new leader can begin one. Fires with the new membership.
+        Begin a membership change, and fire with the new membership. A new leader first waits until it may begin.
 
         For the errors see `RaftNode.change_membership`.
         """
@@ -97,7 +99,7 @@ class PendingChanges:
         return self._wait(outcome, if_stopped=lambda why, _: OutcomeUnknown(index, why))
 
     def cancel(self, leader: Leader) -> Deferred[Membership]:
-        """Ask `leader` to end a catch-up. Fires with the membership once that is committed."""
+        """Cancel the addition of servers that still catch up. Fires with the membership once that is committed."""
         try:
             leader.reconfiguration.cancel()
         except core_change.ChangeRefused as error:

@@ -105,7 +105,7 @@ class Outbox:
         return True
 
     def add(self, batches: Iterable[Batch]) -> None:
-        """Add batches, which came after all others."""
+        """Queue batches for the leader, after all earlier ones. Small batches are merged."""
         self._reserved = 0
         for batch in batches:
             self.size += batch.size
@@ -157,7 +157,9 @@ class Outbox:
 
     def answered(self, sender: str, answer: Proposed, now: float) -> tuple[Batch | None, list[Propose]]:
         """
-        Handle an answer. Return the batch that was appended or refused as overloaded, and messages to send again.
+        Handle the leader's answer to forwarded commands.
+
+        Return the batch that was appended or refused as overloaded, if any, and the messages to send again.
 
         Answers count only in the order of the messages. If one is missing, the leader is asked again.
         """
@@ -226,7 +228,7 @@ class Outbox:
 
 class Inbox:
     """
-    The messages that the leader of `term` has received from other servers.
+    Records which forwarded commands the leader of `term` has received, so that it appends none twice.
 
     It outlives the leadership, so that the others can still ask what became of their commands.
     """
@@ -246,13 +248,17 @@ class Inbox:
         return True
 
     def answer(self, sender: str, answer: Proposed) -> None:
-        """Remember an answer. After NOT_LEADING, the sender begins a new stream with the rest of this one."""
+        """
+        Remember the answer to forwarded commands, in case their sender asks again.
+
+        NOT_LEADING closes the stream. The sender then begins a new stream with the remaining commands.
+        """
         stream = self._streams[sender, answer.stream]
         stream.answers.append(answer)
         stream.is_closed |= answer.outcome is ProposeOutcome.NOT_LEADING
 
     def answers(self, sender: str, message: Propose) -> list[Proposed]:
-        """Return what is known of a message that isn't new, and of those after it."""
+        """Return the stored answers to a repeated message and later ones, or NOT_RECEIVED if asked for a lost one."""
         stream = self._streams[sender, message.stream]
         if message.id > stream.last_id and not message.runs:
             return [Proposed(message.term, message.stream, message.id, ProposeOutcome.NOT_RECEIVED)]
@@ -262,7 +268,11 @@ class Inbox:
 
 @attrs.define
 class _Stream:
-    """The id of the last message of a stream, and the last answers. A closed stream takes no more messages."""
+    """
+    What a leader remembers of one follower's numbered `Propose` messages: the last id and the last answers.
+
+    A closed stream takes no more messages.
+    """
 
     last_id: int = 0
     is_closed: bool = False
@@ -340,7 +350,11 @@ class Forwarder:
     # -- commands of this server's clients
 
     def reserve_space(self, size: int, count: int) -> None:
-        """:raises Refusal: `count` commands that take `size` bytes in the log can't be forwarded."""
+        """
+        Reserve space in the queue to the leader for commands that are about to be forwarded.
+
+        :raises Refusal: `count` commands that take `size` bytes in the log can't be forwarded.
+        """
         settings = self._server.settings
         if count > 1 and size > settings.max_append_bytes:
             # They must be in one message.
@@ -349,7 +363,11 @@ class Forwarder:
             raise Overloaded("max_uncommitted_bytes", settings.max_uncommitted_bytes)
 
     def set_aside(self, raft: Raft) -> None:
-        """Move the gathered proposals to the outbox, because this server doesn't lead, or didn't when they came."""
+        """
+        Move new proposals to the outbox, where they wait for a leader to append them, or time out.
+
+        This is for a server that doesn't lead, didn't lead when they came, or can't append them.
+        """
         if self._proposals.gathered_count:
             self.accepted.clear()
             server = self._server
@@ -420,7 +438,7 @@ class Forwarder:
             self._proposals.forwarded(batch, first_index, raft.term)
 
     def _on_proposed(self, raft: Raft, sender: str, message: Proposed) -> None:
-        """Wait until the entries are applied here, if the leader has appended them."""
+        """Handle the leader's answer to forwarded commands: fail them, or let them wait until they are applied here."""
         batch, again = self.outbox.answered(sender, message, self._clock.seconds())
         for request in again:
             self._send(sender, request)
@@ -442,11 +460,11 @@ class Forwarder:
     # -- commands of other servers' clients
 
     def leadership_began(self, term: int) -> None:
-        """This server leads in `term`."""
+        """Begin to accept forwarded commands for `term`, in which this server has become the leader."""
         self._inbox = Inbox(term)
 
     def _on_propose(self, raft: Raft, sender: str, message: Propose) -> None:
-        """Gather the commands like those of this server's clients."""
+        """Add a follower's forwarded commands to this leader's next batch, or tell the follower why not."""
         server, inbox = self._server, self._inbox
         if message.term != inbox.term:
             return
@@ -473,7 +491,9 @@ class Forwarder:
 
     def _failed(self, sender: str, message: Propose, is_first: bool, error: Exception) -> None:
         """
-        Tell the sender if its commands weren't appended. After `OutcomeUnknown`, it has their index and finds out.
+        Tell a follower that its forwarded commands weren't appended.
+
+        `OutcomeUnknown` needs no message: the follower has their index, and learns the outcome from its log.
         """
         if is_first and isinstance(error, NotLeader | Stopped):
             self._refuse(error, sender, message)
@@ -487,7 +507,7 @@ class Forwarder:
 
     def appended(self, first_index: int) -> None:
         """
-        Tell other servers where their commands are. The gathered ones are in the log from `first_index` on.
+        Tell followers the indexes of their forwarded commands, after the batch was appended at `first_index`.
 
         The answers are sent before the entries, so a follower knows which entries are its own before it applies them.
         """

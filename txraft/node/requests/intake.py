@@ -93,7 +93,7 @@ class Intake:
         self._proposals.add(entries, kind, waiter)
 
     def propose(self, entry: bytes, kind: EntryKind, longest: int, forward: bool) -> Deferred[Any]:
-        """Like `submit`, for one entry. Fires with its result, and a refusal fails it."""
+        """Propose one entry, like `submit` with a Deferred. Fires with its result, or fails with the refusal."""
         outcome: Deferred[Any] = Deferred() if forward else OnlyHere()
         try:
             self.submit((entry,), kind, len(entry), longest, outcome, forward)
@@ -102,7 +102,7 @@ class Intake:
         return outcome
 
     def propose_many(self, entries: Sequence[bytes], kind: EntryKind, longest: int, forward: bool) -> Deferred[Any]:
-        """Like `propose`, for several entries. Fires with the list of their results."""
+        """Propose several consecutive entries. Fires with the list of their results, and fails like `propose`."""
         outcome: Deferred[Any] = Deferred() if forward else OnlyHere()
         try:
             self.submit(entries, kind, sum(map(len, entries)), longest, Many(len(entries), outcome), forward)
@@ -191,7 +191,7 @@ class Intake:
     # -- reads
 
     def read(self, requests: Sequence[bytes], is_many: bool, forward: bool, needs_state: bool = True) -> Deferred[Any]:
-        """Like `submit_read`, with a Deferred. A refusal fails it."""
+        """Queue a linearizable read, like `submit_read`. Fires with the answer, or fails with the refusal."""
         waiter: Deferred[Any] = Deferred() if forward else OnlyHere()
         try:
             self.submit_read(requests, max(map(len, requests), default=0), is_many, waiter, needs_state)
@@ -206,7 +206,7 @@ class Intake:
         presence: Callable[[int], Presence],
         release: Callable[[int], None] | None = None,
     ) -> None:
-        """Do what `RaftNode.read` does for each request, in much less time. See `Separate` for the functions."""
+        """Queue many independent reads, much faster than `RaftNode.read` for each. See `Separate` for the functions."""
         waiter = Separate(deliver, 0, len(requests), presence, release)
         try:
             self.submit_read(requests, max(map(len, requests)), True, waiter)

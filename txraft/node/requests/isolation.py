@@ -12,7 +12,7 @@ TIMEOUTS = 1.25
 
 class Isolation:
     """
-    Whether this server's clients should try another server.
+    Detects that this server has had no leader for so long that its clients should try another server.
 
     :ivar ticks: how long no leader has been known. Unlike the clock, ticks slow down with an overloaded host.
     :ivar on_cut_off: called when `is_cut_off` becomes true, and again at the same interval while it stays true.
@@ -24,7 +24,7 @@ class Isolation:
         self.on_cut_off: Callable[[int], object] = lambda intervals: None
 
     def tick(self, raft: Raft) -> None:
-        """Count a tick. The caller may skip this while a leader is known and `ticks` is 0."""
+        """Count the time without a leader. The caller may skip this while a leader is known and `ticks` is 0."""
         if raft.leader_id is not None:
             self.ticks, self.is_cut_off = 0, False
         elif raft.liveness.counts(raft.liveness.to_quorum(raft.membership)):

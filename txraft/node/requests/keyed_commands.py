@@ -42,7 +42,7 @@ class KeyedCommands:
     def submit(
         self, user: str, key: bytes, arguments: bytes, command: bytes, waiter: Waiter, values: bytes = b""
     ) -> None:
-        """See `Host.submit_with_key`."""
+        """Propose a command that is applied at most once for this user and key. See `Host.submit_with_key`."""
         if not self._table.is_used and (behind := self._behind()):
             raise UpgradePending(f"idempotency keys need txraft 0.4 everywhere; upgrade or start {', '.join(behind)}")
         settings = self._server.settings
@@ -54,7 +54,7 @@ class KeyedCommands:
         self._submit(entry.encode(), len(command), waiter if has_space else _AtLimit(self, entry, waiter))
 
     def has_key(self, user: str, key: bytes) -> bool:
-        """See `Host.has_key`."""
+        """Return whether this server's table has this idempotency key of the user. See `Host.has_key`."""
         return self._table.has(user, hash_of(key))
 
     def has_space(self, user: str) -> bool:
@@ -62,7 +62,7 @@ class KeyedCommands:
         return self._table.size_of(user) < self._server.settings.max_idempotency_bytes
 
     def submit_again(self, entry: KeyedCommand, waiter: Waiter) -> None:
-        """Submit an entry again, now with permission to add a key."""
+        """Retry a command whose new idempotency key was refused for lack of space, now with permission to add it."""
         entry = msgspec.structs.replace(entry, max_keys=self._server.settings.max_idempotency_keys)
         try:
             self._submit(entry.encode(), len(entry.command), waiter)
@@ -82,16 +82,18 @@ class KeyedCommands:
         return LETTER in letters and not self._table.is_used and bool(self._behind())
 
     def tick(self) -> None:
-        """
-        Raise the active level, to keep out releases that can't read this cluster's keys. Call this after each tick.
-        """
+        """Once idempotency keys are in use, keep out releases that can't read them. Call this after each tick."""
         level = Level.V0_5 if self._table.has_values else Level.V0_4
         if self._table.is_used and self._upgrades.active_level < level:
             self._upgrades.found(level)
 
 
 class _AtLimit(msgspec.Struct):
-    """Waits for an entry that may not add a key. If that entry has freed enough space, submits the command again."""
+    """
+    The waiter for a command whose user has no space for another idempotency key.
+
+    The command's entry may add no key, but drops expired ones. If that frees enough space, this retries the command.
+    """
 
     commands: KeyedCommands
     entry: KeyedCommand

@@ -24,7 +24,7 @@ from txraft.node.snapshots.taking import SnapshotTaker
 
 @attrs.define(eq=False)
 class SingleReads:
-    """Answers single queries by the leader's lease."""
+    """Answers a single query as it arrives, without a flush, while this leader's read lease is valid."""
 
     _server: LocalServer
     _reads: Reads
@@ -33,7 +33,7 @@ class SingleReads:
     _query: Callable[[bytes], object]
 
     def answer(self, raft: Raft, request: bytes, waiter: Waiter) -> bool:
-        """Answer a read that `Intake` has accepted. Return False if it must wait for the flush."""
+        """Try to answer an accepted read at once by the leader's lease. Return False if it must wait for the flush."""
         server, leader, meters = self._server, raft.role, self._meters
         if not isinstance(leader, Leader) or server.is_flush_armed or raft.applied_index < raft.commit_index:
             return False

@@ -17,13 +17,13 @@ from txraft.node.requests.proposals import Proposals
 from txraft.node.requests.reads import Reads
 
 SAMPLES = 3
-"""A time only counts as longer after so many commits in a row."""
+"""The estimated time to commit rises only after so many slower commits in a row."""
 
 MEASURED_FLUSHES = 100
 
 IDLE_SHARE = 0.05
 """
-A time only counts as longer if the state machine had no work for this share of it.
+A slow commit raises the estimate only if the state machine had no work for this share of its time.
 
 A busy server reads its peers' answers late. If those times counted, admitted work would justify ever more of it.
 """
@@ -34,9 +34,9 @@ LATE_S = 0.25
 
 class Pace:
     """
-    The lowest recent time to commit, and what stops requests altogether.
+    Tells admission control how long a commit takes at best, and whether requests make any progress.
 
-    :ivar flushes_left: for how many more flushes to `measure`. Only a server whose queue asks pays for that.
+    :ivar flushes_left: for how many more flushes to `measure`. Only `commit_s` turns measuring on.
     :ivar leader_wait_s: how long a request waits for a leader.
     """
 
@@ -55,7 +55,11 @@ class Pace:
         return max(min(self._commits_s), min(self._confirmations_s))
 
     def measure(self, raft: Raft, before: int, committed: int) -> None:
-        """Time what the core has just committed or confirmed. Its `Ready.apply_index` was `before` until now."""
+        """
+        Record the latency of the commands that were just committed, and of the reads that were just confirmed.
+
+        `before` and `committed` are the previous and the new `Ready.apply_index`.
+        """
         self.flushes_left -= 1
         confirmed = self._reads.confirmed
         newest = confirmed[-1][1] if confirmed else None
@@ -82,7 +86,11 @@ class Pace:
         return max(0.0, self._server.clock.seconds() - min(began, confirmed[0][1].began if confirmed else inf))
 
     def share_of_backlog_s(self) -> float:
-        """Return this server's share of `backlog_s`. All shares add up to less, so they can't keep a backlog alive."""
+        """
+        Return the part of the state machine's backlog (`backlog_s`) that this server may refill with new requests.
+
+        The shares of all members add up to less than the backlog, so they can't keep it alive.
+        """
         raft = self._server.live
         return self.backlog_s() / (len(raft.membership.members) + 1) if raft else 0.0
 
@@ -103,7 +111,7 @@ class Pace:
         return raft is not None and raft.leader_id is None and not raft.is_outside and self._server.may_answer
 
     def refusal(self) -> Refusal | None:
-        """Return the error for a request that has waited for `leader_wait_s`. None: requests may wait for any time."""
+        """Return the error for a request that has waited `leader_wait_s` for a leader, or None if it may wait on."""
         raft = self._server.live
         if raft is not None and (self.lacks_leader() or self._server.are_commands_stuck):
             return self._server.not_leader(raft)

@@ -51,7 +51,7 @@ class Many(msgspec.Struct, eq=False):
 
 
 class _Single(msgspec.Struct):
-    """Lets the waiter for one command be that of a `Many`."""
+    """Adapts the waiter for one command to `Many`, which delivers a list of results."""
 
     waiter: Waiter
 
@@ -82,7 +82,7 @@ def _fail(waiter: _Waiter, error: Exception, meters: Meters) -> None:
 @dataclass(slots=True, eq=False)
 class Batch:
     """
-    Proposals for another leader: commands in runs of one kind, and their waiters in the same order.
+    Proposals that are forwarded to the leader together: commands in runs of one kind, and their waiters in order.
 
     :ivar size: the bytes that the commands take in the log.
     :ivar deadline: when to give up.
@@ -220,7 +220,7 @@ class Proposals:
         return waiter
 
     def add(self, commands: Sequence[bytes], kind: EntryKind, waiter: _Waiter) -> None:
-        """Add commands to the next batch. A `Waiter` is for exactly one."""
+        """Add commands to the next batch for the log. `waiter` must be a `Many` unless there is exactly one command."""
         if kind is not self._kind:
             self._begin(kind)
         if not self._gathered:
@@ -270,7 +270,7 @@ class Proposals:
         self._gathered = deque()
 
     def refuse_gathered(self, error: Exception) -> None:
-        """Fail the proposals of the batch. It is not appended."""
+        """Fail the proposals that wait to be appended to the log, and drop their commands."""
         waiters, self._gathered = self._gathered, deque()
         self.take_gathered()
         for waiter in waiters:
@@ -278,7 +278,9 @@ class Proposals:
 
     def take_for_leader(self, refusal: Callable[[], Exception], deadline: float, max_bytes: int) -> list[Batch]:
         """
-        Take out the gathered proposals, for another leader. Those that must not be forwarded fail with `refusal()`.
+        Remove the unappended proposals, and return them in batches to forward to the leader.
+
+        Those that must not be forwarded fail with `refusal()`.
 
         :param max_bytes: the size of a batch, unless it is a single proposal.
         """
@@ -310,7 +312,7 @@ class Proposals:
 
     @property
     def answered_index(self) -> int:
-        """The last entry of the proposal that is getting its result. Only its waiter's callback may ask."""
+        """The last log index of the proposal whose result is being delivered. Valid only in its waiter's callback."""
         return self._appended[0].next_index - 1
 
     def newest_committed(self, commit_index: int) -> float | None:
@@ -318,7 +320,7 @@ class Proposals:
         return next((each.began for each in reversed(self._appended) if each.next_index <= commit_index), None)
 
     def oldest_committed(self, commit_index: int) -> float:
-        """Like `newest_committed` for the oldest such batch, with infinity instead of None."""
+        """Return when the oldest pending batch with a committed entry has arrived, or infinity if there is none."""
         return self._appended[0].began if self._appended and self._appended[0].next_index <= commit_index else inf
 
     def oldest_uncommitted(self, commit_index: int) -> float:

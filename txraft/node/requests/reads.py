@@ -70,7 +70,7 @@ class Separate(PortWaiter):
         return self.presence(self.first)
 
     def take(self, count: int) -> Separate:
-        """Return a waiter for the first queries. This one keeps the others."""
+        """Split off a waiter for the first `count` queries, and return it. This waiter keeps the other queries."""
         self.first += count
         return Separate(self.deliver, self.first - count, self.first, self.presence, self.release)
 
@@ -97,7 +97,11 @@ class _Read(msgspec.Struct, eq=False):
     begun: tuple[int, list[object]] | None = None
 
     def evaluate(self, applied_index: int, query: Callable[[bytes], object], is_over: Callable[[], bool]) -> list[Any]:
-        """Return the answers up to the end of the slice, or up to one that is `Unfinished`. At least one is new."""
+        """
+        Run this read's queries, at least one more, and return all answers so far.
+
+        Stop when `is_over` returns True, or after a query that was interrupted as too slow (`Unfinished`).
+        """
         # Keep earlier answers only if the state is unchanged. No entry is applied meanwhile, but a snapshot may have
         # replaced the state.
         answers = self.begun[1] if self.begun is not None and self.begun[0] == applied_index else []
@@ -118,7 +122,7 @@ class _Read(msgspec.Struct, eq=False):
 
 
 class _ReadBatch(msgspec.Struct, eq=False):
-    """The reads of one turn. `deadline` counts while this server doesn't lead."""
+    """The reads of one reactor turn, which share a read index. `deadline` applies while this server doesn't lead."""
 
     reads: deque[_Read]
     deadline: float = 0.0
@@ -167,11 +171,15 @@ class Reads:
         self.new.append(_Read(requests, is_many, waiter, self._meters.queued_s))
 
     def require_round(self) -> None:
-        """Let no lease confirm the new reads. Nor may it confirm later ones meanwhile, as that would confirm these."""
+        """
+        Make the new reads wait for a quorum to confirm the leader, even if it has a read lease.
+
+        Meanwhile the lease confirms no later reads either, because that would confirm these, too.
+        """
         self.round_id = self.last_id + 1
 
     def take_new(self, timeout_s: float = inf) -> int | None:
-        """Return the read id under which to ask for all new reads, or None if there are none."""
+        """Group all new reads under one id, for the leader to confirm. Return the id, or None if there are none."""
         if not self.new:
             return None
         self.last_id, now = self.last_id + 1, self._meters.seconds()
@@ -193,7 +201,7 @@ class Reads:
             self.confirmed.append((index, self._asked.pop(first_id)))
 
     def refuse_new(self, refusal: Callable[[], Exception]) -> None:
-        """Fail the new reads that only this server may answer: it doesn't lead any more."""
+        """Fail the new reads that must not be forwarded, because this server no longer leads."""
         refused = [read for read in self.new if type(read.waiter) is OnlyHere]
         if refused:
             self.new = [read for read in self.new if read not in refused]
@@ -207,8 +215,9 @@ class Reads:
 
     def leadership_ended(self, kept_index: int, error: Exception) -> None:
         """
-        Fail the reads that only this server may answer, unless they are confirmed and wait for no entry after
-        `kept_index`.
+        Fail the reads that must not be forwarded, because this server has lost the leadership.
+
+        A read stays if it is confirmed, and waits for no entry after `kept_index`.
         """
         batches = [*self._asked.values(), *(batch for index, batch in self.confirmed if index > kept_index)]
         for batch in batches:
@@ -296,7 +305,7 @@ class Reads:
         self, reads: deque[_Read], query: Callable[[bytes], object], is_over: Callable[[], bool]
     ) -> int:
         """
-        Run the first queries, and only then send their replies. Return how many they were.
+        Run several queries from the head of the queue before sending their replies, for speed. Return their count.
 
         A system call after each query would push the query's code out of the processor's caches. This is for
         waiters with `txraft_only_replies`.
@@ -319,8 +328,9 @@ class Reads:
 
     def _answer_partly(self, reads: deque[_Read], answers: list[Any], applied_index: int) -> int:
         """
-        Handle a first read that lacks answers, or whose last answer is `Unfinished`. Return how many of its queries
-        have left the queue.
+        Handle the read at the head of the queue, after its time has run out or one of its queries was too slow.
+
+        Return how many of its queries have left the queue.
         """
         read, is_slow = reads[0], type(answers[-1]) is Unfinished
         requests, waiter = read.requests, read.waiter

@@ -124,7 +124,11 @@ def repeat_if_unknown(
 
 @attrs.define
 class Repeating:
-    """The waiter for one entry of a session. `again` is `repeat_if_unknown` for a list with that entry."""
+    """
+    A waiter that proposes a session's entry again while its outcome is unknown.
+
+    `again` is `repeat_if_unknown` for a list with that entry.
+    """
 
     waiter: Waiter
     again: Callable[[Failure], Any]
@@ -138,5 +142,5 @@ class Repeating:
 
 
 def hides_outcome(result: object) -> bool:
-    """Whether an entry was refused for a reason that leaves open what an earlier attempt has done."""
+    """Return whether a retry was refused in a way that doesn't tell whether an earlier attempt was applied."""
     return isinstance(result, Failure) and isinstance(result.value, SessionExpired | NotAllowed | TooManyKeys)

@@ -37,7 +37,11 @@ PRESENCE_S = 0.1
 """How often the server checks whether the callers of slow queries still wait."""
 
 STAYED_CHECKS = 10
-"""A client may close its side at once. A tunnel or a lost packet delays that news, by less than so many checks."""
+"""
+A client that closes its side of the connection after this many checks has given up its query.
+
+Some clients close their side at once, and still read. A tunnel or a lost packet delays that news, but by fewer checks.
+"""
 
 MAX_BYTES = 1 << 30
 """The memory that a child may need beyond what it shares with the server."""
@@ -70,7 +74,7 @@ class Run:
 
 class SlowQueries:
     """
-    The slow queries of one server.
+    Runs queries that would block the reactor for too long in forked children, a few at a time.
 
     :ivar delivering: the run whose result a callback is getting; else None. The server's state may be newer by now.
     """
@@ -93,8 +97,10 @@ class SlowQueries:
 
     def finish(self, first: Unfinished, requests: Sequence[bytes], is_many: bool, waiter: Waiter) -> None:
         """
-        Run `requests` again in a child, all on one state, and answer `waiter` as `Reads.add` describes. `first` is the
-        `Unfinished` answer of the query that was interrupted.
+        Complete a read in a forked child, after one of its queries was interrupted as too slow.
+
+        All `requests` run again on one state, and `waiter` is answered as `Reads.add` describes. `first` is the
+        `Unfinished` answer of the interrupted query.
         """
         machine = first.machine
         if isinstance(waiter, PortWaiter):
@@ -124,7 +130,9 @@ class SlowQueries:
 
     def run(self, work: Work, statement: str, key: Hashable = None) -> Deferred[bytes]:
         """
-        Do some work in a child. Fails with `DatabaseError` at a limit, or with a `Refusal`. It can be cancelled.
+        Run a slow query's `work` in a forked child, and fire with its result.
+
+        Fails with `DatabaseError` at a limit, or with a `Refusal`. The Deferred can be cancelled.
 
         :param key: calls with the same key share a child, unless that has an older state. None: share none.
         """
@@ -233,7 +241,7 @@ def _error(why: str, statement: str) -> DatabaseError:
 
 
 def _problem_of(error: BaseException | None, statement: str) -> Exception:
-    """Return what the caller is told of a child that has failed."""
+    """Return the error for the client of a slow query whose child process has failed."""
     raised = error.raised if isinstance(error, ChildFailed) else ""
     if raised == DatabaseFailed.__name__:
         # This server stops, and the client asks another one.

@@ -56,7 +56,11 @@ class _Age:
         self._lag = Lag()
 
     def tick(self, raft: Raft, due: float | None = None) -> None:
-        """Call this after each tick of the core. `due` is the time of a tick that the server has slept through."""
+        """
+        Update the time at which the state was last known to be current. Call this after each tick of the core.
+
+        `due` is the time of a tick that the server has slept through.
+        """
         now_ms = int((self._clock.seconds() if due is None else due) * 1000)
         contact = self._contact(raft, now_ms)
         self.ticked_at_ms = now_ms
@@ -84,7 +88,7 @@ class _Age:
 
 
 class StaleReads:
-    """The stale reads of one server. The caller must have checked the client's permissions."""
+    """Answers queries from the local state, without asking the leader. The caller must have checked permissions."""
 
     def __init__(
         self,
@@ -113,7 +117,11 @@ class StaleReads:
         return self._clock.seconds() * 1000 - self._age.current_at_ms
 
     def answer(self, request: bytes, max_age_ms: int) -> object:
-        """Return the machine's answer now, which may be `Unfinished`. Or return its exception, or the `Refusal`."""
+        """
+        Answer a query from the local state now, if that state is at most `max_age_ms` old.
+
+        The answer may be `Unfinished`. The query's exception or a `Refusal` is returned in its place, not raised.
+        """
         try:
             self._require_fit(self._server.running_raft(len(request)), max_age_ms)
         except Refusal as refusal:
@@ -121,7 +129,11 @@ class StaleReads:
         return answer_of(self._query, request)
 
     def _require_fit(self, raft: Raft, max_age_ms: int) -> None:
-        """:raises Refusal: this server must not answer. A client tries another one after `NotLeader` or `Stopped`."""
+        """
+        Check that this server's state is trusted, and recent enough for a stale read.
+
+        :raises Refusal: this server must not answer. A client tries another one after `NotLeader` or `Stopped`.
+        """
         if (refusal := self._why_not_serving()) is not None:
             raise refusal
         if raft.is_outside:
@@ -138,7 +150,7 @@ class StaleReads:
 
     def submit(self, request: bytes, max_age_ms: int, waiter: Waiter) -> None:
         """
-        Give `waiter` what `answer` returns, at the end of this turn or later.
+        Queue a stale read. `waiter` gets what `answer` returns, at the end of this reactor turn or later.
 
         A client can send thousands of slow queries at once. They are answered in slices, so that no heartbeat is late.
         """

@@ -46,6 +46,8 @@ _log = Logger()
 
 class _Frame(msgspec.Struct, array_like=True):
     """
+    One packet of a tunnel. It holds pieces of messages, and acknowledges the other end's frames.
+
     :ivar source: the number of the sender's end. `target` is that of the receiver's; 0 asks for a new one.
     :ivar sent: how many frames with pieces the sender has sent, including this one. It has got `received` of them.
     :ivar pieces: messages. If `is_cut`, the next piece continues the last one.
@@ -65,7 +67,7 @@ _frames = msgspec.msgpack.Decoder(_Frame)
 
 class Tunnel:
     """
-    One end of a tunnel. Its user sets the three callbacks.
+    One end of an ordered channel to another member, inside of Raft's link. Its user sets the three callbacks.
 
     :ivar outgoing_bytes: how much waits to be sent.
     :ivar on_message: gets each message of the other end. If it raises an exception, the tunnel closes.
@@ -151,7 +153,7 @@ class Tunnel:
                     self.on_message(message)
 
     def _next_pieces(self) -> tuple[list[bytes], bool]:
-        """Take out what fits one frame. Return it, and whether its last message is cut."""
+        """Remove as much outgoing data as fits one frame. Return it, and whether its last message is incomplete."""
         pieces, space = [], self._piece_bytes
         while self._outgoing and space > 0:
             message = self._outgoing.popleft()
@@ -203,7 +205,7 @@ class Tunnels:
 
     @property
     def are_usable(self) -> bool:
-        """Whether this server has links. One that stops has them while it answers pending requests."""
+        """Whether this server's links to its peers are in use. During a stop they are, while requests are pending."""
         return self._server.live is not None
 
     @property

@@ -25,7 +25,7 @@ REACTION_S = 0.1
 @attrs.define(eq=False)
 class WaitQueue:
     """
-    The sleeping watches of one job queue or lock.
+    The watches of clients that wait for one job queue or lock. They sleep, unevaluated, until their turn comes.
 
     :ivar wake: takes the key of a watch, and must remove it from `sleepers`.
     :ivar index: the applied index at the last `check`.
@@ -41,7 +41,7 @@ class WaitQueue:
     _timer: IDelayedCall | None = None
 
     def check(self, substitutes: int = 0) -> None:
-        """Wake the clients whose turn it is, and so many further ones for each client that is late."""
+        """Wake the clients that are next for a job or the lock, and `substitutes` more for each that hasn't reacted."""
         called, order = self.front(self.sleepers.keys())
         self._late &= called
         if not self._late:

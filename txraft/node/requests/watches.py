@@ -58,6 +58,8 @@ _IMMUTABLE = frozenset([bytes, str, int, float, bool, type(None)])
 @attrs.define(eq=False)
 class _Watch:
     """
+    A watched query, with the clients that know the same answer and wait for a different one.
+
     :ivar key: equal for watches that want the same answers.
     :ivar index: the applied index at which the query was last evaluated.
     :ivar waiters: each with the applied index when it began. An answer from an earlier state would go back in time.
@@ -92,7 +94,7 @@ class _Slow:
 
 
 class Watches:
-    """The watches of one server."""
+    """Evaluates the queries that clients watch when the state changes, and delivers the answers that are new."""
 
     def __init__(
         self,
@@ -102,7 +104,7 @@ class Watches:
         slow_queries: SlowQueries,
         place_of: Callable[[bytes], tuple[Front, str] | None] = lambda request: None,
     ) -> None:
-        """:param read: fires when the state isn't outdated, and fails like `RaftNode.read`."""
+        """:param read: fires when this server's state is current, and fails like `RaftNode.read`."""
         self._server, self._clock, self._query, self._read = server, server.clock, query, read
         # The query that was evaluated least recently comes first. A `WaitQueue` stands for its sleeping watches.
         self.waiting: OrderedDict[Hashable, Any] = OrderedDict()
@@ -138,8 +140,9 @@ class Watches:
 
     def index_of_known(self, request: bytes, is_news: Callable[[object], bool]) -> int | None:
         """
-        Return the index for `wait` if this query is slow and the caller knows its last answer. That saves a fork.
-        Return None if the caller must read first.
+        Let a watch of a slow query skip its first read, and so a fork, if the caller knows the last answer.
+
+        In that case, return the index of that answer, for `wait`.
         """
         slow = self._slow.get(request)
         if slow is None or not slow.index or isinstance(slow.answer, Exception) or is_news(slow.answer):
@@ -147,7 +150,11 @@ class Watches:
         return slow.index
 
     def record_answer(self, request: bytes, answer: object) -> int | None:
-        """Call this in the callback of the read with which a watch begins. Return the index for `wait`."""
+        """
+        Keep the answer of a slow query for other watches. Return its index for `wait`; None if it wasn't slow.
+
+        Call this in the callback of the read with which a watch begins.
+        """
         run = self._slow_queries.delivering
         if run is None:
             return None
@@ -206,7 +213,7 @@ class Watches:
                     del place[key]
 
     def update(self, applied_index: int) -> None:
-        """The state machine has applied everything up to this index."""
+        """Schedule an evaluation of the watches that haven't seen the state at `applied_index`."""
         if self.waiting and self._evaluation is None and self._needs_evaluation(applied_index):
             delay_s = max(0.0, self._rest_until - self._clock.seconds())
             self._evaluation = self._clock.callLater(delay_s, self._evaluate)
@@ -215,7 +222,7 @@ class Watches:
         return bool(self.waiting) and next(iter(self.waiting.values())).index < applied_index
 
     def _evaluate(self) -> None:
-        """Evaluate queries for one slice."""
+        """Evaluate watched queries on the new state for up to `SLICE_S`, and schedule the rest after a pause."""
         self._evaluation = None
         raft = self._server.live
         if raft is None:
@@ -229,7 +236,11 @@ class Watches:
         self.update(raft.applied_index)
 
     def _evaluate_first(self, applied_index: int) -> None:
-        """Evaluate the first watch. News go to one waiter, so that a slice can end before the next one."""
+        """
+        Evaluate the watch that has waited longest.
+
+        A new answer goes to only one of its waiters in each call, so that the time slice can end before the next one.
+        """
         watch = next(iter(self.waiting.values()))
         if type(watch) is WaitQueue:
             watch.index = applied_index
@@ -267,7 +278,11 @@ class Watches:
     # -- wait queues
 
     def _falls_asleep(self, watch: _Watch) -> bool:
-        """Let a watch that knows the current answer sleep, if it waits in a queue where it is nobody's turn."""
+        """
+        Stop evaluating a watch that waits for a job or a lock while it is nobody's turn. Return whether it sleeps.
+
+        The watch must know the current answer.
+        """
         if watch.key in self._asleep or (place := self._place_of(watch.request)) is None:
             return False
         front, name = place
@@ -293,7 +308,7 @@ class Watches:
     # -- slow queries
 
     def _begin_slow(self, watch: _Watch, applied_index: int) -> Deferred[Any]:
-        """Set a watch aside, and return the Deferred that takes the answer to its query."""
+        """Suspend a watch while a child or a `Diversion` runs its query. Return the Deferred for the answer."""
         slow = self._slow[watch.request] = _Slow({watch.key: self.waiting.pop(watch.key)})
         done: Deferred[Any] = Deferred()
         with_presence(done, lambda: Presence.WAITING if slow.watches else Presence.GONE)
@@ -311,7 +326,7 @@ class Watches:
     def _deliver(self, slow: _Slow, answer: object, index: int) -> Iterator[None]:
         is_mutable = type(answer) not in _IMMUTABLE and not isinstance(answer, Exception)
         if is_mutable and self._server.diversion is None:
-            return  # Only an answer that has travelled is sure to have copies. After the pause, each gets its own.
+            return  # Only a diverted answer can surely be copied. After the pause, each waiter gets its own answer.
         waiters = [(watch, waiter) for watch in slow.watches.values() for waiter in watch.waiters]
         for watch, waiter in waiters:
             # Meanwhile, the waiter may have left, or the pause may have ended.

@@ -105,7 +105,7 @@ class _Waiter:
 
 class SnapshotKeeper:
     """
-    The snapshots of one server.
+    Decides when one server takes, sends and restores snapshots, and compacts its log.
 
     :ivar look_at_bytes: once `Log.added_bytes` reaches this, call `update` in each flush. Before, once a tick is
         enough.
@@ -186,7 +186,7 @@ class SnapshotKeeper:
 
     @property
     def regular_index(self) -> int:
-        """Like `newest_index`, but without timed snapshots."""
+        """The last entry of the newest snapshot, ignoring timed ones, which only shorten a replay; else 0."""
         index = next((each.meta.last_index for each in self._store.kept() if not each.meta.extra), 0)
         return self._timed.start - 1 if index in self._timed else index
 
@@ -236,7 +236,7 @@ class SnapshotKeeper:
             self._end_waiters(lambda waiter: waiter.index <= raft.applied_index, None)
 
     def _due_at(self, log: Log, newest_index: int, counted_index: int) -> int:
-        """Return the `Log.added_bytes` before which no snapshot is due and no limit is reached."""
+        """Return how far `Log.added_bytes` can grow before a snapshot may be due, or the log may reach its limit."""
         if counted_index != self._due_for[1]:
             first_index = min(max(counted_index, log.base_index), log.last_index) + 1
             self._bytes_before = log.added_bytes - log.bytes_between(first_index, log.last_index + 1)
@@ -261,7 +261,11 @@ class SnapshotKeeper:
             self._wake()
 
     def _release_files(self, raft: Raft, regular_index: int) -> None:
-        """Delete the log's files as a regular snapshot would have, had their entries still been in memory."""
+        """
+        Delete the log files that a regular snapshot has made unnecessary, if their entries have left memory early.
+
+        This keeps about as many entries on disk as a usual compaction would.
+        """
         log = raft.log
         if (regular_index, raft.unkept_index) == self._released_for:
             return
@@ -296,13 +300,13 @@ class SnapshotKeeper:
         return maybeDeferred(self.taker.take, anew).addCallback(self._taken)
 
     def _taken(self, snapshot: Snapshot) -> Snapshot:
-        # It may be a timed one, if nothing was applied since. It counts as regular from now on.
+        # The snapshot may be a timed one, if nothing was applied since. It counts as regular from now on.
         self._timed, self._replaced_index = range(0), 0
         self._wake()
         return snapshot
 
     def take_timed(self, raft: Raft, tap: Tap) -> Deferred[bytes | None]:
-        """Take a timed snapshot of the state as it is now. See `SnapshotTaker.take_timed`."""
+        """Take a snapshot now, only to shorten the replay after a crash. See `SnapshotTaker.take_timed`."""
 
         def taken(summary: bytes | None) -> bytes | None:
             if self.newest_index >= index:
@@ -318,7 +322,7 @@ class SnapshotKeeper:
         return self.taker.take_timed(tap).addCallback(taken)
 
     def take_extra(self, raft: Raft, vouched: Deferred[None]) -> Deferred[Snapshot]:
-        """Take an extra snapshot of the state as it is now. See `SnapshotTaker.take_extra`."""
+        """Take a snapshot for `max_replay_time`, which is kept once `vouched` fires. See `SnapshotTaker.take_extra`."""
         kept = self._store.kept()
         log_bytes = raft.log.bytes_between(max(self.newest_index, raft.log.base_index) + 1, raft.applied_index + 1)
         if kept and kept[0].meta.extra:
@@ -327,7 +331,7 @@ class SnapshotKeeper:
 
     def found_timed(self) -> None:
         """
-        At the start, record that the newest snapshot is a timed one.
+        At the start, record that the newest snapshot is a timed one, which was taken only to shorten a replay.
 
         No later snapshot replaces it, since this process may compute another state from the same entries.
         """
@@ -341,7 +345,11 @@ class SnapshotKeeper:
         return meta
 
     def require_savable(self) -> None:
-        """:raises SnapshotRefused: this server's state must not get into a snapshot."""
+        """
+        Check that the present state may be saved in a snapshot.
+
+        :raises SnapshotRefused: this server's state must not get into a snapshot.
+        """
         assert self._server.raft is not None
         self._server.extension.check_snapshot(self._server.raft)
 
@@ -431,7 +439,9 @@ class SnapshotKeeper:
 
     def obtain(self, at_least: int | None = None, anew: bool = False) -> Deferred[Snapshot]:
         """
-        Do the same as `take`. But a server that may write no snapshot uses the one that it has, or the leader's.
+        Fire with a current snapshot for an operator, usually a new one from `take`.
+
+        A server that may write no snapshot, as during a deployment, uses the one that it has, or the leader's.
 
         :param at_least: the entry that such a snapshot must include. None: the last one that changed the state.
         """
@@ -482,7 +492,7 @@ class SnapshotKeeper:
 
     @inlineCallbacks
     def _obtain_intact(self, at_least: int) -> Generator[Deferred[Any], Any, Snapshot]:
-        """If `obtain` returns an existing snapshot, verify it, because the disk may have damaged it since."""
+        """Obtain a snapshot, and verify it if it isn't new, because the disk may have damaged it since."""
         before = self._store.kept()
         snapshot: Snapshot = yield self.obtain(at_least)
         if snapshot in before and not (yield self._store.check(snapshot)):
@@ -595,7 +605,7 @@ class LogLimit:
 
     def update(self, raft: Raft, newest_index: int, limit_bytes: int) -> None:
         """
-        Measure the log.
+        Measure the log after the newest snapshot, and decide whether this server must stop its growth.
 
         :param newest_index: of the newest snapshot's last entry.
         """

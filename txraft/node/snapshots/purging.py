@@ -33,7 +33,11 @@ FORGOTTEN_WITHIN_S = 30.0
 
 @attrs.frozen
 class Purged:
-    """:ivar set_aside: the directories with a state from before a rebuild or a replay. Only operators delete them."""
+    """
+    The result of a purge: the snapshot that replaces the deleted files, and the old data that remains.
+
+    :ivar set_aside: the directories with a state from before a rebuild or a replay. Only operators delete them.
+    """
 
     snapshot: Snapshot
     set_aside: list[str]
@@ -41,7 +45,7 @@ class Purged:
 
 class Purger:
     """
-    Purges one server. A second request waits for the first.
+    Erases deleted data from one server's log files and snapshots. A second request waits for the first.
 
     :ivar erase_history: deletes the old source archives and the history, and ends the children that read it.
     """
@@ -79,12 +83,16 @@ class Purger:
         await self._forget(old_index)
         self._trusted_raft()
         set_aside = await self._store.purge(snapshot)
-        # Only now, or another child could still begin with the old files.
+        # Erase the history last, or another child could still begin with the old files.
         await self.erase_history()
         return Purged(snapshot, set_aside)
 
     def _trusted_raft(self) -> Raft:
-        """:raises SnapshotRefused: this server's state may be wrong, so its past may be needed."""
+        """
+        Check that this server's state is trusted enough to delete its history, and return the core.
+
+        :raises SnapshotRefused: this server's state may be wrong, so its past may be needed.
+        """
         raft = self._server.live
         if raft is None:
             raise SnapshotRefused("this server is not running")

@@ -34,7 +34,7 @@ LONG_REPLAY_S = 60.0
 
 class ReplayLimit:
     """
-    Decides when this server writes an extra snapshot, and when it adopts that snapshot.
+    Takes extra snapshots to keep the replay after a crash short, and adopts each once its state is verified.
 
     :ivar limit_s: `max_replay_time`; infinite if that is off. Call `tick` while the replay would take longer.
     """
@@ -57,7 +57,7 @@ class ReplayLimit:
         return max(self.limit_s, COST_FACTOR * cost_s)
 
     def tick(self, raft: Raft) -> None:
-        """Begin a snapshot if one is due, or adopt or abort the one that waits."""
+        """Begin a snapshot if a replay would take too long, or adopt or abort the one that awaits verification."""
         if self._waiting_index:
             self._settle(raft)
         elif self._taker.replay_s > self._due_s and self._can_begin(raft):
@@ -74,7 +74,7 @@ class ReplayLimit:
         return not self._obstacle(raft) and server.extension.is_check_near()
 
     def _obstacle(self, raft: Raft) -> str:
-        """Return why this server may neither write nor adopt an extra snapshot; empty if it may."""
+        """Return why this server may neither write nor keep a snapshot for `max_replay_time` now; empty if it may."""
         if self._taker.would_stall:
             return "this server can't fork"
         if self._keeper.regular_index < raft.unkept_index:
@@ -99,7 +99,7 @@ class ReplayLimit:
             self._retry_at = self._server.clock.seconds() + max(self._due_s, self._taker.replay_s)
 
     def reasons(self) -> Iterator[Reason]:
-        """Yield a note if a replay would take long, unless the operator has asked for that."""
+        """Tell operators if the replay after a crash would take long, unless their `max_replay_time` allows that."""
         raft = self._server.live
         is_set = self._server.settings.max_replay_time is not None
         if raft is None or self._taker.replay_s < max(LONG_REPLAY_S, 2 * self.limit_s if is_set else 0):
@@ -124,5 +124,5 @@ class ReplayLimit:
 
 
 def _is_sending(raft: Raft) -> bool:
-    """A broken transfer can resume only as long as its snapshot is the newest."""
+    """Return whether this leader is sending a snapshot. If the transfer breaks, only the newest snapshot can resume."""
     return isinstance(raft.role, Leader) and bool(raft.role.snapshots.transfers)

@@ -72,7 +72,7 @@ DISK_BYTES_PER_S = 5_000_000
 
 
 class Tap(Protocol):
-    """Looks at the machine's chunks in the child that writes them."""
+    """Observes a snapshot's chunks in the forked child that writes them, for example to compute a digest."""
 
     def read(self, make_chunks: Callable[[], Iterable[bytes]], alive: Callable[[], None]) -> Iterable[bytes]:
         """Call `make_chunks` once, and pass on its chunks."""
@@ -200,7 +200,7 @@ class SnapshotTaker:
         return max(self._settings.snapshot_log_limit * self.due_bytes(), self._repair_bytes)
 
     def due_bytes(self) -> int:
-        """Return how large the log after the newest regular snapshot must be for the next one."""
+        """Return by how many bytes the log must grow after the newest regular snapshot until the next one is due."""
         kept = self._store.kept()
         if kept and kept[0].meta.extra:
             kept = kept[1:]
@@ -249,7 +249,9 @@ class SnapshotTaker:
 
     def take_timed(self, tap: Tap) -> Deferred[bytes | None]:
         """
-        Take a timed snapshot. No other may be running. Fails like `take`, but neither logs nor records anything then.
+        Take an optional snapshot, only to shorten the replay after a crash. No other snapshot may be running.
+
+        Fails like `take`, but the failure is neither logged nor recorded.
 
         Fires with the summary of `tap`, or with None if no child has written the snapshot. An empty one isn't kept.
         """
@@ -264,7 +266,11 @@ class SnapshotTaker:
         return summarized
 
     def take_extra(self, extra: Extra, vouched: Deferred[None]) -> Deferred[Snapshot]:
-        """Like `take_timed`, for an extra snapshot. It stays a temporary file until `vouched` has fired."""
+        """
+        Take an optional snapshot for `max_replay_time`, under the same rules as `take_timed`.
+
+        It stays a temporary file until `vouched` fires, which means that the state has been verified.
+        """
         assert self._running is None
         done: Deferred[Snapshot] = Deferred()
         self._waiters.append(done)
@@ -275,25 +281,25 @@ class SnapshotTaker:
         return done
 
     def abort_timed(self) -> None:
-        """Abort the current snapshot if it is a timed one. A `take` that waits for it then begins its own."""
+        """Abort the current snapshot if it only serves to shorten a replay. A waiting `take` then begins its own."""
         # A second cancellation would end the wait for the file's deletion, which could then hit the next snapshot.
         if self._running is not None and self._is_timed and not self._is_aborted:
             self._is_aborted = True
             self._running.cancel()
 
     def abort_extra(self) -> None:
-        """Like `abort_timed`, but only for an extra snapshot."""
+        """Abort the current snapshot if `take_extra` has begun it, for `max_replay_time`."""
         if self._extra is not None:
             self.abort_timed()
 
     def restored(self) -> None:
-        """Begin anew, since a snapshot has replaced the state."""
+        """Reset the estimated replay time and abort an extra snapshot, since a snapshot has replaced the state."""
         self.replay_s = 0.0
         self._saved_s = 0.0
         self.abort_extra()
 
     def status(self) -> TakingStatus:
-        """Return how snapshots are taken here."""
+        """Return how the current snapshot is being taken, and the duration and outcome of the last one."""
         return attrs.evolve(self._last, way=self._way.value if self._way and not self._extra else "")
 
     def stop(self) -> Deferred[None]:
@@ -334,9 +340,7 @@ class SnapshotTaker:
         return await self._take(instead if way is SnapshotWay.FORK else way)
 
     async def _take(self, way: SnapshotWay) -> Snapshot:
-        """
-        Make one attempt. Each attempt gets new metadata, because more entries may have been applied since the last.
-        """
+        """Make one attempt to write a snapshot. Its metadata is new, since entries may be applied between attempts."""
         self._way = way
         self._has_bytes = False
         self._saved_s = self.replay_s
@@ -365,13 +369,17 @@ class SnapshotTaker:
         return chunks
 
     def _noted(self, chunks: Iterable[bytes]) -> Iterator[bytes]:
-        """Pass on the machine's chunks, and set `_has_bytes`."""
+        """Yield the machine's chunks unchanged, and record in `_has_bytes` whether any of them has data."""
         for chunk in chunks:
             self._has_bytes |= len(chunk) > 0
             yield chunk
 
     async def _before_keeping(self, child_s: float = 0.0) -> None:
-        """Once all chunks are written, discard an empty timed snapshot, and let an extra one wait for its check."""
+        """
+        Decide whether a fully written snapshot may be kept, and record what it has cost.
+
+        An empty timed snapshot is discarded. An extra one waits here until its state is verified.
+        """
         if self._is_timed and not self._has_bytes:
             raise _Empty("the state machine's `snapshot` has returned no bytes")
         written_at = self._clock.seconds()
@@ -402,6 +410,8 @@ class SnapshotTaker:
 
     async def _in_slices(self, writer: ISnapshotWriter, writes: Iterator[_Write], started: float) -> Snapshot:
         """
+        Write a snapshot from this process, in short steps between which the reactor runs.
+
         Make chunks for one slice of time, wait until they are written, and repeat. So memory holds only one slice.
         """
         log_bytes = self._log_bytes

@@ -337,13 +337,13 @@ class SnapshotReceiver:
         return self._incoming
 
     def completed(self, snapshot: Snapshot) -> Deferred[Snapshot]:
-        """Make a snapshot that is durable here the state, unless this server has passed it meanwhile."""
+        """Restore the state from a received snapshot, now durable, unless this server has passed it meanwhile."""
         self.received_count += 1
         self._said_at = -SAID_AGAIN_S
         return self._become(snapshot).addCallback(lambda _: snapshot)
 
     def _become(self, snapshot: Snapshot) -> Deferred[None]:
-        """Restore the state from a snapshot after all earlier ones, unless one of them was as new."""
+        """Restore the state from a snapshot once earlier restores have ended, unless one of them was as new."""
         return self._restoring.run(self._restore, snapshot)
 
     @inlineCallbacks
@@ -431,7 +431,11 @@ class Incoming:
         return closed
 
     def status(self, now: float) -> TransferStatus:
-        """:param now: in seconds of the clock."""
+        """
+        Return the progress of this transfer.
+
+        :param now: in seconds of the clock.
+        """
         return TransferStatus.of(self._sender, "from", self._offer, self.offset, now - self._began)
 
 
