@@ -152,7 +152,8 @@ class PreCandidate(_Campaign):
 
         They may lose that leader long before this campaign ends, since a distant server extends the timeout.
         """
-        raft, self._ticks = self.raft, self._ticks + 1
+        raft = self.raft
+        self._ticks = self._ticks + 1
         is_due = self._ticks % raft.settings.min_election_ticks == 0
         for server_id, refusal in sorted(self.refusals.items()):
             is_open = refusal.reason is RefusalReason.LEADER and not self.votes.get(server_id)
@@ -222,7 +223,8 @@ class Candidate(_Campaign):
         return any(self._promises.get(voter) and voter not in self.votes for voter in self.receivers())
 
     def request(self, receiver: str) -> RequestVote:
-        raft, incarnation = self.raft, self.raft.membership.incarnation(receiver)
+        raft = self.raft
+        incarnation = self.raft.membership.incarnation(receiver)
         return RequestVote(raft.term, raft.log.last_index, raft.log.last_term, self._told_by_leader, incarnation)
 
     def won(self) -> None:

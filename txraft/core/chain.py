@@ -30,7 +30,8 @@ MAX_TERM_STARTS = 128
 _PRESENT = 1 << 32
 """This bit is set in each checksum, since a CRC-32 can be 0."""
 
-_POLYNOMIAL, _X = 0xEDB88320, 1 << 30
+_POLYNOMIAL = 0xEDB88320
+_X = 1 << 30
 _STAMP = struct.Struct(">QQQB")
 _MARK = struct.Struct(">QQQ")
 
@@ -52,7 +53,8 @@ def extended(checksum: int, run: EntryRun) -> int:
     """
     commands = run.commands
     if run.is_noop and CHAIN_START in commands:
-        checksum, commands = _PRESENT, commands[-1 - commands[::-1].index(CHAIN_START) :]
+        checksum = _PRESENT
+        commands = commands[-1 - commands[::-1].index(CHAIN_START) :]
     if not checksum:
         return 0
     stamp = crc32(_STAMP.pack(run.term, run.time_ms, run.elapsed_ms, run.kind)).to_bytes(4)
@@ -76,11 +78,13 @@ def unwound(checksum: int, runs: Iterable[EntryRun]) -> int:
         bits += 8 * (sum(map(len, run.commands)) + 4 * len(run.commands))
     start = checksum ^ of_entries
     # The powers of x repeat after 2 ** 32 - 1, so one of them divides by x ** bits.
-    power, exponent = _X, -bits % (2**32 - 1)
+    power = _X
+    exponent = -bits % (2**32 - 1)
     while exponent:
         if exponent & 1:
             start = _product(start, power)
-        power, exponent = _product(power, power), exponent >> 1
+        power = _product(power, power)
+        exponent = exponent >> 1
     return start | _PRESENT
 
 

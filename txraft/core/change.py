@@ -207,13 +207,15 @@ class CatchUp:
     def advance(self, match_index: int, last_index: int, election_ticks: int) -> None:
         """Record that the server has all entries up to `match_index`. The leader's log ends at `last_index`."""
         if match_index > self._match_index:
-            self._match_index, self.idle_ticks = match_index, 0
+            self._match_index = match_index
+            self.idle_ticks = 0
         # With an empty log, a match index of 0 doesn't prove that the server is running.
         if match_index >= self.goal_index and match_index > 0:
             self.is_done |= self._ticks < election_ticks
             # A server that has caught up and waits for others must not run out of rounds.
             self.round += not self.is_done
-            self.goal_index, self._ticks = last_index, 0
+            self.goal_index = last_index
+            self._ticks = 0
 
     def problem(self, rounds: int, election_ticks: int, lost_snapshots: int) -> str | None:
         """Return why the server can't catch up, or None while it still can."""
@@ -273,7 +275,8 @@ class Reconfiguration:
         self.successors: Sequence[str] = ()
         self._raft = raft
         self._transfer_ticks = 0
-        self._is_timeout_now_sent = self._is_ordered = False
+        self._is_timeout_now_sent = False
+        self._is_ordered = False
 
     # -- changes
 
@@ -289,7 +292,8 @@ class Reconfiguration:
         """
         membership = self.first_step(change)
         if membership is not None:
-            self.failure, self.cancelled = None, ()
+            self.failure = None
+            self.cancelled = ()
             self._append(membership)
 
     def cancel(self) -> None:
@@ -299,7 +303,8 @@ class Reconfiguration:
         :raises ChangeRefused: no server is catching up. Once the joint configuration is in the log, it may have made
             decisions, so the change must go on.
         """
-        raft, membership = self._raft, self._raft.membership
+        raft = self._raft
+        membership = self._raft.membership
         if membership.outgoing:
             raise ChangeRefused("too late: the new voters are in the log already; wait, and then change them back")
         if not membership.next_voters:
@@ -327,7 +332,8 @@ class Reconfiguration:
             raise TooEarly("the leader was removed from the cluster and is stepping down; try again in a moment")
         if self.transfer_to is not None:
             raise ChangeUnderWay(f"the leadership is being transferred to {self.transfer_to}; wait for that")
-        last, now = raft.memberships.at(raft.commit_index), raft.membership
+        last = raft.memberships.at(raft.commit_index)
+        now = raft.membership
         if (last.roles, last.addresses) != (now.roles, now.addresses) and not now.is_changing:
             raise TooEarly("the last membership change is not committed yet; try again in a moment")
         first = first_membership(now, change)
@@ -518,7 +524,8 @@ class Reconfiguration:
 
     def _abandon(self, server_id: str, why: str) -> None:
         """Undo the membership change in progress. `server_id` is the server that caused this, or empty if none did."""
-        self.failure, self.given_up = why, server_id
+        self.failure = why
+        self.given_up = server_id
         self._append(abandoned(self._raft.membership))
 
     # -- leadership transfer
@@ -540,7 +547,9 @@ class Reconfiguration:
         if self.transfer_to not in (None, server_id):
             raise ChangeUnderWay(f"the leadership is being transferred to {self.transfer_to}; wait for that")
         if self.transfer_to is None and server_id != raft.server_id:
-            self.transfer_to, self._transfer_ticks, self._is_timeout_now_sent = server_id, 0, False
+            self.transfer_to = server_id
+            self._transfer_ticks = 0
+            self._is_timeout_now_sent = False
             self._is_ordered = False
         self._is_ordered |= is_ordered
         if is_ordered and server_id == raft.server_id:
@@ -559,7 +568,8 @@ class Reconfiguration:
 
     def advance_transfer(self, progress: dict[str, Progress]) -> None:
         """Send TimeoutNow to the target of the leadership transfer, once that server has the whole log."""
-        raft, server_id = self._raft, self.transfer_to
+        raft = self._raft
+        server_id = self.transfer_to
         if server_id is None or self._is_timeout_now_sent:
             return
         if server_id not in progress or not raft.membership.is_voter(server_id):

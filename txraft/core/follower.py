@@ -83,7 +83,8 @@ class Follower(Role):
         """
         Return the round trip that scales the election timeout: to the leader, or else to those that may elect one.
         """
-        raft, liveness = self.raft, self.raft.liveness
+        raft = self.raft
+        liveness = self.raft.liveness
         if self.leader_id is not None:
             return liveness.to(self.leader_id)
         to_candidate = liveness.to(raft.voted_for) if raft.voted_for and not self._is_hurried else 0
@@ -113,13 +114,15 @@ class Follower(Role):
         if not raft.membership.is_voter(raft.server_id):
             return
         up = [voter for voter in raft.membership.voters if voter not in self.silent_voters]
-        delay_ticks, raft.last_election = raft.liveness.lose_leader(leader_id, raft.server_id, up), None
+        delay_ticks = raft.liveness.lose_leader(leader_id, raft.server_id, up)
+        raft.last_election = None
         if raft.may_campaign and not delay_ticks:
             raft.become_pre_candidate()
             return
         raft.become_follower(raft.term, None)
         if raft.may_campaign and isinstance(waiting := raft.role, Follower):
-            waiting.timeout_ticks, waiting._is_hurried = delay_ticks, True
+            waiting.timeout_ticks = delay_ticks
+            waiting._is_hurried = True
 
     def on_pre_vote(self, sender: str, message: PreVote) -> None:
         """
@@ -172,7 +175,8 @@ class Follower(Role):
 
     def restart_timer(self) -> None:
         """Wait for another random election timeout."""
-        self.elapsed_ticks, self._is_hurried = 0, False
+        self.elapsed_ticks = 0
+        self._is_hurried = False
         self.timeout_ticks = self.raft.election_timeout()
 
     def on_append_entries(self, sender: str, message: AppendEntries) -> None:
@@ -183,7 +187,8 @@ class Follower(Role):
         if message.entries.runs and message.entries.runs[-1].term > message.term:
             raise InvalidMessage(f"{sender} leads term {message.term} and sends entries of a later one")
         self.leader_id = sender
-        self.silent_voters, self.leader_commit = message.silent_voters, message.leader_commit
+        self.silent_voters = message.silent_voters
+        self.leader_commit = message.leader_commit
         self.silence.end(message.leader_commit - message.unapplied)
         self.elapsed_ticks = 0
         if self._is_hurried:
@@ -191,7 +196,8 @@ class Follower(Role):
         self.is_left = False
         raft.has_news = True
         if message.round > self.round:
-            self.round, self._must_answer = message.round, True
+            self.round = message.round
+            self._must_answer = True
         compare_terms(raft, message)
         if not raft.log.matches(message.prev_log_index, message.prev_log_term):
             self._refuse(sender, message)
@@ -217,7 +223,8 @@ class Follower(Role):
 
     def answer_soon(self) -> None:
         """Send the leader an answer without waiting for its next message."""
-        self._must_answer = self.raft.has_news = True
+        self._must_answer = True
+        self.raft.has_news = True
 
     def on_timeout_now(self, sender: str, message: TimeoutNow) -> None:
         """Campaign at once, without PreVote, if this server's leader says so. Thesis §3.10."""
@@ -252,11 +259,13 @@ class Follower(Role):
         """Send one answer for everything that was received, or became durable, since the last answer."""
         match_index = self._match_index
         if self.leader_id is not None and (self._must_answer or match_index > self._answered_index):
-            self._must_answer, self._answered_index = False, match_index
+            self._must_answer = False
+            self._answered_index = match_index
             self._answer(self.leader_id, match_index)
 
     def _answer(self, leader_id: str, match_index: int, is_receiving: bool = False) -> None:
-        raft, self._quiet_ticks = self.raft, 0
+        raft = self.raft
+        self._quiet_ticks = 0
         answer = AppendEntriesResponse(
             raft.term,
             self.round,

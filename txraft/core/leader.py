@@ -71,7 +71,8 @@ class Leader(Role):
         self.silent_voters: tuple[str, ...] = ()
         """The voters that this leader hasn't heard for an election timeout, sorted. Found at each heartbeat."""
         self._check_elapsed_ticks = 0
-        self.ticks_to_heartbeat, self._heartbeat_at_ms = raft.settings.heartbeat_ticks, raft.monotonic_ms
+        self.ticks_to_heartbeat = raft.settings.heartbeat_ticks
+        self._heartbeat_at_ms = raft.monotonic_ms
         self._heartbeat_due = True
         self._is_quorum_far = False
         self._round_began_ms = 0
@@ -156,7 +157,8 @@ class Leader(Role):
 
         A higher priority counts most, then a server that has said that it is ready, then the longer log.
         """
-        membership, timeout = self.raft.membership, self.raft.settings.max_election_ticks
+        membership = self.raft.membership
+        timeout = self.raft.settings.max_election_ticks
         ranked = [
             (-peer.priority, peer.readiness != Readiness.READY, -peer.match_index, server_id)
             for server_id, peer in self.progress.items()
@@ -174,7 +176,8 @@ class Leader(Role):
     # -- inputs
 
     def tick(self) -> None:
-        settings, liveness = self.raft.settings, self.raft.liveness
+        settings = self.raft.settings
+        liveness = self.raft.liveness
         self.raft.has_news = True
         for server_id, progress in self.progress.items():
             progress.silence.ticks += 1
@@ -183,14 +186,16 @@ class Leader(Role):
         self.reconfiguration.tick(self.progress)
         self.snapshots.tick()
         # A commit waits for a whole tick, since under load the next entries tell it sooner.
-        self._urgent_index, self._ticked_index = max(self._urgent_index, self._ticked_index), self.raft.commit_index
+        self._urgent_index = max(self._urgent_index, self._ticked_index)
+        self._ticked_index = self.raft.commit_index
         self._heartbeat_due |= bool(self._quick and self.reads.under_way)
         self._quick = ()
         self.ticks_to_heartbeat -= 1
         # A busy server has fewer ticks than its followers, which must still get their heartbeats on time.
         is_late = self.raft.monotonic_ms - self._heartbeat_at_ms > settings.heartbeat_ticks * settings.tick_ms
         if is_late or not self.ticks_to_heartbeat:
-            self.ticks_to_heartbeat, self._heartbeat_at_ms = settings.heartbeat_ticks, self.raft.monotonic_ms
+            self.ticks_to_heartbeat = settings.heartbeat_ticks
+            self._heartbeat_at_ms = self.raft.monotonic_ms
             self._heartbeat_due = True
         self._check_elapsed_ticks += 1
         if self._check_elapsed_ticks >= settings.max_election_ticks:
@@ -202,7 +207,8 @@ class Leader(Role):
 
     def send_heartbeat(self) -> None:
         """Let the next `Ready` have a heartbeat for each peer."""
-        self._heartbeat_due = self.raft.has_news = True
+        self._heartbeat_due = True
+        self.raft.has_news = True
 
     def fence_reads(self) -> None:
         """Make all reads that aren't confirmed yet wait for the last entry that is now in the log."""
@@ -211,7 +217,8 @@ class Leader(Role):
     def tell_commit(self) -> None:
         """Let the next `Ready` tell each peer the commit index, if that was put off."""
         if self._urgent_index < self.raft.commit_index:
-            self._urgent_index, self.raft.has_news = self.raft.commit_index, True
+            self._urgent_index = self.raft.commit_index
+            self.raft.has_news = True
 
     def was_busy(self, ticks: int) -> None:
         for progress in self.progress.values():
@@ -304,8 +311,10 @@ class Leader(Role):
         else:
             progress.silence.end(message.match_index - message.unapplied)
         progress.heard(message.round)
-        progress.lacks_space, progress.apply_ns = message.lacks_room, message.apply_ns
-        progress.readiness, progress.accepts_late_commits = message.readiness, message.is_patient
+        progress.lacks_space = message.lacks_room
+        progress.apply_ns = message.apply_ns
+        progress.readiness = message.readiness
+        progress.accepts_late_commits = message.is_patient
         progress.priority = message.priority if message.readiness else DEFAULT_PRIORITY
         if message.refused:
             agree_index, _ = self.raft.log.conflict_hint(message.hint_index, message.hint_term)
@@ -346,7 +355,9 @@ class Leader(Role):
 
     def prepare(self) -> None:
         """Confirm waiting reads, and send each peer the entries that it lacks, or a heartbeat if one is due."""
-        raft, reads, lease = self.raft, self.reads, self.lease
+        raft = self.raft
+        reads = self.reads
+        lease = self.lease
         if lease.holds_commits and lease.end_wait():
             self._advance_commit()
         if self.reconfiguration.has_steps:
@@ -382,7 +393,8 @@ class Leader(Role):
 
     def _check_lease(self) -> tuple[bool, bool]:
         """Return whether reads may be answered at the commit index now, and whether the lease needs a new round."""
-        raft, lease = self.raft, self.lease
+        raft = self.raft
+        lease = self.lease
         if not self._has_committed or raft.holds.reads or self.reads.min_index > raft.commit_index:
             return False, False
         if lease.rounds:
@@ -391,7 +403,9 @@ class Leader(Role):
 
     def _read_by_lease(self) -> None:
         """Confirm the new reads if the lease is valid. Otherwise they wait for a round."""
-        raft, read_ids, self.lease.reads = self.raft, self.lease.reads, []
+        raft = self.raft
+        read_ids = self.lease.reads
+        self.lease.reads = []
         is_valid, is_half_used = self._check_lease()
         if not is_valid:
             self.reads.waiting += read_ids
@@ -434,7 +448,9 @@ class Leader(Role):
         return committed_index(self.raft.memberships.current, rounds.__getitem__)
 
     def _confirm_reads(self) -> None:
-        raft, reads, round_ = self.raft, self.reads, self._confirmed_round()
+        raft = self.raft
+        reads = self.reads
+        round_ = self._confirmed_round()
         if done := reads.confirmed(round_, raft.commit_index):
             raft.confirmed_reads += done
             self._quick = self._quick or [
@@ -442,7 +458,8 @@ class Leader(Role):
             ]
 
     def _replicate(self, server_id: str, progress: Progress, must_send: bool) -> None:
-        log, max_inflight_bytes = self.raft.log, self.raft.settings.max_inflight_bytes
+        log = self.raft.log
+        max_inflight_bytes = self.raft.settings.max_inflight_bytes
         if progress.next_index <= log.base_index:
             self.snapshots.need(server_id)
             if must_send:
@@ -480,7 +497,8 @@ class Leader(Role):
         return self.raft.log.slice(progress.next_index, self.raft.settings.max_append_bytes)
 
     def _send_append(self, server_id: str, progress: Progress, entries: LogSlice) -> None:
-        raft, key = self.raft, (entries.first_index, entries.last_index)
+        raft = self.raft
+        key = (entries.first_index, entries.last_index)
         progress.sent(entries.last_index, raft.log.weight(entries) if entries.runs else 0)
         progress.told_commit = raft.commit_index
         if key not in self._prepared:

@@ -47,8 +47,10 @@ class Lease:
         self.reads: list[int] = []
         self.rounds: deque[tuple[int, float]] = deque()
         self._elected_ms = inf
-        self._began_ms = self._confirmed_ms = -inf
-        """When the newest round began, and when the newest confirmed one did."""
+        self._began_ms = -inf
+        """When the newest round began."""
+        self._confirmed_ms = -inf
+        """When the newest confirmed round began."""
 
     def end_wait(self) -> bool:
         """

@@ -66,7 +66,9 @@ class Silence:
 
     def end(self, applied_index: int) -> None:
         """Reset the peer's idle time, since a complete message has arrived. The peer has applied `applied_index`."""
-        self.ticks, self.busy_ticks, self.applied_index = 0, 0, applied_index
+        self.ticks = 0
+        self.busy_ticks = 0
+        self.applied_index = applied_index
 
 
 class Liveness:
@@ -85,7 +87,8 @@ class Liveness:
         self.are_all_near = True
         self.lost_leader: str | None = None
         self._settings = settings
-        self._ticks = self._lost_ticks = 0
+        self._ticks = 0
+        self._lost_ticks = 0
         self._slow: list[tuple[int, int]] = []
         """Index and ticks of each slow entry that was slower than all later ones, by index."""
 
@@ -177,7 +180,8 @@ class Liveness:
 
         :param voters: those that were up, by the leader's last message.
         """
-        self.lost_leader, self._lost_ticks = leader_id, 0
+        self.lost_leader = leader_id
+        self._lost_ticks = 0
         earlier = sum(self.goes_first(voter, server_id) for voter in voters)
         return min(STAGGER_TICKS * earlier, self._settings.max_election_ticks)
 

@@ -116,13 +116,19 @@ class LogSlice:
 
 def is_contiguous(entries: LogSlice, prev_log_index: int, prev_log_term: int) -> bool:
     """Return whether `entries` follow the previous entry without a gap, and terms and times never decrease."""
-    index, term, time_ms, elapsed_ms = prev_log_index, prev_log_term, 0, 0
+    index = prev_log_index
+    term = prev_log_term
+    time_ms = 0
+    elapsed_ms = 0
     for run in entries.runs:
         if run.first_index != index + 1 or not run.commands or run.term < term:
             return False
         if run.time_ms < time_ms or run.elapsed_ms < elapsed_ms:
             return False
-        index, term, time_ms, elapsed_ms = run.last_index, run.term, run.time_ms, run.elapsed_ms
+        index = run.last_index
+        term = run.term
+        time_ms = run.time_ms
+        elapsed_ms = run.elapsed_ms
     return entries.first_index == prev_log_index + 1
 
 
@@ -235,12 +241,14 @@ class Log:
 
     def chain_state(self, index: int) -> bytes:
         """Return the log checksums to store in a snapshot that ends at `index`; empty if they hadn't begun there."""
-        checksum, term = self.checksum(index), self.term(index) or 0
+        checksum = self.checksum(index)
+        term = self.term(index) or 0
         return encode_marks([*self.chain.starts_up_to(index), Mark(index, term, checksum)]) if checksum else b""
 
     def resume_chain(self, index: int, state: bytes) -> None:
         """Compute the checksums from the `chain_state` of a snapshot that ends at `index`."""
-        self.chain, term = Chain(state), self.term(index)
+        self.chain = Chain(state)
+        term = self.term(index)
         if state and self.base_index < index:
             # Without a checksum, a follower with another history would take these entries.
             self.chain.remember(self.base_index, unwound(self.chain.last, self.scan(self.base_index + 1, index + 1)))
@@ -272,8 +280,10 @@ class Log:
         If a time is before the last entry's, they get that one, so that time never goes back.
         Cost: list.extend; a new run only if term, kind or times differ from the last entry's.
         """
-        first_index, last = self.last_index + 1, self._last
-        time_ms, elapsed_ms = max(time_ms, last[_TIME_MS]), max(elapsed_ms, last[_ELAPSED_MS])
+        first_index = self.last_index + 1
+        last = self._last
+        time_ms = max(time_ms, last[_TIME_MS])
+        elapsed_ms = max(elapsed_ms, last[_ELAPSED_MS])
         run = EntryRun(first_index, term, kind, time_ms, list(commands), elapsed_ms)
         # Peers and the disk ask for just these entries next.
         self._cached_slice = LogSlice(first_index, (run,)), self.extend(run), 0
@@ -288,7 +298,8 @@ class Log:
         if run.elapsed_ms < last[_ELAPSED_MS]:
             # Tools that change a stopped server's log append entries with 0.
             run = EntryRun(run.first_index, run.term, run.kind, run.time_ms, run.commands, last[_ELAPSED_MS])
-        first_index, commands = run.first_index, run.commands
+        first_index = run.first_index
+        commands = run.commands
         assert first_index == self.last_index + 1 and commands, (first_index, self.last_index, len(commands))
         assert run.term >= last[_TERM], (run.term, last[_TERM])
         self.chain.extend(run, run.term != last[_TERM])
@@ -334,7 +345,8 @@ class Log:
         del self._commands[: index - self.base_index]
         if self._cached_slice is not None and self._cached_slice[0].first_index <= index:
             self._cached_slice = None  # free its memory
-        self.base_index, self.base_term = index, stamp[_TERM]
+        self.base_index = index
+        self.base_term = stamp[_TERM]
         self._base = stamp
 
     def reset(self, base_index: int, base_term: int, base_time_ms: int, base_elapsed_ms: int = 0) -> None:
@@ -342,8 +354,10 @@ class Log:
         self.chain = Chain()
         self._commands = []
         self._drop_runs(0, len(self._firsts))
-        self._cached_slice, self._received = None, []
-        self.base_index, self.base_term = base_index, base_term
+        self._cached_slice = None
+        self._received = []
+        self.base_index = base_index
+        self.base_term = base_term
         self._last = self._base = (base_term, 0, base_time_ms, base_elapsed_ms)
         self.last_index = self.durable_index = self.written_index = base_index
 
@@ -367,7 +381,8 @@ class Log:
         if entries.first_index > self.last_index:
             return entries.first_index if entries.runs else None
         for run in entries.runs:
-            index, stop = max(run.first_index, self.base_index + 1), run.last_index + 1
+            index = max(run.first_index, self.base_index + 1)
+            stop = run.last_index + 1
             while index < stop:
                 if self.term(index) != run.term:
                     return index
@@ -435,19 +450,22 @@ class Log:
         return entries
 
     def _stop_within(self, first_index: int, max_bytes: int) -> int:
-        index, at = first_index, bisect_right(self._firsts, first_index)
+        index = first_index
+        at = bisect_right(self._firsts, first_index)
         while index <= self.last_index:
             stop = self._firsts[at] if at < len(self._firsts) else self.last_index + 1
             size = self.bytes_between(index, stop)
             if size > max_bytes:
                 return max(first_index + 1, index + self._count_within(index, stop, max_bytes))
             max_bytes -= size + RUN_OVERHEAD_BYTES
-            index, at = stop, at + 1
+            index = stop
+            at = at + 1
         return index
 
     def _count_within(self, first_index: int, stop_index: int, max_bytes: int) -> int:
         """Return how many of the entries `[first_index, stop_index)` fit into `max_bytes`."""
-        start, stop = first_index - self.base_index - 1, stop_index - self.base_index - 1
+        start = first_index - self.base_index - 1
+        stop = stop_index - self.base_index - 1
         lengths = map(len, self._commands[start:stop])
         return bisect_right(list(accumulate(map(ENTRY_OVERHEAD_BYTES.__add__, lengths))), max_bytes)
 
@@ -462,7 +480,8 @@ class Log:
 
     def bytes_between(self, first_index: int, stop_index: int) -> int:
         """Return the size of the entries `[first_index, stop_index)`, with `ENTRY_OVERHEAD_BYTES` for each."""
-        start, stop = first_index - self.base_index - 1, stop_index - self.base_index - 1
+        start = first_index - self.base_index - 1
+        stop = stop_index - self.base_index - 1
         return sum(map(len, self._commands[start:stop])) + ENTRY_OVERHEAD_BYTES * (stop - start)
 
     def runs(self, first_index: int, stop_index: int) -> list[EntryRun]:

@@ -187,7 +187,8 @@ class MembershipHistory:
         assert index > self._indexes[-1], (index, self._indexes[-1])
         self._indexes.append(index)
         self._memberships.append(membership)
-        self.current_index, self.current = index, membership
+        self.current_index = index
+        self.current = membership
         self.has_had_lease |= membership.read_lease_ms > 0
 
     def compact(self, index: int) -> None:
@@ -200,4 +201,5 @@ class MembershipHistory:
         """Drop the memberships after `last_index`."""
         keep = bisect_right(self._indexes, last_index)
         del self._indexes[keep:], self._memberships[keep:]
-        self.current_index, self.current = self._indexes[-1], self._memberships[-1]
+        self.current_index = self._indexes[-1]
+        self.current = self._memberships[-1]

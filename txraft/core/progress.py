@@ -28,7 +28,8 @@ class ReplicationState(Enum):
 
 
 # An attribute of an Enum costs as much as a call.
-PROBE, REPLICATE = ReplicationState.PROBE, ReplicationState.REPLICATE
+PROBE = ReplicationState.PROBE
+REPLICATE = ReplicationState.REPLICATE
 
 
 @dataclass(slots=True, eq=False)
@@ -88,7 +89,8 @@ class Progress:
         """
         Keep the peer from counting as silent or stalled while a long message, to it or from it, occupies the link.
         """
-        self.stalled_ticks, self.silent_ticks = max(0, self.stalled_ticks - self.silent_ticks), 0
+        self.stalled_ticks = max(0, self.stalled_ticks - self.silent_ticks)
+        self.silent_ticks = 0
 
     def matched(self, match_index: int, is_accepted: bool) -> bool:
         """

@@ -294,7 +294,8 @@ class Raft:
         self.leaderless_ticks = 0
         self.pre_vote_round = 0
         self.last_election = None
-        self._term_limit, self._limit_ticks = 0, 0
+        self._term_limit = 0
+        self._limit_ticks = 0
         self.durable_state = HardState(hard_state.term, hard_state.voted_for)
         self._outstanding = None
         self.write_age_ticks = None
@@ -683,7 +684,8 @@ class Raft:
         """Record that the write in the last `Ready.persist` is durable. `has_news` tells whether anything follows."""
         write = self._outstanding
         assert write is not None
-        self._outstanding = self.write_age_ticks = None
+        self._outstanding = None
+        self.write_age_ticks = None
         if write.hard_state is not None:
             self.durable_state = write.hard_state
         self.log.made_durable(write.last_index, write.last_term)
@@ -698,7 +700,8 @@ class Raft:
         The term and vote of that write may have reached the disk.
         """
         assert self._outstanding is not None
-        self._outstanding = self.write_age_ticks = None
+        self._outstanding = None
+        self.write_age_ticks = None
         self.log.not_written()
         self.is_disk_full = True
 
@@ -813,12 +816,16 @@ class Raft:
 
         Cost: few entries are counted twice.
         """
-        log, settings = self.log, self.settings
-        lowest, space, step = max(index - settings.log_keep_entries, log.base_index), settings.max_kept_bytes, 1 << 12
+        log = self.log
+        settings = self.settings
+        lowest = max(index - settings.log_keep_entries, log.base_index)
+        space = settings.max_kept_bytes
+        step = 1 << 12
         while step:
             weight = log.bytes_between(index - step + 1, index + 1) if index - step >= lowest else space + 1
             if weight <= space:
-                index, space = index - step, space - weight
+                index = index - step
+                space = space - weight
             else:
                 step >>= 1
         return index
@@ -957,7 +964,9 @@ class Raft:
         """Follow `leader_id` in `term`; None if the leader isn't known yet. In a new term, forget the vote."""
         assert term >= self.term, (term, self.term)
         if term > self.term:
-            self.term, self.voted_for, self.shared_index = term, None, 0
+            self.term = term
+            self.voted_for = None
+            self.shared_index = 0
             self._waiting.clear()
         self._become(Follower(self, leader_id))
 
@@ -970,7 +979,9 @@ class Raft:
 
     def become_candidate(self, told_by_leader: bool = False) -> None:
         """Campaign in a new term. `told_by_leader`: the leader transfers its leadership to this server."""
-        self.term, self.voted_for, self.shared_index = self.term + 1, self.server_id, 0
+        self.term = self.term + 1
+        self.voted_for = self.server_id
+        self.shared_index = 0
         self._waiting.clear()
         self._become(Candidate(self, told_by_leader))
 

@@ -71,7 +71,8 @@ class ReadQueue:
         reads: list[tuple[int, int]] = []
         while self.under_way and (first := self.under_way[0]).number <= round_:
             if not first.is_confirmed:
-                first.index, first.is_confirmed = max(first.index, self.min_index), True
+                first.index = max(first.index, self.min_index)
+                first.is_confirmed = True
             if first.index > commit_index:
                 break
             reads += [(read_id, first.index) for read_id in self.under_way.pop(0).read_ids]
@@ -80,5 +81,6 @@ class ReadQueue:
     def drop(self) -> list[int]:
         """Forget all reads that aren't confirmed, since this server stops leading. Return their ids."""
         dropped = [read_id for each in self.under_way for read_id in each.read_ids] + self.waiting
-        self.under_way, self.waiting = [], []
+        self.under_way = []
+        self.waiting = []
         return dropped

@@ -79,7 +79,9 @@ class SnapshotMeta:
 
         :raises ValueError: no cluster has such a snapshot. A server that began with it couldn't go on.
         """
-        index, term, time_ms = self.last_index, self.last_term, self.time_ms
+        index = self.last_index
+        term = self.last_term
+        time_ms = self.time_ms
         if min(index, term) < 1 or max(index, term, time_ms, self.elapsed_ms) >= UNREACHABLE:
             raise ValueError(f"no cluster has an entry {index} of term {term} at {time_ms} ms")
         if self.membership_index > index:
@@ -163,7 +165,8 @@ class SnapshotProgress:
         progress = self._progress[server_id]
         if progress.state is ReplicationState.SNAPSHOT and progress.next_index > self._raft.log.base_index:
             progress.end_snapshot()
-            transfer.goal_index, transfer.sent_ticks = self._raft.log.last_index, None
+            transfer.goal_index = self._raft.log.last_index
+            transfer.sent_ticks = None
             transfer.has_arrived = False
             progress.lost_snapshots = 0
         if transfer.goal_index is not None and progress.match_index >= transfer.goal_index:
@@ -185,7 +188,8 @@ class SnapshotProgress:
                 self._give_up(server_id)
 
     def _is_stalled(self, transfer: _Transfer) -> bool:
-        progress, election_ticks = transfer.progress, self._raft.settings.max_election_ticks
+        progress = transfer.progress
+        election_ticks = self._raft.settings.max_election_ticks
         # The peer may have been stalled for long before the transfer began.
         stalled_ticks = min(progress.stalled_ticks, transfer.age_ticks)
         timeouts = MAX_RESTORE_TIMEOUTS if transfer.has_arrived else MAX_STALL_TIMEOUTS
@@ -231,7 +235,8 @@ class SnapshotProgress:
         The snapshot ends at `index`. Without these entries, a peer whose log is full would need a second one at once.
         """
         transfer = self.transfers.setdefault(server_id, _Transfer(self._progress[server_id]))
-        transfer.index, transfer.goal_index = min(transfer.index or index, index), UNREACHABLE
+        transfer.index = min(transfer.index or index, index)
+        transfer.goal_index = UNREACHABLE
 
     def release(self, server_id: str) -> None:
         """
@@ -260,7 +265,8 @@ class SnapshotProgress:
         """Record that sending a snapshot has failed, to retry after an election timeout. The log is kept meanwhile."""
         if server_id in self.transfers:
             transfer = self.transfers[server_id]
-            transfer.sent_ticks, transfer.rest_ticks = None, self._raft.settings.max_election_ticks
+            transfer.sent_ticks = None
+            transfer.rest_ticks = self._raft.settings.max_election_ticks
             transfer.progress.lost_snapshots += 1
             if transfer.progress.lost_snapshots % MAX_ATTEMPTS == 0:
                 self._give_up(server_id)

@@ -69,7 +69,8 @@ def verifiable_index(records: Sequence[Checkpoints], origin: int, digest_index: 
     The evidence is the state hash at `digest_index`, and the result checksums in `records`, oldest first. A peer's
     record is of no use if the replay passes none of its earlier checkpoints.
     """
-    index, known = max(origin, digest_index), set[int]()
+    index = max(origin, digest_index)
+    known = set[int]()
     for record in records:
         if any(origin <= at <= index or at in known for at in record.sums_at):
             index = max(index, record.index)
@@ -100,7 +101,8 @@ class Mismatch(NamedTuple):
         return self.is_of_exceptions or bool(self.parts)
 
     def __str__(self) -> str:
-        first, last = self.first_index, self.last_index
+        first = self.first_index
+        last = self.last_index
         entries = f"entry {last}" if first == last else f"entries {first} to {last}"
         if self.parts:
             return f"calls leave another state than before the restart, in {', '.join(self.parts)}, after {entries}"
@@ -179,11 +181,14 @@ class ResultChecksums:
 
         Call this right after applying entry `stops[0]`, the next entry that has a stored checksum.
         """
-        index, own, found = self.stops.pop(0), self._sums_at, []
+        index = self.stops.pop(0)
+        own = self._sums_at
+        found = []
         self.add_checkpoint(index)
         for sums_at in (record.sums_at for record in self._expected if index in record.sums_at):
             if (begin := max((each for each in sums_at if each < index and each in own), default=None)) is not None:
-                then, now = _minus(sums_at[index], sums_at[begin]), _minus(own[index], own[begin])
+                then = _minus(sums_at[index], sums_at[begin])
+                now = _minus(own[index], own[begin])
                 found += [Mismatch(then[0] != now[0], begin + 1, index)] * (then != now)
         return max(found, default=None)
 
@@ -203,8 +208,10 @@ class ResultChecksums:
         own = {at: sums for at in record.sums_at if (sums := self._sums_at.get(at) or self._sums_after(at))}
         if not own:
             return Overlap(range(0), None)
-        begin, end = min(own), max(own)
-        then, now = _minus(record.sums_at[end], record.sums_at[begin]), _minus(own[end], own[begin])
+        begin = min(own)
+        end = max(own)
+        then = _minus(record.sums_at[end], record.sums_at[begin])
+        now = _minus(own[end], own[begin])
         return Overlap(range(begin + 1, end + 1), None if then == now else Mismatch(then[0] != now[0], begin + 1, end))
 
     def _sums_after(self, index: int) -> Sums | None:

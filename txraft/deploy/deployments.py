@@ -67,12 +67,21 @@ class Deployments:
         verifier: ReplayVerifier,
         end_reads: Callable[[Refusal], None],
     ) -> None:
-        self.is_busy = self.has_minority_code = self._is_old_cluster = False
+        self.is_busy = False
+        self.has_minority_code = False
+        self._is_old_cluster = False
         self._has_digests = replicas.digester.machine is not None
         self.is_wanted: bool | None = self._has_digests
-        self._server, self._clock, self._state, self._end_reads = server, server.clock, state, end_reads
-        self._replicas, self._snapshots, self._upgrades, self._replays = replicas, snapshots, upgrades, replays
-        self._table, self.statuses = state.sessions.comparisons, PeerStatuses(server)
+        self._server = server
+        self._clock = server.clock
+        self._state = state
+        self._end_reads = end_reads
+        self._replicas = replicas
+        self._snapshots = snapshots
+        self._upgrades = upgrades
+        self._replays = replays
+        self._table = state.sessions.comparisons
+        self.statuses = PeerStatuses(server)
         self._override = Override(server, state)
         self.comparison = StandbyComparison(server, state, replicas, self._override)
         self.snapshot_requests = SnapshotRequests(state, snapshots)
@@ -80,7 +89,8 @@ class Deployments:
         self._served_index = 0
         self._due_at = 0.0
         self._served_under: Activate | None = None
-        self.verifier, self._table_check = verifier, TableCheck(state)
+        self.verifier = verifier
+        self._table_check = TableCheck(state)
         self.probation = Probation(server, state, verifier, self.statuses)
         self._appended: tuple[Leader | None, int] = None, 0
         """The leadership that has last appended an entry for a switch, and the index of that entry."""
@@ -158,7 +168,10 @@ class Deployments:
 
     def facts(self, raft: Raft) -> Facts:
         """Collect what deployment decisions depend on: this server's code and state, and its peers' reports."""
-        server, state, others, level = self._server, self._state, self.statuses.others(raft), 0
+        server = self._server
+        state = self._state
+        others = self.statuses.others(raft)
+        level = 0
         if isinstance(raft.role, Leader):
             level = next((each for each in reversed(Level) if each >= Level.V0_4 and self._upgrades.all_know(each)), 0)
         waited_s = self._override.waited_s
@@ -251,7 +264,8 @@ class Deployments:
 
     def status(self, raft: Raft, facts: Facts) -> DeploymentStatus:
         """Return the deployment status that this server sends to its peers."""
-        last, active = self._replicas.own.confirmation.result, facts.active
+        last = self._replicas.own.confirmation.result
+        active = facts.active
         needs_snapshot = self._snapshots.is_due or (last is Result.DIFFERS and self.comparison.takes_snapshot)
         # A new member with new code has applied the whole past with it, and has no archive to repair that.
         needs_snapshot |= not facts.can_compare and not self._state.origin and bool(self._replays.why_no_copy)
@@ -332,7 +346,9 @@ class Deployments:
 
     def _enforce_stage(self, raft: Raft, facts: Facts) -> None:
         """Set whether this server may answer clients and lead. As the leader, append the deployment's next entry."""
-        server, state, leader = self._server, self._state, raft.role if isinstance(raft.role, Leader) else None
+        server = self._server
+        state = self._state
+        leader = raft.role if isinstance(raft.role, Leader) else None
         self._evaluated_trust = state.trust
         self._table_check.require_fit(raft, facts)
         if not state.unconfirmed:
@@ -344,7 +360,8 @@ class Deployments:
                 self._needs_snapshot |= state.code_id.dependencies.keys() != before.dependencies.keys()
                 # That replay would also lack the old values of the plugin's keys that weren't tracked then.
                 self._needs_snapshot |= facts.active is not None and facts.active.keys != self._served_under.keys
-            self._served_index, self._served_under = facts.served_index, self._table.code
+            self._served_index = facts.served_index
+            self._served_under = self._table.code
         if leader is not None and not self._awaits_own_entry(raft):
             self._take_step(switch.next_step(facts), leader, facts)
         may = MAY[switch.stage_of(facts)]
@@ -352,7 +369,8 @@ class Deployments:
         was_on_standby = server.refuses_clients
         server.must_not_append = not (may.append and leader is not None and facts.is_current)
         server.hold_time(raft, self, server.must_not_append or not may.count_time)
-        server.refuses_clients, server.must_not_lead = not may.serve, not may.lead
+        server.refuses_clients = not may.serve
+        server.must_not_lead = not may.lead
         self.is_busy = server.refuses_clients or (server.must_not_append and leader is not None)
         # After a replay that differs only in results, take no snapshot: the old environment can bring them back.
         self._needs_snapshot |= state.has_inactive_code or state.unconfirmed > Unconfirmed.DIGEST or bool(state.dispute)
@@ -373,7 +391,8 @@ class Deployments:
         Return the error for clients while a deployment keeps this server from answering. The error redirects them to
         the leader, unless the leader can't answer either.
         """
-        leader, why = self._server.not_leader(raft), "this server is on standby during a deployment"
+        leader = self._server.not_leader(raft)
+        why = "this server is on standby during a deployment"
         if self._state.unconfirmed and not self._state.has_inactive_code:
             why = "this server's state isn't confirmed yet"
         if leader.leader_id is None:
@@ -427,7 +446,8 @@ class Deployments:
 
     def _activate(self, leader: Leader, facts: Facts, first_index: int) -> None:
         """Append the entry that makes this server's code the cluster's active code, from `first_index` on."""
-        state, level = self._state, recording.level_to_record(facts)
+        state = self._state
+        level = recording.level_to_record(facts)
         if facts.has_inactive_code and own_code.lacks_evidence(facts.active):
             self.has_minority_code = peer_codes.is_in_minority(facts)
         keys, has_keys_of_one_host = recording.keys_to_record(facts)
@@ -482,7 +502,8 @@ class Deployments:
 
         The last server with the old code stops taking commands, and stays until another server has the same state.
         """
-        raft, now = self._server.live, self._clock.seconds()
+        raft = self._server.live
+        now = self._clock.seconds()
         self.shutdown.begin(now + 2 * self._server.settings.heartbeat_rate / 1000)
         if raft is None or self._table.code is None:
             return True
@@ -514,7 +535,8 @@ class Deployments:
             self._lift_restrictions(raft)
             _log.warn(texts.NEEDS_OPT_IN)
             return
-        state, active = self._state, self._table.code
+        state = self._state
+        active = self._table.code
         self._table_check.tick(raft, self._server.settings.tick_s)
         self.comparison.update_was_compared()
         self._replays.tick(raft, _is_current(raft) and not self._server.is_replaying)

@@ -83,14 +83,20 @@ class Migrations:
     def __init__(
         self, server: LocalServer, state: TrackedState, snapshots: SnapshotKeeper, forker: IForker | None
     ) -> None:
-        self._server, self._clock, self._state = server, server.clock, state
-        self._snapshots, self._forker = snapshots, forker
+        self._server = server
+        self._clock = server.clock
+        self._state = state
+        self._snapshots = snapshots
+        self._forker = forker
         self.switching: Switching | None = state.extras.switching
-        self._statuses, self._sent = Notices(server, _KIND), MigrationStatus()
+        self._statuses = Notices(server, _KIND)
+        self._sent = MigrationStatus()
         self.receive = self._statuses.receive
         self._work: _Work | None = None
-        self._switched_index = self._announced_index = 0
-        self._begin_at, self._pause_s = 0.0, 1.0
+        self._switched_index = 0
+        self._announced_index = 0
+        self._begin_at = 0.0
+        self._pause_s = 1.0
         self._pending: tuple[int, float] = 0, 0.0
         """The pending entry, and when this server has applied it."""
         self._logged_problem = ""
@@ -232,7 +238,8 @@ class Migrations:
 
     def _decide(self, leader: Leader, switching: Switching) -> None:
         """As the leader, end the migration: commit it if all members have the same result, or abort it if one fails."""
-        index, statuses = switching.pending_index, self._members(leader.raft)
+        index = switching.pending_index
+        statuses = self._members(leader.raft)
         results = {name: status for name, status in statuses.items() if status is not None and status.index == index}
         is_late = self._clock.seconds() >= self._pending[1] + SILENCE_S
         left = [name for name, status in statuses.items() if status is not None and status.offer != switching.offer]
@@ -246,7 +253,8 @@ class Migrations:
         elif left or self._work is None:
             names = ", ".join(left or [leader.raft.server_id])
             _log.warn("the {title} is put off: {names} stopped or has other code", title=switching.title, names=names)
-            self._begin_at, self._pause_s = self._clock.seconds() + self._pause_s, min(2 * self._pause_s, MAX_PAUSE_S)
+            self._begin_at = self._clock.seconds() + self._pause_s
+            self._pause_s = min(2 * self._pause_s, MAX_PAUSE_S)
             entry = switching.end(index)
         elif digests.keys() == statuses.keys():
             entry = switching.end(index, digest=digests[min(digests)])
@@ -263,7 +271,8 @@ class Migrations:
 
         Empty while the old class runs before a migration: it ships inside the new package, whose version would mislead.
         """
-        code, switching = self._state.code, self.switching
+        code = self._state.code
+        switching = self.switching
         return "" if code is None or (switching is not None and switching.is_old) else code.release
 
     def retry(self) -> str:
@@ -272,7 +281,8 @@ class Migrations:
 
         :raises Refusal: this server doesn't lead, is busy with another change, or no migration has failed.
         """
-        leader, switching = self._server.leadership(), self.switching
+        leader = self._server.leadership()
+        switching = self.switching
         if switching is None or not switching.problem:
             raise ChangeRefused("no migration has failed; one begins by itself when all members have the new class")
         if not self._may_migrate(leader):
@@ -285,7 +295,8 @@ class Migrations:
         Yield messages about a migration's progress, for `raftctl why`. Only a failed migration counts as unhealthy,
         since a rolling deployment waits for each server to be healthy.
         """
-        raft, switching = self._server.live, self.switching
+        raft = self._server.live
+        switching = self.switching
         if raft is None or switching is None or not raft.is_restored:
             return
         if switching.pending_index:
@@ -349,9 +360,13 @@ class _Work:
     """
 
     def __init__(self, server: LocalServer, state: TrackedState, forker: IForker | None, attempt: Attempt) -> None:
-        self._server, self._state, self._forker, self._attempt = server, state, forker, attempt
+        self._server = server
+        self._state = state
+        self._forker = forker
+        self._attempt = attempt
         self.result = "", ""
-        self._forks, self._began = 0, server.clock.seconds()
+        self._forks = 0
+        self._began = server.clock.seconds()
         self._steps: Iterator[None] | None = None
         self._fork()
 

@@ -115,21 +115,34 @@ class PluginRelay:
         watches: Watches,
         query: Callable[[bytes], object],
     ) -> None:
-        self._server, self._clock, self._state, self._deployments = server, server.clock, state, deployments
-        self._intake, self._proposals, self._reads, self._query = intake, proposals, reads, query
+        self._server = server
+        self._clock = server.clock
+        self._state = state
+        self._deployments = deployments
+        self._intake = intake
+        self._proposals = proposals
+        self._reads = reads
+        self._query = query
         self._watches = watches
         self._tunnels = Tunnels(server, ReportKind.PLUGIN_TUNNEL)
         self._tunnels.accept = lambda tunnel: _Responder(server, intake, proposals, tunnel)
         self.receive = self._tunnels.receive
         self._tunnel: Tunnel | None = None
-        self._declined, self._sent, self._waiting = deque[_Call](), deque[_Call](), deque[_Call]()
-        """The three parts of the queue, from the oldest call to the newest."""
+        # The three parts of the queue, from the oldest call to the newest.
+        self._declined = deque[_Call]()
+        self._sent = deque[_Call]()
+        self._waiting = deque[_Call]()
         self._unanswered: dict[int, _Call] = {}
         self._own_results: deque[tuple[int, Sequence[object]]] = deque()
         """The first index and the results of each run that this server has applied while calls were in the tunnel."""
-        self._ids, self._warned = count(), set[str]()
-        self._bytes = self._reply_bytes = self._read_count = self._replay_index = 0
-        self._led_at = self._open_at = 0.0
+        self._ids = count()
+        self._warned = set[str]()
+        self._bytes = 0
+        self._reply_bytes = 0
+        self._read_count = 0
+        self._replay_index = 0
+        self._led_at = 0.0
+        self._open_at = 0.0
         self._is_armed = False
 
     @property
@@ -141,7 +154,8 @@ class PluginRelay:
     def start(self, raft: Raft) -> None:
         """Queue the plugin's calls until the log is replayed, which shows whether this server has the active code."""
         if self._deployments.is_enabled and self._server.is_replaying:
-            self._replay_index, self._server.diversion = raft.log.last_index, self
+            self._replay_index = raft.log.last_index
+            self._server.diversion = self
 
     def enter_standby(self, refusal: Refusal) -> None:
         """
@@ -174,7 +188,8 @@ class PluginRelay:
     # -- the queue
 
     def submit(self, kind: EntryKind | None, items: Sequence[bytes], is_many: bool, waiter: Waiter) -> None:
-        settings, raft = self._server.settings, self._server.running_raft(0)
+        settings = self._server.settings
+        raft = self._server.running_raft(0)
         if type(waiter) is OnlyHere and raft.leader_id != raft.server_id:
             raise self._refusal(raft)
         if kind is None and self._read_count and self._read_count + len(items) > settings.max_pending_reads:
@@ -235,7 +250,8 @@ class PluginRelay:
             self.tick(self._server.live)
 
     def tick(self, raft: Raft) -> None:
-        server, now = self._server, self._server.request_time(raft)
+        server = self._server
+        now = self._server.request_time(raft)
         if not server.is_replaying or (raft.is_restored and raft.applied_index >= self._replay_index):
             self._replay_index = 0
         self._finish_sent(raft, now)
@@ -281,7 +297,8 @@ class PluginRelay:
         Close the channel for forwarded calls if its peer has declined a call or no longer leads, and queue the declined
         calls again. First wait for the pending replies, up to a timeout.
         """
-        tunnel, now = self._tunnel, self._clock.seconds()
+        tunnel = self._tunnel
+        now = self._clock.seconds()
         if tunnel is None:
             return
         if tunnel.peer_id == raft.leader_id:
@@ -290,7 +307,8 @@ class PluginRelay:
             tunnel.close()
         if not self._sent and (self._declined or tunnel.is_closed):
             tunnel.close()
-            self._tunnel, self._open_at = None, now + self._server.settings.tick_s
+            self._tunnel = None
+            self._open_at = now + self._server.settings.tick_s
             self._waiting.extendleft(reversed(self._declined))
             self._declined.clear()
 
@@ -301,14 +319,16 @@ class PluginRelay:
         # Commands from before the diversion come first.
         if self._tunnel is None and self._clock.seconds() >= self._open_at and not self._intake.has_unappended:
             self._tunnel = self._tunnels.open(leader_id)
-            self._tunnel.on_message, self._tunnel.on_closed = self._on_reply, self._arm
+            self._tunnel.on_message = self._on_reply
+            self._tunnel.on_closed = self._arm
         tunnel = self._tunnel
         while self._waiting and tunnel is not None and tunnel.peer_id == leader_id and tunnel.has_space:
             if type(self._waiting[0].waiter) is OnlyHere:
                 self._fail(self._pop(self._waiting), self._refusal(raft))
                 continue
             call = self._waiting.popleft()
-            call.after_index, call.reply = raft.applied_index, None
+            call.after_index = raft.applied_index
+            call.reply = None
             self._sent.append(call)
             self._unanswered[call.request.id] = call
             tunnel.send(msgspec.msgpack.encode(call.request))
@@ -318,7 +338,8 @@ class PluginRelay:
         if self._reply_bytes >= MAX_REPLY_BYTES and self._tunnel is not None:
             self._tunnel.close()
         elif (call := self._unanswered.pop(reply.id, None)) is not None:
-            call.reply, call.reply_bytes = reply, len(message) if reply.results else 0
+            call.reply = reply
+            call.reply_bytes = len(message) if reply.results else 0
             self._reply_bytes += call.reply_bytes
             self._arm()
 
@@ -331,9 +352,11 @@ class PluginRelay:
 
     def _finish_sent(self, raft: Raft, now: float) -> None:
         """Give the callers of forwarded calls their results or errors, in order, as far as those are known."""
-        sent, own = self._sent, self._own_results
+        sent = self._sent
+        own = self._own_results
         while sent:
-            call, reply = sent[0], sent[0].reply
+            call = sent[0]
+            reply = sent[0].reply
             is_lost = reply is None and (self._tunnel is None or self._tunnel.is_closed)
             if (is_lost and call.is_read) or (reply is not None and reply.is_declined):
                 self._declined.append(sent.popleft())
@@ -380,7 +403,9 @@ class PluginRelay:
 
         :raises CannotTravel: neither server's result is available.
         """
-        state, items, results = self._state, call.request.items, [*map(self._decoded, reply.results or ())]
+        state = self._state
+        items = call.request.items
+        results = [*map(self._decoded, reply.results or ())]
         # With the active code, an unconfirmed state is the outcome of a wrong replay.
         is_fit = (state.has_inactive_code or state.is_trusted) and not self._server.restrictions
         has_own = is_fit and state.failure is None and raft.is_restored and reply.index <= raft.applied_index
@@ -486,7 +511,8 @@ class _Answer:
     is_read: bool
 
     def callback(self, results: list[object]) -> None:
-        responder, raft = self.responder, self.responder.server.raft
+        responder = self.responder
+        raft = self.responder.server.raft
         assert raft is not None
         if self.is_read and not responder.tunnel.has_space:
             responder.reply(_Reply(self.id))

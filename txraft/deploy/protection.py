@@ -64,7 +64,9 @@ class Protection(Extension):
         :param propose: replicates a log entry about the comparison of replicas (`Node.propose_check_entry`).
         :param end_reads: fails all pending reads and watches with the given error (`Node.end_reads`).
         """
-        self._server, self._state, self._proposals = server, state, proposals
+        self._server = server
+        self._state = state
+        self._proposals = proposals
         self.replicas = replicas = Replicas(server, state, store.snapshots, snapshots, upgrades, forker, propose)
         self.timed_start = TimedStart(server, state, store.snapshots, snapshots)
         self.verifier = verifier = ReplayVerifier(server, state)
@@ -83,7 +85,8 @@ class Protection(Extension):
 
     def _wire(self) -> None:
         """Set all callbacks between the components here, since a constructor can't be given a later component."""
-        replicas, deployments = self.replicas, self.deployments
+        replicas = self.replicas
+        deployments = self.deployments
         replicas.own.verified_replicas = deployments.verified_replicas
         replicas.own.on_compared = deployments.evaluate
         replicas.own.on_other_replay = self.verifier.record_own_mismatch

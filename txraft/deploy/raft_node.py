@@ -78,8 +78,11 @@ class RaftNode(Node):
             self.propose_check_entry, self._stop_answering,
         )  # fmt: skip
         # These attributes keep the names that earlier releases gave them.
-        self.replicas, self.deployments, self.migrations = made.replicas, made.deployments, made.migrations
-        self.evidence, self.rollout = made.verifier, made.reporter
+        self.replicas = made.replicas
+        self.deployments = made.deployments
+        self.migrations = made.migrations
+        self.evidence = made.verifier
+        self.rollout = made.reporter
         self.timed_start = made.timed_start
         self.replays = made.replays
         self.kept_code: ISourceArchive | None = None  # Set it before the start.

@@ -82,13 +82,18 @@ class Replays:
         self.archive: ISourceArchive | None = None
         self.problem = ""
         self.fatal_index = 0
-        self.is_random = self._is_tested = False
+        self.is_random = False
+        self._is_tested = False
         self.on_tolerated: Callable[[str], None] = lambda cause: None
-        self._verifier, self._digester = verifier, digester
+        self._verifier = verifier
+        self._digester = digester
         self._controlled: ControlResult | None = None
         self._controlled_at = 0, 0
         """The `_position` at which the control run has ended."""
-        self._server, self._state, self._store, self._snapshots = server, state, store, snapshots
+        self._server = server
+        self._state = state
+        self._store = store
+        self._snapshots = snapshots
         self._child: Deferred[Any] | None = None
         self._tolerance = Tolerance.NONE
         """What the next child may accept."""
@@ -145,7 +150,8 @@ class Replays:
 
         :param is_current: whether this server has caught up. If not, do nothing: the cluster may have newer code.
         """
-        state, active = self._state, self._state.sessions.comparisons.code
+        state = self._state
+        active = self._state.sessions.comparisons.code
         if active is None or not is_current:
             return
         if state.has_inactive_code and active != self._probed[0]:
@@ -157,8 +163,12 @@ class Replays:
         """Cancel the running replay and forget earlier failures, since this server has got the right state by now."""
         if self._child is not None:
             self._child.cancel()
-        self.problem, self._tolerance, self._stop_index, self._controlled = "", Tolerance.NONE, 0, None
-        self.is_random = self._is_tested = False
+        self.problem = ""
+        self._tolerance = Tolerance.NONE
+        self._stop_index = 0
+        self._controlled = None
+        self.is_random = False
+        self._is_tested = False
 
     def forget_problem(self) -> None:
         """Allow another replay after a failed one. The cause may be gone by the time that a replay is needed again."""
@@ -172,7 +182,8 @@ class Replays:
 
     def _begin_probe(self, code: Activate) -> None:
         def ended(failure: Failure | None) -> None:
-            self._probe, self._probed = None, (code, failure.getErrorMessage() if failure else "")
+            self._probe = None
+            self._probed = (code, failure.getErrorMessage() if failure else "")
 
         if self._probe is not None:
             self._probe.cancel()
@@ -216,9 +227,12 @@ class Replays:
         """
         if self._snapshots.taker.is_busy:
             return
-        state, snapshot = self._state, next(iter(self._store.kept()), None)
-        first_index, tolerance = self._snapshots.newest_index + 1, self._tolerance
-        self._tolerance, self.fatal_index = Tolerance.NONE, 0
+        state = self._state
+        snapshot = next(iter(self._store.kept()), None)
+        first_index = self._snapshots.newest_index + 1
+        tolerance = self._tolerance
+        self._tolerance = Tolerance.NONE
+        self.fatal_index = 0
         if first_index <= max(raft.log.base_index, state.origin):
             self.problem = "this server has lost its newest snapshot"
             return
@@ -252,7 +266,8 @@ class Replays:
         self._begin_replay(raft, self.archive, request, tolerance)
 
     def _begin_replay(self, raft: Raft, archive: ISourceArchive, request: ReplayRequest, tolerance: Tolerance) -> None:
-        first_index, last_index = self._snapshots.newest_index + 1, request.meta.last_index
+        first_index = self._snapshots.newest_index + 1
+        last_index = request.meta.last_index
         _log.info(
             "no running server has a confirmed state, so this server replays the entries {first} to {last} with the "
             "source archive of code {code}",
@@ -287,7 +302,8 @@ class Replays:
 
     def _begin_randomness_test(self, in_child: InChild, found: Mismatch) -> None:
         def ended(outcome: bool | Failure) -> None:
-            self._child, self.is_random = None, outcome is True
+            self._child = None
+            self.is_random = outcome is True
             if isinstance(outcome, Failure) and not outcome.check(CancelledError):
                 _log.warn("can't test whether the commands are deterministic: {why}", why=outcome.getErrorMessage())
 
@@ -312,7 +328,8 @@ class Replays:
         return next(calls, unconfirmed_index)
 
     def _ended(self, outcome: object, request: ReplayRequest, tolerance: Tolerance) -> None:
-        self._child, self.problem = None, ""
+        self._child = None
+        self.problem = ""
         if isinstance(outcome, ControlResult) and self._controlled_at == self._position:
             _log.info(
                 "the source archive computes the same state as the installed code, so this server keeps its state"
@@ -325,9 +342,11 @@ class Replays:
             elif _lacks_old_content(request.code):
                 self.on_tolerated(texts.OTHER_FILES)
         elif not outcome.check(CancelledError):
-            why, raised = outcome.getErrorMessage(), getattr(outcome.value, "raised", "")
+            why = outcome.getErrorMessage()
+            raised = getattr(outcome.value, "raised", "")
             _log.warn("the old code {code} can't replay the log: {why}", code=request.code.fingerprint, why=why)
-            self.problem, self._tolerance = why, self._next_tolerance(request, raised)
+            self.problem = why
+            self._tolerance = self._next_tolerance(request, raised)
             if raised in (OtherExceptions.__name__, OtherResults.__name__):
                 entries = self._snapshots.newest_index + 1, request.proven_index
                 self._verifier.record_child_mismatch(Mismatch(raised == OtherExceptions.__name__, *entries))
@@ -347,7 +366,8 @@ class Replays:
             # A server has applied the entry before. So the child differs, and its earlier results may differ, too.
             return
         if self._state.unconfirmed_index < index:
-            self.problem, self._stop_index = "", index
+            self.problem = ""
+            self._stop_index = index
         else:
             self.fatal_index = index
 

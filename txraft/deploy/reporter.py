@@ -37,8 +37,13 @@ class Reporter:
     def __init__(
         self, server: LocalServer, state: TrackedState, deployments: Deployments, replicas: Replicas, replays: Replays
     ) -> None:
-        self._server, self._clock, self._state, self._table = server, server.clock, state, state.sessions.comparisons
-        self._deployments, self._replicas, self._replays = deployments, replicas, replays
+        self._server = server
+        self._clock = server.clock
+        self._state = state
+        self._table = state.sessions.comparisons
+        self._deployments = deployments
+        self._replicas = replicas
+        self._replays = replays
         self._warned = set[str]()
         self._announced: Activate | None = None
         self._told: tuple[str, float, bool] = "", 0.0, False
@@ -72,7 +77,8 @@ class Reporter:
         """Return which version of the user's code each running member has, including this one, by server id."""
         if not self._deployments.is_enabled:
             return {}
-        active, statuses = self._table.code, self._deployments.statuses.others(raft)
+        active = self._table.code
+        statuses = self._deployments.statuses.others(raft)
         statuses[raft.server_id] = self._deployments.status(raft, self._deployments.facts(raft))
         return {
             name: MemberCode(
@@ -130,7 +136,9 @@ class Reporter:
 
     def reasons(self) -> Iterator[Reason]:
         """Yield messages about problems with this server's code or deployment, for `raftctl why` and health checks."""
-        raft, state, active = self._server.live, self._state, self._table.code
+        raft = self._server.live
+        state = self._state
+        active = self._table.code
         if self._deployments.changed_past:
             yield Reason(reason_codes.PAST_CHANGED, self._deployments.changed_past)
         if found := "; ".join(state.extras.table_differences):
@@ -166,7 +174,8 @@ class Reporter:
 
         This matters only while a member runs txraft 0.4 or earlier. Later releases hide such writes from clients.
         """
-        additions, active = self._state.extras.txraft_additions, self._table.code
+        additions = self._state.extras.txraft_additions
+        active = self._table.code
         return "" if additions is None or (active and active.versions) else str(additions.early_write)
 
     def _why_not_serving(self, raft: Raft, facts: Facts) -> Reason | None:
@@ -211,13 +220,16 @@ class Reporter:
 
         :raises WrongVersion: a one-server cluster can't verify its state after a code change, and so must stop.
         """
-        server, active, now = self._server, self._table.code, self._clock.seconds()
+        server = self._server
+        active = self._table.code
+        now = self._clock.seconds()
         if server.is_replaying or server.phase is not Phase.RUNNING or raft.leader_id is None:
             return
         if self._state.is_trusted and (active is not self._announced or self._told[0]):
             if active is not None and self._told[0]:
                 _log.info("this server's code {code} is active", code=active.fingerprint)
-            self._announced, self._told = active, ("", now, False)
+            self._announced = active
+            self._told = ("", now, False)
         self._track_keys(facts)
         sentences = [self._early_write, texts.libraries_never_alike(facts), texts.uncounted(active)]
         if (keys := recording.keys_of_hosts(facts)) and facts.knows_members:

@@ -42,7 +42,9 @@ from twisted.python.failure import Failure
 from txraft.typed.values.records import Field, Record, fields_of, post_init_of
 from txraft.user_code.fingerprint import Code
 
-MAX_BYTES, MAX_DEPTH, MAX_OBJECTS = 16 << 20, 64, 20_000
+MAX_BYTES = 16 << 20
+MAX_DEPTH = 64
+MAX_OBJECTS = 20_000
 """
 The limits of one result. The leader sends no heartbeat while it encodes, so that must take less than an election
 timeout. A collection that has only numbers, texts and bytes is quick, and counts as one object.
@@ -54,7 +56,8 @@ _FACTORIES = {kind.__name__: kind for kind in (int, float, str, bytes, tuple, li
 _RECORD_MODULES = {"builtins", "collections", "fractions", "ipaddress", "types", "uuid", "urllib.parse"}
 _UNSET = object()
 _record_of = cache(Record)
-_DAY, _TIME = ("year", "month", "day"), ("hour", "minute", "second", "microsecond", "tzinfo", "fold")
+_DAY = ("year", "month", "day")
+_TIME = ("hour", "minute", "second", "microsecond", "tzinfo", "fold")
 
 
 class CannotTravel(ValueError):
@@ -114,7 +117,8 @@ def _new_empty(base: Any, kind: type, items: list[Any]) -> Any:
 
 
 def _new_dict(base: Any, kind: type, items: list[Any]) -> Any:
-    made, half = _new(base, kind), len(items) // 2
+    made = _new(base, kind)
+    half = len(items) // 2
     for key, item in zip(items[:half], items[half:], strict=True):
         base.__setitem__(made, key, item)
     return made
@@ -189,7 +193,8 @@ def _present_name(name: str, code: Code | None) -> str:
     if code is None or issubclass(type(_find(name)), type):
         return name
     paths = (path.removesuffix(".py").removesuffix("/__init__") for path in code.dependencies)
-    modules, title = {*code.modules, *(path.replace("/", ".") for path in paths)}, name.partition(":")[2]
+    modules = {*code.modules, *(path.replace("/", ".") for path in paths)}
+    title = name.partition(":")[2]
     found = {
         id(kind): f"{module}:{title}"
         for module in sorted(modules)
@@ -239,12 +244,14 @@ class _Class:
     """
 
     def __init__(self, name: str) -> None:
-        self.name, self.kind = name, _find(name)
+        self.name = name
+        self.kind = _find(name)
         kind = self.kind
         if not issubclass(type(kind), type):
             raise CannotTravel(f"{name} is not a class at the top level of an imported module")
         self.base: Any = next(each for each in kind.__mro__ if each in _BASES or _is_native(each))
-        self.is_error, self.is_struct = issubclass(kind, BaseException), issubclass(kind, msgspec.Struct)
+        self.is_error = issubclass(kind, BaseException)
+        self.is_struct = issubclass(kind, msgspec.Struct)
         self.may_be_key = not any(map(_is_users, (kind.__hash__, kind.__eq__, kind.__getattribute__)))
         self.slots = {
             field: slot
@@ -264,7 +271,8 @@ class _Class:
         self._problem = self._find_problem()
 
     def _find_problem(self) -> str:
-        kind, module = self.kind, self.kind.__module__
+        kind = self.kind
+        module = self.kind.__module__
         if getattr_static(kind, "__del__", None) is not None:
             return f"{self.name} has the method __del__"
         # `Record` gets around a struct's last step of construction with a subclass.
@@ -337,7 +345,8 @@ class _Codec:
     """Encodes or decodes one result, and enforces the limits on its size, depth and number of objects."""
 
     def __init__(self, code: Code | None = None) -> None:
-        self._objects = self._bytes = 0
+        self._objects = 0
+        self._bytes = 0
         self._class = cache(lambda name: _Class(_present_name(name, code)))
 
     def _count(self, depth: int) -> None:

@@ -51,7 +51,8 @@ async def comparer(state: TrackedState, snapshot: Snapshot, forker: IForker | No
 
     Return None if the snapshot is to be restored in any case.
     """
-    machine, position = state.machine, (state.origin, state.changed_index)
+    machine = state.machine
+    position = (state.origin, state.changed_index)
     # A digest would have confirmed an equal state, and a prepared restore begins with a new one.
     if IComparedMachine.providedBy(machine) or IPreparedRestore.providedBy(machine):
         return None

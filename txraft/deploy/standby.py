@@ -76,7 +76,8 @@ class StandbyComparison:
         """
         Record whether this server, on new code, has caught up and then passed a comparison with its peers' states.
         """
-        state, last = self._state, self._own.confirmation
+        state = self._state
+        last = self._own.confirmation
         if not state.unconfirmed and last.result is Result.DIFFERS:
             self._own.forget_confirmation()
             last = self._own.confirmation

@@ -17,12 +17,15 @@ class PeerStatuses:
     """Exchanges deployment statuses with the other members, and keeps the newest one of each."""
 
     def __init__(self, server: LocalServer) -> None:
-        self._server, self._transport, self._notices = server, server.transport, Notices(server, _KIND)
+        self._server = server
+        self._transport = server.transport
+        self._notices = Notices(server, _KIND)
         self.receive = self._notices.receive
 
     def others(self, raft: Raft) -> dict[str, DeploymentStatus]:
         """Return the statuses of the other members that are up."""
-        members, role = raft.membership.members, raft.role
+        members = raft.membership.members
+        role = raft.role
         # An open link doesn't prove that a server is up: the link to a paused server stays open.
         silent = [*filter(role.is_silent, role.progress)] if isinstance(role, Leader) else silent_voters(raft)
         return {

@@ -38,8 +38,11 @@ class Stopping:
         snapshots: SnapshotKeeper,
         deployments: Deployments,
     ) -> None:
-        self._server, self._state, self._store = server, state, store
-        self._snapshots, self._deployments = snapshots, deployments
+        self._server = server
+        self._state = state
+        self._store = store
+        self._snapshots = snapshots
+        self._deployments = deployments
         self._has_recorded = False
 
     def hand_over(self) -> Deferred[None]:
@@ -70,7 +73,9 @@ class Stopping:
             _log.warn("cannot record that this server has stopped in order: {why}", why=error)
 
     async def _save_state(self) -> None:
-        raft, state, settings = self._server.live, self._state, self._server.settings
+        raft = self._server.live
+        state = self._state
+        settings = self._server.settings
         if raft is None or state.code is None or not raft.is_restored:
             return
         self._deployments.shutdown.begin()

@@ -25,7 +25,8 @@ class TableCheck:
     """
 
     def __init__(self, state: TrackedState) -> None:
-        self._state, self._extras = state, state.extras
+        self._state = state
+        self._extras = state.extras
         self._leaderless_s = 0.0
 
     def require_fit(self, raft: Raft, facts: Facts) -> None:

@@ -152,7 +152,8 @@ def changes(own: Code | None, active: Activate) -> str:
 
 def _changed_names(own: Code, active: Activate) -> list[str]:
     own = own.as_named(active.fingerprint)
-    known, code = {*active.modules.values()}, own_code.id_of(own, active)
+    known = {*active.modules.values()}
+    code = own_code.id_of(own, active)
     names = [name for name, digest in own.modules.items() if digest not in known]
     if active.libraries is not None:
         names += _other_libraries(own.libraries, active.libraries)

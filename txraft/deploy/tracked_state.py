@@ -51,8 +51,10 @@ class TrackedState(State):
         """
         super().__init__(machine, sessions)
         self.code = self._code = code
-        self.unconfirmed_index = self.unchecked_index = 0
-        self.unconfirmed, self.activations = Unconfirmed.NONE, list[Activate]()
+        self.unconfirmed_index = 0
+        self.unchecked_index = 0
+        self.unconfirmed = Unconfirmed.NONE
+        self.activations = list[Activate]()
         self.other_state: Mismatch | None = None
         self.dispute: Mismatch | None = None
         self.has_unverified_rebuild = False
@@ -63,7 +65,8 @@ class TrackedState(State):
         self._compared: tuple[Code | None, Activate | None] = None, None
         self._since_equal = UnconfirmedRange()
         """The entries that would be unconfirmed if an equal digest sufficed, although it ignores the order of dicts."""
-        self.has_inactive_code, self.is_trusted = False, True
+        self.has_inactive_code = False
+        self.is_trusted = True
         self.extras.defer_table_check()
         self.checksums = ResultChecksums(self.extras.outcomes)
         self.stops = self.checksums.stops
@@ -138,7 +141,9 @@ class TrackedState(State):
 
     def _update_code(self) -> None:
         """Compare this server's code with the active code. Call this whenever either may have changed."""
-        own, active, additions = self.extras.code, self._comparisons.code, self.extras.txraft_additions
+        own = self.extras.code
+        active = self._comparisons.code
+        additions = self.extras.txraft_additions
         self.code = own if isinstance(own, Code) else self._code
         if self._compared[0] is not self.code or self._compared[1] is not active:
             self._compared = self.code, active
@@ -190,7 +195,8 @@ class TrackedState(State):
             # Even if the digests are equal, the sessions lack the results of the skipped commands.
             return
         self._since_equal = UnconfirmedRange()
-        self.other_state = self.dispute = None
+        self.other_state = None
+        self.dispute = None
         self.checksums.forget(self.changed_index, index)
         if not self.keeps_writes:
             self._drop_writes()
@@ -235,7 +241,8 @@ class TrackedState(State):
 
     def restored(self, snapshot: Snapshot) -> None:
         super().restored(snapshot)
-        active, additions = self._comparisons.code, self.extras.txraft_additions
+        active = self._comparisons.code
+        additions = self.extras.txraft_additions
         self.activations = [] if active is None else [active]
         self._drop_writes()
         self._since_equal = UnconfirmedRange()

@@ -29,7 +29,8 @@ from txraft.node.local_server import LocalServer
 from txraft.node.notices import NoticeKind, Notices
 from txraft.node.report_kinds import ReportKind
 
-OWN, RECEIVED = 0, 1
+OWN = 0
+RECEIVED = 1
 """The slots of a `ChecksumStore`."""
 
 _KIND = NoticeKind(ReportKind.CHECKSUMS, repeat_s=1.0, decode=decode)
@@ -66,12 +67,15 @@ class ReplayVerifier:
     def __init__(self, server: LocalServer, state: TrackedState) -> None:
         self.store: ChecksumStore | None = None
         self.is_enabled = state.checksums.is_kept and state.code is not None
-        self.is_rolling = self.is_starting = False
+        self.is_rolling = False
+        self.is_starting = False
         self.mismatch: Mismatch | None = None
         self.has_differed = False
         self.disputed: Checkpoints | None = None
         self.unproven = 0, 0
-        self._server, self._state, self._checksums = server, state, state.checksums
+        self._server = server
+        self._state = state
+        self._checksums = state.checksums
         self._notices = Notices(server, _KIND)
         self._wrong_origin: int | None = None
         self._agrees: dict[str, int] = {}
@@ -81,10 +85,12 @@ class ReplayVerifier:
     def start(self, raft: Raft) -> None:
         """Load the stored checksums, which the coming replay of the log must reproduce."""
         if self.is_enabled and self.store is not None:
-            self._own, self._received = decode(self.store.read(OWN)), decode(self.store.read(RECEIVED))
+            self._own = decode(self.store.read(OWN))
+            self._received = decode(self.store.read(RECEIVED))
             self._checksums.expect(self.expected(raft))
         if self._state.code is not None:
-            self.is_starting, self.unproven = True, (max(raft.applied_index, self._state.unchecked_index), _NO_END)
+            self.is_starting = True
+            self.unproven = (max(raft.applied_index, self._state.unchecked_index), _NO_END)
             self.record_verified(verifiable_index(self.expected(raft), raft.applied_index, self.unproven[0]))
 
     def stop(self) -> None:
@@ -97,7 +103,8 @@ class ReplayVerifier:
         """
         Return the checksums that a replay of this log must reproduce: this server's, and a peer's if they are newer.
         """
-        log, found = raft.log, list[Checkpoints]()
+        log = raft.log
+        found = list[Checkpoints]()
         for record in filter(None, (self._own, self._received)):
             if log.base_index <= record.index <= log.last_index and log.term(record.index) == record.term:
                 # A recovery keeps the log, but gives the cluster a new id.
@@ -140,7 +147,8 @@ class ReplayVerifier:
 
         :param is_random: whether each part in `TrackedState.other_state` also differs between two fresh interpreters.
         """
-        state, found = self._state, self.difference(raft)
+        state = self._state
+        found = self.difference(raft)
         if found is not None and found.is_of_state:
             return Verdict.RANDOM if is_random and not found.is_of_exceptions else Verdict.WRONG
         if state.dispute is not None and state.unconfirmed is Unconfirmed.DIGEST:
@@ -184,7 +192,8 @@ class ReplayVerifier:
             found=str(found),
         )
         self.has_differed = True
-        self.mismatch, self._wrong_origin = found, self._state.origin
+        self.mismatch = found
+        self._wrong_origin = self._state.origin
         if self._own is not None and self._own.has_calls:
             self.disputed = self._own
 
@@ -203,7 +212,9 @@ class ReplayVerifier:
 
     def settle(self) -> None:
         """Forget that a replay has differed. Call this once the state is repaired, or the operator is warned."""
-        self.mismatch = self.disputed = self._wrong_origin = None
+        self.mismatch = None
+        self.disputed = None
+        self._wrong_origin = None
 
     def applied(self, raft: Raft, run: EntryRun) -> None:
         """
@@ -220,7 +231,8 @@ class ReplayVerifier:
             self._write(run.term, raft.applied_index)
 
     def _compare(self) -> None:
-        state, found = self._state, self._checksums.compare()
+        state = self._state
+        found = self._checksums.compare()
         is_worse = found is not None and found.is_of_state and state.dispute is None
         # Other code is expected to have other outcomes.
         if found is not None and (state.is_equal or (is_worse and state.unconfirmed is Unconfirmed.DIGEST)):

@@ -32,13 +32,16 @@ class Backlog:
     """
 
     def __init__(self, server: LocalServer, state: State) -> None:
-        self.is_behind = self._has_caught_up = False
-        self._server, self._state = server, state
+        self.is_behind = False
+        self._has_caught_up = False
+        self._server = server
+        self._state = state
         self._limit_s = max(BEHIND_S, 3 * server.settings.max_election_timeout / 1000)
         self._origin = 0
         self._round = Lag()
         """The one target of the present round; empty without a leader."""
-        self._began_at, self._last_round_s = 0.0, math.inf
+        self._began_at = 0.0
+        self._last_round_s = math.inf
         self._lags: deque[tuple[float, int]] = deque(maxlen=FORECAST_S + 1)
         """During a replay, once a second: the time, and how many entries were still to be applied."""
 
@@ -72,7 +75,8 @@ class Backlog:
             # End the replay also if the rounds get no shorter. The server is then slow or overloaded, which is another
             # problem with other remedies.
             if not self.is_behind or round_s >= self._last_round_s:
-                server.is_replaying, self._has_caught_up = False, True
+                server.is_replaying = False
+                self._has_caught_up = True
             self._began_at = now
             self._last_round_s = round_s
             self._round.append(Target(known_commit_index(raft), now))

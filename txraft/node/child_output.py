@@ -27,7 +27,8 @@ class Capture:
     """Redirects `print`, Python's `logging` and Twisted's log of this whole process to `send`, for good."""
 
     def __init__(self, send: Callable[[bytes], None]) -> None:
-        self._send, self._count = send, 0
+        self._send = send
+        self._count = 0
         # If the old streams were freed, they would flush, and wait for a lock that a thread of the parent has held.
         self._old = sys.stdout, sys.stderr
         self._lines = [_Lines(1, self._pass), _Lines(2, self._pass)]
@@ -61,7 +62,8 @@ class Capture:
             logging.Handler().handleError(record)
 
     def _pass_event(self, event: LogEvent) -> None:
-        name, text = event.get("log_namespace", ""), formatEvent(event)
+        name = event.get("log_namespace", "")
+        text = formatEvent(event)
         traceback = event.get("traceback", "")
         if "log_failure" in event:
             traceback = event["log_failure"].getTraceback()
@@ -73,8 +75,10 @@ class _Lines(io.RawIOBase):
     """A child's stdout or stderr. It sends only whole lines, so that they don't mix with the server's output."""
 
     def __init__(self, descriptor: int, send: Callable[[str, str], None]) -> None:
-        self.name, self.rest = "stdout" if descriptor == 1 else "stderr", bytearray()
-        self._descriptor, self._send = descriptor, send
+        self.name = "stdout" if descriptor == 1 else "stderr"
+        self.rest = bytearray()
+        self._descriptor = descriptor
+        self._send = send
 
     def fileno(self) -> int:
         return self._descriptor
@@ -85,7 +89,8 @@ class _Lines(io.RawIOBase):
     def write(self, data: Any) -> int:
         *ends, rest = bytes(data).split(b"\n")
         for end in ends:
-            line, self.rest = self.rest + end, bytearray()
+            line = self.rest + end
+            self.rest = bytearray()
             self._send(self.name, line.decode(errors="backslashreplace"))
         self.rest += rest
         return len(data)

@@ -49,7 +49,10 @@ _REAP_S = 0.01
 _STREAMS = range(3)
 _LENGTH_BYTES = 4
 _HEAD_BYTES = 1 + _LENGTH_BYTES
-_ALIVE, _OUTPUT, _DONE, _FAILED = b".", b">", b"!", b"?"
+_ALIVE = b"."
+_OUTPUT = b">"
+_DONE = b"!"
+_FAILED = b"?"
 
 _running: set[int] = set()
 
@@ -260,7 +263,8 @@ class _Pipe:
     """The child's side of its pipe. A sign of life is one byte. Each other report has a kind, a length and data."""
 
     def __init__(self, parents_end: int, descriptor: int) -> None:
-        self._parents_end, self._descriptor = parents_end, descriptor
+        self._parents_end = parents_end
+        self._descriptor = descriptor
         self._writing = threading.Lock()
 
     def open(self) -> int:
@@ -341,7 +345,8 @@ class _Child:
         is_alive = False
         while True:
             if self._heard.startswith(_ALIVE):
-                self._heard, is_alive = self._heard.lstrip(_ALIVE), True
+                self._heard = self._heard.lstrip(_ALIVE)
+                is_alive = True
             if not self._heard.startswith(_OUTPUT):
                 return is_alive or bool(self._heard)
             stop = _HEAD_BYTES + int.from_bytes(self._heard[1:_HEAD_BYTES])
@@ -385,7 +390,9 @@ class _Child:
         try:
             pid, status = os.waitpid(self._pid, os.WNOHANG)
         except ChildProcessError:
-            pid, status = self._pid, 0  # Another part of the program has reaped it. Its report counts.
+            # Another part of the program has reaped it. Its report counts.
+            pid = self._pid
+            status = 0
         if pid == 0:
             self._reactor.callLater(_REAP_S, self._reap)
             return

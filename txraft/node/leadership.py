@@ -92,15 +92,19 @@ class Succession:
         self.preferred: list[Preference] = []
         self.has_work = False
         self.speed = SlowLeader(server, applier, self._candidates)
-        self._server, self._clock = server, server.clock
-        self._quarantined, self._transfer = quarantined, transfer
+        self._server = server
+        self._clock = server.clock
+        self._quarantined = quarantined
+        self._transfer = transfer
         self._backlog = Backlog(server, state)
         self._leader: Leader | None = None
         self._is_leaving = False
         self._takeovers: dict[str, tuple[float, float]] = {}
         """For each server that was asked to lead for its priority: when, and how long it has to wait the next time."""
         # In seconds of the clock.
-        self._look_at = self._had_space_at = self._ordered_until = 0.0
+        self._look_at = 0.0
+        self._had_space_at = 0.0
+        self._ordered_until = 0.0
         self._ready_since: dict[str, float] = {}
 
     def start(self, raft: Raft) -> None:
@@ -130,12 +134,15 @@ class Succession:
 
     def update(self, raft: Raft) -> None:
         """Measure this server's speed, and begin the planned transfer once the earlier entries are committed."""
-        now, leader = self._clock.seconds(), raft.role if isinstance(raft.role, Leader) else None
+        now = self._clock.seconds()
+        leader = raft.role if isinstance(raft.role, Leader) else None
         if leader is not self._leader:
             self._leader = leader
             self._server.planned_transfer = None
             self._ready_since = {}
-            self._look_at, self._had_space_at, self._ordered_until = now, now, now
+            self._look_at = now
+            self._had_space_at = now
+            self._ordered_until = now
         for_speed = self.speed.update(raft, leader, now)
         self._server.planned_transfer = planned = self._server.planned_transfer or for_speed
         if leader is not None and planned is not None:
@@ -144,7 +151,8 @@ class Succession:
 
     def leave(self) -> Deferred[None]:
         """Prepare a stop: report this server as unready to lead, and transfer its leadership. Never fails."""
-        self._is_leaving, raft = True, self._server.live
+        self._is_leaving = True
+        raft = self._server.live
         if raft is None or self._server.phase is not Phase.RUNNING:
             return succeed(None)
         self._tell(raft, self._clock.seconds())
@@ -197,7 +205,8 @@ class Succession:
 
         :raises errors.ChangeRefused: it would. This is `ChangeUnderWay` if the cause usually ends by itself.
         """
-        raft, extension = leader.raft, self._server.extension
+        raft = leader.raft
+        extension = self._server.extension
         if server_id == raft.server_id or not raft.membership.is_voter(server_id):
             return
         # Only a server that is able to lead can get the leadership back.
@@ -207,7 +216,8 @@ class Succession:
         if able and server_id in self._quarantined():
             raise errors.ChangeRefused(f"{problem} it is quarantined. Repair it with `raftctl rebuild` first")
         # A server that has yet to report its code is missing from the preferences, but may be fit to lead.
-        codes, best = extension.codes(raft), self._best([server_id, *able])
+        codes = extension.codes(raft)
+        best = self._best([server_id, *able])
         if server_id in best or (codes and server_id not in codes):
             return
         if why := extension.why_not_preferred(raft, server_id):
@@ -274,7 +284,8 @@ class Succession:
 
     def _ready(self, leader: Leader) -> list[str]:
         """Return the other voters that could lead now, the best first."""
-        quarantined, is_down = self._quarantined(), self._server.is_down
+        quarantined = self._quarantined()
+        is_down = self._server.is_down
         return [each for each in leader.successors() if each not in quarantined and not is_down(leader, each)]
 
     def _best(self, able: list[str]) -> list[str]:
@@ -296,7 +307,8 @@ class Succession:
         return [each for each in self._best([raft.server_id, *self._ready(leader)]) if each != raft.server_id]
 
     def _look(self, leader: Leader, now: float) -> None:
-        raft, ready = leader.raft, self._ready(leader)
+        raft = leader.raft
+        ready = self._ready(leader)
         self._ready_since = {server_id: self._ready_since.get(server_id, now) for server_id in ready}
         successors = self._best(ready)
         leader.reconfiguration.prefer_successors(successors)
@@ -343,7 +355,8 @@ class Succession:
             if now >= self._ready_since[server_id] + wait_s:
                 # Wait longer next time. If this server leads again soon, the other server has failed to take over or to
                 # stay the leader.
-                self._takeovers[server_id], self._ready_since[server_id] = (now, min(2 * wait_s, REST_S)), now
+                self._takeovers[server_id] = (now, min(2 * wait_s, REST_S))
+                self._ready_since[server_id] = now
                 why = f"that server has leader_priority={peer.priority}, and this one {own}"
                 return PlannedTransfer(server_id, why, now)
         return None

@@ -23,7 +23,10 @@ class Links:
     """Tells the transport which peers the core needs, and tells the core which data directories these peers have."""
 
     def __init__(self, raft: Raft, transport: ITransport, listed: Sequence[str], met: Callable[[Raft], None]) -> None:
-        self._raft, self._transport, self._listed, self._met = raft, transport, listed, met
+        self._raft = raft
+        self._transport = transport
+        self._listed = listed
+        self._met = met
         self._peers: tuple[Contact, ...] | None = None
 
     def contacts(self) -> tuple[Contact, ...]:
@@ -62,7 +65,8 @@ def _knows_the_members(raft: Raft) -> bool:
 
 def contacts_key(raft: Raft) -> tuple[object, ...]:
     """Return the values that `Links.contacts` depends on. Comparing them in each flush is quicker than calling it."""
-    index, role = raft.memberships.current_index, raft.role
+    index = raft.memberships.current_index
+    role = raft.role
     progress_count = len(role.progress) if isinstance(role, Leader) else 0
     named = named_servers(raft) if role.leader_id is None else ()
     is_committed = raft.commit_index >= index
@@ -84,11 +88,13 @@ def contacts(raft: Raft) -> tuple[Contact, ...]:
     - while this server looks for the leader, the servers that its peers have named;
     - at a leader, removed servers that have yet to learn of their removal.
     """
-    now, before = raft.membership, raft.memberships.at(raft.memberships.current_index - 1)
+    now = raft.membership
+    before = raft.memberships.at(raft.memberships.current_index - 1)
     server_ids = {*now.members, raft.leader_id or raft.server_id, *named_servers(raft)}
     if raft.commit_index < raft.memberships.current_index:
         server_ids |= {*before.members}
-    is_leading, removal_notices = isinstance(raft.role, Leader), {}
+    is_leading = isinstance(raft.role, Leader)
+    removal_notices = {}
     if isinstance(raft.role, Leader):
         server_ids |= raft.role.progress.keys()
         removal_notices = raft.role.reconfiguration.removal_notices

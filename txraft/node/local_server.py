@@ -139,12 +139,17 @@ class LocalServer:
         wake: Callable[[], None],
         stop_answering: Callable[[Refusal], None],
     ) -> None:
-        self.settings, self.transport, self.clock = settings, transport, clock
-        self._flush, self.fail_with, self.wake = flush, fail_with, wake
+        self.settings = settings
+        self.transport = transport
+        self.clock = clock
+        self._flush = flush
+        self.fail_with = fail_with
+        self.wake = wake
         self._stop_answering = stop_answering
         self.lease_clock = unstoppable_clock(clock)
         self.identity = Identity("", settings.server_id, 0)
-        self.extension, self._tick_s = Extension(), settings.tick_s
+        self.extension = Extension()
+        self._tick_s = settings.tick_s
         self.addresses = Addresses()
         self.raft: Raft | None = None
         self.live: Raft | None = None
@@ -161,7 +166,10 @@ class LocalServer:
         self.is_recovering = False
         self.planned_transfer: PlannedTransfer | None = None
         self.found_level = Level.V0_1
-        self.was_busy_at = self.stalled_at = self.peers_busy_until = self._slow_began = -inf
+        self.was_busy_at = -inf
+        self.stalled_at = -inf
+        self.peers_busy_until = -inf
+        self._slow_began = -inf
         self.query_s = 0.0
         self._time_holds: dict[object, bool] = {}
 
@@ -323,13 +331,16 @@ class LocalServer:
 
     def after_commands(self, raft: Raft, began: float) -> None:
         """Tell the core how long this server was busy applying entries since `began`. See `txraft.core.liveness`."""
-        now, tick_s = self.clock.seconds(), self._tick_s
+        now = self.clock.seconds()
+        tick_s = self._tick_s
         ticks = int((now - began) / tick_s)
         if ticks >= TICKS_PER_HEARTBEAT // 2:
             raft.was_busy(ticks)
-            self.was_busy_at, until = now, now + raft.liveness.grace_ticks(ticks) * tick_s
+            self.was_busy_at = now
+            until = now + raft.liveness.grace_ticks(ticks) * tick_s
             if until > self.peers_busy_until:
-                self._slow_began, self.peers_busy_until = began, until
+                self._slow_began = began
+                self.peers_busy_until = until
             if now - began >= STALL_S:
                 self.stalled_at = now
 
@@ -340,7 +351,8 @@ class LocalServer:
         Requests outlast one slow command. So this time stands still until the leader has applied that command, too,
         and has had an election timeout to answer.
         """
-        role, now = raft.role, self.clock.seconds()
+        role = raft.role
+        now = self.clock.seconds()
         if now >= self.peers_busy_until:
             return now
         if not isinstance(role, Leader) and not (isinstance(role, Follower) and raft.liveness.excuses(role.silence)):

@@ -131,7 +131,8 @@ class Node(Service):
     _term_and_leader: tuple[object, ...] = ()
     _contacts_key: tuple[object, ...] = ()
     _has_chores = True
-    _is_beginning_write = _is_written = False
+    _is_beginning_write = False
+    _is_written = False
     _apply_index = 0
     _diversion: Diversion | None = None
     _closed: Deferred[None] | None = None
@@ -166,14 +167,17 @@ class Node(Service):
         self._core_settings = settings.for_core()
         self._store = log_store = with_defaults(log_store, LogStoreDefaults())
         self._transport = transport = with_defaults(transport, TransportDefaults())
-        self._clock, self._rng, self._wall_ms = clock, rng, wall_ms
+        self._clock = clock
+        self._rng = rng
+        self._wall_ms = wall_ms
         self._server = server = LocalServer(
             settings, transport, clock, self._flush, self.fail_with, self._wake, self._stop_answering
         )
         self._ticker = Ticker(clock, settings.tick_s, self._tick, self._make_up_tick)
         self.on_report: Callable[[str, bytes], None] = lambda sender, payload: None
         self.meters = Meters(clock.seconds, getattr(log_store, "sync_times", None))
-        self._proposals, self._reads = Proposals(self.meters), Reads(self.meters)
+        self._proposals = Proposals(self.meters)
+        self._reads = Reads(self.meters)
         self._forwarder = Forwarder(server, self._proposals, self._reads, self.reserve, rng)
         self.pace = Pace(server, self._proposals, self._reads, self._forwarder.outbox)
         self._changes = PendingChanges(transport.link_status)
@@ -213,7 +217,9 @@ class Node(Service):
 
     def _make_keepers(self, forker: IForker | None) -> None:
         """Create the components that apply entries, and that manage versions, snapshots and the leadership."""
-        server, state, store = self._server, self._state, self._store
+        server = self._server
+        state = self._state
+        store = self._store
         self.upgrades = upgrades = Upgrades(server, self.machine)
         self.keyed = KeyedCommands(server, self.sessions.idempotency, upgrades, self.submit_in_session)
         self.snapshots = snapshots = SnapshotKeeper(server, state, store, forker, self.snapshot_replaced_log)
@@ -236,7 +242,8 @@ class Node(Service):
 
     def _wire(self) -> None:
         """Set the callbacks from each component to those created after it. No component sets another one's callback."""
-        receiver, extension = self.snapshots.receiver, self._extension
+        receiver = self.snapshots.receiver
+        extension = self._extension
         self._state.extras.answer_for(self._proposals.is_awaited)
         self._reads.finish = self.slow_queries.finish
         self._forwarder.is_too_early = self.keyed.is_too_early
@@ -280,9 +287,11 @@ class Node(Service):
         """Return the core while this server may act, which is from the start until it closes or fails; else None."""
         return self._server.live
 
-    arm_flush, on_failure = _internal(LocalServer.arm_flush), _internal(LocalServer.on_failure)
+    arm_flush = _internal(LocalServer.arm_flush)
+    on_failure = _internal(LocalServer.on_failure)
     leadership = _internal(LocalServer.leadership)
-    not_leader, forward_deadline = _internal(LocalServer.not_leader), _internal(LocalServer.forward_deadline)
+    not_leader = _internal(LocalServer.not_leader)
+    forward_deadline = _internal(LocalServer.forward_deadline)
 
     # -- proposals
 
@@ -894,7 +903,9 @@ class Node(Service):
     def _advance(self, raft: Raft) -> Ready:
         """Give the core the pending proposals and reads, send the core's messages, and return its other output."""
         self._handle_changes(raft)
-        proposals, reads, forwarder = self._proposals, self._reads, self._forwarder
+        proposals = self._proposals
+        reads = self._reads
+        forwarder = self._forwarder
         if self._has_chores or not self.upgrades.is_settled or raft.memberships.current.next_voters:
             self.upgrades.propose(raft)
         if self._has_chores and (proposals or forwarder.outbox):
@@ -937,7 +948,8 @@ class Node(Service):
 
     def _write(self, raft: Raft, persist: Persist) -> bool:
         """Begin a disk write, and return whether it is durable already. If it isn't, `_written` goes on later."""
-        self._is_beginning_write, self._is_written = True, False
+        self._is_beginning_write = True
+        self._is_written = False
         written = self._store.write(persist.hard_state, persist.runs, persist.commit_index)
         written.addCallbacks(self._written, self._not_written)
         is_busy = isinstance(raft.role, Leader) and raft.log.last_index - raft.commit_index > FEW_ENTRIES
@@ -970,7 +982,8 @@ class Node(Service):
         """Apply entries and answer reads for at most `apply_slice_ms`. Go on in the next turn if there are more."""
         if self.snapshots.taker.holds_state or self._extension.holds_state():
             return
-        seconds, reads = self._clock.seconds, self._reads
+        seconds = self._clock.seconds
+        reads = self._reads
         began = seconds()
         deadline = began + self.settings.apply_slice_ms / 1000
         if raft.applied_index < self._apply_index and not (reads.confirmed and reads.holds_state):
@@ -1012,14 +1025,17 @@ class Node(Service):
             self._links.update()
             self._log_lines.update(raft)
         if (raft.term, raft.role.leader_id) != self._term_and_leader:
-            self._term_and_leader, self._has_chores = (raft.term, raft.leader_id), True
+            self._term_and_leader = (raft.term, raft.leader_id)
+            self._has_chores = True
             self._peer_disks.record_leader()
             self.meters.count_term(raft.term, raft.role.name == "candidate", raft.leader_id is not None)
             self._log_lines.update(raft)
 
     def _on_role_change(self, raft: Raft) -> None:
         """End the requests of a leadership that was lost."""
-        before, self._role, self._has_chores = self._role, raft.role, True
+        before = self._role
+        self._role = raft.role
+        self._has_chores = True
         self._extension.on_role_change(raft)
         if isinstance(before, Leader):
             self._peer_disks.record_followers(before)

@@ -49,7 +49,9 @@ class Notices(Generic[_T]):
 
     def __init__(self, server: LocalServer, kind: NoticeKind[_T]) -> None:
         self.heard: dict[str, tuple[float, _T]] = {}
-        self._server, self._clock, self._kind = server, server.clock, kind
+        self._server = server
+        self._clock = server.clock
+        self._kind = kind
         self._told: tuple[float, object] = -math.inf, None
 
     def receive(self, sender: str, payload: bytes) -> bool:
@@ -74,7 +76,8 @@ class Notices(Generic[_T]):
 
     def fresh(self) -> dict[str, _T]:
         """Return the notices that are still valid, by sender."""
-        oldest, found = self._clock.seconds() - FRESH_S, {}
+        oldest = self._clock.seconds() - FRESH_S
+        found = {}
         for sender, (at, notice) in [*self.heard.items()]:
             if at > oldest:
                 found[sender] = notice
@@ -103,7 +106,8 @@ class Notices(Generic[_T]):
 
 def peers_with(server: LocalServer, level: Level) -> list[str]:
     """Return the other members whose release is known to support `level`; none if this server isn't running."""
-    raft, known = server.live, server.transport.identities()
+    raft = server.live
+    known = server.transport.identities()
     if raft is None:
         return []
     members = raft.membership.members

@@ -64,7 +64,9 @@ class _Peer:
             known_s = self.shortest_s
         else:
             return min(known_s, took_s)
-        self.period_began, self.shortest_s, self.longer = now, math.inf, []
+        self.period_began = now
+        self.shortest_s = math.inf
+        self.longer = []
         return known_s
 
 
@@ -72,7 +74,8 @@ class RoundTrips:
     """Measures the round trip to each member whose release supports pings, and answers their pings."""
 
     def __init__(self, server: LocalServer) -> None:
-        self._server, self._clock = server, server.clock
+        self._server = server
+        self._clock = server.clock
         self._peers: dict[str, _Peer] = {}
         self._look_at = -math.inf
 
@@ -106,8 +109,10 @@ class RoundTrips:
                 broadcast(self._server, _PING + _TIME.pack(now), [server_id])
 
     def _ping(self, raft: Raft, server_id: str, now: float) -> None:
-        peer, mark = self._peers[server_id], _TIME.pack(now)
-        peer.sent, peer.ping_at = (mark, now, _work(raft)), now + LOST_S
+        peer = self._peers[server_id]
+        mark = _TIME.pack(now)
+        peer.sent = (mark, now, _work(raft))
+        peer.ping_at = now + LOST_S
         broadcast(self._server, _PING + mark, [server_id])
 
     def receive(self, sender: str, payload: bytes) -> bool:
@@ -126,24 +131,29 @@ class RoundTrips:
         A busy host may read the ping well after the command's end. So the margin grows with the harm of a wrong answer:
         it is a tick, or about a fifth of the command's time.
         """
-        server, now = self._server, self._clock.seconds()
+        server = self._server
+        now = self._clock.seconds()
         return now <= server.was_busy_at + max(server.settings.tick_s, (server.peers_busy_until - now) / 8)
 
     def _answered(self, server_id: str, mark: bytes) -> None:
-        raft, peer, now = self._server.live, self._peers.get(server_id), self._clock.seconds()
+        raft = self._server.live
+        peer = self._peers.get(server_id)
+        now = self._clock.seconds()
         if raft is None or peer is None or len(mark) != _TIME.size:
             return
         if peer.sent is None or peer.sent[0] != mark:
             if 0 < (took_us := 1e6 * (now - _TIME.unpack(mark)[0])) < raft.liveness.to(server_id):
                 raft.liveness.measured(server_id, round(took_us))
             return
-        (_, sent_at, work), known = peer.sent, raft.liveness.round_trips_us
+        (_, sent_at, work) = peer.sent
+        known = raft.liveness.round_trips_us
         if self._server.was_busy_at > sent_at:
             return
         before_s = known.get(server_id, math.inf) / 1e6
         round_trip_s = peer.estimate(before_s, now - sent_at, work is not None and work == _work(raft), now)
         raft.liveness.measured(server_id, round(round_trip_s * 1e6))
-        peer.sent, peer.ping_at = None, now + PING_S
+        peer.sent = None
+        peer.ping_at = now + PING_S
         if peer.longer or _is_much_longer(before_s, round_trip_s):
             self._ping(raft, server_id, now)
 
@@ -160,7 +170,8 @@ def _work(raft: Raft) -> object:
 
     A follower can't see the reads that its leader answers by a lease.
     """
-    role, last_index = raft.role, raft.log.last_index
+    role = raft.role
+    last_index = raft.log.last_index
     if isinstance(role, Leader):
         up = [each for server_id, each in role.progress.items() if not role.is_silent(server_id)]
         is_idle = raft.applied_index == last_index and all(each.silence.applied_index == last_index for each in up)

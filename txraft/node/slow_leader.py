@@ -73,13 +73,17 @@ class SlowLeader:
         self.wants_probe = False
         self.last_transfer: PlannedTransfer | None = None
         self.rests_until = -math.inf
-        self._server, self._applier, self._candidates = server, applier, candidates
+        self._server = server
+        self._applier = applier
+        self._candidates = candidates
         self._period_ends = 0.0
         self._leader: Leader | None = None
         self._probe: _Probe | None = None
         self._writes = _Writes()
         self._longest_write_ticks = 0
-        self._slow_disk_periods = self._slow_machine_periods = self._unchanged_periods = 0
+        self._slow_disk_periods = 0
+        self._slow_machine_periods = 0
+        self._unchanged_periods = 0
 
     @property
     def is_probing(self) -> bool:
@@ -97,7 +101,8 @@ class SlowLeader:
 
         :param is_current: whether this server applies the same commands as the leader at about the same time.
         """
-        server, self.wants_probe = self._server, self._probe is None
+        server = self._server
+        self.wants_probe = self._probe is None
         self._longest_write_ticks = max(self._longest_write_ticks, raft.write_age_ticks or 0)
         if server.peers_busy_until > server.clock.seconds() + server.settings.max_election_timeout / 1000:
             # The followers may still be applying the same slow command. If they are much quicker, they elect another
@@ -115,17 +120,21 @@ class SlowLeader:
 
     def count_anew(self) -> None:
         """Reset the count of consecutive periods in which this leader was slower than its followers."""
-        self._slow_disk_periods = self._slow_machine_periods = 0
+        self._slow_disk_periods = 0
+        self._slow_machine_periods = 0
 
     def rest(self, raft: Raft, transfer: PlannedTransfer) -> None:
         """Keep this server from being chosen to lead for `REST_S`, after it has begun a transfer because it is slow."""
-        self.last_transfer, self.rests_until = transfer, transfer.decided_at + REST_S
+        self.last_transfer = transfer
+        self.rests_until = transfer.decided_at + REST_S
         raft.report_apply_time(0)
 
     def update(self, raft: Raft, leader: Leader | None, now: float) -> PlannedTransfer | None:
         """Measure this server's speed. After each period, return a leadership transfer if it is too slow to lead."""
         if leader is not self._leader:
-            self._leader, self._probe, self._writes = leader, None, _Writes()
+            self._leader = leader
+            self._probe = None
+            self._writes = _Writes()
             self.count_anew()
         if leader is not None:
             self._follow_probe(leader, now)
@@ -137,12 +146,14 @@ class SlowLeader:
         return for_machine or for_disk
 
     def _follow_probe(self, leader: Leader, now: float) -> None:
-        log, probe = leader.raft.log, self._probe
+        log = leader.raft.log
+        probe = self._probe
         if probe is not None and probe.committed_at is None and leader.raft.commit_index >= probe.index:
             probe.committed_at = now
             probe.quick = tuple(peer for peer, each in leader.progress.items() if each.match_index >= probe.index)
         if probe is not None and log.durable_index >= probe.index:
-            writes, self._probe = self._writes, None
+            writes = self._writes
+            self._probe = None
             writes.count += 1
             writes.own_s += now - probe.appended_at
             writes.quorum_s += (now if probe.committed_at is None else probe.committed_at) - probe.appended_at
@@ -150,7 +161,8 @@ class SlowLeader:
 
     def _judge_disk(self, leader: Leader, now: float) -> PlannedTransfer | None:
         writes, self._writes = self._writes, _Writes()
-        own_s, quorum_s = writes.own_s / writes.count, writes.quorum_s / writes.count
+        own_s = writes.own_s / writes.count
+        quorum_s = writes.quorum_s / writes.count
         is_slow = own_s >= FACTOR * quorum_s and own_s - quorum_s >= NOTABLE_S
         self._slow_disk_periods = self._slow_disk_periods + 1 if is_slow else 0
         if self._slow_disk_periods < SLOW_PERIODS:
@@ -179,7 +191,8 @@ class SlowLeader:
 
     def _rest_while_slow(self, command_s: float, now: float) -> None:
         """Keep this server from being chosen to lead for longer, if it is still about as slow as when it gave way."""
-        write_s, self._longest_write_ticks = self._longest_write_ticks * self._server.settings.tick_s, 0
+        write_s = self._longest_write_ticks * self._server.settings.tick_s
+        self._longest_write_ticks = 0
         last = self.last_transfer
         if last is None or now >= self.rests_until:
             return

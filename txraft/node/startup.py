@@ -21,7 +21,8 @@ def without_unfinished_bootstrap(recovered: Recovered) -> Recovered:
     Releases before 0.3 stored a name and entry 1 at the first start, before any other server had answered. If the disk
     has nothing else, the server counts as empty. The next entry 1 replaces the one on disk.
     """
-    stored, runs = recovered.identity.cluster_id, recovered.runs
+    stored = recovered.identity.cluster_id
+    runs = recovered.runs
     if recovered.snapshot is not None or (
         runs and (runs[-1].last_index > 1 or runs[0].kind != EntryKind.CONFIGURATION)
     ):

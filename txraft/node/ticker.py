@@ -39,8 +39,12 @@ class Ticker:
     def __init__(
         self, clock: IReactorTime, tick_s: float, tick: Callable[[], None], make_up: Callable[[float], None]
     ) -> None:
-        self._clock, self._tick_s, self._tick, self._make_up = clock, tick_s, tick, make_up
-        self.skipped = self.rest_ticks = 0
+        self._clock = clock
+        self._tick_s = tick_s
+        self._tick = tick
+        self._make_up = make_up
+        self.skipped = 0
+        self.rest_ticks = 0
         self._timer: IDelayedCall | None = None
         self._activity: object = None
         self._role_and_members: object = None
@@ -51,13 +55,15 @@ class Ticker:
         self._skip(0)
 
     def stop(self) -> None:
-        self.skipped = self.rest_ticks = 0
+        self.skipped = 0
+        self.rest_ticks = 0
         if self._timer is not None and self._timer.active():
             self._timer.cancel()
 
     def _skip(self, ticks: int) -> None:
         self.stop()
-        self.skipped, wait_s = ticks, self._due + ticks * self._tick_s - self._clock.seconds()
+        self.skipped = ticks
+        wait_s = self._due + ticks * self._tick_s - self._clock.seconds()
         self._timer = self._clock.callLater(max(0.0, wait_s), self._fire)
 
     def _fire(self) -> None:
@@ -78,7 +84,8 @@ class Ticker:
         """Give the core the ticks that this idle server has slept through. Call this before the core gets an input."""
         while self.skipped and self._due <= self._clock.seconds():
             self._make_up(self._due)
-            self._due, self.skipped = self._due + self._tick_s, self.skipped - 1
+            self._due = self._due + self._tick_s
+            self.skipped = self.skipped - 1
 
     def sleep_if_idle(self, raft: Raft, is_idle: Callable[[Raft], bool]) -> None:
         """
@@ -131,7 +138,9 @@ def _activity(raft: Raft) -> object:
 
 def _quiet_ticks(raft: Raft) -> int:
     """Return how many ticks this server can sleep through, since without an input the core would only count them."""
-    role, last_index, settings = raft.role, raft.log.last_index, raft.settings
+    role = raft.role
+    last_index = raft.log.last_index
+    settings = raft.settings
     if raft.write_age_ticks is not None or raft.applied_index < last_index:
         return 0
     if isinstance(role, Follower) and role.leader_id is not None:

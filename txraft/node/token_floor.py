@@ -55,7 +55,8 @@ class TokenFloor:
 
         Call this before each flush of a leader.
         """
-        raft, server = leader.raft, self._server
+        raft = leader.raft
+        server = self._server
         # A server that refuses clients answers no queries. It may wait for an operator, whose login needs a read.
         raft.hold_reads(not server.refuses_clients)
         if not (server.may_append_own_entries and raft.is_restored and raft.has_applied_own_term):

@@ -69,7 +69,8 @@ class Upgrades:
 
     def found(self, level: Level) -> None:
         """Record that the cluster already uses the features of release `level`, as its state shows."""
-        self._server.found_level, self.is_settled = max(self._server.found_level, level), False
+        self._server.found_level = max(self._server.found_level, level)
+        self.is_settled = False
 
     def all_know(self, level: Level) -> bool:
         """
@@ -131,7 +132,9 @@ class Upgrades:
 
         Once the log has had a lease, every server keeps out the releases that don't support leases.
         """
-        server, leader, wanted_ms = self._server, raft.role, raft.settings.read_lease_ms
+        server = self._server
+        leader = raft.role
+        wanted_ms = raft.settings.read_lease_ms
         is_due = isinstance(leader, Leader) and wanted_ms != raft.membership.read_lease_ms
         # A leader that can't serve may soon give way, and may be the one with the outdated raft.conf.
         if is_due and server.may_lead and server.may_append_own_entries and self.all_know(Level.V0_8):
@@ -167,7 +170,8 @@ class Upgrades:
     def _may_change_version(self, leader: Leader) -> bool:
         raft = leader.raft
         if leader is not self._leader:
-            self._leader, self._earlier_index = leader, raft.log.last_index if raft.log.has_commands() else 0
+            self._leader = leader
+            self._earlier_index = raft.log.last_index if raft.log.has_commands() else 0
         if self._machine.version_in_force:
             # A recovered server doesn't wait for the empty servers that it adds. So the new version is active before
             # the entry with its token floor.
@@ -223,7 +227,8 @@ class Upgrades:
         """Return the members whose state machine still has the active version, or whose version is unknown."""
         if self._machine is None or self._server.raft is None:
             return []
-        active, machines = self._active_versions(), self._machines(self._server.raft)
+        active = self._active_versions()
+        machines = self._machines(self._server.raft)
         return [server_id for server_id, found in machines.items() if not found or _versions_in(found) == active]
 
     def _machines(self, raft: Raft) -> dict[str, str]:

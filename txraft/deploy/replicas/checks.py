@@ -98,7 +98,8 @@ class Checks:
         is_busy = self._own.digesting or self._own.confirming or self._quarantine.rebuild_index
         if is_busy or raft.server_id not in current.check.members:
             return
-        known, own = current.reports.get(raft.server_id), self._own.report
+        known = current.reports.get(raft.server_id)
+        own = self._own.report
         if own is not None and not own.problem and 0 < self._state.unequal_index <= own.index:
             # An entry after the check has shown that this code wasn't the active one.
             own = None
@@ -174,7 +175,8 @@ class Checks:
         """
         if not findings.suspicions or not isinstance(raft.role, Leader) or not self._server.may_append_own_entries:
             return {}
-        members, confirmed = directories_of(raft), [raft.server_id, *self._own.verified_replicas(raft)]
+        members = directories_of(raft)
+        confirmed = [raft.server_id, *self._own.verified_replicas(raft)]
         outliers = findings.outliers(members) if self._timed.has_standby(raft) else ()
         return {server_id: members[server_id] for server_id in outliers if server_id in confirmed}
 

@@ -149,7 +149,8 @@ class Replicas:
         if now < self._due_at or not raft.is_restored:
             return
         self._due_at = now + POLL_S
-        findings, leader = self._findings, raft.role if isinstance(raft.role, Leader) else None
+        findings = self._findings
+        leader = raft.role if isinstance(raft.role, Leader) else None
         if findings is None and self.digester.machine is None and self._table.code is None:
             return
         self.quarantine.update(raft)
@@ -169,7 +170,8 @@ class Replicas:
 
     def quarantined(self) -> list[str]:
         """Return the members that must not answer clients, because their state has diverged from the others'."""
-        raft, findings = self._server.raft, self._findings
+        raft = self._server.raft
+        findings = self._findings
         if raft is None or findings is None or not findings.alarms:
             return []
         alarms = findings.alarms_of(directories_of(raft))
@@ -180,7 +182,8 @@ class Replicas:
         Return the preferred leaders while a diverged replica waits for a snapshot: the servers whose state is known to
         be right. None: no preference.
         """
-        raft, findings = self._server.raft, self._findings
+        raft = self._server.raft
+        findings = self._findings
         if raft is None or findings is None or not isinstance(leader := raft.role, Leader):
             return None
         rebuilds = rebuilds_in(findings).items()
@@ -272,7 +275,8 @@ class Replicas:
         return self._propose(encode(entry), forward=False)
 
     def _rebuild_entry(self, raft: Raft, server_id: str, keep: bool, force: bool) -> Rebuild:
-        members, findings = directories_of(raft), self._findings
+        members = directories_of(raft)
+        findings = self._findings
         if server_id not in members:
             raise CheckRefused(f"{server_id} is not a member of this cluster; the members are {', '.join(members)}")
         if self._state.unconfirmed_index:
@@ -314,14 +318,18 @@ class Replicas:
 
     def status(self) -> ComparisonStatus:
         """Return whether the replicas' states were found equal, and which differ. Also works on a stopped server."""
-        raft, findings, status = self._server.raft, self._findings, self._last_result()
+        raft = self._server.raft
+        findings = self._findings
+        status = self._last_result()
         return status if raft is None or findings is None else with_outliers(status, findings, directories_of(raft))
 
     def _last_result(self) -> ComparisonStatus:
-        raft, findings = self._server.raft, self._findings
+        raft = self._server.raft
+        findings = self._findings
         if raft is None:
             return ComparisonStatus(why_unchecked="this server is not running")
-        why, pause_s = self.checks.why_not(raft, findings), self.checks.pause_s(findings)
+        why = self.checks.why_not(raft, findings)
+        pause_s = self.checks.pause_s(findings)
         only_asked = (
             _ONLY_ASKED if self.digester.machine is None and not (self.timed.is_on and pause_s is not None) else ""
         )
@@ -336,7 +344,8 @@ class Replicas:
 
     def reasons(self) -> Iterator[Reason]:
         """Yield a message for operators if a disk error delays a rebuild, or if snapshots can't be compared."""
-        raft, findings = self._server.raft, self._findings
+        raft = self._server.raft
+        findings = self._findings
         if raft is not None and findings is not None and self.timed.is_on:
             yield from self.timed.reasons(findings, bool(self.checks.awaited(raft, findings)))
         yield from self.quarantine.reasons()

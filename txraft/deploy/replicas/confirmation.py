@@ -61,7 +61,9 @@ def is_worth_a_digest(raft: Raft, findings: Findings) -> bool:
     Hashing is costly, so a server that replays its log compares only with the newest hash, and with the last hash
     before each code change. That may be the last chance for a match, since later commands may call `uuid4()`.
     """
-    index, has_digest, is_last = findings.current.at.index, bool(findings.current.compared), True
+    index = findings.current.at.index
+    has_digest = bool(findings.current.compared)
+    is_last = True
     for _, entry in unapplied(raft):
         if isinstance(entry, Activate) and has_digest:
             return True

@@ -130,7 +130,8 @@ class Digester:
         for number, (name, data) in enumerate(parts):
             shown = name[:_MAX_NAME_CHARACTERS] if number < MAX_PARTS else "other parts"
             hashes.setdefault(shown, hashlib.blake2b(digest_size=16)).update(hashlib.blake2b(data).digest())
-        digests, additions = {name: each.digest() for name, each in hashes.items()}, self._state.extras.txraft_additions
+        digests = {name: each.digest() for name, each in hashes.items()}
+        additions = self._state.extras.txraft_additions
         exact = self._state.run(self._state.extras.exact_digest, progress) if is_exact else b""
         is_partial = additions is not None and additions.fills_fields
         return Digest(digests, int((self.cpu_s() - began) * 1000), is_partial, exact)
@@ -141,7 +142,8 @@ class Digester:
 
         Unless `is_exact`, ignore the order of the bytes, since a set has another one in each process.
         """
-        hashed, counts = hashlib.blake2b(), Counter[int]()
+        hashed = hashlib.blake2b()
+        counts = Counter[int]()
         for chunk in chunks_of(self._state.machine):
             progress(1 + len(chunk) * INLINE_VALUES // INLINE_BYTES)
             (hashed if is_exact else counts).update(chunk)

@@ -191,7 +191,9 @@ class OwnDigest:
         """Discard this server's state hash, and kill the child process if one is still computing it."""
         if self.digesting is not None:
             self.digesting.cancel()
-        self.digesting = self.report = self.confirming = None
+        self.digesting = None
+        self.report = None
+        self.confirming = None
 
     def forget_confirmation(self) -> None:
         """Discard the result of the last comparison with the peers' states, so that only a new comparison counts."""
@@ -217,7 +219,9 @@ class OwnDigest:
         Decide whether this server's state is right, once trusted peers have put their state hashes into the log. Then
         resume applying entries, which was paused for this comparison.
         """
-        findings, own, begun = self._table.last, self.report, self.confirming
+        findings = self._table.last
+        own = self.report
+        begun = self.confirming
         if begun is None or own is None or findings is None:
             return
         # A leader doesn't wait. It holds commands back while it is unconfirmed, and so also the reports that it would

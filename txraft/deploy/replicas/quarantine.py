@@ -65,7 +65,8 @@ class Quarantine:
 
     @property
     def _own_alarm(self) -> Alarm | None:
-        findings, identity = self._findings, self._server.identity
+        findings = self._findings
+        identity = self._server.identity
         alarm = findings.alarms.get(identity.server_id) if findings is not None else None
         return alarm if alarm is not None and alarm.is_about(identity.incarnation) else None
 
@@ -103,7 +104,8 @@ class Quarantine:
 
     def refusal(self, raft: Raft) -> Quarantined:
         """Return the error for clients of a diverged server. It names the leader, unless that has diverged, too."""
-        findings, leader = self._findings, self._server.not_leader(raft)
+        findings = self._findings
+        leader = self._server.not_leader(raft)
         alarm = findings.alarms.get(leader.leader_id or "") if findings is not None else None
         if alarm is not None and alarm.is_quarantined:
             return Quarantined(None)

@@ -65,8 +65,12 @@ class Rebuilder:
         forker: IForker | None,
     ) -> None:
         self.problem = ""
-        self._server, self._clock, self._state = server, server.clock, state
-        self._store, self._keeper, self._forker = store, keeper, forker
+        self._server = server
+        self._clock = server.clock
+        self._state = state
+        self._store = store
+        self._keeper = keeper
+        self._forker = forker
         self._saved: tuple[int, int] | None = None
         """The origin of the state that was saved last, and the rebuild that it was saved for."""
         self._saving = DeferredLock()
@@ -96,7 +100,8 @@ class Rebuilder:
             aside = await archive.set_aside(name, offer.meta.last_index)
             # Just after a start there is nothing more to save: the old snapshots have the whole state.
             if raft.is_restored and raft.applied_index:
-                settings, describe = self._server.settings, self._keeper.describe
+                settings = self._server.settings
+                describe = self._keeper.describe
                 self.taker = SnapshotTaker(self._state, aside, describe, self._clock, self._forker, settings)
                 await self.taker.take().addBoth(self._released)
         except StorageError as error:
@@ -105,7 +110,8 @@ class Rebuilder:
         except Exception as error:
             # Go on. That the state can't be saved may be the very fault that the rebuild is to repair.
             _log.warn("only the old snapshots are kept, since the state can't be saved: {why}", why=error)
-        self._saved, self.problem = key, ""
+        self._saved = key
+        self.problem = ""
         _log.info("the old state is kept in {name} in the snapshot directory", name=name)
 
     def _released(self, outcome: Any) -> Any:
@@ -114,7 +120,8 @@ class Rebuilder:
         return outcome
 
     def _wait(self, error: BaseException) -> None:
-        self.problem, self._retry_at = str(error), self._clock.seconds() + RETRY_S
+        self.problem = str(error)
+        self._retry_at = self._clock.seconds() + RETRY_S
         _log.error("the rebuild of this server has to wait: {why}", why=self.problem)
 
     def advance(self, raft: Raft, index: int, is_needed: Callable[[], bool]) -> None:
@@ -131,7 +138,8 @@ class Rebuilder:
             Deferred.fromCoroutine(self._restore(newest, is_needed)).addBoth(self._ended)
 
     def _ended(self, failure: Failure | None) -> None:
-        self._is_restoring, self.problem = False, ""
+        self._is_restoring = False
+        self.problem = ""
         if failure is not None and isinstance(failure.value, StorageError):
             self._wait(failure.value)
         elif failure is not None:
@@ -145,7 +153,8 @@ class Rebuilder:
             # The check drops the snapshot if the disk has damaged it. Then the leader sends it again.
             await self._store.check(snapshot)
             raise
-        raft, index = self._server.live, snapshot.meta.last_index
+        raft = self._server.live
+        index = snapshot.meta.last_index
         # A newer snapshot may have come meanwhile.
         if raft is not None and index > self._state.origin and index >= raft.log.base_index and is_needed():
             raft.rewind(index)
@@ -185,7 +194,10 @@ class RebuildSender:
     """
 
     def __init__(self, server: LocalServer, store: ISnapshotStore, keeper: SnapshotKeeper) -> None:
-        self._store, self._keeper, self._transport, self._clock = store, keeper, server.transport, server.clock
+        self._store = store
+        self._keeper = keeper
+        self._transport = server.transport
+        self._clock = server.clock
         self._sending: dict[str, _Sending] = {}
         self._next_at: dict[str, float] = {}
         self._problems: dict[str, str] = {}
@@ -208,7 +220,8 @@ class RebuildSender:
                 self._begin(leader, server_id, index)
 
     def _begin(self, leader: Leader, server_id: str, index: int) -> None:
-        snapshots, newest = self._keeper, next(iter(self._store.kept()), None)
+        snapshots = self._keeper
+        newest = next(iter(self._store.kept()), None)
         if newest is not None and newest.meta.last_index >= index:
             sending = self._sending[server_id] = _Sending(leader, server_id, newest)
             leader.snapshots.hold(server_id, newest.meta.last_index)

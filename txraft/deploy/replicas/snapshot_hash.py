@@ -65,8 +65,12 @@ class SnapshotHasher:
     """
 
     def __init__(self, delay_s: float, sleep: Callable[[float], None], cpu_s: Callable[[], float]) -> None:
-        self._delay_s, self._sleep, self._cpu_s = delay_s, sleep, cpu_s
-        self._began_s, self._size, self._sums = 0.0, 0, [0] * _SUMS
+        self._delay_s = delay_s
+        self._sleep = sleep
+        self._cpu_s = cpu_s
+        self._began_s = 0.0
+        self._size = 0
+        self._sums = [0] * _SUMS
         self._heads: list[bytes] = []
         self._tail = b""
         self._exact = hashlib.sha256()
@@ -99,7 +103,8 @@ class SnapshotHasher:
             problem = "its snapshots are pickled or compressed"
         elif _names_this_process(b" ".join([*self._heads[:1], self._tail])):
             problem = "its snapshots have the name of its host, or a process id"
-        value, cost_s = msgspec.msgpack.encode([self._size, *self._sums]), self._cpu_s() - self._began_s
+        value = msgspec.msgpack.encode([self._size, *self._sums])
+        cost_s = self._cpu_s() - self._began_s
         return msgspec.msgpack.encode(SnapshotHash(value, self._exact.digest()[:16], problem, int(cost_s * 1000)))
 
 

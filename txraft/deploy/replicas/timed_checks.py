@@ -91,13 +91,20 @@ class TimedChecks:
         self.sleep: Callable[[float], None] = time.sleep
         self.has_standby: Callable[[Raft], bool] = lambda raft: False
         self.is_found = False
-        self._server, self._clock, self._state = server, server.clock, state
-        self._snapshots, self._digester, self._is_rolling = snapshots, digester, is_rolling
+        self._server = server
+        self._clock = server.clock
+        self._state = state
+        self._snapshots = snapshots
+        self._digester = digester
+        self._is_rolling = is_rolling
         self._replayed = 0, 0
         """The term and the index of the last entry that the log had at the start."""
-        self._checked_index, self._checked_at = 0, -math.inf
+        self._checked_index = 0
+        self._checked_at = -math.inf
         self._due_at = math.inf
-        self._has_failed = self._is_owed = self._was_empty = False
+        self._has_failed = False
+        self._is_owed = False
+        self._was_empty = False
         self._is_stopping = False
 
     @property
@@ -119,7 +126,8 @@ class TimedChecks:
         Record where the log ends at the start, and whether the newest snapshot is a timed one. Call this before the log
         is replayed or compacted.
         """
-        log, index = raft.log, self._snapshots.newest_index
+        log = raft.log
+        index = self._snapshots.newest_index
         self._replayed = log.term(log.last_index) or 0, log.last_index
         self.is_found = ends_timed_snapshot(_check_entry(raft, index))
         if self.is_found:
@@ -152,7 +160,8 @@ class TimedChecks:
         :param is_stale: whether a command, a restart or a new member calls for a check.
         :param pause_s: the time between two checks that their cost demands. None: they are turned off.
         """
-        now, changed_index = self._clock.seconds(), self._state.changed_index
+        now = self._clock.seconds()
+        changed_index = self._state.changed_index
         if self._is_owed and not self._obstacle(raft):
             self._take(raft, 0.0)
         is_changed = changed_index > self._checked_index
@@ -199,7 +208,9 @@ class TimedChecks:
         """
         if not self._is_new(raft, round_.at.index) or any(_is_timed(entry) for _, entry in unapplied(raft)):
             return succeed(None)
-        self._checked_index, self._checked_at, self._due_at = round_.at.index, self._clock.seconds(), math.inf
+        self._checked_index = round_.at.index
+        self._checked_at = self._clock.seconds()
+        self._due_at = math.inf
         if obstacle := self._obstacle(raft):
             self._is_owed = self._state.changed_index > self._snapshots.newest_index
             return succeed({"problem": obstacle})
@@ -232,7 +243,8 @@ class TimedChecks:
         return ""
 
     def _take(self, raft: Raft, delay_s: float) -> Deferred[Fields]:
-        self._is_owed, cpu_s = False, self._digester.cpu_s
+        self._is_owed = False
+        cpu_s = self._digester.cpu_s
         began_s = cpu_s()
         taking = self._snapshots.take_timed(raft, SnapshotHasher(delay_s, self.sleep, cpu_s))
         taking.addCallback(self._note_if_empty, raft.applied_index)

@@ -14,7 +14,8 @@ from msgspec.structs import asdict
 from txraft.deploy.checksums import Mismatch
 from txraft.sessions.active_code import CodeId, Hashes
 
-CHECK, SNAPSHOT = "check", "snapshot"
+CHECK = "check"
+SNAPSHOT = "snapshot"
 
 
 class DeploymentStatus(Struct, frozen=True):

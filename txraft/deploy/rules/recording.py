@@ -106,7 +106,9 @@ def keys_to_record(facts: Facts) -> tuple[Hashes | None, bool]:
 
     A key is marked as ignored if it differs between the servers that must answer clients, from its first use on.
     """
-    active, own, codes = facts.active, facts.code.keys, _codes_to_serve(facts)
+    active = facts.active
+    own = facts.code.keys
+    codes = _codes_to_serve(facts)
     before = active.keys if active else None
     others = [each.keys for each in codes if each.keys is not None]
     are_all = len(others) == _peer_count(facts)

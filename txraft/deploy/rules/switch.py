@@ -170,7 +170,8 @@ def help_of(facts: Facts, changed_index: int) -> Help:
 
     `changed_index` is the last entry that has changed the leader's state.
     """
-    is_sharing, is_serving = next_step(facts) is Step.SHARE_STATE, facts.is_trusted
+    is_sharing = next_step(facts) is Step.SHARE_STATE
+    is_serving = facts.is_trusted
     others = facts.others if facts.leader_id == facts.server_id and (is_sharing or is_serving) else {}
     needy = {name: each for name, each in others.items() if is_sharing or each.wants == SNAPSHOT}
     # If the last server with the active code is stopping, the snapshot must have the last command.

@@ -42,7 +42,8 @@ Sources = dict[str, dict[str, str]]
 Identifies the code versions in an archive. `fingerprint` maps to the hashes of the dependencies in txraft 0.6's form,
 `fingerprint + SALTED` to those in the present form, and `fingerprint + KEYS` to those of a plugin's configuration.
 """
-SALTED, KEYS = " salted", " keys"
+SALTED = " salted"
+KEYS = " keys"
 
 _MANIFEST = "txraft.json"
 _NAME = re.compile(r"(\d{8,})-([0-9a-f]{16})\.zip")
@@ -186,11 +187,13 @@ class ArchiveFolder:
 
     def __init__(self, data_dir: str, syncs: Syncs) -> None:
         self.path = os.path.join(os.path.abspath(data_dir), FOLDER)
-        self._syncs, self._files = syncs, syncs.files
+        self._syncs = syncs
+        self._files = syncs.files
 
     def load(self) -> tuple[list[Archive], list[str]]:
         """Return the readable source archives, newest first, and an error message for each unreadable one."""
-        archives, problems = [], []
+        archives = []
+        problems = []
         for name, number, digest in self._names():
             path = os.path.join(self.path, name)
             try:

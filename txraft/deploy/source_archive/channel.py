@@ -109,7 +109,8 @@ def encode_runs(runs: Iterable[EntryRun]) -> Iterator[bytes]:
             size += sum(map(len, commands)) + _ENTRY_BYTES * len(commands)
             if size >= PIECE_BYTES:
                 yield msgspec.msgpack.encode(piece)
-                piece, size = [], 0
+                piece = []
+                size = 0
     if piece:
         yield msgspec.msgpack.encode(piece)
 

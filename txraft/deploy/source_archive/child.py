@@ -79,7 +79,9 @@ def join_parent() -> tuple[socket.socket, str, str]:
 
 class _Child:
     def __init__(self, connection: socket.socket, archive: str, scratch: str) -> None:
-        self._connection, self._archive, self._scratch = connection, archive, scratch
+        self._connection = connection
+        self._archive = archive
+        self._scratch = scratch
         self._data_dir = os.path.dirname(os.path.dirname(archive))
         self._doing = ""
         self._alive_at = 0.0
@@ -156,7 +158,8 @@ class _Child:
         plugin = plugin_of(resolve(manifest.machine), manifest.machine.attribute)
         precision, rounding, traps = manifest.decimals
         context = decimal.getcontext()
-        context.prec, context.rounding = precision, rounding
+        context.prec = precision
+        context.rounding = rounding
         context.traps.update({kind: kind.__name__ in traps for kind in context.traps})
         with for_machine():
             machine: IStateMachine = plugin.build(manifest.options)
@@ -172,7 +175,9 @@ class _Child:
     def _replay(self, machine: Any, request: ReplayRequest) -> None:
         if not request.is_control and (names := ", ".join(sorted({*self._lacked} - {*request.harmless}))):
             raise ChildFailed(f"the service or the program had set up {names}, but a child only calls `build`")
-        sessions, chunks, runs = self._pieces(), self._pieces(), self._runs(self._pieces())
+        sessions = self._pieces()
+        chunks = self._pieces()
+        runs = self._runs(self._pieces())
         state = replay(machine, request, sessions, chunks, runs, self._alive)
         if not request.is_control and (request.expected is None or request.expected.index < state.changed_index):
             self._require_old_modules()
@@ -239,7 +244,8 @@ class _Child:
             os.pwrite(self._position, bytes(8), 0)
 
     def _begin(self, doing: str) -> None:
-        self._doing, self._alive_at = doing, 0.0
+        self._doing = doing
+        self._alive_at = 0.0
         self._alive()
 
     def _alive(self) -> None:

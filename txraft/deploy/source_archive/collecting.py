@@ -43,7 +43,8 @@ def complete_codes(plugin: object, machine: IStateMachine, config: Config) -> No
 
     :raises CannotStart: the source files on the disk differ from the code that this process has imported.
     """
-    codes, data_dir = codes_of(plugin, machine), os.path.abspath(config.data_dir)
+    codes = codes_of(plugin, machine)
+    data_dir = os.path.abspath(config.data_dir)
     # A plugin without digests may never have expected a second import, so none happens until its code has changed.
     may_import = IComparedMachine.providedBy(machine)
     if codes and (why := _source_of(plugin, codes, config.machine_options, data_dir, may_import).stale):
@@ -89,7 +90,8 @@ def collect(plugin: Any, codes: list[Code], options: dict[str, str]) -> tuple[Ma
     source = _source_of(plugin, codes, options)
     reference = reference_to(wanted)
     modules = sorted((source.modules | source.other_modules).items()) if reference else []
-    home, context = codes[0].files[0], decimal.getcontext()
+    home = codes[0].files[0]
+    context = decimal.getcontext()
     forms = [form for code in codes for form in code.forms]
     keyed = keyed_code(plugin, codes, options)
     manifest = Manifest(

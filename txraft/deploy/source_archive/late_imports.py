@@ -143,7 +143,8 @@ def _is_unchanged(module: Module) -> bool:
 class _Loader(SourceFileLoader):
     def __init__(self, module: Module, finder: LateImports) -> None:
         super().__init__(module.name, module.path)
-        self._module, self._finder = module, finder
+        self._module = module
+        self._finder = finder
         place = os.path.dirname(module.path)
         importer = pkgutil.get_importer(os.path.dirname(place) if module.is_package else place)
         # The data files of a zipped package are in its archive.

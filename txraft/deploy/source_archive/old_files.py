@@ -32,8 +32,11 @@ class OldFiles(Overlay):
         give_up: Callable[[str], NoReturn],
     ) -> None:
         super().__init__(scratch)
-        self._layout, self._give_up, self._today = layout, give_up, os.getcwd()
-        self._is_known, self._old = file_manifest is not None, file_manifest or FileManifest()
+        self._layout = layout
+        self._give_up = give_up
+        self._today = os.getcwd()
+        self._is_known = file_manifest is not None
+        self._old = file_manifest or FileManifest()
         self._checked: dict[str, str] = {}
         self._is_suspended = False
         for path, mark in self._old.marks.items():
@@ -50,7 +53,8 @@ class OldFiles(Overlay):
         Make a path absolute. Resolve it against the working directory that the server had when it archived the code, if
         the archive has a record of the file there. Otherwise, use the current working directory.
         """
-        path, old = os.path.abspath(given), self._old
+        path = os.path.abspath(given)
+        old = self._old
         if old.directory not in ("", self._today) and not (os.path.isabs(given) and self._has(path)):
             former = os.path.normpath(os.path.join(old.directory, os.path.relpath(path, self._today)))
             return former if self._has(former) else path
@@ -65,7 +69,8 @@ class OldFiles(Overlay):
 
         Exit the process if the code reads a file whose old content is lost.
         """
-        found, mark = super().find(path, given, is_read), self._old.marks.get(path)
+        found = super().find(path, given, is_read)
+        mark = self._old.marks.get(path)
         if found not in (path, given) or self._is_suspended or mark == DIRECTORY:
             return found
         was_there = self.was_there(path, given)

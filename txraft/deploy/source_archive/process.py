@@ -50,7 +50,8 @@ class Process:
     """
 
     def __init__(self, reactor: Any, child: Child) -> None:
-        self._thread, self._child = WriterThread(reactor, "txraft-kept-source"), child
+        self._thread = WriterThread(reactor, "txraft-kept-source")
+        self._child = child
 
     def start(self, job: msgspec.Struct) -> Deferred[None]:
         """Start the child process, and send it `job`, the message that says which work to do."""
@@ -99,8 +100,11 @@ class Child:
         silence_s: float | None,
         program: str = f"{__package__}.child",
     ) -> None:
-        self._archive, self._search_path, self._silence_s = archive, search_path, silence_s
-        self._scratch, self._program = scratch, _PROGRAM.format(program)
+        self._archive = archive
+        self._search_path = search_path
+        self._silence_s = silence_s
+        self._scratch = scratch
+        self._program = _PROGRAM.format(program)
         self._socket: socket.socket | None = None
         self._child: subprocess.Popen[bytes] | None = None
         self._doing = "Python was starting"

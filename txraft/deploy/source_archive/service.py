@@ -66,7 +66,10 @@ class SourceArchive(MultiService):
         super().__init__()
         self.warnings: list[Reason] = []
         self.retire: Callable[[str], bool] = lambda path: False
-        self._reactor, self._data, self._sources, self._may_write = reactor, data, sources, may_write
+        self._reactor = reactor
+        self._data = data
+        self._sources = sources
+        self._may_write = may_write
         self._describe_call = describe_call
         self._folder = ArchiveFolder(config.data_dir, Syncs(FileSystem(), config.fsync))
         self._silence_s = config.snapshot_child_timeout / 1000
@@ -115,7 +118,8 @@ class SourceArchive(MultiService):
         return self._archives
 
     def _stored(self, found: list[Archive]) -> None:
-        self._archives, self._own = found, found[0]
+        self._archives = found
+        self._own = found[0]
 
     def _check(self) -> None:
         if self._data and not self._is_busy and self._may_write():
@@ -140,7 +144,8 @@ class SourceArchive(MultiService):
     def _checked(self, found: tuple[list[Archive], Archive | None]) -> None:
         if found[1] is not None and found[1] is not self._own:
             _log.info("the source archive of this code was missing, and is now in {path}", path=self._folder.path)
-        self._is_busy, (self._archives, self._own) = False, found
+        self._is_busy = False
+        (self._archives, self._own) = found
 
     def has(self, code: Activate) -> bool:
         """Return whether this server has a source archive with this version of the code."""

@@ -54,12 +54,17 @@ class Shadow:
     ) -> None:
         self.has_stand_ins = False
         self.borrowed: dict[str, str] = {}
-        self._modules, self._home = {each.name: each for each in modules}, modules[0].spec
-        self._absent, self._files, self._alive, self._give_up = frozenset(absent), files, alive, give_up
+        self._modules = {each.name: each for each in modules}
+        self._home = modules[0].spec
+        self._absent = frozenset(absent)
+        self._files = files
+        self._alive = alive
+        self._give_up = give_up
         self._is_suspended = False
         self._packages: dict[str, dict[str, None]] = {}
         for each in modules:
-            name, place = f"{each.name}." if each.is_package else each.name, each.path
+            name = f"{each.name}." if each.is_package else each.name
+            place = each.path
             while name := name.rpartition(".")[0]:
                 place = os.path.dirname(place)
                 self._packages.setdefault(name, {})[place] = None

@@ -15,7 +15,8 @@ class LogLines:
     """Logs changes of this server's role and membership, and peers' unsuitable timeouts, each only once."""
 
     def __init__(self, server: LocalServer, log: Logger) -> None:
-        self._server, self._log = server, log
+        self._server = server
+        self._log = log
         self._membership_index = -1
         self._leader: tuple[object, ...] = ()
         self._roles: set[str] = set()
@@ -30,9 +31,11 @@ class LogLines:
             self.check_timing(raft)
             if isinstance(raft.role, Leader) and raft.role.reconfiguration.failure:
                 self._log.warn("the members stay as they were: {why}", why=raft.role.reconfiguration.failure)
-        role, leader = raft.role.name, (raft.term, raft.role.leader_id)
+        role = raft.role.name
+        leader = (raft.term, raft.role.leader_id)
         if leader != self._leader:
-            self._leader, self._roles = leader, set()
+            self._leader = leader
+            self._roles = set()
         # Log each role once for a term and leader. A server that others refuse to elect campaigns several times a
         # second.
         if role not in self._roles:

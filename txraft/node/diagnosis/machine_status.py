@@ -6,7 +6,9 @@ from typing import NamedTuple
 
 import attrs
 
-EQUAL, DIFFERS, NOT_CHECKED = "equal", "differs", "not checked"
+EQUAL = "equal"
+DIFFERS = "differs"
+NOT_CHECKED = "not checked"
 
 
 @attrs.frozen(kw_only=True)

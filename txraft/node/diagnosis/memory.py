@@ -18,7 +18,10 @@ WARNING_PERCENT = 80
 LOOK_S = 2
 """How often the memory is checked. A check reads several files, and the monitor asks many times a second."""
 
-_SIZE, _RESIDENT, _DATA = 0, 1, 5  # Columns of /proc/self/statm.
+# Columns of /proc/self/statm.
+_SIZE = 0
+_RESIDENT = 1
+_DATA = 5
 
 
 def resident_bytes() -> int:

@@ -48,7 +48,8 @@ class ReplayWatch:
     _log = Logger()
 
     def __init__(self, directory: str, last_index: int, last_term: int = 0) -> None:
-        self.last_index, self.last_term = last_index, last_term
+        self.last_index = last_index
+        self.last_term = last_term
         self.marked_index = 0
         self._path = os.path.join(directory, FILE_NAME)
         self._descriptor: int | None = None

@@ -181,8 +181,11 @@ class Inspector:
 
     def inspect(self) -> tuple[NodeStatus, list[Reason]]:
         """Return the status, and each thing that blocks this server."""
-        server, storage, snapshots = self._server, self._store.status(), self._snapshots.status()
-        raft, server_id = server.raft, server.settings.server_id
+        server = self._server
+        storage = self._store.status()
+        snapshots = self._snapshots.status()
+        raft = server.raft
+        server_id = server.settings.server_id
         comparison = server.extension.comparison()
         reasons = self._reasons(storage, snapshots, comparison)
         if raft is None:
@@ -191,7 +194,8 @@ class Inspector:
             ), reasons
         is_stopped = server.phase in (Phase.DRAINING, Phase.CLOSED)
         leader = raft.role if isinstance(raft.role, Leader) and not is_stopped else None
-        machine, codes = self.machine(), server.extension.codes(raft)
+        machine = self.machine()
+        codes = server.extension.codes(raft)
         return NodeStatus(
             server_id=server_id,
             cluster_id=server.identity.cluster_id,
@@ -229,7 +233,8 @@ class Inspector:
         """Return the status without the texts that may contain users' data. See `Reason.private`."""
         status, reasons = self.inspect()
         blocking = [each for each in reasons if status.waiting_for and not _is_note(each)]
-        taking, unchecked = status.snapshots.taking, status.comparison.why_unchecked
+        taking = status.snapshots.taking
+        unchecked = status.comparison.why_unchecked
         taking = attrs.evolve(taking, failure=hide(taking.failure, self._snapshots.taker.private_failure))
         return attrs.evolve(
             status,
@@ -246,7 +251,8 @@ class Inspector:
 
     def client_addresses(self) -> tuple[str, tuple[str, ...], str]:
         """Return the cluster's id, the members' addresses for clients, and the leader's if another server leads."""
-        server, raft = self._server, self._server.raft
+        server = self._server
+        raft = self._server.raft
         if raft is None:
             return "", (), ""
         found = {
@@ -339,7 +345,8 @@ class Inspector:
 
         It changes with the leader, the members, the links, the disk and the results of `checks`.
         """
-        server, raft = self._server, self._server.live
+        server = self._server
+        raft = self._server.live
         if raft is None:
             return None
         links = [*map(server.transport.link_status, raft.membership.members)]
@@ -347,7 +354,8 @@ class Inspector:
         return server.phase, raft.term, raft.leader_id, raft.membership, links, troubles, self._checked()
 
     def _reasons(self, storage: StorageStatus, snapshots: SnapshotsStatus, compared: ComparisonStatus) -> list[Reason]:
-        server, raft = self._server, self._server.raft
+        server = self._server
+        raft = self._server.raft
         if server.failure is not None:
             code = reason_codes.LOG_DIFFERS if isinstance(server.failure, HistoryDiffers) else reason_codes.FAILED
             sentence = f"This server has failed: {server.failure}."
@@ -386,15 +394,21 @@ def _role(server: LocalServer, raft: Raft) -> str:
 
 
 def _member(server: LocalServer, raft: Raft, server_id: str, code: MemberCode) -> MemberStatus:
-    is_own, transport = server_id == raft.server_id, server.transport
+    is_own = server_id == raft.server_id
+    transport = server.transport
     served = server.addresses if is_own else transport.addresses(server_id)
     met = server.identity if is_own else transport.identities().get(server_id)
-    match_index, lag, silent_s = None, None, None
+    match_index = None
+    lag = None
+    silent_s = None
     if is_own:
-        match_index, lag, silent_s = raft.log.durable_index, 0, 0.0
+        match_index = raft.log.durable_index
+        lag = 0
+        silent_s = 0.0
     elif isinstance(raft.role, Leader):
         progress = raft.role.progress[server_id]
-        match_index, lag = progress.match_index, raft.log.last_index - progress.match_index
+        match_index = progress.match_index
+        lag = raft.log.last_index - progress.match_index
         silent_s = progress.silence.ticks * server.settings.tick_s
     return MemberStatus(
         server_id=server_id,
@@ -414,7 +428,8 @@ def _member(server: LocalServer, raft: Raft, server_id: str, code: MemberCode) -
 
 
 def _catching_up(raft: Raft, leader: Leader) -> list[CatchingUp]:
-    rounds, progress = raft.settings.catch_up_rounds, leader.progress
+    rounds = raft.settings.catch_up_rounds
+    progress = leader.progress
     return [
         CatchingUp(server_id, server.round, rounds, server.goal_index, progress[server_id].match_index)
         for server_id, server in sorted(leader.reconfiguration.catching_up.items())

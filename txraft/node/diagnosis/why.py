@@ -93,7 +93,9 @@ def overload(server: LocalServer, admission: RequestQueue, busy_share: float) ->
 
 def read_lease(server: LocalServer, raft: Raft, upgrades: Upgrades) -> Iterator[Reason]:
     """Say why this server's `read_lease` has less effect than an operator expects. The cluster is still healthy."""
-    own_ms, active_ms, sentence = raft.settings.read_lease_ms, raft.membership.read_lease_ms, ""
+    own_ms = raft.settings.read_lease_ms
+    active_ms = raft.membership.read_lease_ms
+    sentence = ""
     needed_ms = server.settings.heartbeat_rate + math.ceil(raft.liveness.to_quorum(raft.membership) / 1000)
     if own_ms and upgrades.active_level < Level.V0_8 and (behind := upgrades.behind(Level.V0_8)):
         sentence = f"read_lease stays off until all members are up and run txraft 0.8 or later: {', '.join(behind)}."
@@ -191,7 +193,8 @@ def _not_a_member(server: LocalServer, raft: Raft, transport: ITransport) -> str
     if raft.leader_id is not None and not (raft.is_outside or server.is_removed):
         return f"This server is new. It becomes a member when it has caught up with {raft.leader_id}."
     if raft.membership.members:
-        index, unless = raft.memberships.current_index, "" if server.is_removed else ", unless this server is new"
+        index = raft.memberships.current_index
+        unless = "" if server.is_removed else ", unless this server is new"
         return f"Entry {index} has removed this server from the cluster{unless}. Stop it, or add it again."
     if raft.may_have_lost_log:
         return "This server belongs to a cluster, but its log is empty. It has no vote until a leader has reached it."
@@ -275,7 +278,8 @@ def _answers(raft: Raft) -> tuple[dict[str, bool], dict[str, Refusal]]:
 
     If a voter has yet to answer in this election, and refused its vote in the last one, that refusal is returned.
     """
-    now, before = raft.role, raft.last_election
+    now = raft.role
+    before = raft.last_election
     if isinstance(before, Candidate) and vote_result(raft.membership, before.votes) is VoteResult.WON:
         before = None  # This server has led since. Those answers explain nothing.
     votes: dict[str, bool] = dict(before.votes) if before is not None else {}

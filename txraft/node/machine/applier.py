@@ -65,7 +65,9 @@ class Applier:
 
     def take_measurements(self) -> tuple[int, float]:
         """Return how many commands were applied since the last call, and how many seconds they took."""
-        measured, self.command_count, self._busy_s = (self.command_count, self._busy_s), 0, 0.0
+        measured = (self.command_count, self._busy_s)
+        self.command_count = 0
+        self._busy_s = 0.0
         return measured
 
     def apply_until(self, raft: Raft, index: int, deadline: float, diversion: Diversion | None = None) -> None:

@@ -61,7 +61,9 @@ class State:
     def __init__(self, machine: IStateMachine, sessions: SessionTable | None = None) -> None:
         self.machine = machine
         self.sessions = SessionTable() if sessions is None else sessions
-        self.elapsed_ms = self.origin = self.changed_index = 0
+        self.elapsed_ms = 0
+        self.origin = 0
+        self.changed_index = 0
         self.failure: MachineError | None = None
         self._comparisons = self.sessions.comparisons
         # With asyncio, each task of a program may have another precision of `Decimal`, and any task may lead to a call.
@@ -76,7 +78,9 @@ class State:
 
     def restored(self, snapshot: Snapshot) -> None:
         """Record the index and the time of a snapshot, after the machine and the sessions were restored from it."""
-        self.elapsed_ms, self.origin, self.changed_index = snapshot.meta.elapsed_ms, snapshot.meta.last_index, 0
+        self.elapsed_ms = snapshot.meta.elapsed_ms
+        self.origin = snapshot.meta.last_index
+        self.changed_index = 0
 
     @property
     def next_timer_ms(self) -> int | None:
@@ -334,7 +338,8 @@ class Restoring:
         self.is_empty = True
         self.restore: Callable[[Sequence[bytes]], None] | None = None
         self._machine: Any = state.machine
-        self._state, self._has_state = state, has_state
+        self._state = state
+        self._has_state = has_state
         self.sessions = SessionTable()
         self._snapshot = snapshot
         self._prepared: Any = None

@@ -55,7 +55,9 @@ def _may_append_command(raft: Raft, leader: Leader) -> bool:
 
 
 def _needs_entry(raft: Raft, state: State) -> bool:
-    log, last_ms, due_ms = raft.log, raft.log.last_elapsed_ms, state.next_timer_ms
+    log = raft.log
+    last_ms = raft.log.last_elapsed_ms
+    due_ms = state.next_timer_ms
     if state.is_due_by_day(log.last_time_ms):
         due_ms = last_ms
     elif state.is_due_by_day(raft.time_ms):

@@ -70,7 +70,8 @@ def known_cluster_id(identity: Identity, raft: Raft, transport: ITransport) -> s
 
     :param identity: what was known before.
     """
-    known, newest = identity.cluster_id, raft.membership.cluster_id
+    known = identity.cluster_id
+    newest = raft.membership.cluster_id
     if ids.has_epoch(known):
         # A recovery may have been interrupted after its entry, and before it stored the id.
         return newest if newest != known and ids.recoveries(newest) > ids.recoveries(known) else known
@@ -146,8 +147,11 @@ class ClusterIdentity:
 
     def __init__(self, server: LocalServer, raft: Raft, stored: Identity, store: ILogStore) -> None:
         """:raises StorageError: the log has lost all its entries."""
-        self._server, self._raft, self._store = server, raft, store
-        self._transport, self._clock = server.transport, server.clock
+        self._server = server
+        self._raft = raft
+        self._store = store
+        self._transport = server.transport
+        self._clock = server.clock
         self._stored_id = stored.cluster_id
         self._list_digest = bootstrap_list_digest(server.settings)
         self.others = sorted({*server.settings.bootstrap} - {stored.server_id}) if self._list_digest else []
@@ -226,7 +230,8 @@ class ClusterIdentity:
         if not self._server.is_waiting(raft):
             raft.expect_cluster(False)
             return
-        us, peers = self._server.identity, self._transport.identities()
+        us = self._server.identity
+        peers = self._transport.identities()
         answers = self._answers(peers)
         raft.expect_cluster(_Answer.REFUSES not in answers.values())
         ready = [us, *(peers[server_id] for server_id in answers if answers[server_id] is _Answer.READY)]
@@ -256,7 +261,8 @@ class ClusterIdentity:
             if peer.cluster_id not in ("", ours)
         }
         for server_id in self.others:
-            link, peer = self._transport.link_status(server_id), peers.get(server_id)
+            link = self._transport.link_status(server_id)
+            peer = peers.get(server_id)
             if link.startswith(REFUSED):
                 answers[server_id] = _Answer.REFUSES
             elif peer is None or link != "connected":

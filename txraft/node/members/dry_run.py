@@ -47,12 +47,14 @@ class ChangePlan:
 
 def plan_change(leader: Leader, change: Change) -> ChangePlan:
     """Dry run: return what `leader` would do with `change` now. Nothing is changed."""
-    membership, why = leader.raft.membership, ""
+    membership = leader.raft.membership
+    why = ""
     before = constitution(membership.voters, membership.learners)
     try:
         step = leader.reconfiguration.first_step(change)
     except ChangeRefused as error:
-        step, why = None, str(error)
+        step = None
+        why = str(error)
     after = before if step is None else constitution(step.wanted_voters, step.wanted_learners)
     wanted = {server_id: server_id for server_id in (*change.voters, *change.learners)} | dict(change.addresses)
     unproven = {
@@ -66,7 +68,8 @@ def plan_change(leader: Leader, change: Change) -> ChangePlan:
 
 def already_so(membership: Membership, change: Change) -> list[str]:
     """Return a sentence for each part of `change` that would change nothing."""
-    voters, learners = {*membership.wanted_voters}, {*membership.wanted_learners}
+    voters = {*membership.wanted_voters}
+    learners = {*membership.wanted_learners}
     return [
         *(f"{server_id} is already a voter." for server_id in change.voters if server_id in voters),
         *(f"{server_id} is already a learner." for server_id in change.learners if server_id in learners),

@@ -64,15 +64,20 @@ class Joining:
     def __init__(
         self, server: LocalServer, store: Any, wall_ms: Callable[[], int], change: Callable[[Change], Deferred[Any]]
     ) -> None:
-        self._server, self._store, self._wall_ms, self._change = server, store, wall_ms, change
-        self._settings, self._clock = server.settings, server.clock
+        self._server = server
+        self._store = store
+        self._wall_ms = wall_ms
+        self._change = change
+        self._settings = server.settings
+        self._clock = server.clock
         self._exchanges: Any = getattr(server.transport, "exchanges", None)
         self._pending: set[tuple[str, type]] = set()
         self.has_work = False
         # As an applicant.
         self._mark = Mark(is_asking=False)
         self._answers: dict[str, Answer] = {}
-        self._asked_at = self._unhindered_at = -inf
+        self._asked_at = -inf
+        self._unhindered_at = -inf
         self._obstacle = ""
         # As a leader. The keys are pairs of a server's id and its data directory.
         self._applicants: dict[tuple[str, int], Applicant] = {}
@@ -86,7 +91,8 @@ class Joining:
             if self._settings.auto_join:
                 _log.warn("auto_join has no effect with a program's own transport or log store; use `raftctl add`")
             return
-        self._exchanges.answer, self._unhindered_at = self._answer, self._clock.seconds()
+        self._exchanges.answer = self._answer
+        self._unhindered_at = self._clock.seconds()
         if self._store.join_mark:
             self._mark = msgspec.json.decode(self._store.join_mark, type=Mark)
         elif self._settings.auto_join and not self._server.identity.cluster_id and raft.log.last_index == 0:
@@ -139,7 +145,8 @@ class Joining:
             asked.addCallback(answered).addErrback(self._server.on_failure)
 
     def _answer(self, sender: str, payload: bytes) -> bytes:
-        raft, said = self._server.live, _decode(payload)
+        raft = self._server.live
+        said = _decode(payload)
         if raft is not None and isinstance(said, Request) and said.incarnation > 0:
             return msgspec.json.encode(self._answer_request(raft, sender, said))
         if raft is not None and isinstance(said, Probe) and self._is_asking:
@@ -163,7 +170,8 @@ class Joining:
         return rules.choose_cluster(rules.cluster_digest(self._server.identity.cluster_id), self._answers)
 
     def _request(self, raft: Raft) -> Request:
-        name, machine = self._settings.cluster_name, self._server.identity.machine
+        name = self._settings.cluster_name
+        machine = self._server.identity.machine
         return Request(raft.incarnation, name, machine, self._choose()[0], self._mark.replaces, self._mark.added_index)
 
     def _ask(self, raft: Raft) -> None:
@@ -184,7 +192,8 @@ class Joining:
     def _update_obstacle(self, raft: Raft, is_initial_member: bool) -> None:
         obstacle = "" if is_initial_member or raft.hears_leader() else self._choose()[1]
         if not obstacle:
-            self._obstacle, self._unhindered_at = "", self._asked_at
+            self._obstacle = ""
+            self._unhindered_at = self._asked_at
         elif obstacle != self._obstacle and self._asked_at >= self._unhindered_at + USUAL_OBSTACLE_S:
             self._obstacle = obstacle
             _log.warn("this server can't join a cluster: {obstacle}", obstacle=obstacle)
@@ -211,7 +220,9 @@ class Joining:
         return membership
 
     def _answer_request(self, raft: Raft, sender: str, request: Request) -> Answer:
-        us, leader_id, key = self._server.identity, raft.leader_id, (sender, request.incarnation)
+        us = self._server.identity
+        leader_id = raft.leader_id
+        key = (sender, request.incarnation)
         leader = (leader_id, raft.membership.address(leader_id)) if leader_id else None
         answer = Answer(rules.cluster_digest(us.cluster_id), leader)
         if key in self._dismissed:
@@ -245,10 +256,13 @@ class Joining:
             if isinstance(said, Request) and (said.incarnation, said.cluster) == (asked.incarnation, asked.cluster):
                 if now - applicant.met_at > rules.MAX_GAP_S:
                     applicant.met_since = now
-                applicant.request, applicant.met_at, applicant.probe_failure = said, now, ""
+                applicant.request = said
+                applicant.met_at = now
+                applicant.probe_failure = ""
             else:
                 why = (isinstance(said, Answer) and said.obstacle) or "another server answers there"
-                applicant.met_at, applicant.probe_failure = -inf, f"the leader doesn't reach it at {server_id}: {why}"
+                applicant.met_at = -inf
+                applicant.probe_failure = f"the leader doesn't reach it at {server_id}: {why}"
 
     def _silent_s(self, raft: Raft) -> dict[str, float]:
         return {name: each.silence.ticks * self._settings.tick_s for name, each in raft.leader().progress.items()}

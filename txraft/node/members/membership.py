@@ -114,7 +114,8 @@ class PendingChanges:
         return self._wait(outcome, if_stopped=lambda why, _: OutcomeUnknown(index, why))
 
     def _why_given_up(self, leader: Leader) -> str:
-        failure, server_id = leader.reconfiguration.failure, leader.reconfiguration.given_up
+        failure = leader.reconfiguration.failure
+        server_id = leader.reconfiguration.given_up
         if failure is None:
             return "another change was made in its place"
         if not server_id:
@@ -188,7 +189,8 @@ def refusal(error: core_change.ChangeRefused) -> ChangeRefused:
 
 
 def _why_not_taken_over(leader: Leader, server_id: str) -> str:
-    raft, progress = leader.raft, leader.progress.get(server_id)
+    raft = leader.raft
+    progress = leader.progress.get(server_id)
     sentence = f"{server_id} did not take over in time"
     if progress is None or leader.is_silent(server_id):
         return f"{sentence}: it does not answer"

@@ -127,10 +127,12 @@ class Outbox:
         :param applied_index: the leader appends these commands after this entry.
         """
         if leader_id is not None and (leader_id, term) != (self.leader_id, self.term) and not self._sent:
-            self.leader_id, self.term = leader_id, term
+            self.leader_id = leader_id
+            self.term = term
             self._begin_stream()
         if term > self.term and self._sent and self._give_up_at == inf:
-            self._ask_at, self._give_up_at = now, now + self._retry_s
+            self._ask_at = now
+            self._give_up_at = now + self._retry_s
         messages = []
         if self._sent and now >= self._ask_at:
             # A message or its answer may be lost.
@@ -150,7 +152,9 @@ class Outbox:
         return messages
 
     def _begin_stream(self) -> None:
-        self._stream, self._last_id, self._open_at = self._new_stream(), 0, 0.0
+        self._stream = self._new_stream()
+        self._last_id = 0
+        self._open_at = 0.0
 
     def _message(self, id_: int, batch: Batch) -> Propose:
         return Propose(self.term, self._stream, id_, batch.runs)
@@ -183,7 +187,8 @@ class Outbox:
 
     def take_waiting(self) -> list[Batch]:
         """Take out all batches that weren't sent, in order."""
-        batches, self._waiting = list(self._waiting), deque()
+        batches = list(self._waiting)
+        self._waiting = deque()
         self.size -= sum(batch.size for batch in batches)
         return batches
 
@@ -193,7 +198,8 @@ class Outbox:
 
         A leader may have appended the sent ones, or may still do so.
         """
-        waiting, sent = [], []
+        waiting = []
+        sent = []
         if self._sent and now >= self._sent[0][1].deadline:
             sent = self._take_sent()
         while self._waiting and self._waiting[0].deadline <= now:
@@ -299,8 +305,13 @@ class Forwarder:
         self.has_news = False
         self._retry_s = settings.heartbeat_rpc_timeout / 1000
         self.outbox = Outbox(lambda: rng.getrandbits(64), self._retry_s, settings.max_append_bytes)
-        self._server, self._transport, self._clock = server, server.transport, server.clock
-        self._proposals, self._reads, self._reserve, self._rng = proposals, reads, reserve, rng
+        self._server = server
+        self._transport = server.transport
+        self._clock = server.clock
+        self._proposals = proposals
+        self._reads = reads
+        self._reserve = reserve
+        self._rng = rng
         self._inbox = Inbox(0)
         self.accepted: list[tuple[str, Propose, int]] = []
         """For each gathered `Propose`: its sender, the message, and how many gathered commands come before its own."""
@@ -371,7 +382,8 @@ class Forwarder:
         if self._proposals.gathered_count:
             self.accepted.clear()
             server = self._server
-            refusal, deadline = partial(server.not_leader, raft), server.forward_deadline()
+            refusal = partial(server.not_leader, raft)
+            deadline = server.forward_deadline()
             self.outbox.add(self._proposals.take_for_leader(refusal, deadline, server.settings.max_append_bytes))
 
     def expire(self, raft: Raft) -> None:
@@ -390,7 +402,9 @@ class Forwarder:
 
     def send_proposals(self, raft: Raft) -> None:
         """Send the commands in the outbox to the leader. If this server leads by now, append them."""
-        outbox, role, is_outside = self.outbox, raft.role, raft.is_outside
+        outbox = self.outbox
+        role = raft.role
+        is_outside = raft.is_outside
         leader_id = None if isinstance(role, Leader) else role.leader_id
         takes_requests = leader_id is not None and self._transport.takes_requests(leader_id)
         refused = outbox.take_waiting() if is_outside or (takes_requests is False and leader_id is not None) else ()
@@ -407,7 +421,9 @@ class Forwarder:
 
     def _settle(self, raft: Raft) -> list[Batch]:
         """Resolve the batches that a former leader hasn't answered. Return those whose outcome stays unknown."""
-        log, term, stop_index = raft.log, self.outbox.term, raft.applied_index + 1
+        log = raft.log
+        term = self.outbox.term
+        stop_index = raft.applied_index + 1
         if raft.is_outside:
             return self.outbox.settle(lambda batch: True)
         if (log.term(raft.applied_index) or 0) <= term:
@@ -417,7 +433,8 @@ class Forwarder:
         def may_be_committed(batch: Batch) -> bool:
             # If the log has any command of the batch, it has the first one. A match is no proof, since another client
             # may have sent the same bytes.
-            first_index, command = batch.after_index + 1, batch.runs[0][1][0]
+            first_index = batch.after_index + 1
+            command = batch.runs[0][1][0]
             return first_index < log.first_index or any(
                 run.term == term and command in run.commands for run in log.runs(first_index, stop_index)
             )
@@ -465,7 +482,8 @@ class Forwarder:
 
     def _on_propose(self, raft: Raft, sender: str, message: Propose) -> None:
         """Add a follower's forwarded commands to this leader's next batch, or tell the follower why not."""
-        server, inbox = self._server, self._inbox
+        server = self._server
+        inbox = self._inbox
         if message.term != inbox.term:
             return
         if not inbox.accept(sender, message):
@@ -501,7 +519,9 @@ class Forwarder:
     def _refuse(self, refusal: Refusal, sender: str, message: Propose) -> None:
         answer = Proposed(message.term, message.stream, message.id, ProposeOutcome.NOT_LEADING)
         if isinstance(refusal, Overloaded):
-            answer.outcome, answer.bound, answer.limit = ProposeOutcome.OVERLOADED, refusal.bound, refusal.limit
+            answer.outcome = ProposeOutcome.OVERLOADED
+            answer.bound = refusal.bound
+            answer.limit = refusal.limit
         self._inbox.answer(sender, answer)
         self._send(sender, answer)
 
@@ -521,7 +541,9 @@ class Forwarder:
 
     def request_reads(self, raft: Raft, is_new: bool) -> None:
         """Ask the leader for its read index, if `is_new` says that there are new reads, or if an answer may be lost."""
-        reads, leader_id, now = self._reads, raft.leader_id, self._clock.seconds()
+        reads = self._reads
+        leader_id = raft.leader_id
+        now = self._clock.seconds()
         reads.expire(self._expiry_time(raft), partial(self._server.not_leader, raft))
         if leader_id is None or not reads.are_asked:
             return
@@ -530,7 +552,8 @@ class Forwarder:
         if raft.is_outside or self._transport.takes_requests(leader_id) is False:
             reads.refuse_asked(self._server.not_leader(raft))
             return
-        self._reads_asked_of, self._ask_reads_at = (leader_id, raft.term), now + self._retry_s
+        self._reads_asked_of = (leader_id, raft.term)
+        self._ask_reads_at = now + self._retry_s
         self._read_stream = self._read_stream or self._rng.getrandbits(64)
         needs_round = reads.round_id > 0 and (raft.memberships.has_had_lease or raft.settings.read_lease_ms > 0)
         self._send(leader_id, ReadIndex(raft.term, self._read_stream, reads.last_id, needs_round))

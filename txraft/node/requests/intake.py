@@ -34,7 +34,8 @@ from txraft.node.requests.waiters import OnlyHere, PortWaiter, Waiter
 from txraft.node.snapshots.keeper import SnapshotKeeper
 from txraft.util.presence import Presence
 
-_CHECK, _COMMAND = EntryKind.CHECK, EntryKind.COMMAND
+_CHECK = EntryKind.CHECK
+_COMMAND = EntryKind.COMMAND
 
 
 @attrs.define(eq=False)
@@ -159,7 +160,9 @@ class Intake:
 
     def append_proposals(self, raft: Raft) -> None:
         """Append the gathered proposals to the log, if their batch is due, or pass them on to the leader."""
-        role, is_writing, outbox = raft.role, raft.write_age_ticks is not None, self._forwarder.outbox
+        role = raft.role
+        is_writing = raft.write_age_ticks is not None
+        outbox = self._forwarder.outbox
         if not isinstance(role, Leader):
             self._forwarder.set_aside(raft)
             self._forwarder.send_proposals(raft)
@@ -250,7 +253,8 @@ class Intake:
 
     def request_reads(self, raft: Raft) -> None:
         """Ask the core to confirm the leadership, once for all new reads. If another server leads, ask that server."""
-        reads, role = self._reads, raft.role
+        reads = self._reads
+        role = raft.role
         if not isinstance(role, Leader):
             reads.refuse_new(partial(self._server.not_leader, raft))
         is_new = reads.take_new(self._server.settings.forward_timeout / 1000) is not None

@@ -20,13 +20,15 @@ class Isolation:
     """
 
     def __init__(self) -> None:
-        self.ticks, self.is_cut_off = 0, False
+        self.ticks = 0
+        self.is_cut_off = False
         self.on_cut_off: Callable[[int], object] = lambda intervals: None
 
     def tick(self, raft: Raft) -> None:
         """Count the time without a leader. The caller may skip this while a leader is known and `ticks` is 0."""
         if raft.leader_id is not None:
-            self.ticks, self.is_cut_off = 0, False
+            self.ticks = 0
+            self.is_cut_off = False
         elif raft.liveness.counts(raft.liveness.to_quorum(raft.membership)):
             self.ticks += 1
             intervals, rest = divmod(self.ticks, round(TIMEOUTS * raft.settings.max_election_ticks))

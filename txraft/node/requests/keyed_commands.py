@@ -37,7 +37,10 @@ class KeyedCommands:
         self, server: LocalServer, table: KeyTable, upgrades: Upgrades, submit: Callable[[bytes, int, Waiter], None]
     ) -> None:
         """:param submit: see `RaftNode.submit_in_session`."""
-        self._server, self._table, self._upgrades, self._submit = server, table, upgrades, submit
+        self._server = server
+        self._table = table
+        self._upgrades = upgrades
+        self._submit = submit
 
     def submit(
         self, user: str, key: bytes, arguments: bytes, command: bytes, waiter: Waiter, values: bytes = b""

@@ -34,7 +34,9 @@ class SingleReads:
 
     def answer(self, raft: Raft, request: bytes, waiter: Waiter) -> bool:
         """Try to answer an accepted read at once by the leader's lease. Return False if it must wait for the flush."""
-        server, leader, meters = self._server, raft.role, self._meters
+        server = self._server
+        leader = raft.role
+        meters = self._meters
         if not isinstance(leader, Leader) or server.is_flush_armed or raft.applied_index < raft.commit_index:
             return False
         if not raft.is_restored or self._taker.holds_state or server.extension.holds_state():

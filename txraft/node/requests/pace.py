@@ -41,7 +41,10 @@ class Pace:
     """
 
     def __init__(self, server: LocalServer, proposals: Proposals, reads: Reads, outbox: Outbox) -> None:
-        self._server, self._proposals, self._reads, self._outbox = server, proposals, reads, outbox
+        self._server = server
+        self._proposals = proposals
+        self._reads = reads
+        self._outbox = outbox
         self.flushes_left = 0
         self.leader_wait_s = server.settings.forward_timeout / 1000
         self._commits_s = deque([0.0], SAMPLES)
@@ -63,7 +66,8 @@ class Pace:
         self.flushes_left -= 1
         confirmed = self._reads.confirmed
         newest = confirmed[-1][1] if confirmed else None
-        has_new_reads, self._last_confirmed = newest not in (None, self._last_confirmed), newest
+        has_new_reads = newest not in (None, self._last_confirmed)
+        self._last_confirmed = newest
         if raft.applied_index < before or len(confirmed) > has_new_reads:
             self._idle_since = inf
         if committed > before and (began := self._proposals.newest_committed(committed)) is not None:
@@ -81,7 +85,8 @@ class Pace:
 
     def backlog_s(self) -> float:
         """Return the age of the oldest request that is committed or confirmed, and only waits for the state machine."""
-        raft, confirmed = self._server.live, self._reads.confirmed
+        raft = self._server.live
+        confirmed = self._reads.confirmed
         began = self._proposals.oldest_committed(raft.commit_index if raft else 0)
         return max(0.0, self._server.clock.seconds() - min(began, confirmed[0][1].began if confirmed else inf))
 
@@ -96,7 +101,8 @@ class Pace:
 
     def are_commands_held(self) -> bool:
         """Return whether commands make no progress. Only their age tells a follower that its leader holds them."""
-        server, raft = self._server, self._server.live
+        server = self._server
+        raft = self._server.live
         if raft is None:
             return False
         if server.are_commands_held:

@@ -147,9 +147,12 @@ class _Appended(msgspec.Struct, eq=False):
 
         A callback may lead to `end`. So `next_index` and `waiters` are up to date before each callback.
         """
-        waiters, first_index = self.waiters, run.first_index
-        at, stop = self.next_index - first_index, len(results)
-        start, waited_s = at, self._meters.seconds() - self.began
+        waiters = self.waiters
+        first_index = run.first_index
+        at = self.next_index - first_index
+        stop = len(results)
+        start = at
+        waited_s = self._meters.seconds() - self.began
         while waiters and at < stop:
             waiter = waiters[0]
             if isinstance(waiter, Many):
@@ -235,7 +238,8 @@ class Proposals:
     def _begin(self, kind: EntryKind) -> None:
         if self._commands:
             self._before.append((self._kind, self._commands))
-        self._kind, self._commands = kind, []
+        self._kind = kind
+        self._commands = []
 
     def is_due(self, is_writing: bool) -> bool:
         """
@@ -260,8 +264,11 @@ class Proposals:
         Call `appended` next.
         """
         gathered = [*self._before, (self._kind, self._commands)] if self._commands else self._before
-        self._before, self._commands = [], []
-        self.gathered_count, self._turns, self._last_count = 0, 0, 1
+        self._before = []
+        self._commands = []
+        self.gathered_count = 0
+        self._turns = 0
+        self._last_count = 1
         return gathered
 
     def appended(self, first_index: int, term: int) -> None:
@@ -291,7 +298,8 @@ class Proposals:
         at = 0
         for waiter in waiters:
             part = [command for _, command in commands[at : at + _count(waiter)]]
-            kind, at = commands[at][0], at + len(part)
+            kind = commands[at][0]
+            at = at + len(part)
             size = sum(map(len, part)) + len(part) * ENTRY_OVERHEAD_BYTES
             # Several commands must be in one message, and the transport drops one that is too long.
             if type(_deferred(waiter)) in (OnlyHere, Relayed) or (len(part) > 1 and size > max_bytes):

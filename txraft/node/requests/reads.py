@@ -152,7 +152,8 @@ class Reads:
     def __init__(self, meters: Meters | None = None) -> None:
         self._meters = meters or Meters()
         self.count = 0
-        self.last_id = self.round_id = 0
+        self.last_id = 0
+        self.round_id = 0
         self.new: list[_Read] = []
         self._asked: dict[int, _ReadBatch] = {}
         """By read id, in ascending order."""
@@ -182,8 +183,10 @@ class Reads:
         """Group all new reads under one id, for the leader to confirm. Return the id, or None if there are none."""
         if not self.new:
             return None
-        self.last_id, now = self.last_id + 1, self._meters.seconds()
-        self._asked[self.last_id], self.new = _ReadBatch(deque(self.new), now + timeout_s, now), []
+        self.last_id = self.last_id + 1
+        now = self._meters.seconds()
+        self._asked[self.last_id] = _ReadBatch(deque(self.new), now + timeout_s, now)
+        self.new = []
         return self.last_id
 
     @property
@@ -243,7 +246,8 @@ class Reads:
     def take_all(self) -> list[_Read]:
         """Remove and return every read. The caller must answer them."""
         batches = [_ReadBatch(deque(self.new)), *self._asked.values(), *(batch for _, batch in self.confirmed)]
-        self.new, self._asked = [], {}
+        self.new = []
+        self._asked = {}
         self.confirmed.clear()
         reads = [read for batch in batches for read in batch.reads]
         self.count -= sum(len(read.requests) for read in reads)
@@ -275,7 +279,8 @@ class Reads:
         is_late = False
         while not is_late and self.confirmed and self.confirmed[0][0] <= applied_index:
             batch = self.confirmed[0][1]
-            reads, answered = batch.reads, 0
+            reads = batch.reads
+            answered = 0
             queued_s = reads[0].queued_s if reads else 0.0
             while reads and not is_late and reads[0].queued_s == queued_s:
                 read = reads[0]
@@ -332,8 +337,10 @@ class Reads:
 
         Return how many of its queries have left the queue.
         """
-        read, is_slow = reads[0], type(answers[-1]) is Unfinished
-        requests, waiter = read.requests, read.waiter
+        read = reads[0]
+        is_slow = type(answers[-1]) is Unfinished
+        requests = read.requests
+        waiter = read.waiter
         if not isinstance(waiter, Separate):
             if not is_slow:
                 read.begun = applied_index, answers
@@ -343,8 +350,10 @@ class Reads:
             self.finish(answers[-1], requests, read.is_many, waiter)
             return len(requests)
         # Update the read before any callback, since a callback may refuse the remaining queries.
-        count, read.requests = len(answers), requests[len(answers) :]
-        quick, slow = waiter.take(count - is_slow), waiter.take(is_slow)
+        count = len(answers)
+        read.requests = requests[len(answers) :]
+        quick = waiter.take(count - is_slow)
+        slow = waiter.take(is_slow)
         self.count -= count
         if not read.requests:
             reads.popleft()

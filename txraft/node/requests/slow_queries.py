@@ -87,8 +87,11 @@ class SlowQueries:
         why_not_serving: Callable[[], Refusal | None],
     ) -> None:
         """:param in_context: see `State.run`."""
-        self._server, self._clock, self._forker = server, server.clock, forker
-        self._in_context, self._why_not_serving = in_context, why_not_serving
+        self._server = server
+        self._clock = server.clock
+        self._forker = forker
+        self._in_context = in_context
+        self._why_not_serving = why_not_serving
         self._limit_s = server.settings.query_timeout / 1000
         self._running: list[Run] = []
         self._waiting: list[Run] = []
@@ -157,19 +160,22 @@ class SlowQueries:
 
     def end(self, refusal: Refusal) -> None:
         """Fail all slow queries, because this server's state must not answer them."""
-        runs, self._waiting = [*self._running, *self._waiting], []
+        runs = [*self._running, *self._waiting]
+        self._waiting = []
         for run in runs:
             self._end(run, refusal)
 
     def _begin_next(self) -> None:
         while self._waiting and len(self._running) < MAX_CHILDREN:
-            run, raft = self._waiting.pop(0), self._server.raft
+            run = self._waiting.pop(0)
+            raft = self._server.raft
             if (refusal := self._why_not_serving()) is not None or raft is None or not raft.is_restored:
                 self._end(run, refusal or Stopped("this server restores its state from a snapshot"))
                 continue
             assert self._forker is not None
             self._running.append(run)
-            run.index, run.began = raft.applied_index, self._clock.seconds()
+            run.index = raft.applied_index
+            run.began = self._clock.seconds()
             run.child = self._forker.run(Bounded(partial(self._in_context, run.work, self._limit_s), MAX_BYTES))
             run.child.addBoth(self._child_ended, run)
 
@@ -180,7 +186,8 @@ class SlowQueries:
         self._end(run, _problem_of(result.value, run.statement) if isinstance(result, Failure) else result or b"")
 
     def _expire(self, run: Run) -> None:
-        limit, waited_s = f"{self._limit_s:g} s (query_timeout)", self._limit_s - (self._clock.seconds() - run.began)
+        limit = f"{self._limit_s:g} s (query_timeout)"
+        waited_s = self._limit_s - (self._clock.seconds() - run.began)
         busy = f"while other slow queries had all {MAX_CHILDREN} child processes"
         if run.child is None:
             why = f"is slow, and has waited for {limit} {busy}; try again later, or add an index"

@@ -99,9 +99,14 @@ class StaleReads:
         why_not_serving: Callable[[], Refusal | None],
         slow: SlowQueries,
     ) -> None:
-        self._server, self._clock, self._query = server, server.clock, query
-        self._submit_read, self._receiver, self._why_not_serving = submit_read, receiver, why_not_serving
-        self._slow, self._age = slow, _Age(server.clock)
+        self._server = server
+        self._clock = server.clock
+        self._query = query
+        self._submit_read = submit_read
+        self._receiver = receiver
+        self._why_not_serving = why_not_serving
+        self._slow = slow
+        self._age = _Age(server.clock)
         self.tick = self._age.tick
         self._waiting: deque[tuple[bytes, int, Waiter]] = deque()
 

@@ -76,18 +76,26 @@ class Tunnel:
     """
 
     def __init__(self, server: LocalServer, send: Callable[[str, _Frame], None], peer_id: str, target: int = 0) -> None:
-        self.peer_id, self.source, self.target = peer_id, secrets.randbits(63) + 1, target
+        self.peer_id = peer_id
+        self.source = secrets.randbits(63) + 1
+        self.target = target
         self.is_closed = False
         self.on_message: Callable[[bytes], None] = lambda message: None
         self.on_tick: Callable[[], None] = lambda: None
         self.on_closed: Callable[[], None] = lambda: None
-        self._server, self._send = server, send
+        self._server = server
+        self._send = send
         self._piece_bytes = min(PIECE_BYTES, server.settings.max_append_bytes)
         self._outgoing: deque[memoryview] = deque()
         self._incoming: list[_Frame] = []
         self._begun: list[bytes] = []
-        self.outgoing_bytes = self._sent = self._confirmed = self._received = self._silent_ticks = 0
-        self._is_armed, self._owes_frame = False, True
+        self.outgoing_bytes = 0
+        self._sent = 0
+        self._confirmed = 0
+        self._received = 0
+        self._silent_ticks = 0
+        self._is_armed = False
+        self._owes_frame = True
         self._next_tick = server.clock.callLater(TICK_S, self._tick)
         self._arm()
 
@@ -107,7 +115,9 @@ class Tunnel:
         """Close both ends. Messages that wait are lost."""
         if self.is_closed:
             return
-        self.is_closed, self._outgoing, self._begun = True, deque(), []
+        self.is_closed = True
+        self._outgoing = deque()
+        self._begun = []
         if self._next_tick.active():
             self._next_tick.cancel()
         self._send(self.peer_id, _Frame(self.source, self.target, is_closed=True))
@@ -140,21 +150,25 @@ class Tunnel:
     def _take(self, frame: _Frame) -> None:
         if self.is_closed or self.target not in (0, frame.source):
             return
-        self.target, self._silent_ticks = frame.source, 0
+        self.target = frame.source
+        self._silent_ticks = 0
         self._confirmed = max(self._confirmed, frame.received)
         if frame.is_closed or frame.sent > self._received + bool(frame.pieces):
             self.close()
         elif frame.sent > self._received:
-            self._received, self._owes_frame = frame.sent, True
+            self._received = frame.sent
+            self._owes_frame = True
             for number, piece in enumerate(frame.pieces, 1):
                 self._begun.append(piece)
                 if number < len(frame.pieces) or not frame.is_cut:
-                    message, self._begun = b"".join(self._begun), []
+                    message = b"".join(self._begun)
+                    self._begun = []
                     self.on_message(message)
 
     def _next_pieces(self) -> tuple[list[bytes], bool]:
         """Remove as much outgoing data as fits one frame. Return it, and whether its last message is incomplete."""
-        pieces, space = [], self._piece_bytes
+        pieces = []
+        space = self._piece_bytes
         while self._outgoing and space > 0:
             message = self._outgoing.popleft()
             pieces.append(bytes(message[:space]))
@@ -178,7 +192,8 @@ class Tunnel:
         if is_silent or not (self._incoming or _is_linked(server, self.peer_id)):
             self.close()
             return
-        self._next_tick, self._owes_frame = server.clock.callLater(TICK_S, self._tick), True
+        self._next_tick = server.clock.callLater(TICK_S, self._tick)
+        self._owes_frame = True
         self._arm()
         self.on_tick()
 
@@ -247,7 +262,8 @@ class Tunnels:
         except (ValueError, RecursionError, msgspec.DecodeError):
             # Ignore it. The next frame shows that one is missing, and closes the tunnel.
             return True
-        opened, accepted = self._opened.get(sender), self._accepted.get(sender)
+        opened = self._opened.get(sender)
+        accepted = self._accepted.get(sender)
         if opened is not None and opened.source == frame.target and not opened.is_closed:
             opened.receive(frame)
         elif accepted is not None and accepted.target == frame.source and not accepted.is_closed:
@@ -267,7 +283,8 @@ class Tunnels:
 
 
 def _replace(tunnels: dict[str, Tunnel], tunnel: Tunnel) -> Tunnel:
-    last, tunnels[tunnel.peer_id] = tunnels.get(tunnel.peer_id), tunnel
+    last = tunnels.get(tunnel.peer_id)
+    tunnels[tunnel.peer_id] = tunnel
     if last is not None:
         last.close()
     return tunnel

@@ -45,7 +45,8 @@ class WaitQueue:
         called, order = self.front(self.sleepers.keys())
         self._late &= called
         if not self._late:
-            self._late, substitutes = called, 0
+            self._late = called
+            substitutes = 0
             self.cancel_timer()
         if called and (substitutes or self._timer is None):
             self._timer = self.clock.callLater(REACTION_S, self.check, 2 * substitutes or 1)

@@ -44,12 +44,14 @@ SLICE_S = 0.002
 """About how long this server evaluates queries in one turn."""
 REST = 4
 """The pause after a slice, or after the run of a slow query, is this many times as long as that work took."""
-MIN_SLOW_REST_S, DIVERTED_REST_S = 1.0, 0.02
+MIN_SLOW_REST_S = 1.0
+DIVERTED_REST_S = 0.02
 
 CONFIRM_S = 2.0
 """How often this server confirms with the leader that its state is current."""
 
-SHARED_BYTES, SHARED_S = 16 << 20, 2.0
+SHARED_BYTES = 16 << 20
+SHARED_S = 2.0
 """The limits for keeping answers. The time matters to a plugin whose query also reads something besides its state."""
 
 _IMMUTABLE = frozenset([bytes, str, int, float, bool, type(None)])
@@ -90,7 +92,8 @@ class _Slow:
 
     def update(self, answer: object, index: int) -> None:
         if index >= self.index:
-            self.answer, self.index = answer, index
+            self.answer = answer
+            self.index = index
 
 
 class Watches:
@@ -105,18 +108,24 @@ class Watches:
         place_of: Callable[[bytes], tuple[Front, str] | None] = lambda request: None,
     ) -> None:
         """:param read: fires when this server's state is current, and fails like `RaftNode.read`."""
-        self._server, self._clock, self._query, self._read = server, server.clock, query, read
+        self._server = server
+        self._clock = server.clock
+        self._query = query
+        self._read = read
         # The query that was evaluated least recently comes first. A `WaitQueue` stands for its sleeping watches.
         self.waiting: OrderedDict[Hashable, Any] = OrderedDict()
         self._asleep: dict[Hashable, _Watch] = {}
-        self._slow_queries, self._place_of = slow_queries, place_of
+        self._slow_queries = slow_queries
+        self._place_of = place_of
         self._slow: dict[bytes, _Slow] = {}
         self._evaluation: IDelayedCall | None = None
         self._rest_until = 0.0
         self._confirmation: IDelayedCall | None = None
         self._is_confirming = False
         self._shared: dict[bytes, object] = {}
-        self._shared_index, self._shared_bytes, self._shared_until = 0, 0, 0.0
+        self._shared_index = 0
+        self._shared_bytes = 0
+        self._shared_until = 0.0
 
     def __len__(self) -> int:
         places = self.waiting, self._asleep, *(each.watches for each in self._slow.values())
@@ -124,14 +133,17 @@ class Watches:
 
     def shared_query(self, request: bytes) -> object:
         """Query the state machine, unless it has just answered this request on the same state."""
-        raft, now = self._server.raft, self._clock.seconds()
+        raft = self._server.raft
+        now = self._clock.seconds()
         assert raft is not None
         is_current = self._shared_index == raft.applied_index and now < self._shared_until
         if is_current and request in self._shared:
             return self._shared[request]
         if not is_current or self._shared_bytes > SHARED_BYTES:
             self._shared.clear()
-            self._shared_index, self._shared_bytes, self._shared_until = raft.applied_index, 0, now + SHARED_S
+            self._shared_index = raft.applied_index
+            self._shared_bytes = 0
+            self._shared_until = now + SHARED_S
         answer = self._query(request)
         if type(answer) in _IMMUTABLE:
             self._shared[request] = answer
@@ -193,7 +205,8 @@ class Watches:
         return waiter
 
     def _add(self, new: _Watch) -> None:
-        slow, raft = self._slow.get(new.request), self._server.live
+        slow = self._slow.get(new.request)
+        raft = self._server.live
         watch = (self.waiting if slow is None else slow.watches).setdefault(new.key, new)
         watch.waiters |= new.waiters
         watch.index = min(watch.index, new.index)
@@ -269,7 +282,8 @@ class Watches:
             is_news = isinstance(answer, Exception) or watch.is_news(answer)
         except Exception as error:
             # Otherwise this watch would stay the first, and no other one would be evaluated again.
-            answer, is_news = error, True
+            answer = error
+            is_news = True
         if is_news:
             self._forget(watch.key, watch.request, waiter)
             waiter.errback(answer) if isinstance(answer, Exception) else waiter.callback(answer)
@@ -289,8 +303,10 @@ class Watches:
         queue = self.waiting.get(front) or WaitQueue(front, self._clock, self._wake_sleeper, watch.index)
         if name in queue.sleepers or front({name: None}.keys())[0]:
             return False
-        self.waiting[front], self._asleep[watch.key] = queue, watch
-        queue.sleepers[name], watch.place = watch.key, (queue, name)
+        self.waiting[front] = queue
+        self._asleep[watch.key] = watch
+        queue.sleepers[name] = watch.key
+        watch.place = (queue, name)
         return True
 
     def _wake_sleeper(self, key: Hashable) -> None:
@@ -317,7 +333,8 @@ class Watches:
     def _finished(self, outcome: object, request: bytes, slow: _Slow, first_index: int) -> None:
         if self._slow.get(request) is not slow:
             return
-        run, answer = self._slow_queries.delivering, outcome.value if isinstance(outcome, Failure) else outcome
+        run = self._slow_queries.delivering
+        answer = outcome.value if isinstance(outcome, Failure) else outcome
         index, seconds = (run.index, run.seconds) if run is not None else (first_index, 0.0)
         slow.update(answer, index)
         self._rest(request, seconds)
@@ -365,7 +382,8 @@ class Watches:
         for call in (self._evaluation, self._confirmation):
             if call is not None:
                 call.cancel()
-        self._evaluation = self._confirmation = None
+        self._evaluation = None
+        self._confirmation = None
         # A snapshot may now replace the state with another one at the same index.
         self._shared.clear()
         ended = [self._leave_queue(key) for key in [*self._asleep]]

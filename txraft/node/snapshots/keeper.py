@@ -122,10 +122,14 @@ class SnapshotKeeper:
         on_log_replaced: Callable[[], None],
     ) -> None:
         """:param forker: see `SnapshotTaker`."""
-        self._server, self._clock, self._state = server, server.clock, state
-        self._log_store, self._on_log_replaced = log_store, on_log_replaced
+        self._server = server
+        self._clock = server.clock
+        self._state = state
+        self._log_store = log_store
+        self._on_log_replaced = on_log_replaced
         self._store: ISnapshotStore = log_store.snapshots
-        store, clock = self._store, server.clock
+        store = self._store
+        clock = server.clock
         self._sender = SnapshotSender(store, server.transport, clock, self._take_in_time)
         self.receiver = SnapshotReceiver(store, state, clock, lambda: server.live, self._install, server.fail_with)
         self.taker = SnapshotTaker(state, store, self._describe, clock, forker, server.settings)
@@ -142,7 +146,9 @@ class SnapshotKeeper:
         self.look_at_bytes = 0
         self.cannot_restore = False
         self._due_for = -1, -1
-        self._due_at_bytes = self._bytes_before = self._log_bytes = 0
+        self._due_at_bytes = 0
+        self._bytes_before = 0
+        self._log_bytes = 0
         self._compacted: tuple[object, ...] = ()
         self._waiters: list[_Waiter] = []
 
@@ -241,10 +247,8 @@ class SnapshotKeeper:
             first_index = min(max(counted_index, log.base_index), log.last_index) + 1
             self._bytes_before = log.added_bytes - log.bytes_between(first_index, log.last_index + 1)
         if (newest_index, counted_index) != self._due_for:
-            self._due_for, self._due_at_bytes = (
-                (newest_index, counted_index),
-                self._bytes_before + self.taker.due_bytes(),
-            )
+            self._due_for = (newest_index, counted_index)
+            self._due_at_bytes = self._bytes_before + self.taker.due_bytes()
         return self._due_at_bytes
 
     def _compact(self, raft: Raft, index: int) -> None:
@@ -301,7 +305,8 @@ class SnapshotKeeper:
 
     def _taken(self, snapshot: Snapshot) -> Snapshot:
         # The snapshot may be a timed one, if nothing was applied since. It counts as regular from now on.
-        self._timed, self._replaced_index = range(0), 0
+        self._timed = range(0)
+        self._replaced_index = 0
         self._wake()
         return snapshot
 
@@ -534,7 +539,8 @@ class SnapshotKeeper:
 
     def status(self) -> SnapshotsStatus:
         """Return what snapshots there are, and which are on their way."""
-        raft, kept = self._server.live, self._store.kept()
+        raft = self._server.live
+        kept = self._store.kept()
         newest = kept[0] if kept else None
         return SnapshotsStatus(
             index=newest.meta.last_index if newest else 0,
@@ -560,7 +566,8 @@ class LogGrowth:
 
     def __init__(self) -> None:
         self.bytes = 0
-        self._first_index = self._last_index = 0
+        self._first_index = 0
+        self._last_index = 0
 
     def measure(self, log: Log, newest_index: int, last_index: int) -> int:
         """

@@ -54,7 +54,9 @@ class Purger:
         self, server: LocalServer, keeper: SnapshotKeeper, store: ILogStore, catch_up: Callable[[], Deferred[Any]]
     ) -> None:
         """:param catch_up: see `RaftNode.catch_up`."""
-        self._server, self._keeper, self._catch_up = server, keeper, catch_up
+        self._server = server
+        self._keeper = keeper
+        self._catch_up = catch_up
         self._store: Any = IPurgeableStore(store, None)
         self.erase_history: Callable[[], Deferred[None]] = lambda: succeed(None)
         self._lock = DeferredLock()
@@ -115,7 +117,8 @@ class Purger:
         return await self._keeper.obtain(old_index, anew=True)
 
     async def _forget(self, index: int) -> None:
-        clock, raft = self._server.clock, self._trusted_raft()
+        clock = self._server.clock
+        raft = self._trusted_raft()
         give_up_at = clock.seconds() + FORGOTTEN_WITHIN_S
         self._keeper.keep_nothing_before(max(index, raft.unkept_index))
         while self._trusted_raft().log.base_index < index:

@@ -142,7 +142,8 @@ class SnapshotTaker:
         self._saved_s = 0.0
         """The part of `replay_s` that the current snapshot saves."""
         self.cost_s = 0.0
-        self._log_bytes = self._repair_bytes = 0
+        self._log_bytes = 0
+        self._repair_bytes = 0
         self._sessions = state.sessions
         self._store = store
         self._describe = describe
@@ -161,7 +162,8 @@ class SnapshotTaker:
         self._has_bytes = False
         """Whether the machine has returned any bytes for the current snapshot."""
         self._way: SnapshotWay | None = None
-        self._started = self._stall_s = 0.0
+        self._started = 0.0
+        self._stall_s = 0.0
         self._retry_at: float | None = None
         self._urgent_retry_at = 0.0
         self._last = TakingStatus("", 0, None, None, 0, "")
@@ -221,7 +223,8 @@ class SnapshotTaker:
             return fail(SnapshotRefused("this server is stopping"))
         done: Deferred[Snapshot] = Deferred()
         if self._running is None:
-            meta, kept = self._describe(), self._store.kept()
+            meta = self._describe()
+            kept = self._store.kept()
             if meta.last_index == 0:
                 return fail(SnapshotRefused("nothing has been applied yet"))
             if kept and not kept[0].meta.extra and kept[0].meta.last_index >= meta.last_index + anew:
@@ -261,7 +264,8 @@ class SnapshotTaker:
         summarized: Deferred[bytes | None] = done.addCallback(lambda _: self._summary)
         self._waiters.append(done)
         self._is_timed = True
-        self._tap, self._summary = tap, None
+        self._tap = tap
+        self._summary = None
         self._begin()
         return summarized
 
@@ -317,7 +321,8 @@ class SnapshotTaker:
     # -- how
 
     def _begin(self) -> None:
-        self._started, self._stall_s = self._clock.seconds(), 0.0
+        self._started = self._clock.seconds()
+        self._stall_s = 0.0
         self._running = Deferred.fromCoroutine(self._take_somehow())
         self._running.addErrback(self._as_refusal).addCallbacks(self._succeeded, self._failed)
 
@@ -426,7 +431,8 @@ class SnapshotTaker:
         return await writer.commit()
 
     def _slice(self, writes: Iterator[_Write], max_bytes: int) -> Iterator[_Write]:
-        stop, size = self._clock.seconds() + self._settings.snapshot_slice_ms / 1000, 0
+        stop = self._clock.seconds() + self._settings.snapshot_slice_ms / 1000
+        size = 0
         for write, chunk in writes:
             yield write, chunk
             size += len(chunk)
@@ -454,7 +460,8 @@ class SnapshotTaker:
                 way=self._way.value if self._way else "",
                 stall=self._stall_s * 1000,
             )
-        self._retry_at, self._repair_bytes = None, 0
+        self._retry_at = None
+        self._repair_bytes = 0
         self._last = TakingStatus("", snapshot.meta.last_index, seconds, self._stall_s, self._last.taken + 1, "")
         self._end(snapshot)
 
@@ -475,7 +482,9 @@ class SnapshotTaker:
         self._end(failure)
 
     def _end(self, result: Snapshot | Failure) -> None:
-        self._way = self._running = self._tap = None
+        self._way = None
+        self._running = None
+        self._tap = None
         self._extra = None
         self._vouched = None
         self._is_timed = False

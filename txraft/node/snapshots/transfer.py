@@ -348,7 +348,8 @@ class SnapshotReceiver:
 
     @inlineCallbacks
     def _restore(self, snapshot: Snapshot) -> Generator[Deferred[Any], Any, None]:
-        raft, restore = self._live_raft(), None
+        raft = self._live_raft()
+        restore = None
         if raft is not None and snapshot.meta.last_index > raft.commit_index:
             try:
                 restore = yield prepare(self._store, self._state, snapshot)
