@@ -176,10 +176,7 @@ class Node(Service):
         self._ticker = Ticker(clock, settings.tick_s, self._tick, self._make_up_tick)
         self.on_report: Callable[[str, bytes], None] = lambda sender, payload: None
         self.meters = Meters(clock.seconds, getattr(log_store, "sync_times", None))
-        self._proposals = Proposals(self.meters)
-        self._reads = Reads(self.meters)
-        self._forwarder = Forwarder(server, self._proposals, self._reads, self.reserve, rng)
-        self.pace = Pace(server, self._proposals, self._reads, self._forwarder.outbox)
+        self._make_queues()
         self._changes = PendingChanges(transport.link_status)
         self._state = state = self._make_state()
         self.query = partial(state.run, machine.query)  # type: ignore[call-arg]
@@ -188,16 +185,26 @@ class Node(Service):
         self._round_trips = RoundTrips(server)
         self._make_keepers(forker)
         self._make_readers(forker)
-        self._intake = Intake(
-            server, self._proposals, self._reads, self._forwarder, self._disk_space, self.snapshots, self.succession,
-            state.extras, self._single_reads,
-        )  # fmt: skip
-        self.read_each: Callable[..., None] = self._intake.read_each
+        self._make_intake()
         self._joining = self.inspector.joining = Joining(server, log_store, wall_ms, self.change_membership)
         self._wire()
         self._drained: Deferred[None] = Deferred()
         self._restore_clock = nothing_to_undo
         self._failed: Deferred[FatalError] = Deferred()
+
+    def _make_queues(self) -> None:
+        """Create the components that hold pending requests, forward them to the leader, and time them."""
+        self._proposals = Proposals(self.meters)
+        self._reads = Reads(self.meters)
+        self._forwarder = Forwarder(self._server, self._proposals, self._reads, self.reserve, self._rng)
+        self.pace = Pace(self._server, self._proposals, self._reads, self._forwarder.outbox)
+
+    def _make_intake(self) -> None:
+        self._intake = Intake(
+            self._server, self._proposals, self._reads, self._forwarder, self._disk_space, self.snapshots,
+            self.succession, self._state.extras, self._single_reads,
+        )  # fmt: skip
+        self.read_each: Callable[..., None] = self._intake.read_each
 
     def _make_readers(self, forker: IForker | None) -> None:
         """Create the components for slow queries, watches, stale reads and single reads by a lease."""

@@ -113,6 +113,7 @@ class SnapshotTaker:
     :ivar holds_state: whether a snapshot is being read from the live state. Nothing may be applied then.
     :ivar replay_s: how long the entries after the newest snapshot took to apply. The node adds to it.
     :ivar cost_s: how long the last snapshot took to write, without the time that it waited for commands.
+    :ivar private_failure: the `failure` in the status, if the machine has raised it. See `Reason.private`.
     """
 
     _log = Logger()
@@ -134,8 +135,7 @@ class SnapshotTaker:
         # Any: mypy can't see that `providedBy` has checked the type.
         self._image: Any = state.machine if ISnapshotImage.providedBy(state.machine) else None
         self._stream: Any = state.machine if IStreamedSnapshot.providedBy(state.machine) else None
-        # The log is in memory. It may grow as large as a state that is in memory, too. A state on disk may be too large
-        # for that.
+        # The log is in memory, so it may grow as large as the state only if that fits into memory, too.
         self._is_state_on_disk = state.extras.txraft_files is not None
         self.holds_state = False
         self.replay_s = 0.0
@@ -168,7 +168,6 @@ class SnapshotTaker:
         self._urgent_retry_at = 0.0
         self._last = TakingStatus("", 0, None, None, 0, "")
         self.private_failure = ""
-        """The `failure` in the status, if the machine has raised it. See `Reason.private`."""
 
     # -- when
 
