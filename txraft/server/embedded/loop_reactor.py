@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -69,7 +70,7 @@ def _keep_clock_running(loop: Any) -> Iterator[None]:
     def seconds() -> float:
         return monotonic() + shift_s
 
-    if getattr(loop.time, "__func__", None) is asyncio.BaseEventLoop.time:
+    if "freezegun" in sys.modules and getattr(loop.time, "__func__", None) is asyncio.BaseEventLoop.time:
         loop.time = seconds
     yield
     if loop.time is seconds:
