@@ -35,13 +35,17 @@ from txraft.user_code.fingerprint import Code
 @implementer(ISimulatedPlugin)
 class TypedPlugin(Plugin, ClassPlugin):
     """
-    See `Plugin` and `ISimulatedPlugin`.
+    Adapts a user's `Machine` class to the plugin interfaces of the server and the simulator.
 
-    The name is that of the class: `BankAccounts` becomes `bank_accounts`.
+    The plugin is named after the class: `BankAccounts` becomes `bank_accounts`. See `Plugin` and `ISimulatedPlugin`.
     """
 
     def __init__(self, machine: type[Machine]) -> None:
-        """:raises ConfigError: the class can't be served. The message says why."""
+        """
+        Validate the user's class by building it once, and derive the plugin's name and version.
+
+        :raises ConfigError: the class can't be served. The message says why.
+        """
         kind = class_of(machine)
         self.name = re.sub(r"(?<=[a-z0-9])(?=[A-Z])", "_", machine.__name__).lower()
         self.description = (inspect.getdoc(kind) or f"{kind.__module__}:{kind.__qualname__}").splitlines()[0]
@@ -72,7 +76,7 @@ class TypedPlugin(Plugin, ClassPlugin):
         return [(kind, code) for kind in classes if (code := fingerprinted(kind))]
 
     def doubts(self) -> list[str]:
-        """Return a warning for each likely mistake in the class."""
+        """Lint the user's state machine class, and return a warning for each likely mistake."""
         try:
             found = warnings_about(self.machine, classes_in(types_of(self.machine)))
             found += odd_declarations(self.machine)

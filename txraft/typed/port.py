@@ -79,17 +79,25 @@ from txraft.util.slices import in_slices
 REASSURE_S = 1
 
 HELLO_S = 10
-"""How long a client may take to say `Hello`."""
+"""How long a new client may take to send its handshake message, `Hello`."""
 
 CLOSE_INTERVALS = 5
-"""Of `Isolation`: about 2 s. A client that is disconnected may lose that long on each server that it can't reach."""
+"""
+How often a server without a leader disconnects old clients that wait, in intervals of `Isolation`: about every 2 s.
+
+A client that is disconnected may lose that long on each server that it can't reach.
+"""
 
 MAX_UNREAD_BYTES = 256 << 20
 
 GROUP_BYTES = 64 << 10
 GROUP_REQUESTS = 1024
 ENTRY_BYTES = 40
-"""Requests that arrive together are handled together, up to this size and number. An entry of the log adds to each."""
+"""
+Requests that arrive together are batched, up to `GROUP_BYTES` and `GROUP_REQUESTS`.
+
+Each request counts with `ENTRY_BYTES` more, for the overhead of its log entry.
+"""
 
 COSTS_S = 0.1
 """A client that sends several commands at a time gets `Costs` at most once in this time."""
@@ -124,7 +132,7 @@ def _send_clients_away(factory: ConnectionFactory, intervals: int) -> None:
 
 
 class ClientConnection(Connection):
-    """The connection of one client."""
+    """The server's side of one client connection: decodes requests, submits them to the node, and sends replies."""
 
     how_to_log_in = "this cluster has users; pass your user and password, as in connect(..., user=..., password=...)"
     may_pause = False
@@ -165,7 +173,11 @@ class ClientConnection(Connection):
             outcome.cancel()
 
     def finish(self) -> None:
-        """See `Connection`. The client repeats the requests that have waited in the queue."""
+        """
+        Close the connection gracefully, because the server stops, has no leader, or the user's rights have changed.
+
+        Requests in the admission queue are refused first, so the client retries them. See `Connection`.
+        """
         self._refuse_queue("this server is stopping" if self.factory.is_finishing else "the users have changed")
         super().finish()
 
@@ -174,11 +186,15 @@ class ClientConnection(Connection):
         return Presence.WAITING if self.is_connected and request_id not in self._forgotten else Presence.GONE
 
     def idle(self) -> None:
-        """The client hasn't said `Hello` in time."""
+        """Drop the connection, because the client hasn't sent its handshake (`Hello`) in time."""
         self.drop(f"it has said nothing for {HELLO_S} s")
 
     def send_away(self, may_close: bool) -> None:
-        """This server is cut off from the leader. If the client waits, let it try the other servers."""
+        """
+        Prompt a client with pending requests or watches to try other servers, since this server has no leader.
+
+        :param may_close: whether to disconnect a client that is too old to understand the hint.
+        """
         if not (self.pending or self._watches):
             return
         if self._client_scouts:
@@ -190,7 +206,7 @@ class ClientConnection(Connection):
     # -- requests
 
     def dataReceived(self, data: bytes) -> None:
-        """Give the requests to the node."""
+        """Decode the client's requests and dispatch them. Drop the connection on a protocol error."""
         if not self.is_connected:
             return
         try:
@@ -210,7 +226,11 @@ class ClientConnection(Connection):
         self.regulate()
 
     def _reassure(self) -> None:
-        """Send `Welcome` while a long request arrives. The client's `Hello` waits behind it, so it would give up."""
+        """
+        Send `Welcome` as a keepalive while a large request is still arriving.
+
+        The client's ping (`Hello`) is stuck behind that request, so the client would otherwise give up on this server.
+        """
         now = self.host.reactor.seconds()
         if now >= self._reassure_at:
             self._reassure_at = inf
@@ -290,7 +310,7 @@ class ClientConnection(Connection):
     # -- the queue
 
     def _queue(self, group: list[Any], kind: int) -> None:
-        """Let commands, or queries, wait for their turn."""
+        """Put a batch of commands, or of queries, into the admission queue until the state machine has capacity."""
         self.pending += len(group)
         self.pending_bytes += sum([len(request.body) for request in group])
         self._line = self._line or Line(self._admit, self._refuse)
@@ -332,13 +352,13 @@ class ClientConnection(Connection):
     # -- users
 
     def users_changed(self) -> None:
-        """Answer a `Hello` that has waited."""
+        """Resume a handshake that had to wait until this server knew the cluster's user accounts."""
         early, self._early = self._early, None
         if early is not None:
             self._greet(early)
 
     def _greet(self, hello: Hello) -> None:
-        """Answer `hello`, when the client has logged in."""
+        """Answer the client's handshake with `Welcome`, after checking its password if a login is needed."""
         if not hello.user or self.user is ANYBODY or (self.user and self.user.name == hello.user):
             self._send(self._welcome())
         elif not self.knows_users:
@@ -352,7 +372,7 @@ class ClientConnection(Connection):
         self._send(self._welcome("" if is_right else "wrong user or password"))
 
     def _refusal_for(self, request: Any) -> Refused | None:
-        """Return the answer to a request that the client's user may not send, or None."""
+        """Authorize a request: return None if the client's user may send it, and otherwise the refusal."""
         if self.user is ANYBODY:
             return None
         if not self.knows_users:
@@ -361,7 +381,7 @@ class ClientConnection(Connection):
         return Refused(request.id, Reason.REFUSED, why) if why else None
 
     def _allowed(self, requests: Sequence[Command | Query]) -> list[Command | Query]:
-        """Refuse what the client's user may not do, and return the others."""
+        """Return the requests that the client's user is authorized to send, and send a refusal for each other one."""
         refusals = [(request, self._refusal_for(request)) for request in requests]
         for _, refusal in refusals:
             if refusal is not None:
@@ -369,7 +389,7 @@ class ClientConnection(Connection):
         return [request for request, refusal in refusals if refusal is None]
 
     def _groups(self, requests: Sequence[Any]) -> Iterator[list[Any]]:
-        """Divide requests into groups for the node. A request that exceeds the size limit is a group of its own."""
+        """Split requests into batches of limited size and count. An oversized request is a batch of its own."""
         group: list[Any] = []
         group_bytes = 0
         settings = self.host.settings
@@ -386,7 +406,11 @@ class ClientConnection(Connection):
             yield group
 
     def _ask(self, group: list[Any]) -> None:
-        """Take a group of commands, or of queries. A group takes much less time than its requests one by one."""
+        """
+        Dispatch a batch of commands, or of queries: submit it, queue it, or forward it from a standby to the leader.
+
+        A batch takes much less time than its requests one by one.
+        """
         kind = QUERIES if isinstance(group[0], Query) else COMMANDS
         # A standby checks the commands, too. At the leader, a wrong one would close the tunnel of all clients.
         entries = _entries(group) if kind == COMMANDS else None
@@ -406,7 +430,7 @@ class ClientConnection(Connection):
             self._queue(group, kind)
 
     def _submit(self, group: list[Any], charge: Charge, entries: list[SessionCommand] | None = None) -> None:
-        """Give the node a group that is admitted."""
+        """Submit a batch that has passed admission control to the node: queries as reads, commands as proposals."""
         if isinstance(group[0], Query):
             bodies, deliver = [query.body for query in group], partial(self._answer_queries, group)
             self.pending += len(group)
@@ -417,7 +441,7 @@ class ClientConnection(Connection):
         self._await(group, outcome.addBoth(self._applied, charge, len(group)))
 
     def _await(self, group: list[Command], outcome: Deferred[Any]) -> None:
-        """Answer commands when they have their outcomes."""
+        """Count a batch of commands as pending, and send their replies when the Deferred `outcome` fires."""
         size = sum([len(request.body) for request in group])
         # Each call of a pack may have a long result.
         calls = len(group) + sum([len(calls_in(each.body)) - 1 for each in group if type(each) is Pack])
@@ -426,7 +450,11 @@ class ClientConnection(Connection):
         outcome.addBoth(self._answer_all, [request.id for request in group], calls, size).addErrback(self.abort)
 
     def _ask_alone(self, request: Command | Query) -> None:
-        """Do what `_ask` does for a client that waits for each reply. This needs no list and no Deferred."""
+        """
+        Submit or queue a single request: the fast path for a client that waits for each reply.
+
+        Unlike `_ask`, which handles batches, this needs no list and no Deferred.
+        """
         entry = b"" if isinstance(request, Query) else _entries((request,))[0].encode()
         admission, kind = self._admission, COMMANDS if entry else QUERIES
         charge = admission.enter(kind, admission.times.estimate_us(request.body)) if self._may_wait else admission.free
@@ -490,9 +518,10 @@ class ClientConnection(Connection):
 
     def _applied(self, outcomes: object, charge: Charge, count: int) -> object:
         """
-        Release the charge of commands, and send `Costs` if they are due.
+        Release the admission budget that a finished batch of commands has held, and return `outcomes` unchanged.
 
-        They go out before the outcomes, so that the client has them for its next calls.
+        If a report of the methods' recent run times (`Costs`) is due, send it now. It goes out before the replies, so
+        that the client can use it to size its next packs of calls.
         """
         charge.release(count)
         now = self.host.reactor.seconds()
@@ -527,7 +556,7 @@ class ClientConnection(Connection):
         self.regulate()
 
     def answer(self, outcome: object, request_id: int, size: int = 0) -> None:
-        """Send the reply to one request. `size` is that of its command or query."""
+        """Send the reply to one pending request. `size` is the length of its command or query, in bytes."""
         self.pending -= 1
         self.pending_bytes -= size
         try:
@@ -555,7 +584,12 @@ class ClientConnection(Connection):
         return Result(request_id, outcome)
 
     def _unknown_call(self, request_id: int, outcome: bytes) -> Result:
-        """Return the reply to a call that the active version lacks, with what the client needs for another attempt."""
+        """
+        Return the error reply to a call whose method or signature the active version of the state machine lacks.
+
+        The reply has advice for the user, and the active signatures, with which the client may adapt the call and
+        retry.
+        """
         servers, machine = self.host.outdated_servers(), self._machine
         # The server doesn't know the version of the client's class.
         advice = f"upgrade {', '.join(servers)}" if servers else "repeat the call soon"
@@ -588,9 +622,10 @@ class ClientConnection(Connection):
 
 class RelayedConnection(ClientConnection):
     """
-    The requests of all clients of one standby. The standby applies the limits of each client.
+    The leader's end of the tunnel through which a standby server forwards the requests of all its clients.
 
-    The port doesn't count this connection. It lasts as long as its tunnel.
+    The standby enforces the limits of each client. The port doesn't count this connection, which lasts as long as its
+    tunnel.
     """
 
     _limits_watches = False
@@ -619,15 +654,15 @@ class RelayedConnection(ClientConnection):
         self._tunnel.send(data)
 
     def regulate(self) -> None:
-        """Do nothing: a tunnel can't pause. The node refuses what exceeds its limits."""
+        """Apply no back-pressure, since a tunnel can't pause. The node refuses requests that exceed its limits."""
 
     def abortConnection(self) -> None:
-        """Close the tunnel. `Connection` asks this of its transport after an error."""
+        """Close the tunnel after an error. `Connection` calls this, since this object is also its own transport."""
         self._tunnel.close()
 
 
 class _Lone(msgspec.Struct, PortWaiter):
-    """Waits for the outcome of one request."""
+    """A cheaper substitute for a Deferred: receives the outcome of a single request, and replies to the client."""
 
     connection: ClientConnection
     request_id: int
@@ -655,7 +690,11 @@ class _Lone(msgspec.Struct, PortWaiter):
 
 
 def _entries(commands: Sequence[Command]) -> list[SessionCommand]:
-    """:raises ProtocolError: one of the commands must not get into the log."""
+    """
+    Validate a client's commands, and return them as session commands to propose for the log.
+
+    :raises ProtocolError: one of the commands must not get into the log.
+    """
     entries = []
     for each in commands:
         kind = SessionCommand

@@ -64,7 +64,7 @@ _DEEP_ARGUMENTS = f"the arguments are nested in more than {MAX_DEPTH} levels"
 _DEEP_RESULT = f"the result is nested in more than {MAX_RESULT_DEPTH} levels, or contains itself; return a flat list"
 _WRAPPER = Codec(tuple[str, bytes])
 TAG = Codec(msgspec.defstruct("Call", [("tag", str)], array_like=True))
-"""Decodes only the beginning of a call."""
+"""Decodes only a call's tag, which names its method, and skips the arguments."""
 
 
 def is_command(method: Method) -> bool:
@@ -135,7 +135,7 @@ def _encode_any_call(
 
 
 def _encode_arguments(codec: Codec, call: object) -> bytes:
-    """Encode a call, also if it has subclasses of `date` or `datetime`, such as pendulum's."""
+    """Encode a call's arguments, converting any subclasses of `date` or `datetime`, such as pendulum's."""
     try:
         return codec.encode_exactly(call)
     except TypeError as error:
@@ -146,7 +146,9 @@ def _encode_arguments(codec: Codec, call: object) -> bytes:
 @functools.lru_cache(1024)
 def _places(method: Method, count: int, keywords: tuple[str, ...]) -> tuple[list[int], list[Any]]:
     """
-    Bind the arguments once for all calls of this shape. Binding takes as long as all the rest of a call.
+    Work out how to put a call's arguments into signature order, given `count` positional ones and these keywords.
+
+    The result is cached, because binding the arguments takes as long as all the rest of a call.
 
     Return places and defaults. Join the positional arguments, the named ones and these defaults, in that order. Each
     place is the index in that sequence of one of the call's values.
@@ -180,13 +182,13 @@ def decode_call(about: Signature, kind: type[msgspec.Struct], data: bytes) -> An
 
 @functools.lru_cache(1024)
 def _untyped(kind: type[msgspec.Struct], names: tuple[str, ...]) -> Codec:
-    """Return the codec of a call in which these parameters accept any value."""
+    """Return a codec for calls of the type `kind` that skips the type check of the parameters `names`."""
     types = tuple(Any if name in names else each for name, each in kind.__annotations__.items())
     return Codec(call_type(str(kind.__struct_config__.tag), kind.__struct_fields__, types), Source.CALL)
 
 
 def fits(value: object, annotation: Any) -> bool:
-    """Return whether a value can be sent as one of this type."""
+    """Return whether a value can be encoded and then decoded as the type `annotation` without an error."""
     codec = Codec(annotation)
     try:
         codec.decode_exactly(codec.encode_exactly(value))
@@ -197,12 +199,12 @@ def fits(value: object, annotation: Any) -> bool:
 
 
 def wrap(method: Method, call: bytes) -> bytes:
-    """Return the wrapper of a call in the format `LONG`."""
+    """Wrap a call with integers of more than 64 bits (format `LONG`), so that release 0.2 refuses it as unknown."""
     return _WRAPPER.encode((f"{method.__name__}/long", call))
 
 
 def unwrap(data: bytes) -> bytes:
-    """Return the call in a wrapper, or empty bytes if `data` isn't a wrapper."""
+    """Extract the call from the envelope that `wrap` adds for large integers. Empty if `data` is no such envelope."""
     try:
         tag, call = _WRAPPER.decode(data)
     except ValueError:
@@ -261,7 +263,7 @@ def decode_outcome(method: Method, outcome: bytes) -> object:
 
 def encode_result(about: Signature, result: object, is_current: bool = True) -> bytes:
     """
-    Return the outcome of a call that returned `result`.
+    Encode a method's return value as the outcome that the server sends to the caller.
 
     :param about: the method's signature.
     :param is_current: False: the outcome must be that of release 0.2, since such servers may apply the same call.
@@ -290,7 +292,7 @@ def encode_error(
     error: BaseException, is_current: bool = True, modules: Mapping[str, str] = {}, as_json: str = ""
 ) -> bytes:
     """
-    Return the outcome of a call that raised `error`. The caller's traceback will also show `lines_of(error)`.
+    Encode a method's exception as the outcome for the caller, whose traceback will also show `lines_of(error)`.
 
     :param is_current: see `encode_result`.
     :param modules: the names by which clients know modules, such as `bank` for `bank_v1`.
@@ -314,7 +316,7 @@ def encode_error(
 
 
 def lines_of(error: BaseException) -> list[str]:
-    """Return a text with the lines of the user's code in the error's traceback, or nothing if there are none."""
+    """Return a list with one note that names the last five lines of user code in the traceback. Empty if none."""
     frames = [
         (frame, line)
         for frame, line in traceback.walk_tb(error.__traceback__)
@@ -328,18 +330,18 @@ _ERROR = Codec(tuple[str, tuple[Any, ...], dict[str, Any]])
 
 
 def error_parts(outcome: bytes) -> tuple[str, tuple[Any, ...], dict[str, Any]]:
-    """Return the type, the arguments and the attributes of the exception in an outcome that begins with `!`."""
+    """Decode a failed call's outcome, which begins with `!`, to its exception's type name, arguments and attributes."""
     name, arguments, attributes = _ERROR.decode_exactly(outcome[1:])
     return name, arguments, attributes
 
 
 def error_name(outcome: bytes) -> str:
-    """Return the type of the exception in an outcome that begins with `!`. This skips the rest, whatever that holds."""
+    """Return the exception's type name from a failed call's outcome (prefix `!`), without decoding the rest."""
     return str(TAG.decode(outcome[1:].removeprefix(LONG)).tag)
 
 
 def error_in(outcome: bytes) -> str:
-    """Return the type and the text of the exception in an outcome that begins with `!`."""
+    """Format the exception in a failed call's outcome, which begins with `!`, as `Type: message`."""
     name = "an exception"
     try:
         name, arguments, _ = error_parts(outcome)
@@ -381,7 +383,9 @@ def _means_cancelled(kind: type) -> bool:
 
 def _find(method: Method, path: list[str]) -> object:
     """
-    Find a class by its dotted name in the machine's modules. The end suffices: `Shop.Closed` for `app.Shop.Closed`.
+    Find the local class of an exception that `method` has raised on the servers, by its dotted name, or return None.
+
+    In the machine's modules, the end of the name suffices: `Shop.Closed` for `app.Shop.Closed`.
     """
     if len(path) == 1:
         return getattr(builtins, path[0], None)
@@ -401,7 +405,11 @@ def _find(method: Method, path: list[str]) -> object:
 
 @functools.cache
 def _under_decorators(method: Method) -> tuple[list[Any], Any]:
-    """Search only once, because the search ignores all exceptions, also that of a signal's handler."""
+    """
+    Return the functions in a method's chain of decorators, and the undecorated function that the user wrote.
+
+    The result is cached, because the search swallows all exceptions, even one that a signal handler raises.
+    """
     return functions_of(getattr(method, "txraft_original", method)), undecorated(method)
 
 
@@ -429,7 +437,7 @@ def _with_text(error: Exception) -> Exception:
 
 class Parameter(msgspec.Struct, frozen=True, array_like=True):
     """
-    A parameter of a method.
+    Describes a parameter of a command or query as plain data, so that versions of the method can be compared.
 
     :ivar default: the encoded default, or None if there is none.
     """
@@ -440,7 +448,7 @@ class Parameter(msgspec.Struct, frozen=True, array_like=True):
 
 
 def tags_of(name: str, parameters: tuple[Parameter, ...]) -> dict[int, str]:
-    """Return the tags of a method's calls, by the number of arguments that the caller passes."""
+    """Return the tags that identify a method in encoded calls, such as `deposit/2/1f2e3d4c`, by number of arguments."""
     required = [count for count, each in enumerate(parameters, 1) if each.default is None]
     tags = {}
     for count in range(max(required, default=0), len(parameters) + 1):
@@ -452,7 +460,7 @@ def tags_of(name: str, parameters: tuple[Parameter, ...]) -> dict[int, str]:
 @attrs.frozen
 class Signature:
     """
-    What calls of a method look like.
+    The parameters of a command or query, and the codecs for its calls and results.
 
     :ivar is_command: whether it is a command, and not a query.
     :ivar signature: the parameters without `self`.
@@ -561,7 +569,7 @@ def probe_of(method: Method) -> Method:
 
 
 def call_type(tag: str, names: tuple[str, ...], types: tuple[Any, ...]) -> type[msgspec.Struct]:
-    """Return a type that encodes as a call with this tag. It has a field for each argument."""
+    """Return a msgspec struct class that encodes a call as `[tag, *arguments]`. It has a field for each argument."""
     name, count, _ = tag.split("/")
     fields = [*zip(names, types, strict=True)][: int(count)]
     return msgspec.defstruct(name, fields, tag=tag, array_like=True, forbid_unknown_fields=True, frozen=True)

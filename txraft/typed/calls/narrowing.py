@@ -1,5 +1,5 @@
 """
-Calls of a client whose class is newer than the active version.
+Adapts the calls of a client whose state machine class is newer than the version that is active on the servers.
 
 The tag of a call depends on the types of its parameters. So the servers refuse each call of a method whose types have
 grown, and send the method's active parameters. If the values fit these older types, the client sends the call again as
@@ -27,14 +27,14 @@ _any = Codec(Any)
 
 
 class _Unknown(Exception):
-    """The older type has no such value."""
+    """An argument can't be represented in the older type that the servers expect."""
 
 
 def narrow(method: Method, call: bytes, methods: bytes) -> bytes:
     """
-    Return a call in the form of the active version, or empty bytes if no such call means the same.
+    Re-encode a call for the older signature that the servers run. Return empty bytes if its meaning would change.
 
-    :param methods: see `METHODS`.
+    :param methods: the signatures of the active version, as the server has sent them. See `METHODS`.
     """
     about = signature_of(method)
     try:
@@ -77,10 +77,10 @@ def _is_same(value: object, other: object) -> bool:
 
 def _narrow(value: Any, old: Description, outer: dict[str, Description]) -> object:
     """
-    Return something that encodes as `value` does in the older type.
+    Convert an argument so that it encodes as a value of `old`, the older type that the servers expect.
 
     :param outer: the records around this value, by name.
-    :raises _Unknown: that type doesn't have the value.
+    :raises _Unknown: the older type can't represent the value.
     """
     match outer.get(old, old) if isinstance(old, str) else old:
         case str(name) if name.partition("(")[0] in ("any", "none" if value is None else type(value).__name__.lower()):
@@ -110,7 +110,9 @@ def _narrow(value: Any, old: Description, outer: dict[str, Description]) -> obje
 
 def _key(key: object, old: Description, outer: dict[str, Description]) -> object:
     """
-    Return a dict's key if the older type has it unchanged. Without a field, it would be a dict, which isn't hashable.
+    Return a dict key for encoding in the servers' older type. Raise `_Unknown` unless it fits that type unchanged.
+
+    A key can't drop a new field as other records do, because it would become a dict, which isn't hashable.
     """
     if _any.encode_exactly(_narrow(key, old, outer)) != _any.encode_exactly(opened(key)):
         raise _Unknown
@@ -118,7 +120,7 @@ def _key(key: object, old: Description, outer: dict[str, Description]) -> object
 
 
 def _narrow_record(record: Any, fields: list[Description], outer: dict[str, Description]) -> dict[str, object]:
-    """Leave out the new fields, which must have their defaults."""
+    """Return a record as a dict with only the fields of its older version. Newer fields must have their defaults."""
     kinds = {name: kind for name, kind, _ in fields}
     narrowed: dict[str, object] = {}
     if isinstance(record, dict):

@@ -1,5 +1,5 @@
 """
-Two checksums of what calls have raised and returned. With them, a server notices a replay that goes another way.
+Two checksums of what calls have raised and returned, with which a server detects that a replay has diverged.
 
 Each entry adds a number that depends only on its index and its outcomes. So the sums over a range of entries are the
 same on each server, however it has cut them into runs. Servers store and exchange the sums: never change the formulas.
@@ -22,7 +22,7 @@ _NONE = b"=\xc0"
 """The most common outcome. It adds nothing, which saves time."""
 
 _SHUFFLE = bytes(sorted(range(256), key=lambda byte: blake2b(bytes([byte])).digest()))
-"""The bytes of [1, 4] and [2, 3] have the same sum. After this substitution, their sums differ."""
+"""A permutation of byte values that avoids simple collisions, such as the equal sums of [1, 4] and [2, 3]."""
 
 _LARGE = int.from_bytes(blake2b(digest_size=22).digest())
 """`_LARGE % n` is a fast hash of n. It isn't linear, so the changes of several entries don't cancel each other."""
@@ -33,7 +33,7 @@ _RENAMED = {"msgspec.ValidationError": "ValueError", "msgspec.DecodeError": "Val
 
 class OutcomeSums:
     """
-    The sums of one replica. See `MachineExtras.outcomes`.
+    Running checksums of one replica's results and exceptions, to detect divergence. See `MachineExtras.outcomes`.
 
     :ivar may_have_errors: set this when a call fails. Until then, `add_pack` saves the search for failed calls.
     """
@@ -43,7 +43,11 @@ class OutcomeSums:
         self.may_have_errors = False
 
     def add_entries(self, first_index: int, answers: Sequence[bytes]) -> None:
-        """Add consecutive entries. Skip each answer that isn't the outcome of one call, such as that of a pack."""
+        """
+        Add the answers of consecutive log entries to the checksums.
+
+        Skip each answer that isn't the outcome of a single call, such as the answer to a pack.
+        """
         for index, answer in enumerate(answers, first_index):
             if answer == _NONE:
                 self.last_none_index = index
@@ -55,7 +59,11 @@ class OutcomeSums:
                 self._add_error(index, "", answer)
 
     def add_pack(self, index: int, outcomes: Sequence[bytes]) -> None:
-        """Add the calls of a pack. If all have succeeded, this needs no loop in Python."""
+        """
+        Add the outcomes of the calls that are batched in one log entry (a pack) to the checksums.
+
+        If all calls have succeeded, this needs no loop in Python.
+        """
         if _NONE in outcomes:
             self.last_none_index = index
         if self.may_have_errors:
@@ -71,7 +79,7 @@ class OutcomeSums:
             self.results += _LARGE % ((index + 1) << 32 | sums)
 
     def add_wake(self, index: int, path: str, raised: type[BaseException] | None) -> None:
-        """Add a call of `wake`, of the part at this path."""
+        """Add a run of the timer callback `wake` to the checksums. `path` names the part of the machine that ran it."""
         if raised is None:
             self.last_none_index = index
             self.results += _hash(f"{index} wake {path}")

@@ -1,5 +1,5 @@
 """
-Packs: several calls of one client as one command, with one entry of the log, one place in the session and one answer.
+Packs: batches of one client's calls that share one log entry, one sequence number in the session, and one answer.
 
 Most of a short call's cost is overhead: its entry, its place in the session and its answer. The calls of a pack share
 that cost. Each call still runs like a separate command, with its own outcome, random numbers and transaction.
@@ -39,19 +39,21 @@ _decode = msgspec.msgpack.Decoder(list[bytes]).decode
 
 
 def encode_pack(calls: Sequence[bytes]) -> bytes:
-    """Return the command that has these calls."""
+    """Join encoded calls into a pack: a single command, which takes one log entry."""
     return PACK + _encode(calls)
 
 
 def calls_in(command: bytes) -> list[bytes]:
-    """Return the calls of a pack, or nothing if the command isn't a pack of at most `MAX_PACK_CALLS`."""
+    """Split a batched command (a pack) into its calls. Empty if it isn't a pack of at most `MAX_PACK_CALLS` calls."""
     calls = _items(command[len(PACK) :]) if command.startswith(PACK) else []
     return calls if len(calls) <= MAX_PACK_CALLS else []
 
 
 def encode_outcomes(outcomes: Sequence[bytes]) -> bytes:
     """
-    Return the answer to a pack. Each outcome has its own limit, so a long one can't make the other calls lose theirs.
+    Join the outcomes of a batch of calls (a pack) into one answer, replacing each oversized outcome with an error.
+
+    The size limit applies to each outcome separately, so a long one can't make the other calls lose theirs.
     """
     if max(map(len, outcomes), default=0) > MAX_OUTCOME_BYTES:
         outcomes = [each if len(each) <= MAX_OUTCOME_BYTES else _TOO_LONG for each in outcomes]
@@ -59,7 +61,7 @@ def encode_outcomes(outcomes: Sequence[bytes]) -> bytes:
 
 
 def outcomes_in(answer: bytes) -> list[bytes]:
-    """Return the outcomes in the answer to a pack, or nothing if it isn't such an answer."""
+    """Split the answer to a batch of calls (a pack) into one outcome for each call. Empty if it's no such answer."""
     return _items(answer)
 
 

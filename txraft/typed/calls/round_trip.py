@@ -1,5 +1,5 @@
 """
-Notices arguments and results that would arrive as another value.
+Detects arguments and results that encoding and decoding would change on their way between client and server.
 
 The encoding has no types of its own for a `Decimal`, a set or a dataclass. The server restores such a value from the
 parameter's annotation. If the annotation is `Any` or another type, the value arrives as a text, a list or a dict.
@@ -55,6 +55,8 @@ def arrives_equal(parameter: str) -> Callable[[F], F]:
 
 def require_equal(where: str, sent: Any, arrived: Any) -> None:
     """
+    Check that an argument survives encoding: `arrived`, its decoded copy, must equal `sent`.
+
     :param where: the name of the value, for the message.
     :raises ValueError: the values differ. The message names the first part that does.
     """
@@ -74,7 +76,9 @@ def require_equal(where: str, sent: Any, arrived: Any) -> None:
 
 def _parts(sent: Any, arrived: Any) -> Iterable[tuple[str, Any, Any]] | None:
     """
-    For two values that `==` calls different, return the pairs of items or fields to compare next. None: they do differ.
+    Split two values that `==` calls unequal into pairs of items or fields, to locate the difference.
+
+    Each pair follows its step in the path, such as `[0]`. None: the values do differ. Empty: they count as equal.
     """
     if isinstance(sent, list | tuple) and isinstance(arrived, list | tuple) and len(sent) == len(arrived):
         return ((f"[{number}]", *pair) for number, pair in enumerate(zip(sent, arrived, strict=True)))
@@ -106,13 +110,13 @@ _PLAIN = frozenset({type(None), bool, int, float, str, bytes})
 
 
 def may_change(kinds: Iterable[Any]) -> bool:
-    """Return whether values of these types need `warn_of_changes`."""
+    """Return whether these types contain records or typed dicts, which decoding may change. See `warn_of_changes`."""
     return any(is_record(each) or issubclass(each, dict) for each in classes_in(kinds))
 
 
 def warn_of_changes(title: str, codec: Codec, call: bytes, sent: Any, arrived: Any) -> None:
     """
-    Give a `RuntimeWarning` if a record in a call loses fields, or if its `__post_init__` changes it again.
+    Issue a `RuntimeWarning` if an argument will lose fields on the servers, or a second `__post_init__` will change it.
 
     :param title: the method's name.
     :param call: the encoded `sent`, which is a struct with the arguments. The servers decode it to `arrived`.
@@ -135,7 +139,11 @@ def _lost_private(kind: type) -> str:
 
 
 def _warn(text: str) -> None:
-    """Warn at the user's line. Python shows a text once for each line, so it must have no values."""
+    """
+    Issue a `RuntimeWarning` that points at the nearest caller outside txraft.
+
+    Keep argument values out of `text`, because Python suppresses repeats only for the same text and line.
+    """
     frame, level = sys._getframe(), 1
     while frame.f_back and frame.f_globals.get("__name__", "").startswith("txraft."):
         frame, level = frame.f_back, level + 1
@@ -150,7 +158,7 @@ def _encodes_as(codec: Codec, value: object, data: bytes) -> bool:
 
 def changes(sent: Any, arrived: Any, blame: str = "") -> Iterator[str]:
     """
-    Describe how the records in a value have changed by being decoded.
+    Yield a warning for each way in which the records in `sent` differ from their decoded copies in `arrived`.
 
     :param blame: the text for a difference, if a `__post_init__` around this value may have caused it.
     """
@@ -201,7 +209,7 @@ def _pairs(sent: Any, arrived: Any) -> Iterable[tuple[Any, Any]] | None:
 
 
 def _differ(sent: Any, arrived: Any) -> bool:
-    """Return whether two values differ by more than their annotation explains, which makes a `UUID` of a text."""
+    """Return whether decoding has changed a value, ignoring conversions to the annotated type, as `str` to `UUID`."""
     with contextlib.suppress(Exception):
         if type(sent) is type(arrived) or sent is None or arrived is None:
             return bool(sent != arrived) and repr(sent) != repr(arrived) and _parts(sent, arrived) != ()
@@ -215,9 +223,10 @@ def _differ(sent: Any, arrived: Any) -> bool:
 
 class ResultCodec(Codec):
     """
-    The codec of one method's results. The caller gets the fields that the server had.
+    Encodes and decodes one method's results, so that the caller gets the field values that the server had.
 
-    Only the server can tell a subclass from a later version of a class, so the warning of lost fields is in its log.
+    An object of a subclass of the annotated class loses its extra fields. The warning about this goes to the server's
+    log, because only the server can tell a subclass from a later version of the class.
     """
 
     _log = Logger()

@@ -1,5 +1,5 @@
 """
-What a client and a server say to each other, on the port for typed state machines.
+The wire protocol between a client and a server, on the port for typed state machines.
 
 Each message is one frame (`txraft.formats.framing`) with a msgpack array. Its first item is the message's type. Many
 messages may travel in one frame, as `Requests` or `Replies`, if the receiver has said that it understands these. Early
@@ -52,11 +52,14 @@ class _Message(msgspec.Struct, array_like=True, gc=False):
 
 class Hello(_Message, tag=0):
     """
-    The client speaks this version of the protocol. `joins`: it also understands `Replies`.
+    The client's handshake, with its protocol version, credentials and capabilities.
 
-    `user` is empty if the client doesn't log in. `packs`: it also understands `Costs`. `scouts`: it looks for another
-    server by itself after `Welcome.is_cut_off`. `withdraws`: it sends `Forget` for each command that it gives up, so
-    its requests may wait in the server's queue.
+    :ivar joins: the client understands `Replies`, which has several replies in one frame.
+    :ivar user: empty if the client doesn't log in.
+    :ivar packs: the client understands `Costs`.
+    :ivar scouts: the client looks for another server by itself after `Welcome.is_cut_off`.
+    :ivar withdraws: the client sends `Forget` for each command that it gives up, so its requests may wait in the
+        server's queue.
     """
 
     version: int
@@ -69,13 +72,13 @@ class Hello(_Message, tag=0):
 
 
 class Open(_Message, tag=1):
-    """Open a session."""
+    """A request to open a client session, in which a retried command is applied only once."""
 
     id: int
 
 
 class Command(_Message, tag=2):
-    """Apply a command in a session. See `RaftNode.propose_in_session`."""
+    """A request to apply a command in a client session. See `RaftNode.propose_in_session`."""
 
     id: int
     session: str
@@ -93,7 +96,7 @@ class Pack(Command, tag=7):
 
 
 class Query(_Message, tag=3):
-    """Answer a linearizable read."""
+    """A request for a linearizable read."""
 
     id: int
     body: bytes
@@ -101,9 +104,9 @@ class Query(_Message, tag=3):
 
 class StaleQuery(_Message, tag=8):
     """
-    Answer a query from this server's own state, if that is at most `max_age_ms` old. See `txraft.node.requests.stale`.
+    A request to read from this server's local state, if that state is at most `max_age_ms` old.
 
-    Only a server with `Welcome.answers_stale` understands it.
+    Only a server with `Welcome.answers_stale` understands this request. See `txraft.node.requests.stale`.
     """
 
     id: int
@@ -113,7 +116,7 @@ class StaleQuery(_Message, tag=8):
 
 class Watch(_Message, tag=4):
     """
-    Answer a linearizable read as soon as the answer isn't the one that the client has seen.
+    A long poll: a linearizable read that returns as soon as its answer differs from the one the client has seen.
 
     `seen` is the `digest` of that answer, or empty. If the answer is still the same, the server first says `Unchanged`.
     """
@@ -124,21 +127,21 @@ class Watch(_Message, tag=4):
 
 
 class Cause(IntEnum):
-    """Why a client sends `Forget`."""
+    """Why a client withdraws a request with `Forget`."""
 
     GIVEN_UP = 0
     """The call is cancelled, or its timeout is near."""
     MUST_RUN = 1
-    """A caller has left, but the command is still wanted. If it waits, the server admits it at once."""
+    """A caller has left, but the command is still wanted. If it is queued, the server admits it at once."""
     MOVES = 2
     """The client will send the command again: to another server, or without the other calls of its pack."""
 
 
 class Forget(_Message, tag=5):
     """
-    End a `Watch`. The server refuses it, unless its result is already on the way.
+    Cancels the request `id`. A cancelled `Watch` gets a refusal, unless its result is already on the way.
 
-    From release 0.6 on, it also ends a slow query. The query still gets a reply, which may be an error.
+    From release 0.6 on, `Forget` also ends a slow query. The query still gets a reply, which may be an error.
 
     From release 0.9 on, it also withdraws a request that waits in the server's queue, and the reply is `OVERLOADED`.
     Any other command goes on.
@@ -162,7 +165,7 @@ JOINABLE = (Command, Query)
 
 class Welcome(_Message, tag=0):
     """
-    The answer to `Hello`.
+    The server's reply to the handshake (`Hello`), with the cluster's addresses, and its own capabilities and status.
 
     `servers` has the addresses at which the cluster's servers serve clients, as far as they are known. `leader` is the
     leader's, if another server leads and its address is known; else it is empty. Longer commands and queries than
@@ -195,7 +198,7 @@ class Welcome(_Message, tag=0):
 
 
 class Opened(_Message, tag=1):
-    """The session is open. A command's sequence must be less than `window` ahead of `lowest`."""
+    """The reply with a new session's id. A command's `sequence` must be less than `window` ahead of its `lowest`."""
 
     id: int
     session: str
@@ -236,7 +239,7 @@ class Reason(IntEnum):
 
 
 class Refused(_Message, tag=3):
-    """The request has no result. `text` says why, for people."""
+    """The error reply to a request. `reason` tells the client whether to retry, and `text` explains it to people."""
 
     id: int
     reason: Reason
@@ -245,7 +248,7 @@ class Refused(_Message, tag=3):
 
 
 class Unchanged(_Message, tag=4):
-    """The client knows the answer to its `Watch`. The result follows when the answer changes."""
+    """Tells the client that a watched query still has the answer it has seen. The result follows after a change."""
 
     id: int
 
@@ -258,7 +261,10 @@ class Replies(_Message, tag=5):
 
 class Costs(_Message, tag=6):
     """
-    The cluster accepts packs. A server sends this regularly to a client that has several commands pending.
+    Reports how long each command takes, so that the client can size its batches of calls (packs).
+
+    This message also tells the client that the cluster accepts packs. A server sends it regularly to a client that has
+    several commands pending.
 
     `call_us` has the microseconds that a call has lately taken, by the name of each command that has run on the server.
     """
@@ -275,18 +281,20 @@ _decoder_of = cache(msgspec.msgpack.Decoder)
 
 
 def digest(outcome: bytes) -> bytes:
-    """Return what `Watch.seen` says for this outcome."""
+    """Return the hash of a query's outcome, with which a watch (`Watch.seen`) detects that the outcome has changed."""
     return blake2b(outcome, digest_size=16).digest()
 
 
 def encode(message: Request | Reply | Requests | Replies) -> bytes:
-    """Return the frame with a message."""
+    """Encode a message as one frame for the wire."""
     return frame(_encoder.encode(message))
 
 
 def encode_all(messages: Sequence[Request | Reply], size: int, max_bytes: int = MAX_JOINED_BYTES) -> bytes:
     """
-    Return the frames with these messages, for a receiver that `joins`. Long messages get a frame each.
+    Encode messages as one shared frame, or as a frame each if together they might exceed `max_bytes`.
+
+    The receiver must have announced in its handshake (`joins`) that it understands shared frames.
 
     :param messages: only commands and queries, or only results and refusals.
     :param size: how long the commands, queries or results in them are together.

@@ -43,7 +43,7 @@ _NESTING = bytes([*range(0x80, 0xA0), *range(0xDC, 0xE0), *b"[{"])
 
 
 def plain_date(value: object) -> object:
-    """Return the equal `date` or `datetime` for an object of a subclass, and any other value unchanged."""
+    """Convert an object of a subclass of `date` or `datetime` to the base class. Return other values unchanged."""
     if not isinstance(value, dt.date):
         return value
     plain = dt.date.fromordinal(dt.date.toordinal(value))
@@ -55,7 +55,11 @@ def plain_date(value: object) -> object:
 
 
 def _without_fake(value: object) -> object:
-    """Convert a date of freezegun. For other unknown types, raise msgspec's own error, which old outcomes contain."""
+    """
+    Convert a fake date of freezegun to a real one. This is the encoder's hook for types that msgspec doesn't know.
+
+    For any other type, raise msgspec's own error, because the outcomes of old commands contain its text.
+    """
     return plain_date(value) if is_fake(type(value)) else msgspec.msgpack.encode(value)
 
 
@@ -64,7 +68,7 @@ _BYTES = bytes, bytearray
 _MALFORMED = ValueError, msgspec.DecodeError
 
 _PLAIN = {type(None), bool, int, float, str, bytes}
-"""Types without parts."""
+"""The scalar types, whose values contain no other values."""
 _WITHOUT_SETS = frozenset({*_PLAIN, dt.timedelta, dt.datetime})
 
 OnPrivate = Callable[[type], None] | None
@@ -81,6 +85,8 @@ class Codec:
 
     def __init__(self, kind: Any, source: Source = Source.STORED, on_private: OnPrivate = None) -> None:
         """
+        Check that the type `kind` can be encoded, and build its decoders.
+
         :param kind: a type as in an annotation.
         :param source: decides which logic of a class of attrs runs when it is decoded.
         :param on_private: gets each class of attrs whose private fields are left out, since no annotation names it.
@@ -102,7 +108,11 @@ class Codec:
         self._json = decoder(msgspec.json, kind, source)
 
     def encode(self, value: object) -> bytes:
-        """:raises TypeError: a part of the value can't be encoded."""
+        """
+        Encode a value as msgpack, or as JSON if it contains an integer of more than 64 bits.
+
+        :raises TypeError: a part of the value can't be encoded.
+        """
         if self._has_attrs:
             value = opened(value)
         if self._has_sets:
@@ -116,7 +126,11 @@ class Codec:
         return JSON + msgspec.json.encode(value)
 
     def encode_exactly(self, value: object, may_be_json: bool = True) -> bytes:
-        """Like `encode`, but in the format `LONG` if JSON would change the value."""
+        """
+        Encode a value like `encode`, but without the losses of its JSON fallback for integers of more than 64 bits.
+
+        If JSON would change such a value, or `may_be_json` is false, use the format `LONG`: msgpack with an extension.
+        """
         if self._has_attrs:
             value = opened(value)
         if self._has_sets:
@@ -140,7 +154,11 @@ class Codec:
         return text if is_same else long
 
     def decode(self, data: bytes) -> Any:
-        """:raises ValueError: `data` isn't a value of this type."""
+        """
+        Decode the msgpack or JSON that `encode` has written.
+
+        :raises ValueError: `data` isn't a value of this type.
+        """
         try:
             return self.decode_plain(data)
         except _MALFORMED as error:
@@ -152,7 +170,7 @@ class Codec:
             raise _as_value_error(error) from None
 
     def decode_exactly(self, data: bytes) -> Any:
-        """Like `decode`, but also for the format `LONG`."""
+        """Decode what `encode_exactly` has written: msgpack, JSON, or the format `LONG` for integers over 64 bits."""
         if data[:2] != LONG:
             return self.decode(data)
         try:
@@ -162,7 +180,7 @@ class Codec:
 
 
 def _as_value_error(error: Exception) -> ValueError:
-    """Before msgspec 0.21, its errors were no `ValueError`."""
+    """Return a decoding error as a `ValueError`. Before version 0.21, msgspec's errors didn't inherit from it."""
     return error if isinstance(error, ValueError) else ValueError(str(error))
 
 
@@ -178,7 +196,11 @@ class StateCodec(Codec):
         return _pack_long(value)
 
     def decode(self, data: bytes) -> Any:
-        """:raises ValueError: `data` isn't a value of this type."""
+        """
+        Decode a stored state, in any of its formats: msgpack, JSON or `LONG`.
+
+        :raises ValueError: `data` isn't a value of this type.
+        """
         return self.decode_exactly(data) if data[:2] == LONG else super().decode(data)
 
 
@@ -194,14 +216,14 @@ def _pack_long(value: object) -> bytes:
 
 
 class _Long:
-    """An integer of more than 64 bits. It is hashable, unlike the extension that it becomes."""
+    """Wraps an integer of more than 64 bits for the encoder. Unlike the msgpack extension it becomes, it's hashable."""
 
     def __init__(self, value: int) -> None:
         self.value = value
 
 
 def _mark(value: Any) -> Any:
-    """Return a value of plain types with a `_Long` for each integer of more than 64 bits."""
+    """Return a copy of plain data in which each integer that is too large for msgpack is wrapped in a `_Long`."""
     if type(value) is int and not -(2**63) <= value < 2**64:
         return _Long(value)
     if isinstance(value, dict):
@@ -260,7 +282,11 @@ def _first_values(kind: Any) -> list[str]:
 
 
 def _exact_subclass(kind: Any, keep_ints: bool) -> Any:
-    """Return a subclass with `exact` fields, for decoding. Its objects then become objects of `kind`."""
+    """
+    Return a subclass of the record class `kind` that msgspec decodes without changing the stored field values.
+
+    Each decoded object then changes its own class to `kind`. See `exact`.
+    """
     key = kind, keep_ints
     if key not in _exact_subclasses:
         finish = post_init_of(kind) or (lambda record: None)
@@ -351,7 +377,7 @@ def change_in(whole: object, decoded: object) -> str:
 
 
 def inner_values(values: list[Any]) -> list[Any]:
-    """Return the parts of these values, in an order that depends only on the types."""
+    """Return the keys, items and field values directly inside `values`, in an order that depends only on the types."""
     inner: list[Any] = []
     kind: Any
     for kind in dict.fromkeys(map(type, values)):
@@ -379,7 +405,9 @@ def _encoded_fields(kind: type) -> Sequence[str]:
 
 def type_info(kind: Any) -> inspect.Type:
     """
-    Like `msgspec.inspect.type_info`, which can't describe each class of attrs, and overflows on a recursive alias.
+    Return msgspec's description of a type annotation, with support for all attrs classes.
+
+    `msgspec.inspect.type_info` alone can't describe some of them, and overflows the stack on a recursive alias.
 
     :raises TypeError: msgspec can't decode the type.
     """
@@ -393,7 +421,7 @@ def type_info(kind: Any) -> inspect.Type:
 
 
 def _with_dates(node: Any, seen: set[int]) -> Any:
-    """Correct a type and its parts, since under freezegun msgspec takes `date` and `datetime` for unknown classes."""
+    """Repair msgspec's description of a type under freezegun, which hides `date` and `datetime` from msgspec."""
     if isinstance(node, inspect.CustomType) and (kind := real_class(node.cls)) in (dt.date, dt.datetime):
         return inspect.DateType() if kind is dt.date else inspect.DateTimeType()
     if isinstance(node, inspect.Type | inspect.Field) and id(node) not in seen:
@@ -404,7 +432,7 @@ def _with_dates(node: Any, seen: set[int]) -> Any:
 
 
 def parts_of(kind: Any) -> list[inspect.Type]:
-    """Return a type, and all types that it consists of."""
+    """Return the `msgspec.inspect` nodes of a type and of all types nested in it."""
     try:
         return list(_parts(type_info(kind), set()))
     except TypeError as error:
@@ -414,7 +442,7 @@ def parts_of(kind: Any) -> list[inspect.Type]:
 
 
 def classes_in(kinds: Iterable[Any]) -> list[type]:
-    """Return the classes that these annotations consist of."""
+    """Return the dataclasses, enums and other user-defined classes in these annotations, at any depth, each once."""
     found = [part.cls for kind in kinds for part in parts_of(kind) if hasattr(part, "cls")]
     return [*dict.fromkeys(typing.get_origin(each) or each for each in found)]
 
@@ -472,7 +500,7 @@ def sorted_items(items: Collection[Any]) -> Collection[Any]:
 
 
 def _sort_sets(value: Any, on_private: OnPrivate = None) -> Any:
-    """Return a value that encodes the same, but with sorted lists instead of sets."""
+    """Return a value with its sets replaced by sorted lists, so that it encodes to the same bytes in every process."""
     kind: Any = type(value)
     if kind in _WITHOUT_SETS:
         return value

@@ -11,7 +11,7 @@ Arguments = Mapping[Any, Any]
 
 
 def class_of(kind: Any) -> Any:
-    """Return `Jobs` for `Jobs[str]`, also inside of `Annotated`. Return a class as it is."""
+    """Strip type arguments and `Annotated` from a type: `Jobs[str]` gives `Jobs`. A plain class is unchanged."""
     if typing.get_origin(kind) is typing.Annotated:
         return class_of(kind.__origin__)
     return typing.get_origin(kind) or kind
@@ -31,7 +31,7 @@ def arguments_of(kind: Any) -> dict[type, Arguments]:
 
 
 def substitute(kind: Any, arguments: Arguments) -> Any:
-    """Return an annotation with types in the place of these type variables."""
+    """Return an annotation with its type variables filled in: `list[T]` with `{T: int}` gives `list[int]`."""
     if isinstance(kind, TypeVar):
         return arguments.get(kind, kind)
     variables = getattr(kind, "__parameters__", ()) if typing.get_origin(kind) else ()

@@ -1,5 +1,7 @@
 """
-What a record is: an object of a dataclass, of a class of attrs, or of a struct. No other module tells these apart.
+Uniform access to *records*: objects of dataclasses, attrs classes and msgspec structs.
+
+No other module tells the three kinds apart.
 
 This module reads their fields, takes their objects apart, rebuilds them, and names their classes in a snapshot.
 
@@ -33,7 +35,7 @@ ENUM, ROW, RECORD = "enum", "row", "record"
 
 
 def family_of(kind: type) -> str:
-    """Return `ENUM`, `ROW` for a named tuple, `RECORD`, or an empty string."""
+    """Classify a class as `ENUM`, `ROW` (named tuple) or `RECORD` (dataclass, attrs, struct). Empty for any other."""
     if issubclass(kind, enum.Enum):
         return ENUM
     if issubclass(kind, tuple):
@@ -45,17 +47,21 @@ def family_of(kind: type) -> str:
 
 
 def is_record(kind: Any) -> bool:
-    """Return whether a class has fields. Unlike for `family_of`, it may also be a container or an exception."""
+    """
+    Return whether `kind` is a dataclass, an attrs class or a msgspec struct.
+
+    Unlike `family_of`, this accepts such a class even if it is also a container or an exception.
+    """
     return isinstance(kind, type) and (issubclass(kind, msgspec.Struct) or is_dataclass(kind) or is_attrs(kind))
 
 
 def is_dataclass(kind: Any) -> bool:
-    """Return whether this is a dataclass, or a subclass of one."""
+    """Return whether `kind` is a dataclass, or a subclass of one."""
     return dataclasses.is_dataclass(kind)
 
 
 def is_attrs(kind: Any) -> bool:
-    """Return whether attrs has made the fields of a class. If it also inherits from a dataclass, the nearer counts."""
+    """Return whether `kind` is an attrs class. If it also inherits from a dataclass, the first in the MRO decides."""
     for base in kind.__mro__ if isinstance(kind, type) else ():
         if "__attrs_attrs__" in vars(base) or "__dataclass_fields__" in vars(base):
             return "__attrs_attrs__" in vars(base)
@@ -63,22 +69,22 @@ def is_attrs(kind: Any) -> bool:
 
 
 def post_init_name(kind: Any) -> str:
-    """Return the name of the method that a record's constructor calls last, if the class has it."""
+    """Return the name of a class's post-init hook: `__attrs_post_init__` for attrs, and otherwise `__post_init__`."""
     return "__attrs_post_init__" if is_attrs(kind) else "__post_init__"
 
 
 def post_init_of(kind: Any) -> Any:
-    """Return the method with the `post_init_name`, or None."""
+    """Return a class's `__post_init__` method (for attrs, `__attrs_post_init__`), or None if it has none."""
     return getattr(kind, post_init_name(kind), None)
 
 
 @attrs.frozen(eq=False)
 class Field:
     """
-    A field of a record.
+    Describes one field of a record, in the same way for dataclasses, attrs classes and msgspec structs.
 
     :ivar name: its attribute. An alias of attrs only names a parameter of the constructor, so it doesn't count.
-    :ivar key: its name in data. Only a struct may rename its fields.
+    :ivar key: its name in encoded data. Only a struct may rename its fields.
     :ivar default: as the class writes it, or `msgspec.NODEFAULT`.
     :ivar factory: makes the default, or None. If it `takes_self`, it gets the record.
     :ivar is_passed: False for `init=False`.
@@ -120,7 +126,7 @@ class Field:
         return self.converted(self.factory(record) if self.takes_self else self.factory(), record)
 
     def converted(self, value: object, record: object) -> Any:
-        """Return what the constructor would store for this argument."""
+        """Return `value` after the field's attrs converter, if any, as the constructor would store it."""
         converter: Any = self.converter
         if type(converter) is not attrs.Converter:
             return value if converter is None else converter(value)
@@ -128,13 +134,13 @@ class Field:
         return full.converter(value, *[record] * full.takes_self, *[self.of_attrs] * full.takes_field)
 
     def validate(self, record: object) -> None:
-        """Run the validator of a field that has one."""
+        """Run this field's attrs validator on its value in `record`. The field must have a validator."""
         self.of_attrs.validator(record, self.of_attrs, getattr(record, self.name))
 
 
 @functools.cache
 def fields_of(kind: Any) -> tuple[Field, ...]:
-    """Return the fields of a record's class, in their order. Nothing for another class."""
+    """Return the fields of a dataclass, attrs class or struct, in their order. Empty for any other class."""
     if not is_record(kind):
         return ()
     if is_attrs(kind):
@@ -146,7 +152,7 @@ def fields_of(kind: Any) -> tuple[Field, ...]:
 
 @functools.cache
 def names_of(kind: Any) -> dict[str, str]:
-    """Return the attribute of each field, by its name in data. This works even if a field's type isn't defined."""
+    """Map each field's name in encoded data to its attribute name. This works even if a field's type is undefined."""
     if issubclass(kind, msgspec.Struct):
         return dict(zip(kind.__struct_encode_fields__, kind.__struct_fields__, strict=True))
     return {each.key: each.name for each in fields_of(kind)}
@@ -189,7 +195,7 @@ def field_types(annotation: Any) -> dict[str, Any]:
 
 class Classes:
     """
-    The classes whose objects an attribute can have in a snapshot.
+    Maps between classes and their names in a snapshot, for the objects in one attribute of a state machine.
 
     :param declared: the classes in the machine's annotations, beginning with the attribute's own. If several have the
         same name, the first one gets the plain name, and the next ones `Job#1` and so on.
@@ -209,7 +215,7 @@ class Classes:
         self._found: dict[tuple[str, str], list[type]] = {}
 
     def name_of(self, kind: type) -> str:
-        """Return the name by which `find` returns this class, such as `Job` or `Job#1`. Empty if there is none."""
+        """Return a class's name in a snapshot, such as `Job` or `Job#1`. Empty if `find` couldn't look it up."""
         family = family_of(kind)
         found = self._named(family, kind.__name__) if family else []
         if kind not in found:
@@ -221,12 +227,12 @@ class Classes:
         return kind in self._declared or any(other.declares(kind) for other in self._others)
 
     def find(self, family: str, name: str) -> type | None:
-        """Return the class of this name, or None."""
+        """Return the class that a name in a snapshot refers to, or None. For `family`, see `family_of`."""
         name, _, number = name.partition("#")
         return next(iter(self._named(family, name)[int(number or 0) :]), None)
 
     def undeclared_records(self) -> set[type]:
-        """Return the classes of records that a snapshot can name although no annotation does."""
+        """Return the record classes in the machine's modules that no annotation names. Snapshots may hold them, too."""
         kinds = [each for space in self._spaces for each in [*space.values()] if issubclass(type(each), type)]
         # Schemas list these classes, and must stay as release 0.5 has made them.
         kinds = [each for each in kinds if self.has_attrs or not is_attrs(each)]
@@ -246,14 +252,14 @@ class Classes:
 
 class Record:
     """
-    The class of a record. Its objects are read and made without any of their methods.
+    Reads and builds the objects of one dataclass, attrs class or struct, bypassing the class's own methods.
 
-    :ivar fields: the attribute of each field, by its name in data. A struct may rename its fields.
+    :ivar fields: the attribute of each field, by its name in encoded data. A struct may rename its fields.
     :ivar derived: the fields whose default depends on other fields.
     :ivar validated: the fields whose validator the constructor runs.
     :ivar slots: the attributes that aren't in `__dict__`.
     :ivar cached: the attributes that only keep the result of a `cached_property`.
-    :ivar is_value: whether equal objects are as good as the same object.
+    :ivar is_value: whether the class is frozen and compares by value, so that an object's identity doesn't matter.
     """
 
     def __init__(self, kind: Any) -> None:
@@ -285,14 +291,22 @@ class Record:
         self.is_value = bool(self.is_frozen and has_eq)
 
     def with_fields(self, names: Sequence[str]) -> Record:
-        """Return a description for a writer that sees only these fields, in this order, and what isn't a field."""
+        """
+        Return a copy of this `Record` with which a snapshot stores only the fields `names`, in that order.
+
+        Attributes that aren't fields are still stored.
+        """
         other, keys = copy.copy(self), {name: key for key, name in self.fields.items()}
         other.fields = {keys[name]: name for name in names}
         other.cached = self.cached | (keys.keys() - {*names})
         return other
 
     def make(self, count: int) -> list[Any]:
-        """Return objects without attributes. Structs have placeholders: `set` or `unset` each field."""
+        """
+        Create `count` blank objects of the class, without running its initialization code.
+
+        They have no attributes, except that structs have placeholders: `set` or `unset` each field.
+        """
         if issubclass(self.kind, msgspec.Struct):
             return [*map(self.kind.__copy__, repeat(self._empty_struct, count))]
         if self.has_dict:
@@ -306,13 +320,17 @@ class Record:
         return records
 
     def reset_hashes(self, records: Sequence[object]) -> None:
-        """Let objects with `cache_hash=True` compute their hash at its next use."""
+        """Clear the hashes that attrs has cached (`cache_hash=True`), so that they are computed at their next use."""
         if self.caches_hash:
             deque(map(object.__setattr__, records, repeat(_HASH), repeat(None)), 0)
 
     @functools.cached_property
     def _empty_struct(self) -> object:
-        """A struct can only be made by its constructor, so a subclass without `__post_init__` helps."""
+        """
+        A struct with a placeholder in each field, which `make` copies to create blank objects.
+
+        Only its constructor can create a struct, so this uses a subclass whose `__post_init__` does nothing.
+        """
         kind = self.kind
         if self.has_post_init:
             kind = type(kind)(kind.__name__, (kind,), {"__post_init__": lambda _: None})
@@ -322,23 +340,23 @@ class Record:
         return struct
 
     def unset(self, records: Sequence[object], name: str) -> None:
-        """Remove a field that `make` had to give to structs."""
+        """Delete the placeholder that `make` has put into the field `name` of structs. Other records have none."""
         if issubclass(self.kind, msgspec.Struct):
             deque(map(self.slots[name].__delete__, records), 0)
 
     def names_in(self, record: object) -> tuple[str, ...]:
-        """Return the attributes that an object has."""
+        """Return the names of the attributes that are set on an object, in its slots or its `__dict__`."""
         slots = [name for name in self.slots if hasattr(record, name)]
         return (*slots, *vars(record)) if self.has_dict else (*slots,)
 
     def get(self, records: Sequence[object], name: str) -> list[Any]:
-        """Return an attribute of each object."""
+        """Return the value of the attribute `name` for each object in `records`."""
         if name in self.slots:
             return [*map(self.slots[name].__get__, records)]
         return [*map(dict.__getitem__, map(vars, records), repeat(name))]
 
     def set(self, records: Sequence[object], name: str, values: Iterable[object]) -> None:
-        """Give each object an attribute."""
+        """Set the attribute `name` of each object to the matching item of `values`, even if the class is frozen."""
         if name in self.slots:
             deque(map(self.slots[name].__set__, records, values), 0)
         elif name in self._descriptors or issubclass(self.kind, msgspec.Struct):
@@ -348,7 +366,7 @@ class Record:
             deque(map(object.__setattr__, records, repeat(name), values), 0)
 
     def set_one(self, record: object, name: str, value: object) -> None:
-        """Give one object an attribute. Like a constructor, and unlike `set`, this calls the setter of a property."""
+        """Set an attribute of one object. Like a constructor, and unlike `set`, this calls a property's setter."""
         if name in self.slots:
             self.slots[name].__set__(record, value)
         else:
@@ -359,16 +377,21 @@ class Record:
         return name in self._defaults
 
     def default(self, name: str, record: object = None) -> object:
-        """Return the default of a field that has one. A `derived` field needs the record."""
+        """Return the default of the field `name`, which must have one. Pass `record` if it depends on other fields."""
         return self._defaults[name].default_for(record)
 
     def set_default(self, records: Sequence[object], name: str) -> None:
-        """Give each object the default of a field, if it has one."""
+        """Set the field `name` of each object to its default. Do nothing if the field has no default."""
         if name in self._defaults:
             self.set(records, name, [*map(self._defaults[name].default_for, records)])
 
     def derive(self, records: Sequence[object], kept: Sequence[str], may_fail: bool = False) -> None:
-        """Give the `derived` fields their defaults, unless they are `kept`. :raises ValueError: a default fails."""
+        """
+        Fill in the missing fields of restored objects whose defaults are computed from other fields.
+
+        :param kept: the attributes that were restored, which stay unchanged.
+        :raises ValueError: computing a default has failed, and `may_fail` is false.
+        """
         for name in (each for each in self.derived if each not in kept):
             try:
                 self.set_default(records, name)
@@ -386,12 +409,16 @@ class Record:
             method()
 
     def post_init(self, record: object) -> None:
-        """Call `__post_init__`, or its counterpart of attrs, if the class has it."""
+        """Call the object's `__post_init__` (for attrs, `__attrs_post_init__`), if its class has that method."""
         if self.has_post_init:
             getattr(record, self._post_init)()
 
     def complete(self, records: Sequence[Any], kept: Sequence[str]) -> None:
-        """Let `__post_init__` add what the snapshot lacks. The attributes `kept` stay the same objects."""
+        """
+        Run `__post_init__` on restored objects, to set the attributes that their snapshot lacks.
+
+        The attributes named in `kept` came from the snapshot, and refer to the same objects afterwards.
+        """
         for record in records:
             values = [self.get([record], name)[0] for name in kept]
             # `__post_init__` may refuse values that commands have assigned later. The other servers have these values,
@@ -410,7 +437,7 @@ Incomplete = tuple[Record, list[Any], list[str]]
 
 def complete_all(incomplete: Sequence[Incomplete]) -> None:
     """
-    Let `__post_init__` add what the snapshot lacks, and undo all that it changes in what the snapshot had.
+    Run `__post_init__` on restored objects to set what the snapshot lacks, and undo its changes to restored data.
 
     `__post_init__` has already run once, when the object was made. If it has `self.customer.orders += 1`, a second run
     would count the order again, on this server alone.
@@ -426,7 +453,7 @@ def complete_all(incomplete: Sequence[Incomplete]) -> None:
 
 
 def remember(incomplete: Sequence[Incomplete]) -> Callable[[], None]:
-    """Return a function that undoes all later changes of the named attributes, and of all that they contain."""
+    """Save the listed attributes of these objects, with all they contain. Return a function that rolls them back."""
     kept = {id(record): names for _, records, names in incomplete for record in records}
     attributes: list[tuple[Record, list[Any], str, list[Any]]] = []
     containers: list[tuple[Any, Any]] = []

@@ -1,5 +1,5 @@
 """
-Lets msgspec encode and decode the records that it would get wrong.
+Lets msgspec encode and decode the classes that it would get wrong by itself, mainly attrs classes.
 
 For a class of attrs, msgspec drops private fields, refuses a default with `takes_self`, breaks `cache_hash`, and always
 runs the validators. So msgspec never sees such a class. It decodes a *stand-in*: a class with the same fields and no
@@ -45,14 +45,16 @@ from txraft.typed.values.records import (
 from txraft.util.real_time import is_fake, real_class
 
 ORIGINAL = "__txraft_original__"
-"""The attribute of a stand-in that has the annotation for which it stands."""
+"""The name of the attribute in which a stand-in class keeps the user's type that it replaces."""
 
 _PLAIN = frozenset({type(None), bool, int, float, str, bytes})
 
 
 class Source(enum.Enum):
     """
-    Where a value comes from. Only `JSON` and `ROW` are new: the other records have been through their constructor.
+    Where a decoded value comes from, which decides how much of its class's initialization code runs.
+
+    Only records from `JSON` and `ROW` are new. The others have already been through their constructor.
 
     | source | converters | validators | `__post_init__` |
     |---|---|---|---|
@@ -75,7 +77,10 @@ _CHECKED = Source.CALL, Source.JSON, Source.ROW
 
 def stand_in(kind: Any, source: Source = Source.STORED) -> Any:
     """
-    Return the annotation that msgspec should decode. If that isn't `kind` itself, pass the values to `made`.
+    Return the type that msgspec should decode for `kind`, with stand-ins for the classes that it would get wrong.
+
+    A stand-in has the same fields, but no logic. If the result isn't `kind` itself, pass each decoded value to `made`,
+    which builds the user's objects.
 
     :raises TypeError: a type alias contains itself.
     """
@@ -105,7 +110,7 @@ def _needs_stand_in(kind: Any, source: Source) -> bool:
 
 def _is_in_old_logs(annotation: Any) -> bool:
     """
-    Return whether entries of release 0.5 may have this class of attrs. Then msgspec must decode them as it did.
+    Return whether log entries of release 0.5 may contain this attrs class, so that its decoding must not change.
 
     That release refused classes of attrs, but overlooked those with type arguments, such as `Box[int]`.
     """
@@ -119,15 +124,15 @@ def _is_in_old_logs(annotation: Any) -> bool:
 
 
 def has_attrs(kind: Any) -> bool:
-    """Return whether a type has a class of attrs, so that its values must be `opened`."""
+    """Return whether a type contains an attrs class, so that its values must go through `opened` before encoding."""
     return stand_in(kind, Source.JSON) is not kind
 
 
 def _classes(kind: Any, seen: set[type], aliases: tuple[Any, ...]) -> Iterator[Any]:
     """
-    Yield the classes with fields in an annotation, and freezegun's.
+    Yield each class with fields that an annotation contains at any depth, and each fake date class of freezegun.
 
-    `aliases` are those around the annotation, up to the nearest class with fields.
+    `aliases` detects recursion. It has the type aliases around the annotation, up to the nearest class with fields.
     """
     origin, arguments = typing.get_origin(kind) or kind, typing.get_args(kind)
     # `get_type_hints` leaves a name unresolved where it appears in its own value.
@@ -179,7 +184,7 @@ def _has_fields(kind: Any) -> bool:
 
 
 class _Rewriter:
-    """Puts stand-ins into one annotation."""
+    """Rewrites one annotation, replacing the classes that msgspec would get wrong with fields-only stand-ins."""
 
     def __init__(self, source: Source) -> None:
         self._source = source
@@ -240,7 +245,7 @@ _STRUCT_OPTIONS = "tag", "tag_field", "array_like", "forbid_unknown_fields"
 
 
 def describe_original(part: Any) -> None:
-    """Let a type of `msgspec.inspect` have the user's class and defaults, if it describes a stand-in."""
+    """Patch a node of `msgspec.inspect` to show the user's class and defaults instead of a generated stand-in's."""
     if (original := getattr(getattr(part, "cls", None), ORIGINAL, None)) is None:
         return
     part.cls = original
@@ -256,7 +261,7 @@ def describe_original(part: Any) -> None:
 
 
 def convert(plain: object, kind: Any, source: Source, **options: Any) -> Any:
-    """Like `msgspec.convert`."""
+    """Convert plain data to the type `kind`, like `msgspec.convert`, but with correct handling of attrs classes."""
     decoded = stand_in(kind, source)
     value = msgspec.convert(plain, decoded, **options)
     return value if decoded is kind else made(value, source)
@@ -271,7 +276,7 @@ def decoder(family: Any, kind: Any, source: Source) -> Callable[[bytes], Any]:
 
 def made(value: Any, source: Source) -> Any:
     """
-    Return a decoded value with the user's records in the place of their stand-ins.
+    Finish decoding a value: replace the fields-only stand-ins that msgspec has built with the user's own objects.
 
     :raises msgspec.ValidationError: a record has refused its values with a `ValueError` or a `TypeError`.
     """
@@ -351,7 +356,11 @@ def _finish(about: Record, record: Any, given: dict[str, Any], source: Source) -
 
 
 def _warn_of_others(about: Record, record: object, name: str) -> None:
-    """Warn of the attributes that `__post_init__` may have computed from a change of the field `name`, now undone."""
+    """
+    Warn that a decoded result's non-field attributes, if it has any, may not match its field `name`.
+
+    `__post_init__` has changed that field, and may have computed them from the new value before the change was undone.
+    """
     if others := [each for each in about.names_in(record) if each not in {*about.fields.values(), *about.cached}]:
         warnings.warn(
             f"the client runs `{post_init_name(about.kind)}` of a result again. {about.kind.__name__}.{name} keeps the "
@@ -362,7 +371,7 @@ def _warn_of_others(about: Record, record: object, name: str) -> None:
 
 
 def _encoded(value: object) -> bytes | None:
-    """Return bytes for comparing a value. None: it can't be encoded."""
+    """Return a value as msgpack with sorted sets, for comparing it with another. None if it can't be encoded."""
     try:
         return msgspec.msgpack.encode(opened(value, _sorted))
     except (TypeError, ValueError, OverflowError, RecursionError):
@@ -374,7 +383,11 @@ def _sorted(items: Iterator[Any]) -> tuple[Any, ...]:
 
 
 def _in_form_of(new: Any, old: Any) -> object:
-    """Return the value `old`, if possible in the type that `__post_init__` has given its field."""
+    """
+    Return the value to keep in a decoded field that `__post_init__` has changed from `old` to `new`.
+
+    The result has the content of `old`, if possible in the type of `new`, such as a set or a `defaultdict`.
+    """
     with contextlib.suppress(TypeError, ValueError, ArithmeticError):
         if new == ({*old} if isinstance(new, set | frozenset) and isinstance(old, list) else old):
             return new
@@ -391,7 +404,7 @@ def _in_form_of(new: Any, old: Any) -> object:
 
 def opened(value: Any, make_set: Callable[[Any], Any] = frozenset, scalar: Callable[[Any], Any] | None = None) -> Any:
     """
-    Return a value of which msgspec encodes each field, also the private ones of attrs.
+    Prepare a value so that msgspec encodes all its fields, including the private attrs fields that it would drop.
 
     :param scalar: converts each value that has no parts and isn't plain, such as a date.
     """
@@ -423,5 +436,5 @@ _family_of = functools.cache(family_of)
 
 @functools.cache
 def _carrier(*names: str) -> type:
-    """Return a class that encodes like a dict, and whose objects can be keys."""
+    """Return a dataclass with these fields. Its objects encode like dicts, but are hashable, so they can be keys."""
     return dataclasses.make_dataclass("Record", names, eq=False)

@@ -43,11 +43,11 @@ _SUBSTITUTES = {
     "re.Pattern": _TEXT,
     "types.SimpleNamespace": _DATACLASS,
 }
-"""By the package and the name of a class, or of one of its base classes."""
+"""The advice for each unsupported class and its subclasses, by top-level package and class name."""
 
 
 def package_of(kind: object) -> str:
-    """Return `pydantic` for a class or a function in `pydantic.main`."""
+    """Return the top-level package of a class or function, such as `pydantic` for one in `pydantic.main`."""
     return str(kind.__module__).partition(".")[0]
 
 

@@ -29,7 +29,7 @@ _NAMES = {"none": "None", "tuple": "tuple[()]"} | {each.lower(): each for each i
 
 
 def describe(kind: Any) -> Description:
-    """Return the description of a type, as in an annotation. Equal types have equal descriptions in all processes."""
+    """Describe a type annotation as plain lists and strings. Equal types give equal descriptions in all processes."""
     return _describe(type_info(kind), ())
 
 
@@ -61,7 +61,7 @@ def _describe_class(kind: Any, outer: tuple[type, ...]) -> Description:
 
 
 def is_inexact(step: float) -> bool:
-    """Return whether a float differs from the number that its author wrote, as 0.01 does and 0.25 doesn't."""
+    """Return whether a float only approximates its decimal literal: True for 0.01, and False for 0.25."""
     return Decimal(step) != Decimal(repr(step))
 
 
@@ -99,7 +99,9 @@ def _reads_fields(new: list[Description], old: list[Description]) -> bool:
 
 class Notation:
     """
-    Shows descriptions as people write types, such as `dict[str, Point]`, and remembers what is in their classes.
+    Formats type descriptions as Python annotations, such as `dict[str, Point]`, for messages about changed types.
+
+    It remembers the fields and enum members of each class that it has formatted, so `changes_to` can compare them.
 
     :param enums: the values of each enum's members. A description has only the values, so these give it its name.
     """
@@ -110,12 +112,12 @@ class Notation:
 
     @classmethod
     def of(cls, kind: Any) -> Notation:
-        """Return the notation that knows the enums in an annotation."""
+        """Return a `Notation` that can show the enums in the annotation `kind` by their names."""
         enums = [each for each in classes_in([kind]) if issubclass(each, Enum)]
         return cls({each.__name__: {member.name: member.value for member in each} for each in enums})
 
     def show(self, kind: Description) -> str:
-        """Return the annotation that has this description."""
+        """Format a type description as Python source: `["list", "int"]` gives `list[int]`."""
         items: Description = [kind] if isinstance(kind, str) else kind
         match items:
             case ["|", *alternatives]:
@@ -143,7 +145,7 @@ class Notation:
         return f"{kind[0]}[{', '.join(map(self.show, kind[1:]))}]"
 
     def changes_to(self, new: Notation) -> Iterator[str]:
-        """Yield a text for each field and member that differs, in the classes that both notations have shown."""
+        """Yield a message for each field or enum member that differs in `new`, in classes that both have formatted."""
         for name in sorted(self._classes.keys() & new._classes):
             was, now = ({key: f"{name}.{key}{text}" for key, text in it._classes[name].items()} for it in (self, new))
             yield from (change(was.get(key), now.get(key)) for key in was | now if was.get(key) != now.get(key))
@@ -152,14 +154,14 @@ class Notation:
 
 
 def contrast(old: Any, new: Any) -> str:
-    """Return how one annotation differs from another."""
+    """Return a message that tells the user how the type annotation `new` differs from `old`."""
     before, after = Notation.of(old), Notation.of(new)
     was, now = before.show(describe(old)), after.show(describe(new))
     return "; ".join(before.changes_to(after) if was == now else ()) or change(was, now)
 
 
 def change(old: str | None, new: str | None) -> str:
-    """Return a text that says how a declaration has changed. None: it doesn't exist on that side."""
+    """Return a message that says how a declaration has changed. `old` is None if it was added, `new` if removed."""
     if old and new:
         return f"`{old}` is now `{new}`" if old != new else f"a class in `{old}` has changed"
     return f"`{old}` is missing" if old else f"`{new}` is new"
