@@ -327,14 +327,14 @@ class Deployments:
             self._check_tentative(raft)
             self._enforce_stage(raft, self.facts(raft))
         elif self._table.no_code is not None:
-            self._lift_restrictions(raft)
+            self._stop_enforcing(raft)
 
     def _check_tentative(self, raft: Raft) -> None:
         if self.verifier.tentative_index:
             others = self.statuses.others(raft).values()
             self.verifier.check_tentative(raft, [each.dispute for each in others if each.dispute])
 
-    def _lift_restrictions(self, raft: Raft) -> None:
+    def _stop_enforcing(self, raft: Raft) -> None:
         """Let the server answer clients and lead, since the log has shown that code changes aren't tracked here."""
         server = self._server
         self.is_busy = False
@@ -532,7 +532,7 @@ class Deployments:
             return
         if self._is_undecided and _is_old_cluster(raft):
             self._is_old_cluster = True
-            self._lift_restrictions(raft)
+            self._stop_enforcing(raft)
             _log.warn(texts.NEEDS_OPT_IN)
             return
         state = self._state

@@ -41,7 +41,7 @@ class Upgrades:
         self._machine_levels = Level(self._extras.newest_level), Level.V0_3
         self.switching = self._extras.switching
         self._transport = server.transport
-        self._token_recovery = TokenFloor(server, self._extras)
+        self._token_floor = TokenFloor(server, self._extras)
         self.is_settled = False
         self._required = Level.V0_1
         self._proposed: tuple[Leader, bytes] | None = None
@@ -52,7 +52,7 @@ class Upgrades:
 
     def start(self, raft: Raft) -> None:
         """Prepare a restored or recovered cluster to raise its fencing tokens. Call this before the first flush."""
-        self._token_recovery.start(raft)
+        self._token_floor.start(raft)
         if self._server.is_recovering:
             # A server of release 0.3 would stop at the entry of `TokenFloor`, so keep it out. This server is the only
             # voter, so no member is affected.
@@ -124,7 +124,7 @@ class Upgrades:
             self.is_settled = False
         if self._server.is_recovering:
             self.is_settled = False
-            self._token_recovery.propose(leader)
+            self._token_floor.propose(leader)
 
     def _keep_read_lease(self, raft: Raft) -> None:
         """
