@@ -113,7 +113,7 @@ class Extension:
 
     def restore_timed(self, raft: Raft, snapshot: Snapshot) -> Deferred[None]:
         """
-        Restore the state at the start from a timed snapshot: one that was taken only to shorten the replay.
+        Restore the state at the start from a timed snapshot: one that was taken to shorten the replay.
 
         The node calls this if `start` has called `SnapshotKeeper.found_timed` for this snapshot.
         """

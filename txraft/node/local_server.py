@@ -179,8 +179,10 @@ class LocalServer:
         """
         Stop serving clients from this server's state until `lift`. The server still votes and replicates.
 
-        New requests are refused, and pending reads and watches end now. Pending commands fail with `OutcomeUnknown`
-        when the next entry is applied, so none gets its result. A leader transfers the leadership.
+        New requests are refused, and pending reads and watches end now, unless a `Diversion` takes them to the leader.
+        Pending commands fail with `OutcomeUnknown` from the next run of entries on. A leader transfers the leadership.
+
+        The state still counts as right: only `is_quarantined` keeps it out of snapshots, notifications and deployments.
         """
         if restriction not in self.restrictions:
             self.restrictions.append(restriction)

@@ -124,7 +124,7 @@ class SlowLeader:
         self._slow_machine_periods = 0
 
     def rest(self, raft: Raft, transfer: PlannedTransfer) -> None:
-        """Keep this server from being chosen to lead for `REST_S`, after it has begun a transfer because it is slow."""
+        """Make this server the last choice to lead for `REST_S`, after it has begun a transfer because it is slow."""
         self.last_transfer = transfer
         self.rests_until = transfer.decided_at + REST_S
         raft.report_apply_time(0)
@@ -190,7 +190,7 @@ class SlowLeader:
         return PlannedTransfer(peer, why, now, command_s=own_s)
 
     def _rest_while_slow(self, command_s: float, now: float) -> None:
-        """Keep this server from being chosen to lead for longer, if it is still about as slow as when it gave way."""
+        """Keep this server the last choice to lead for longer, if it is still about as slow as when it gave way."""
         write_s = self._longest_write_ticks * self._server.settings.tick_s
         self._longest_write_ticks = 0
         last = self.last_transfer

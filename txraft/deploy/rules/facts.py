@@ -94,7 +94,8 @@ class Facts(Struct, frozen=True, kw_only=True):
     :ivar has_waited: there has been a leader for `wait_s` seconds, but no voter has answered clients.
     :ivar has_waited_briefly: the same for `RESULTS_WAIT_S`, which is the shortest of these waits.
     :ivar has_digests: this server's machine can hash its state.
-    :ivar can_compare: the active code can hash its state. Otherwise, no check can confirm this server's state.
+    :ivar can_compare: both this server's code and the active code can hash their states, and the former hasn't failed.
+        Otherwise, no check can confirm this server's state.
     :ivar opts_out: this server's plugin wants no protection.
     :ivar is_unmarked: the plugin is protected only in a new cluster, and this one is new, but its log doesn't say so.
     """

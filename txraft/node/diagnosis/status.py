@@ -162,7 +162,7 @@ class NodeStatus:
 @attrs.define
 class Inspector:
     """
-    What monitoring, operators and ports may ask about a server, so that they need none of its components.
+    What monitoring, operators and ports may ask about a server.
 
     It also works before the server's start and after its stop.
     """

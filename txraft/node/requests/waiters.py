@@ -25,7 +25,7 @@ class PortWaiter:
     """
     The base class of the waiters of txraft's own ports. It declares all that the node may ask beyond `Waiter`.
 
-    A Deferred or a plugin's waiter has none of these members, and is treated as the defaults describe.
+    Other waiters get these defaults, except that `with_presence` can give a Deferred a presence.
     """
 
     __slots__ = ()

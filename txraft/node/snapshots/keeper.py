@@ -311,7 +311,7 @@ class SnapshotKeeper:
         return snapshot
 
     def take_timed(self, raft: Raft, tap: Tap) -> Deferred[bytes | None]:
-        """Take a snapshot now, only to shorten the replay after a crash. See `SnapshotTaker.take_timed`."""
+        """Take a snapshot now, to shorten a replay and to compare replicas. See `SnapshotTaker.take_timed`."""
 
         def taken(summary: bytes | None) -> bytes | None:
             if self.newest_index >= index:
@@ -336,7 +336,7 @@ class SnapshotKeeper:
 
     def found_timed(self) -> None:
         """
-        At the start, record that the newest snapshot is a timed one, which was taken only to shorten a replay.
+        At the start, record that the newest snapshot is a timed one, which was taken to shorten a replay.
 
         No later snapshot replaces it, since this process may compute another state from the same entries.
         """

@@ -251,7 +251,7 @@ class SnapshotTaker:
 
     def take_timed(self, tap: Tap) -> Deferred[bytes | None]:
         """
-        Take an optional snapshot, only to shorten the replay after a crash. No other snapshot may be running.
+        Take an optional snapshot, to shorten a replay and to compare replicas. No other snapshot may be running.
 
         Fails like `take`, but the failure is neither logged nor recorded.
 
