@@ -54,7 +54,7 @@ _MOVES = {
         "belonging>cluster_identity"
     ),
     ("txraft.node", "txraft.node.requests"): "pending>waiters forwarding session watches",
-    ("txraft.node.requests", "txraft.node.requests"): "pending>waiters",
+    ("txraft.node.requests", "txraft.node.requests"): "pending>waiters lone_reads>single_reads",
     ("txraft.node", "txraft.node.snapshots"): "snapshot_taking>taking snapshot_transfer>transfer",
     ("txraft.node", "txraft.deploy.replicas"): "comparison_status>status digests rebuilding",
     ("txraft.node", "txraft.node.diagnosis"): (

@@ -73,11 +73,11 @@ from txraft.node.requests.forwarding import Forwarder
 from txraft.node.requests.intake import Intake
 from txraft.node.requests.isolation import Isolation
 from txraft.node.requests.keyed_commands import KeyedCommands
-from txraft.node.requests.lone_reads import SingleReads
 from txraft.node.requests.pace import Pace
 from txraft.node.requests.proposals import Proposals
 from txraft.node.requests.reads import Reads
 from txraft.node.requests.session import Repeating, Session
+from txraft.node.requests.single_reads import SingleReads
 from txraft.node.requests.slow_queries import SlowQueries
 from txraft.node.requests.stale import StaleReads
 from txraft.node.requests.tunnels import Tunnels

@@ -182,7 +182,7 @@ class Pipeline(PortWaiter):
 
     @property
     def txraft_is_alone(self) -> bool:
-        """See `txraft.node.requests.lone_reads`."""
+        """See `txraft.node.requests.single_reads`."""
         return not self._connection.txraft_others_ready
 
     def callback(self, result: object) -> None:

@@ -26,10 +26,10 @@ from txraft.node.diagnosis.disk_space import DiskSpace
 from txraft.node.leadership import Succession
 from txraft.node.local_server import LocalServer
 from txraft.node.requests.forwarding import Forwarder
-from txraft.node.requests.lone_reads import SingleReads
 from txraft.node.requests.proposals import Many, Proposals
 from txraft.node.requests.reads import Reads, Separate
 from txraft.node.requests.session import repeat_if_unknown
+from txraft.node.requests.single_reads import SingleReads
 from txraft.node.requests.waiters import OnlyHere, PortWaiter, Waiter
 from txraft.node.snapshots.keeper import SnapshotKeeper
 from txraft.util.presence import Presence
