@@ -145,7 +145,8 @@ def test_a_client_that_leaves_a_frozen_server_withdraws_its_batch_there(site):
 
 
 @pytest.mark.parametrize(
-    ("method", "delay_s", "disk_s"), [(Mill.grind, 0.05, 0), (Mill.weigh, 0.05, 0), (Mill.grind, 0, 0.08)]
+    ("method", "delay_s", "disk_s"),
+    [(Mill.grind, 0.05, 0), (Mill.weigh, 0.05, 0), (Mill.weigh, 0.02, 0), (Mill.grind, 0, 0.08)],
 )
 def test_a_distant_cluster_or_a_slow_disk_stays_busy(method, delay_s, disk_s):
     site = BusySite(seconds={"grind": 0.005, "weigh": 0.005}, min_election_timeout=1000, max_election_timeout=2000)

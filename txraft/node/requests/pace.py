@@ -68,8 +68,6 @@ class Pace:
         newest = confirmed[-1][1] if confirmed else None
         has_new_reads = newest not in (None, self._last_confirmed)
         self._last_confirmed = newest
-        if raft.applied_index < before or len(confirmed) > has_new_reads:
-            self._idle_since = inf
         if committed > before and (began := self._proposals.newest_committed(committed)) is not None:
             self._add(self._commits_s, began)
         if newest is not None and has_new_reads:
