@@ -131,6 +131,10 @@ class MachineExtras:
         """Return a hash of what a command can see, but `digest` ignores, such as the order of a dict. Empty: none."""
         return b""
 
+    def may_propose_soon(self) -> bool:
+        """Return whether the leader must ask an `IProposingMachine` for a command at each tick, even if it is idle."""
+        return True
+
     def failing_timers(self, elapsed_ms: int) -> dict[str, str]:
         """Return a sentence for each timer's method that fails, by its name. It runs none of the user's code."""
         return {}

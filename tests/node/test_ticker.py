@@ -7,6 +7,7 @@ from twisted.internet.task import Clock
 from zope.interface import implementer
 
 from tests.support.client_bank import Bank
+from txraft import Machine, command, on_leader
 from txraft.core.messages import AppendEntries
 from txraft.errors import FatalError
 from txraft.frontend import Host
@@ -14,6 +15,7 @@ from txraft.interfaces import IProposingMachine, IStateMachine, ITimeOfDayMachin
 from txraft.node.ticker import REST_MS, Ticker, _activity
 from txraft.testing.world.cluster import Cluster
 from txraft.typed.calls.methods import encode_call
+from txraft.typed.replica.scheduler import PROPOSAL_PAUSE_MS
 from txraft.typed.state_machine import TypedStateMachine
 from txraft.util.clock import Periodic, until_multiple
 
@@ -205,6 +207,27 @@ def test_a_plugins_machine_is_asked_for_a_command_at_every_tick():
     asked = times_of(cluster, cluster.servers[leader.settings.server_id].machine, "next_command")
     cluster.run(0.5)
     assert max(gaps(asked)) == pytest.approx(TICK_S)
+
+
+class Countdown(Machine):
+    left: int = 0
+
+    @command
+    def count(self, left: int) -> None:
+        self.left = left
+
+    @on_leader(count)
+    def go_on(self):
+        return (self.left - 1,) if self.left else None
+
+
+def test_a_leader_sleeps_only_after_a_chain_of_its_own_commands():
+    cluster, (leader, _, _) = idle(machine=lambda: TypedStateMachine(Countdown))
+    countdown = cluster.servers[leader.settings.server_id].machine.machine
+    leader.propose(encode_call(Countdown.count, (20,), {}))
+    assert cluster.run_until(lambda: countdown.left)
+    assert cluster.run_until(lambda: not countdown.left, 20 * (PROPOSAL_PAUSE_MS / 1000 + TICK_S))
+    fall_asleep(cluster, leader)
 
 
 @pytest.mark.parametrize("heartbeat_ms", [80, 1000])

@@ -850,7 +850,7 @@ class Node(Service):
             self.stale_reads.tick(raft, due)
 
     def _wake(self) -> None:
-        if self._ticker.skipped and (raft := self._server.live) is not None:
+        if (self._ticker.skipped or self._ticker.rest_ticks) and (raft := self._server.live) is not None:
             self._ticker.wake()
             self._set_time(raft)
 

@@ -466,6 +466,9 @@ class TypedStateMachine(MachineExtras):
         may_propose = self._version.proposers and self.switching.state.pending is None
         return self._scheduler.next_command(elapsed_ms) if may_propose else None
 
+    def may_propose_soon(self) -> bool:
+        return bool(self._version.proposers) and not self._scheduler.has_seen_state()
+
     def _record_bug(self, error: BaseException) -> None:
         self.bug = error, lines_of(error)
 

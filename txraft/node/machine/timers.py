@@ -42,8 +42,7 @@ def can_wait(raft: Raft, state: State, wait_ms: int) -> bool:
     """Return whether an idle server may skip `check_timer` for `wait_ms`, if no entry is applied meanwhile."""
     if not isinstance(raft.role, Leader):
         return True
-    # A plugin's machine is asked at every tick. A typed machine without new entries answers only once a second.
-    is_asked = state.proposing is not None and not hasattr(state.proposing, "txraft_extras")
+    is_asked = state.proposing is not None and state.extras.may_propose_soon()
     if is_asked or state.is_due_by_day(raft.time_ms + wait_ms):
         return False
     due_ms = state.next_timer_ms

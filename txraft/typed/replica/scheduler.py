@@ -116,10 +116,13 @@ class Scheduler:
 
     # -- commands of the leader
 
+    def has_seen_state(self) -> bool:
+        """Return whether the `@on_leader` methods were asked since the last entry."""
+        return self._asked[1] == self._machine._position
+
     def next_command(self, elapsed_ms: int) -> bytes | None:
         """Return the next command that an `@on_leader` method wants appended, or None. See `IProposingMachine`."""
-        asked_ms, position = self._asked
-        if position == self._machine._position and 0 <= elapsed_ms - asked_ms < PROPOSAL_RETRY_MS:
+        if self.has_seen_state() and 0 <= elapsed_ms - self._asked[0] < PROPOSAL_RETRY_MS:
             return None
         if any(0 <= elapsed_ms - at_ms < PROPOSAL_PAUSE_MS for at_ms, _ in self._proposed.values()):
             return None
