@@ -101,8 +101,18 @@ def test_a_batch_may_use_most_of_its_timeout_also_after_a_much_shorter_call_has_
     assert all(each.is_answered for each in site.finish(batch(site, client, 42)))
 
 
+def test_a_batch_may_use_most_of_its_timeout_also_after_a_stalled_disk(site):
+    client = site.client(timeout_s=1)
+    for disk_s, kind in [(1.05, OutcomeUnknown), (0.001, int)]:
+        for server in site.cluster.servers.values():
+            server.disk_seconds = partial(float, disk_s)
+        site.cluster.run(3)
+        assert [type(each.outcome) for each in site.finish([site.call(client)])] == [kind]
+    assert all(each.is_answered for each in site.finish(batch(site, client, 42)))
+
+
 def test_a_margin_is_wide_only_for_a_while_and_within_its_limits():
-    margin = Margin()
+    margin = Margin(overloaded_at=0)
     margin.widen(3, now=0)
     margin.widen(0.01, now=1)
     assert [margin.seconds(each, 2) for each in (0.1, 1, 30)] == pytest.approx([0.04, 0.4, 0.4])

@@ -457,6 +457,7 @@ class CallTable:
         if refused.reason is Reason.RESULT_LOST and call.kind is not OPEN:
             self._end(call, AnswerNotKept(refused.text))
         elif refused.reason is Reason.OVERLOADED and call.is_due:
+            self._margin.overloaded_at = now
             self._fail(call, Unavailable(refused.text))
         elif call.members and not call.may_have_run and _is_better_apart(call, refused):
             members = unpack(call)

@@ -19,7 +19,7 @@ Narrow = Callable[[bytes, bytes], bytes]
 MARGIN, MAX_MARGIN_S = 0.1, 0.4
 """A command is withdrawn so early: by this share of its time limit, and by these seconds at most."""
 WIDENING = 4
-WIDE_S = 30.0
+WIDE_S = 10.0
 """A margin that was too short becomes `WIDENING` times as wide, for this long."""
 
 
@@ -33,9 +33,12 @@ class Margin:
     """
     How early a client withdraws its commands, so that those which a busy server admits still get their answers.
 
-    It is only wide after a failure. Otherwise, it would fail the end of a batch that needs 0.8 s and has 1 s.
+    It is only wide after a failure under overload. Otherwise, it would fail a batch that needs 0.8 s and has 1 s.
+
+    :ivar overloaded_at: when a command has last timed out in a server's queue.
     """
 
+    overloaded_at: float = -inf
     _wide_s: float = 0.0
     _wide_until: float = -inf
 
@@ -46,6 +49,8 @@ class Margin:
 
     def widen(self, timeout_s: float, now: float) -> None:
         """Withdraw earlier, since a command with this timeout got neither a result nor a refusal in time."""
+        if now > self.overloaded_at + WIDE_S:
+            return  # No margin helps against a stalled disk or a failover.
         wide_s = min(WIDENING * margin_s(timeout_s), MAX_MARGIN_S)
         if wide_s >= self._wide_s or now >= self._wide_until:
             self._wide_s = wide_s
