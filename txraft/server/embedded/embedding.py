@@ -67,8 +67,11 @@ FAILOVER_S = 5.0
 
 _STARTED_TWICE = (
     "Process {owner} has already started this server. Stop that process, or call its server with `connect`. If a "
-    "reloader runs your program twice, turn it off: `flask run --no-reload`, or Django's `runserver --noreload`"
+    "reloader runs your program twice, turn it off: `flask run --no-reload`, or Django's `runserver --noreload`. If "
+    "this is a worker of a `spawn` pool, start the server only under `if __name__ == '__main__':`"
 )
+
+_ORPHANED = "this worker leaves the server to the program's next run, because the parent of its process pool has ended"
 
 _log = Logger()
 
@@ -496,8 +499,6 @@ class AsyncServer:
                 _log.info("process {owner} runs the server; this worker takes over when that one ends", owner=owner)
                 self._standby = asyncio.create_task(self._take_over(plan))
             service._start_client(plan)
-            if processes.is_in_pool():
-                self._orphan_watch = asyncio.create_task(self._resign_as_orphan())
         except BaseException:
             await self.__aexit__()
             raise
@@ -519,6 +520,8 @@ class AsyncServer:
             deadline = deadline or self._reactor.seconds() + LOCKING_S
             try:
                 self._service._start_server(plan, made)
+                if processes.is_in_pool():
+                    self._orphan_watch = asyncio.create_task(self._resign_as_orphan())
                 return None
             except CannotStart as error:
                 may_join = processes.is_worker() and isinstance(plan.plugin, TypedPlugin)
@@ -530,25 +533,25 @@ class AsyncServer:
             await asyncio.sleep(POLL_S)
 
     async def _take_over(self, plan: Plan) -> FatalError | None:
-        """Start the server once no other worker runs it. Return the error if the start fails, else None."""
+        """Start the server once no other worker runs it. Return None then, or why this worker never will."""
         try:
-            while not processes.is_rpc_port_free(plan.config) or await self._start_or_join(plan, _waiting()):
+            while not processes.is_orphan():
+                if processes.is_rpc_port_free(plan.config) and not await self._start_or_join(plan, _waiting()):
+                    self._standby = None
+                    return None
                 await asyncio.sleep(POLL_S)
         except CannotStart as error:
             _log.critical("this worker can't take over the server: {error}", error=str(error))
             self._service._stop(f"this server couldn't start: {error}")
             return FatalError(str(error))
-        self._standby = None
-        return None
+        _log.info(_ORPHANED)
+        return FatalError(_ORPHANED)
 
     async def _resign_as_orphan(self) -> None:
-        """Leave the server to the program's next run, once this pool's parent has died. Nothing ends such a worker."""
+        """Leave the server to the program's next run, once this pool's parent has died."""
         while not processes.is_orphan():
             await asyncio.sleep(POLL_S)
-        if self._standby is not None:
-            self._standby.cancel()
-        else:
-            self._service._stop("this server has stopped, because the parent of its process pool has ended")
+        self._service._stop(_ORPHANED)
 
     async def __aexit__(self, *_: object) -> None:
         if self._home is None or self._home.is_forked:

@@ -86,9 +86,9 @@ def is_in_pool() -> bool:
 
 
 def is_orphan() -> bool:
-    """Return whether `multiprocessing` has started this process for a parent that has since ended."""
+    """Return whether this is a pool's worker whose parent has ended. Nothing ends such a worker."""
     parent = multiprocessing.parent_process()
-    if parent is None or parent.pid is None:
+    if parent is None or parent.pid is None or not is_in_pool():
         return False
     try:
         # `is_alive` watches a pipe, which the parent's other forks keep open.

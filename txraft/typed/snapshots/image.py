@@ -313,9 +313,10 @@ class _Writer:
                 return ["plain", msgspec.Raw(_encode(values))], ()
             except (OverflowError, UnicodeEncodeError):
                 pass  # `_SCALARS` has a way.
-        if len(kinds) > 1:
-            return _mixed(values, map(type, values))
-        kind = real_class(kinds.pop())
+        real = {kind: real_class(kind) for kind in kinds}
+        if len({*real.values()}) > 1:
+            return _mixed(values, map(real.__getitem__, map(type, values)))
+        kind = real[kinds.pop()]
         if kind in _SCALARS:
             shared = self._shared(values) if kind is bytearray else None
             return shared or ([kind.__name__, [*map(_SCALARS[kind][0], values)]], ())
