@@ -156,7 +156,7 @@ def test_a_client_that_leaves_a_frozen_server_withdraws_its_batch_there(site):
 
 @pytest.mark.parametrize(
     ("method", "delay_s", "disk_s"),
-    [(Mill.grind, 0.05, 0), (Mill.weigh, 0.05, 0), (Mill.weigh, 0.02, 0), (Mill.grind, 0, 0.08)],
+    [(Mill.grind, 0.05, 0), (Mill.weigh, 0.05, 0), (Mill.grind, 0, 0.08)],
 )
 def test_a_distant_cluster_or_a_slow_disk_stays_busy(method, delay_s, disk_s):
     site = BusySite(seconds={"grind": 0.005, "weigh": 0.005}, min_election_timeout=1000, max_election_timeout=2000)
@@ -167,6 +167,14 @@ def test_a_distant_cluster_or_a_slow_disk_stays_busy(method, delay_s, disk_s):
         server.disk_seconds = lambda: disk_s
     calls = site.finish(batch(site, client, 800, method))
     assert calls[-1].ended - calls[300].ended < 500 * 0.005 / 0.9
+
+
+def test_queries_keep_a_machine_busy_although_one_round_confirms_several_batches():
+    site = BusySite(1, seconds={"weigh": 0.002})
+    client = site.client()
+    site.cluster.network.faults.min_delay_s += 0.02
+    site.cluster.network.faults.max_delay_s += 0.02
+    assert site.finish(batch(site, client, 2000, Mill.weigh))[-1].seconds < 2000 * 0.002 / 0.9
 
 
 def test_load_does_not_raise_the_budget_without_end(site):

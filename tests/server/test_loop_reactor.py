@@ -102,7 +102,9 @@ async def test_a_connection_ends_when_its_peer_leaves_or_its_protocol_raises(rea
     assert reactor.getReaders() == []
 
 
-def test_the_loop_has_a_real_clock_until_its_last_reactor_closes():
+def test_the_loop_has_a_real_clock_until_its_last_reactor_closes(monkeypatch):
+    monkeypatch.setitem(sys.modules, "freezegun", None)
+
     async def main():
         loop = asyncio.get_running_loop()
         first, second = LoopReactor(loop), LoopReactor(loop)

@@ -97,3 +97,27 @@ with freeze_time("2030-01-02"):
 def test_frozen_dates_reach_a_machine_in_memory_as_plain_ones(tmp_path):
     ended = run([sys.executable, "-c", IN_MEMORY], tmp_path)
     assert ended.stdout == f"{datetime(2030, 1, 2), [date(2030, 1, 2)]}\n", ended.stderr
+
+
+MIXED = """
+import datetime as dt
+from freezegun import freeze_time
+from txraft import Machine
+from txraft.typed.state_machine import TypedStateMachine
+
+class Diary(Machine):
+    days: list[dt.date]
+
+first, second = TypedStateMachine(Diary), TypedStateMachine(Diary)
+first.machine.days = [dt.date(2020, 1, 1)]
+with freeze_time("2030-01-02"):
+    first.machine.days.append(dt.date.today())
+    second.restore(list(first.snapshot()))
+    print(first.exact_digest(int) == second.exact_digest(int))
+"""
+
+
+@pytest.mark.process
+def test_a_state_with_real_and_frozen_dates_keeps_its_digest_in_a_snapshot(tmp_path):
+    ended = run([sys.executable, "-c", MIXED], tmp_path)
+    assert ended.stdout == "True\n", ended.stderr
