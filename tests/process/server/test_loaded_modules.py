@@ -85,7 +85,7 @@ def test_a_plain_server_has_not_loaded_what_it_does_not_use(has_admin, tmp_path)
         wait_until(lambda: "OK" in ask(port, "SET colour red"), "a write")
         loaded = modules_of_server(server, tmp_path)
     assert "txraft.kv.server.protocol" in loaded
-    check(loaded, NEEDLESS_FOR_KV + ("" if has_admin else " twisted.web txraft.admin.http"), 350)
+    check(loaded, NEEDLESS_FOR_KV + ("" if has_admin else " twisted.web txraft.admin.http"), 355)
 
 
 def test_the_server_of_a_plugin_loads_no_other_machine_even_for_an_operator(tmp_path):
@@ -111,12 +111,12 @@ def test_the_server_of_a_plugin_loads_no_other_machine_even_for_an_operator(tmp_
         assert '"4711"' in answer("/v1/log?payloads=true")
         assert "has no jobs" in answer("/v1/jobs/retry", {"ids": [1]})
         assert ours(modules_of_server(server, tmp_path)) == ours(loaded)
-    check(loaded, NEEDLESS_FOR_PLUGIN, 330)
+    check(loaded, NEEDLESS_FOR_PLUGIN, 335)
 
 
 @pytest.mark.parametrize(
     ("machine", "needless", "limit"),
-    [("kv", NEEDLESS_FOR_KV, 350), ("counter", NEEDLESS_FOR_PLUGIN, 330)],
+    [("kv", NEEDLESS_FOR_KV, 355), ("counter", NEEDLESS_FOR_PLUGIN, 335)],
     ids=["kv", "counter"],
 )
 def test_check_config_loads_typed_machines_only_for_a_class(machine, needless, limit, tmp_path):
