@@ -213,6 +213,10 @@ class Countdown(Machine):
     left: int = 0
 
     @command
+    def begin(self, left: int) -> None:
+        self.left = left
+
+    @command
     def count(self, left: int) -> None:
         self.left = left
 
@@ -224,7 +228,7 @@ class Countdown(Machine):
 def test_a_leader_sleeps_only_after_a_chain_of_its_own_commands():
     cluster, (leader, _, _) = idle(machine=lambda: TypedStateMachine(Countdown))
     countdown = cluster.servers[leader.settings.server_id].machine.machine
-    leader.propose(encode_call(Countdown.count, (20,), {}))
+    leader.propose(encode_call(Countdown.begin, (20,), {}))
     assert cluster.run_until(lambda: countdown.left)
     assert cluster.run_until(lambda: not countdown.left, 20 * (PROPOSAL_PAUSE_MS / 1000 + TICK_S))
     fall_asleep(cluster, leader)

@@ -102,11 +102,15 @@ def test_frozen_dates_reach_a_machine_in_memory_as_plain_ones(tmp_path):
 MIXED = """
 import datetime as dt
 from freezegun import freeze_time
-from txraft import Machine
+from txraft import Machine, command
 from txraft.typed.state_machine import TypedStateMachine
 
 class Diary(Machine):
     days: list[dt.date]
+
+    @command
+    def clear(self) -> None:
+        self.days.clear()
 
 first, second = TypedStateMachine(Diary), TypedStateMachine(Diary)
 first.machine.days = [dt.date(2020, 1, 1)]
