@@ -52,6 +52,7 @@ UNDOCUMENTED = {
     "spec:_initializing": "whether a module's import still runs",
     "glob:_StringGlobber": "Python 3.13 binds `os.scandir` there, which a replay redirects",
     "subprocess:_args_from_interpreter_flags": "a child needs the server's flags, since -O changes results",
+    "process:_inheriting": "tells a spawned child that still imports the program from a second instance",
     "process:_target": "tells a pool's worker from a web server's",
     "runner:_interrupt_count": "tells Ctrl-C from another cancellation",
     "flags:_value2member_map_": "finds a known combination of flags without the user's `_missing_`",

@@ -113,9 +113,9 @@ if __name__ == "__main__":
 
 
 @contextlib.contextmanager
-def orphans_of(line, home):
+def orphans_of(line, home, imports=""):
     """Run a line that calls `work` in a child. Then end the parent, and wait until that child has reacted."""
-    (home / "main.py").write_text(WITH_CHILDREN.format(line))
+    (home / "main.py").write_text(imports + WITH_CHILDREN.format(line))
     with started([sys.executable, "main.py"], home) as program, contextlib.ExitStack() as stack:
         try:
             wait_until((home / "working").exists, "the child's first call")
@@ -136,9 +136,17 @@ POOLS = {
 }
 
 
-@pytest.mark.parametrize("name", ["spawn", long("forkserver"), long("the worker serves")])
-def test_a_program_restarts_beside_the_orphan_of_its_pool(home, name):
-    with orphans_of(POOLS[name], home):
+@pytest.mark.parametrize("imports", ["import web", long("")])
+@pytest.mark.parametrize("name", ["spawn", long("forkserver")])
+def test_a_program_restarts_beside_the_orphan_of_its_pool(home, name, imports):
+    with orphans_of(POOLS[name], home, imports):
+        again = run([sys.executable, "-c", "import web; web.pay()"], home)
+    assert again.stdout == "balance 2\n", again.stderr
+
+
+@pytest.mark.long
+def test_an_orphan_of_a_pool_stops_its_own_server(home):
+    with orphans_of(POOLS["the worker serves"], home):
         again = run([sys.executable, "-c", "import web; web.pay()"], home)
     assert again.stdout == "balance 2\n", again.stderr
 

@@ -67,8 +67,7 @@ FAILOVER_S = 5.0
 
 _STARTED_TWICE = (
     "Process {owner} has already started this server. Stop that process, or call its server with `connect`. If a "
-    "reloader runs your program twice, turn it off: `flask run --no-reload`, or Django's `runserver --noreload`. If "
-    "this is a worker of a `spawn` pool, start the server only under `if __name__ == '__main__':`"
+    "reloader runs your program twice, turn it off: `flask run --no-reload`, or Django's `runserver --noreload`"
 )
 
 _ORPHANED = "this worker leaves the server to the program's next run, because the parent of its process pool has ended"
@@ -520,7 +519,7 @@ class AsyncServer:
             deadline = deadline or self._reactor.seconds() + LOCKING_S
             try:
                 self._service._start_server(plan, made)
-                if processes.is_in_pool():
+                if processes.is_in_pool() or processes.is_being_spawned():
                     self._orphan_watch = asyncio.create_task(self._resign_as_orphan())
                 return None
             except CannotStart as error:

@@ -76,7 +76,13 @@ if hasattr(os, "register_at_fork"):
 
 def is_worker() -> bool:
     """Return whether a master has started this process, and may start others with the same code, as gunicorn does."""
-    return os.environ.get("SERVER_SOFTWARE", "").startswith("gunicorn") or multiprocessing.parent_process() is not None
+    is_child = multiprocessing.parent_process() is not None or is_being_spawned()
+    return is_child or os.environ.get("SERVER_SOFTWARE", "").startswith("gunicorn")
+
+
+def is_being_spawned() -> bool:
+    """Return whether this child of `multiprocessing` still imports the program. It doesn't know its parent yet."""
+    return getattr(multiprocessing.current_process(), "_inheriting", False)
 
 
 def is_in_pool() -> bool:
