@@ -15,6 +15,7 @@ from txraft import Machine, helper
 from txraft.client import DeferredClient, Remote, connect, stale, watch, within
 from txraft.client.calls import QUERY
 from txraft.errors import OutcomeUnknown, Unavailable
+from txraft.parts import Locks
 from txraft.testing import InMemory
 from txraft.typed.calls.methods import signature_of
 from txraft.typed.calls.wire import Result, digest
@@ -156,3 +157,10 @@ def test_a_watch_only_times_out_without_a_server(site):
         site.network.crash(server_id)
     assert site.cluster.run_until(lambda: outcomes, 0.35)
     assert isinstance(outcomes[0], Unavailable)
+
+
+def test_swapped_arguments_and_helpers_get_their_own_advice():
+    with pytest.raises(TypeError, match="the method comes before the timeout"):
+        within(2, Bank.deposit)
+    with pytest.raises(TypeError, match="but a helper; pass its own `timeout`"):
+        within(Locks.hold, 2)
