@@ -52,7 +52,6 @@ UNDOCUMENTED = {
     "spec:_initializing": "whether a module's import still runs",
     "glob:_StringGlobber": "Python 3.13 binds `os.scandir` there, which a replay redirects",
     "subprocess:_args_from_interpreter_flags": "a child needs the server's flags, since -O changes results",
-    "process:_inheriting": "tells a spawned child that still imports the program from a second instance",
     "process:_target": "tells a pool's worker from a web server's",
     "runner:_interrupt_count": "tells Ctrl-C from another cancellation",
     "flags:_value2member_map_": "finds a known combination of flags without the user's `_missing_`",
@@ -252,3 +251,8 @@ def certain_uses(nodes: list[ast.AST], foreign: dict[str, str]) -> Iterator[str]
                     if owner in foreign:
                         base = pkgutil.resolve_name(foreign[owner] + dot + rest)
                         yield from {*definitions([*ast.walk(node)])} & {*dir(base)}
+
+
+def test_multiprocessing_still_marks_a_child_that_imports_the_program():
+    """The attribute exists only during that import. It tells such a child from a second instance."""
+    assert "_inheriting" in importlib.import_module("multiprocessing.spawn")._main.__code__.co_names

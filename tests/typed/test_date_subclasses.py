@@ -113,6 +113,7 @@ class Diary(Machine):
         self.days.clear()
 
 first, second = TypedStateMachine(Diary), TypedStateMachine(Diary)
+first.apply(1, [first.upgrade], 1)
 first.machine.days = [dt.date(2020, 1, 1)]
 with freeze_time("2030-01-02"):
     first.machine.days.append(dt.date.today())
