@@ -66,8 +66,8 @@ def verifiable_index(records: Sequence[Checkpoints], origin: int, digest_index: 
     """
     Return the last entry up to which a replay from the snapshot at `origin` can be verified.
 
-    The evidence is the state hash at `digest_index`, and the result checksums in `records`, oldest first. A peer's
-    record is of no use if the replay passes none of its earlier checkpoints.
+    The evidence is the state hash at `digest_index`, and the result checksums in `records`, oldest first. Checksums are
+    compared between two checkpoints, so a peer's record counts only if the replay passes one of its earlier ones.
     """
     index = max(origin, digest_index)
     known = set[int]()
@@ -172,7 +172,7 @@ class ResultChecksums:
             self._recent.append((index, sums))
 
     def remember(self, index: int) -> None:
-        """Keep the checksums after the just applied `index` for a while, since a peer's record may end there."""
+        """Keep the present checksums for a while, in case a peer sends its own for `index`, the entry just applied."""
         self._recent.append((index, self._read() or (0, 0)))
 
     def compare(self) -> Mismatch | None:

@@ -31,7 +31,9 @@ class ControlResult(NamedTuple):
     """
     What a child process reports after replaying the log only to compare states.
 
-    That is the hashes of its state, the variables whose setup it has lacked, and a plugin's `snapshot_hash`.
+    :ivar hashes: the hash of each part of the child's state.
+    :ivar lacked: the variables that the child hasn't initialized as the server has. See `lacked_setup`.
+    :ivar exact: a plugin's `snapshot_hash`; empty if it wasn't computed.
     """
 
     hashes: dict[str, bytes]
@@ -82,7 +84,10 @@ def setup_of(machine: object, modules: Iterable[str]) -> Setup:
 
 
 def lacked_setup(machine: object, recorded: Setup) -> tuple[str, ...]:
-    """In a child process, return the variables that aren't set up as in the server, whose `setup_of` is `recorded`."""
+    """
+    Return the attributes and globals that this child process hasn't initialized as the server has, such as a table that
+    the plugin's service fills. `recorded` is the server's result of `setup_of`.
+    """
     pairs = [(own, recorded.get(name, {})) for name, own in setup_of(machine, recorded).items()]
     return tuple(sorted({key for own, servers in pairs for key in servers if own.get(key) != servers[key]}))
 
@@ -91,7 +96,8 @@ async def run_control(digester: Digester, in_child: InChild, clock: Any) -> Cont
     """
     Test whether a child process can reproduce this server's state, before one is trusted to replay with old code.
 
-    Return the child's result, or None if it computes another state. The setup that it has `lacked` is harmless.
+    Return the child's result, or None if it computes another state. The result's `lacked` lists the variables that only
+    the server has initialized, and that have proved not to affect the state.
 
     :param in_child: replays with the installed code, up to the entry that the server has just applied.
     """

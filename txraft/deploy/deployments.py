@@ -613,9 +613,9 @@ def _has_history(raft: Raft) -> bool:
 
 def _is_old_cluster(raft: Raft) -> bool:
     """
-    Return whether the cluster began before txraft tracked a plugin's code, given that no applied entry is about code.
+    Return whether the cluster began before txraft tracked a plugin's code: it has commands, but no entry about code.
 
-    Such a log has commands, and no entry about code is yet to be applied. In a newer cluster, that entry comes first.
+    A newer cluster logs such an entry first. Only unapplied entries are searched, so call this only if none is applied.
     """
     if not (raft.is_restored and _has_history(raft)):
         return False

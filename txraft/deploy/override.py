@@ -35,7 +35,7 @@ class Override:
 
     @property
     def may_accept(self) -> bool:
-        """Whether the operator's permission covers this server's code, and each entry that has changed its state."""
+        """Whether `accept_changed_code` applies: it names this code, and no new command has changed the state."""
         return self.is_accepted and max(1, self._state.changed_index) <= self._accepted_index
 
     @property
@@ -44,7 +44,10 @@ class Override:
         return self._accepted_entry if self.is_accepted else 0
 
     def tick(self, facts: Facts) -> bool:
-        """Count the time of an outage. If the cluster serves, reset that time and `may_accept`, and return True."""
+        """
+        Add a tick to `waited_s` during an outage. If the cluster answers clients instead, reset `waited_s`, let the
+        operator's permission expire, and return True.
+        """
         # Count the wait only with a current leader. A server that is paused or cut off can't tell whether another
         # one serves.
         if not facts.is_current:

@@ -473,7 +473,10 @@ def _submit(intake: Intake, request: _Request, is_many: bool, waiter: Waiter) ->
 
 @attrs.define(eq=False)
 class _Responder:
-    """Executes the calls that one standby forwards. After a leadership transfer, it goes on as any follower would."""
+    """
+    Executes the calls that one standby forwards. If this server stops leading, they are handled like any call that is
+    made on a follower.
+    """
 
     server: LocalServer
     intake: Intake

@@ -28,7 +28,7 @@ from txraft.node.local_server import LocalServer
 
 class Probation:
     """
-    Delays extra snapshots after a restart, so that they don't make a wrong replay of the log permanent.
+    Delays the extra snapshots of `max_replay_time` after a restart, since they would make a wrong replay permanent.
 
     :ivar is_on: whether the delay lasts, since nothing has verified the replay yet. Then call `tick`.
     """
@@ -50,7 +50,7 @@ class Probation:
         self._agreeing: Collection[str] = ()
 
     def start(self, raft: Raft) -> None:
-        """Begin the probation if commands run the user's code. Call this after `ReplayVerifier.start`."""
+        """Begin to delay extra snapshots if commands run the user's code. Call this after `ReplayVerifier.start`."""
         log = raft.log
         self.is_on = self._state.has_users_code
         self._last_entry = log.last_term, log.last_index
@@ -60,7 +60,7 @@ class Probation:
         """
         End the probation if state hashes and result checksums from before the restart have verified the whole replay.
 
-        Call this at a leader's first entry. It counts only if that leader was elected after this server had stopped.
+        Call this at a leader's first entry. It does nothing unless that leader was elected after this server's stop.
         """
         state = self._state
         verifier = self._verifier
@@ -83,7 +83,7 @@ class Probation:
             self._verified_index = verifier.unproven[0]
 
     def _first_command(self, raft: Raft) -> tuple[int, float]:
-        """Return the term and the index of the first command after the restored snapshot, or of one yet to come."""
+        """Return (term, index) of the first command after the restored snapshot; (current term, infinity) if none."""
         after = max(self._state.origin, raft.log.base_index)
         found = (next(raft.log.entries_of(kind, after + 1), None) for kind in (EntryKind.COMMAND, EntryKind.SESSION))
         index = min((each[0] for each in found if each), default=None)

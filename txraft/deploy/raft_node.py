@@ -43,7 +43,10 @@ class DeploymentInspector(Inspector):
         return raft is not None and self._protection.deployments.is_rolling(raft)
 
     def outlook(self, spare: int) -> tuple[int, list[str]]:
-        """Return how many of the `spare` voters may fail during a deployment, and the voters that answer clients."""
+        """
+        Return how many voters may fail without an outage during a deployment, and the voters that answer clients.
+        `spare` is the number of failures that Raft alone would tolerate.
+        """
         return self._protection.reporter.outlook(spare)
 
     @property

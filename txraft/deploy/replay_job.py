@@ -46,8 +46,8 @@ class ReplayRequest:
     :ivar ignores_results: whether return values may differ, as long as the same commands raise exceptions.
     :ivar is_substitute: whether `code` names the server's present code instead, because the old code can't run.
     :ivar is_control: whether to return the state's hashes, and make no snapshot. See `txraft.deploy.control_run`.
-    :ivar harmless: the variables whose setup the child may lack, as a control run has shown.
-    :ivar has_fixed_seed: whether to hash texts like each other such child, so that their sets have the same order.
+    :ivar harmless: the variables that the child needn't initialize as the server does. `run_control` finds them.
+    :ivar has_fixed_seed: whether to fix `PYTHONHASHSEED`, so that sets have the same order in all such children.
     :ivar known_state: if the replay ends with this `snapshot_hash`, make no snapshot: the server has that state.
     """
 

@@ -66,7 +66,8 @@ class Replays:
     :ivar archive: the source archives; None if this server has none.
     :ivar problem: why the last child has failed; empty if it hasn't.
     :ivar fatal_index: the entry at which the last child crashed or hung, if the state before it is verified; else 0.
-    :ivar is_random: whether two children have shown that no replay can reach the digest that this server has missed.
+    :ivar is_random: whether this server's state differs from a trusted hash because commands are nondeterministic, as
+        two replays with different outcomes have shown.
     :ivar on_tolerated: called with a warning's text when a replay has succeeded only under relaxed rules (`Tolerance`).
     """
 

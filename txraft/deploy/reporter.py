@@ -200,8 +200,8 @@ class Reporter:
         """
         Detect that the cluster has switched to plugin settings (keys) that no majority has, to warn of a possible typo.
 
-        Each server that sees the switch remembers it. The facts alone can't tell, since a majority also lacks the
-        active keys in the middle of each rollout.
+        Each server must remember that it saw the switch. The present `facts` can't show it, since in the middle of any
+        rollout, too, most servers have other settings than the active ones.
         """
         if not facts.is_current:
             return

@@ -239,8 +239,9 @@ class _Class:
     """
     How to take the instances of one class apart, and how to make new ones.
 
-    :ivar base: the built-in type that it derives from.
-    :ivar constants: the names of its module's instances by `id`, if instances are compared by identity.
+    :ivar base: the built-in type that the class derives from.
+    :ivar constants: maps the `id` of each instance that is a module or class variable, such as a sentinel, to its name.
+        Such instances are sent by name. Empty unless the class compares by identity.
     """
 
     def __init__(self, name: str) -> None:

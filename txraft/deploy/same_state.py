@@ -35,7 +35,10 @@ def _hash(chunks: Iterable[bytes], alive: Callable[[], None] = lambda: None) -> 
 
 
 def control_result(state: State, request: ReplayRequest, alive: Callable[[], None]) -> ControlResult | None:
-    """Return the hashes that a child process reports after a replay, or None if it must write a snapshot instead."""
+    """
+    After a replay in a child process, return the state's hashes if the server needs no snapshot: it has only asked for
+    a comparison, or already has this state. None: the child must write a snapshot.
+    """
     if not (request.is_control or request.known_state):
         return None
     exact = snapshot_hash(state, alive) if request.has_fixed_seed else b""
@@ -47,7 +50,7 @@ def control_result(state: State, request: ReplayRequest, alive: Callable[[], Non
 async def comparer(state: TrackedState, snapshot: Snapshot, forker: IForker | None) -> HasState | None:
     """
     Return a function that tells whether the chunks of `snapshot` equal the present state, so that a needless `restore`
-    can be skipped. For that, hash the state, which changed code has computed.
+    can be skipped. That happens when changed code has computed the right state. This hashes the present state first.
 
     Return None if the snapshot is to be restored in any case.
     """

@@ -31,7 +31,10 @@ class Shutdown:
         self._leaves_at = 0.0
 
     def begin(self, leaves_at: float = 0.0) -> None:
-        """Record, once, that this server is stopping. Peers have until `leaves_at` to say that they stop, too."""
+        """
+        Record that this server is stopping; further calls do nothing. It may wait until the time `leaves_at`, to learn
+        whether its peers are stopping, too.
+        """
         if not self.is_leaving:
             self.is_leaving = True
             self._leaves_at = leaves_at

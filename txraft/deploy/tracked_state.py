@@ -88,7 +88,7 @@ class TrackedState(State):
 
     @property
     def has_users_code(self) -> bool:
-        """Whether commands run the user's code, which may read its environment."""
+        """Whether commands run the user's code, whose replay may differ because it can read the host's environment."""
         typed = self.extras.running_class
         return self.code is not None or (typed is not None and not typed.__module__.startswith("txraft."))
 
@@ -183,9 +183,10 @@ class TrackedState(State):
 
     def must_skip_snapshot(self, is_compared: bool) -> bool:
         """
-        Return whether to skip an optional snapshot, because it could preserve old data that a rebuild has left behind.
+        Return whether to skip an optional snapshot, because the repair of this diverged state is still unverified. A
+        faulty `restore` may have kept wrong data, which a snapshot would make permanent.
 
-        :param is_compared: whether the snapshot would be compared with the peers'. That is how a rebuild is verified.
+        :param is_compared: whether the snapshot would be compared with the peers', which verifies the repair.
         """
         return self.has_unverified_rebuild and not is_compared
 

@@ -58,7 +58,7 @@ class ReplayVerifier:
     :ivar is_rolling: whether a rollout is under way. New checksums are then sent to the peers, too.
     :ivar is_starting: whether the current leader has yet to take a command or a check, as far as this process has seen.
     :ivar mismatch: how the last replay differed; None if it didn't, or once that is repaired or reported.
-    :ivar has_differed: whether this server's own replay has differed, even if that is settled.
+    :ivar has_differed: whether this server's own replay has ever differed. Unlike `mismatch`, this outlasts a repair.
     :ivar disputed: the checksums from before a replay that differed, for the peers to compare with their own. None if
         they cover no command since the replicas' states were last found equal.
     :ivar unproven: the range (after, last) of entries that this server caught up on without checksums to verify them.
@@ -145,7 +145,7 @@ class ReplayVerifier:
         """
         Return whether the recorded state hashes and result checksums support or contradict this server's replay.
 
-        :param is_random: whether each part in `TrackedState.other_state` also differs between two fresh interpreters.
+        :param is_random: whether the mismatching parts of the state also differ between two replays in child processes.
         """
         state = self._state
         found = self.difference(raft)
@@ -162,10 +162,10 @@ class ReplayVerifier:
 
     def check_tentative(self, raft: Raft, disputes: Iterable[Mismatch]) -> None:
         """
-        Use the peers' result checksums to verify or reject the entries that this server has replayed without any.
+        Verify or reject, by the peers' result checksums, the replayed entries for which this server had no checksums.
 
-        :param disputes: how the peers' replays went wrong. If this server can't verify those entries, it may have made
-            the same mistake.
+        :param disputes: the ranges of entries that peers have replayed wrongly. This server rejects its own replay of
+            such a range unless it is verified, since it may have made the same mistake.
         """
         state = self._state
         if state.unconfirmed > Unconfirmed.DIGEST or state.dispute or self.is_verifying or not state.activations:

@@ -17,8 +17,8 @@ LEAD_SHARE = 0.1
 
 class Vouching:
     """
-    Keeps a state that may be wrong out of the extra snapshots that `max_replay_time` causes. For that, it remembers the
-    last comparison of the replicas at which the state of this process was found right.
+    Decides whether the state is verified well enough for an extra snapshot, which `max_replay_time` asks for to keep
+    restarts short. It remembers the last comparison of the replicas that this server has passed since its start.
     """
 
     def __init__(self, server: LocalServer, state: TrackedState, replicas: Replicas, deployments: Deployments) -> None:
@@ -88,7 +88,7 @@ class Vouching:
         return waited_s + DELAY_S >= (1 - LEAD_SHARE) * pause_s
 
     def obstacle(self) -> str:
-        """Return why this server may have no extra snapshot now, to follow the word "because"; empty if it may."""
+        """Return why this server must take no extra snapshot now, as a clause after "because"; else empty."""
         if not self._state.is_trusted or self._server.is_quarantined:
             return "this server is on standby, or its state may be wrong"
         if self._deployments.shutdown.is_leaving:

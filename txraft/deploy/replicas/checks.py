@@ -171,7 +171,8 @@ class Checks:
         """
         As the leader, return the diverged servers whose state a rollout may spread, with their data directories' ids.
 
-        All servers get the state of the last one with the old code. If it has diverged, acknowledged writes are lost.
+        A rollout copies the state of the last server with the old code to all others. If that server has diverged,
+        acknowledged writes are lost.
         """
         if not findings.suspicions or not isinstance(raft.role, Leader) or not self._server.may_append_own_entries:
             return {}

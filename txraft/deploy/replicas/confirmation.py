@@ -59,7 +59,7 @@ def is_worth_a_digest(raft: Raft, findings: Findings) -> bool:
     Return whether a server whose state may be wrong should hash it now, to compare it with a peer's hash in the log.
 
     Hashing is costly, so a server that replays its log compares only with the newest hash, and with the last hash
-    before each code change. That may be the last chance for a match, since later commands may call `uuid4()`.
+    before each code change. Hashes after the change may never match, since later commands may call `uuid4()`.
     """
     index = findings.current.at.index
     has_digest = bool(findings.current.compared)

@@ -74,8 +74,8 @@ class Digester:
     @property
     def method(self) -> str:
         """
-        The version of the machine's way of hashing, since only hashes with the same `digest_method` are comparable.
-        That attribute has a default, because forgetting it must not stop the servers.
+        The machine's `digest_method`, which is the version of its hashing. Only hashes of one version are comparable.
+        The default is "1", so that a machine without this attribute doesn't stop the servers.
         """
         return str(getattr(self.machine, "digest_method", "1"))
 

@@ -54,10 +54,10 @@ class OwnDigest:
     Hashes this server's state at each *check*, the log entry at which replicas are compared. If the state may be wrong,
     it also verifies that hash against the peers'.
 
-    :ivar report: what this server has to report on that check; None while it has nothing.
+    :ivar report: this server's log entry with its hash for the last check; None while it has nothing to report.
     :ivar digesting: fires when the hash is computed; None if none is being computed.
     :ivar confirming: the comparison for which applying has paused; None if it hasn't.
-    :ivar checked_at: when that check was applied here, in seconds of the clock.
+    :ivar checked_at: when the last check was applied here, in seconds of the clock.
     :ivar confirmation: the result of the last check at which this server's state was unconfirmed, as with new code.
     :ivar verified_replicas: returns the running peers whose state is known to be right.
     :ivar is_rolling: returns whether a rollout is under way. Checks then also hash details such as the order of dicts.
@@ -127,7 +127,10 @@ class OwnDigest:
             self.confirm(raft)
 
     def _has_missed(self, raft: Raft, findings: Findings) -> bool:
-        """Return whether peers may have hashed, before a crash, a state that this server has only computed now."""
+        """
+        Return whether to verify the state against the peers' hashes at a check that this server may have missed in a
+        crash. It has computed that state only after its restart, so it has no earlier hash of its own.
+        """
         state = self._state
         if not (self.is_starting() and state.changed_index) or self._digester.machine is None or state.unchecked_index:
             return False
@@ -262,7 +265,10 @@ class OwnDigest:
             self.report = self.new_report(own.index, problem=_UNCONFIRMED, cost_ms=own.cost_ms, changed_parts=parts)
 
     def _record_differences(self, own: Report, found: Confirmation) -> None:
-        """Record how the state differs from this server's digest before its restart, and from all trusted digests."""
+        """
+        Record whether the new state hash `own` contradicts this server's hash from before its restart, or the trusted
+        hashes in the log. `found` is the result of the comparison with the trusted hashes.
+        """
         state = self._state
         is_replay = own.index == state.unchecked_index and state.unconfirmed <= Unconfirmed.DIGEST and not own.problem
         if is_replay and found.is_equal:

@@ -92,8 +92,8 @@ class Quarantine:
 
     def _track_outlier(self, raft: Raft, findings: Findings) -> None:
         """
-        Track whether this server was rebuilt after its snapshots had differed, and has passed no comparison since. The
-        replicated table can't tell, since it forgets the difference at a rebuild.
+        Update `has_unverified_rebuild`: this server's state was replaced because its snapshots differed from the
+        majority's, and has passed no comparison since. `findings` can't tell, as a rebuild clears the difference there.
         """
         state = self._state
         if findings.outliers({raft.server_id: self._server.identity.incarnation}):

@@ -58,8 +58,8 @@ class SnapshotHash(msgspec.Struct, frozen=True):
 
 class SnapshotHasher:
     """
-    Hashes a snapshot's chunks while a child process writes them. It is a `Tap` whose summary is an encoded
-    `SnapshotHash`.
+    Hashes a snapshot's chunks while a child process writes them. It implements `Tap`, the snapshot writer's hook for
+    watching chunks, and its result is an encoded `SnapshotHash`.
 
     :param delay_s: how long the child sleeps before it calls the machine. Its state stays as it was at the fork.
     """
@@ -110,7 +110,7 @@ class SnapshotHasher:
 
 @cache
 def _table(number: int) -> bytes:
-    """Return all 256 bytes in an order that is random, but the same on each server."""
+    """Return a shuffled `bytes.translate` table for the hash that ignores byte order. It depends only on `number`."""
     return bytes(sorted(range(256), key=lambda byte: hashlib.sha256(bytes([number, byte])).digest()))
 
 
@@ -118,8 +118,8 @@ def _names_this_process(text: bytes) -> bool:
     """
     Return whether `text` has this host's name or a process id, which makes snapshots useless for a comparison.
 
-    Two of three servers may have names with the same bytes, such as db-12 and db-21, and would outvote the third. Short
-    names are ignored, since they occur by chance.
+    The hash ignores byte order, so the hosts db-12 and db-21 would agree, and would outvote a healthy third server.
+    Short names are ignored, since they occur by chance.
     """
     names = socket.gethostname().partition(".")[0], str(os.getpid()), str(os.getppid())
     return any(re.search(rb"\b%b\b" % re.escape(os.fsencode(name)), text) for name in names if len(name) > 2)

@@ -75,8 +75,8 @@ class TimedChecks:
     Compares the replicas of a plugin without a `digest` method. Soon after a command, the leader appends a *timed
     check*, an entry at which each server takes a snapshot and hashes it.
 
-    :ivar sleep: what a child calls to wait.
-    :ivar has_standby: returns whether a peer has other code, or waits for a snapshot because it had.
+    :ivar sleep: the function with which a child process delays its snapshot; `time.sleep` by default.
+    :ivar has_standby: returns whether a peer lacks the active code, or needs a snapshot after running other code.
     :ivar is_found: whether the newest snapshot was a timed one at the start.
     """
 
@@ -116,8 +116,8 @@ class TimedChecks:
     @property
     def disk_s(self) -> float:
         """
-        The estimated seconds that the disk needs for a timed snapshot, which limit how often one is taken. By default,
-        timed checks then write at most 100 kB a second.
+        The estimated seconds to write a timed snapshot to disk. This cost lengthens the pause between timed checks, so
+        that they write at most 100 kB a second with the default settings.
         """
         return self._snapshots.newest_size / DISK_BYTES_PER_S if self.is_on else 0.0
 
@@ -271,7 +271,7 @@ class TimedChecks:
     # -- for operators
 
     def reasons(self, findings: Findings, is_pending: bool) -> Iterator[Reason]:
-        """Yield notes on empty snapshots, and on why the timed checks can't compare the replicas, if that will last."""
+        """Yield notes for operators if `snapshot` returns no bytes, or if a lasting problem prevents comparisons."""
         if self._was_empty and not self._snapshots.newest_index:
             yield Reason(reason_codes.UNPROTECTED, _EMPTY, grace_s=math.inf)
         rounds = [findings.previous] if is_pending else [findings.current, findings.previous]
@@ -313,7 +313,7 @@ def _is_timed(entry: object) -> bool:
 def _delay_s(check: Check, server_id: str) -> float:
     """
     Return how long a server delays its snapshot in a repeated comparison, so that time stamps in snapshots can't match
-    by chance. Of each three voters in a row, no two wait equally long.
+    by chance. Three different delays are assigned to the voters, round-robin.
     """
     ranked = [*check.halves[0], *check.members, server_id]
     return ranked.index(server_id) % 3 * STAGGER_S * ((check.attempt or 1) - 1)

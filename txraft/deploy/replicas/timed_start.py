@@ -79,8 +79,8 @@ class TimedStart:
 
     async def _start_anyway(self, raft: Raft, newest: Snapshot) -> None:
         """
-        Start with a warning from a snapshot that the plugin's `restore` ignores, since the log can't replace it. The
-        machine may have its state from elsewhere.
+        Start from `newest` although the plugin's `restore` ignores it, because the log is too short to replay instead.
+        This only causes a warning, since the machine may load its state from elsewhere.
         """
         # `restore` has had its call for this snapshot, unless an older one was tried since.
         restore = await prepare(self._store, self._state, newest, has_state=lambda chunks: not self._skipped)
@@ -98,7 +98,7 @@ class TimedStart:
     def warn_of_stub(self) -> None:
         """
         Warn that data may be missing if the plugin's `restore` ignores its argument. Call this before a start from a
-        snapshot that isn't a timed one, since the server then doesn't fall back on the log.
+        regular snapshot. Only with a timed snapshot would the server replay the log instead.
         """
         machine = self._state.machine
         index = self._keeper.newest_index
@@ -168,10 +168,10 @@ class TimedStart:
 
     async def _has_own_code(self, raft: Raft, snapshot: Snapshot, restoring: Restoring) -> bool:
         """
-        Return whether this server's code has written this snapshot, and has applied all entries that would replace it.
+        Return whether the cluster ran this server's code at this snapshot, and at all entries to replay in its place.
         Only then may the snapshot be skipped after `restore` has raised.
 
-        New code that can't read the old format must fail now, on one server. At the switch, it would fail on all.
+        New code that can't read the old format must fail now, on one server, and not on all when it becomes active.
         """
         entries = checks_from(raft, max(await self._first_index(snapshot), raft.log.first_index))
         named = [restoring.sessions.comparisons.code, *(each for at, each in entries if at <= snapshot.meta.last_index)]
@@ -201,7 +201,7 @@ class TimedStart:
 
 
 class _Ignored(Exception):
-    """`restore` has returned without reading its chunks, and the machine lacks their state."""
+    """The plugin's `restore` is a stub: it hasn't read the snapshot, so the machine lacks the snapshot's state."""
 
     def __init__(self, is_untouched: bool) -> None:
         self.is_untouched = is_untouched
@@ -211,7 +211,7 @@ def _never_uses_argument(method: Callable[..., object]) -> bool:
     """
     Return whether this method's bytecode never mentions its argument, which shows that a `restore` is a stub.
 
-    A subclass of `list` can't watch the reads instead: C code bypasses it, as msgpack does, or refuses it.
+    Passing `restore` a `list` subclass that records reads wouldn't work: C code bypasses it (msgpack) or rejects it.
     """
     function = getattr(method, "__func__", method)
     if not inspect.isfunction(function):

@@ -35,8 +35,8 @@ class Untouched:
     """
     Records a newly built state machine, to undo what a failing `restore` leaves half changed.
 
-    The node and the plugin's service hold that object, so it can't be replaced. It gets a new machine's attributes
-    instead, except for those that the service has set up.
+    The machine is reset in place, since the node and the plugin's service refer to it. It gets the attributes of a
+    freshly built machine, but keeps those that the service has set.
     """
 
     def __init__(self, machine: IStateMachine, modules: Iterable[str] = ()) -> None:
@@ -81,7 +81,7 @@ class Untouched:
         self._damaged = self._changed(self._objects)
 
     def looks_the_same(self) -> bool:
-        """Return whether the machine still has its first values. A new empty dict is as good as the old one."""
+        """Return whether the machine still has its initial values, comparing objects by content and not by identity."""
         before = [_marks(contents, type) for _, contents in self._objects.values()]
         return before == [_marks(contents, type) for _, contents in self._find_objects().values()]
 
@@ -97,7 +97,8 @@ class Untouched:
         """
         Reset the machine to its initial state after a failed `restore`. Return False if a trace of that call remains.
 
-        :param raised: what `restore` has raised. After a stub, the machine usually keeps all its objects.
+        :param raised: what `restore` has raised. After a `NotImplementedError` that has changed nothing, the machine
+            keeps its own objects, and doesn't get those of a new machine from `build`.
         """
         machine = self._machine
         try:
@@ -151,12 +152,15 @@ def _contents_of(value: Any, modules: Collection[str]) -> list[object]:
 
 
 def _is_variable(name: str) -> bool:
-    """Return False for Python's own names, which it may add at any time. A default of `__init__` may hold state."""
+    """
+    Return whether a name in a class or module may hold the user's state. Dunder names don't count, since Python adds
+    them at any time. `__init__` does count, since its default arguments may hold state.
+    """
     return name == "__init__" or not name.endswith("__")
 
 
 def _marks(values: list[object], mark: Callable[[object], object]) -> list[object]:
-    """Make values comparable without calling a user's `__eq__`: `mark` stands in for all but numbers and texts."""
+    """Replace each value but built-in scalars by `mark(value)`, so that comparing them calls no user's `__eq__`."""
     return [each if type(each) in _PLAIN else mark(each) for each in values]
 
 

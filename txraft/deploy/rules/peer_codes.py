@@ -65,8 +65,8 @@ def majority(facts: Facts) -> list[str]:
     """
     Return a quorum of voters with identical code, which the cluster needs to adopt that code; else empty.
 
-    As the last resort of a plugin without digests, any quorum will do. The leader's code then becomes active. A
-    server whose code has failed never counts: once active, that code would stop all servers.
+    If a plugin without digests has no such quorum, voters with different code count as a last resort, and the leader's
+    code becomes active. A server whose code has failed never counts: once active, that code would stop all servers.
     """
     codes = {name: _counted(facts.active, code) for name, code in _candidates(facts).items()}
     if found := _quorum_among(facts.membership, codes):
@@ -110,7 +110,7 @@ def undecided_keys(facts: Facts) -> list[str]:
 
 def keys_without_majority(facts: Facts) -> list[str] | None:
     """
-    Return the configuration keys that keep a quorum of the voters from matching the values that the log records.
+    If no quorum of voters has the configuration values that the log records, return the keys whose values differ.
 
     None: a quorum has all recorded values, or no code is active.
 

@@ -20,7 +20,8 @@ def may_protect(facts: Facts) -> bool:
     """
     Return whether a serving leader should record its code's hashes in the log, so that later changes are detected.
 
-    It does so once at first, and again when the libraries, files, configuration keys or release to record have changed.
+    It records them if the log has none yet, and again after a change of the libraries, the files, the configuration
+    keys, or the txraft release that all members support.
     """
     if facts.active is None and not facts.has_digests and not (facts.level >= 7 and facts.knows_members):
         # A member sends its status only if its plugin wants the protection.
@@ -102,9 +103,9 @@ def keys_to_record(facts: Facts) -> tuple[Hashes | None, bool]:
     """
     Return the hashes of the plugin's configuration values that the leader logs as part of the cluster's code.
 
-    The result is `Activate.keys`, which is None while keys aren't compared yet, and `Activate.has_keys_of_one_host`.
+    The result has two fields for `Activate`: (`keys`, `has_keys_of_one_host`). `keys` is None until keys are compared.
 
-    A key is marked as ignored if it differs between the servers that must answer clients, from its first use on.
+    A key is marked as ignored if the servers that must answer clients have differed in it ever since it was added.
     """
     active = facts.active
     own = facts.code.keys
@@ -127,7 +128,7 @@ def keys_of_hosts(facts: Facts) -> list[str]:
     """
     Return the configuration keys that may differ between hosts without counting as a code change.
 
-    Keys that no server reports any more are left out. The log may still list them, as after a use of `service_keys`.
+    A key that the log lists is left out if no server reports it any more, as when the user adds it to `service_keys`.
     """
     codes = [facts.code, *(each.code for each in facts.others.values())]
     listed = facts.active.uncounted_keys if facts.active else []
@@ -170,8 +171,8 @@ def differs_only_in_files(facts: Facts) -> bool:
     """
     Return whether this server's code differs from the active code only in files that may belong to its host.
 
-    These are dependencies, such as a data file, and the builds of Python and of the libraries. A key isn't among them:
-    a new limit may be tried on one server for hours, and no command may reach it in that time.
+    These are dependencies, such as a data file, and the builds of Python and of the libraries. Configuration keys don't
+    qualify, since equal states don't prove them harmless: one server may have a new limit that no command has hit yet.
     """
     active = facts.active
     if active is None or not facts.has_inactive_code:

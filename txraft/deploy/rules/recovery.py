@@ -251,8 +251,8 @@ def entry_to_accept(facts: Facts) -> int:
     """
     Return the log index that an operator must give in `accept_changed_code` to approve an unverified state.
 
-    0: the code's fingerprint is enough. But an unchanged fingerprint doesn't tell one crash from the next, so without
-    the index a forgotten setting would approve them all.
+    0: naming the code's fingerprint is enough. The index is for crashes with an unchanged fingerprint: without it, a
+    setting left in the configuration would also approve the state after each later crash.
     """
     if facts.dispute is not None and facts.unconfirmed is Unconfirmed.DIGEST:
         return facts.dispute.last_index

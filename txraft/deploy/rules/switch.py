@@ -254,7 +254,7 @@ def has_successor(facts: Facts, caught_up: Collection[str], snapshot_index: int 
     """
     Return whether the last server with the old code may stop: a voter in `caught_up` has the same state by now.
 
-    :param snapshot_index: an entry that this voter's snapshot must include. Its status may be older than that entry.
+    :param snapshot_index: an entry that this voter's snapshot must include, so that a stale status doesn't count.
     """
     confirmed = [each for name, each in facts.staying.items() if each.is_confirmed and name in caught_up]
     return any(each.served_index >= snapshot_index for each in confirmed)

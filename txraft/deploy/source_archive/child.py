@@ -192,7 +192,8 @@ class _Child:
         """
         Fail if the archived code has imported a module of the user's that isn't archived and may have changed since.
 
-        Such a module must be in the project, and older than the archive. Call this if no digest can verify the replay.
+        A module counts as unchanged if its file is in the project, and older than the archive. Call this if no digest
+        can verify the replay.
         """
         for name, path in [*self._borrowed.items()]:
             is_in_place = is_below(os.path.realpath(path), self._roots) and mode_of(path)

@@ -164,7 +164,8 @@ class SourceArchive(MultiService):
         """
         Durably delete the archives of earlier code, which may hold secrets. Fails with `StorageError` if one remains.
 
-        Only the running code's archive stays, and those of the `codes` that it lacks, as on a standby.
+        The running code's archive stays. So do archives for other versions in `codes`, such as the cluster's active
+        code on a standby.
         """
         others = [code for code in codes if not (self._own and self._own.has(code))]
         doomed = [archive for archive in archives.superfluous(self._known(), others) if archive != self._own]
