@@ -410,7 +410,7 @@ class TypedStateMachine(MachineExtras):
         self.bug_log.is_awaited = is_awaited
 
     def _refuse(self, data: bytes, error: BaseException, is_unwrapped: bool) -> bytes:
-        """Return the encoded error for a call that can't be decoded. Servers with another version return the same."""
+        """Return the encoded error for an undecodable call. It is the same whichever class version this server has."""
         self._sums.may_have_errors = True
         try:
             tag = (TAG.decode_exactly(data) if is_unwrapped else TAG.decode(data)).tag

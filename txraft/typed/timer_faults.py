@@ -49,10 +49,10 @@ class TimerFaults:
     """
     Tracks which timers and `@on_leader` methods of one replica fail, for its health report.
 
-    The keys are bound methods of the machine or of a part.
+    The keys of `faults` and `wakes` are bound methods of the machine or of a part.
 
-    :ivar faults: of the methods whose last call has failed.
-    :ivar wakes: the position of the last call of each `wake`, until `record_due` finds that its timer is no longer due.
+    :ivar faults: the failure of each method whose last call has failed.
+    :ivar wakes: the log position at which each `wake` last ran. `record_due` removes it once the timer isn't due.
     """
 
     _log = Logger()

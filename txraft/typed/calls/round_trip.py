@@ -78,7 +78,8 @@ def _parts(sent: Any, arrived: Any) -> Iterable[tuple[str, Any, Any]] | None:
     """
     Split two values that `==` calls unequal into pairs of items or fields, to locate the difference.
 
-    Each pair follows its step in the path, such as `[0]`. None: the values do differ. Empty: they count as equal.
+    Return triples of a path step such as `[0]`, the sent item and the arrived item. If the values can't be split,
+    return None if they really differ, and no triples if they count as equal, as two NaNs do.
     """
     if isinstance(sent, list | tuple) and isinstance(arrived, list | tuple) and len(sent) == len(arrived):
         return ((f"[{number}]", *pair) for number, pair in enumerate(zip(sent, arrived, strict=True)))
@@ -160,7 +161,7 @@ def changes(sent: Any, arrived: Any, blame: str = "") -> Iterator[str]:
     """
     Yield a warning for each way in which the records in `sent` differ from their decoded copies in `arrived`.
 
-    :param blame: the text for a difference, if a `__post_init__` around this value may have caused it.
+    :param blame: the warning to yield for a changed value. Empty unless an enclosing record has a `__post_init__`.
     """
     kind, other = sent.__class__, arrived.__class__
     if is_record(kind) and is_record(other):

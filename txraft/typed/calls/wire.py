@@ -167,18 +167,22 @@ class Welcome(_Message, tag=0):
     """
     The server's reply to the handshake (`Hello`), with the cluster's addresses, and its own capabilities and status.
 
-    `servers` has the addresses at which the cluster's servers serve clients, as far as they are known. `leader` is the
-    leader's, if another server leads and its address is known; else it is empty. Longer commands and queries than
-    `max_command_bytes` are refused. `joins`: the server also understands `Requests`. `no_commands` and `no_queries` say
-    why the client's user may send none, and are empty otherwise. `cluster_id` is empty if the server belongs to no
-    cluster yet, and None if it runs a release before 0.3. `answers_stale`: the server also understands `StaleQuery`.
-    `is_cut_off`: another server may answer sooner. This one has had no leader for longer than an election takes, which
-    it tells a waiting client unasked, or it is a follower whose state machine is behind.
+    :ivar servers: the known addresses at which the cluster's servers serve clients.
+    :ivar leader: the leader's address; empty if it is unknown, or if this server leads.
+    :ivar max_command_bytes: longer commands and queries are refused.
+    :ivar joins: the server understands `Requests`.
+    :ivar no_commands: why the client's user may send no commands, or empty. `no_queries` is the same for queries.
+    :ivar cluster_id: empty if the server belongs to no cluster yet; None before release 0.3.
+    :ivar answers_stale: the server understands `StaleQuery`.
+    :ivar is_cut_off: another server may answer sooner. This server is a follower whose state machine is behind, or it
+        has had no leader for longer than an election takes. In the latter case, it tells waiting clients unasked.
 
-    The other fields help a client whose server is silent; see `txraft.client.silence`. `term` is that of the leader, 0
-    if the server knows none, and None if it runs a release before 0.8. `address` is its own among `servers`.
-    `was_busy`: it has just applied a slow command, so other servers may be silent for the same reason.
-    `was_stalled`: a recent command has even taken seconds, so a client needn't blame its query for a long silence.
+    The other fields help a client whose server is silent; see `txraft.client.silence`.
+
+    :ivar term: the leader's term; 0 if the server knows no leader; None before release 0.8.
+    :ivar address: this server's own address in `servers`.
+    :ivar was_busy: this server has just applied a slow command, so other servers may be silent for the same reason.
+    :ivar was_stalled: a recent command has taken seconds, so a client needn't blame its query for a long silence.
     """
 
     version: int
@@ -198,7 +202,11 @@ class Welcome(_Message, tag=0):
 
 
 class Opened(_Message, tag=1):
-    """The reply with a new session's id. A command's `sequence` must be less than `window` ahead of its `lowest`."""
+    """
+    The reply with a new session's id.
+
+    A command's sequence number must be less than `window` ahead of the lowest one whose answer the client still wants.
+    """
 
     id: int
     session: str

@@ -311,7 +311,7 @@ def _read_record(value: Any, kind: Any, depth: int) -> Any:
 
 
 def _completed(fields: _Fields, kind: Any) -> Any:
-    """Return a dataclass whose `__post_init__` has set the fields that are left out. msgspec would demand them."""
+    """Build a dataclass object, letting its `__post_init__` set the missing fields that msgspec would require."""
     about, annotations = record_of(class_of(kind.cls)), annotations_of(kind.cls)
     [record] = records = about.make(1)
     for name in about.fields:

@@ -306,8 +306,8 @@ def _is_taken_apart(value: Any, share: int) -> bool:
     """
     Return whether a value's JSON is streamed in several pieces, instead of being encoded at once.
 
-    Small containers are opened to find long ones in them. The items of a container divide its `share`, so that only
-    about `_BATCH` small containers are opened.
+    A container with more than `_BATCH` items always is. A smaller one may hold a long one, so it is split while its
+    budget `share` is positive. Its items divide that budget, so only about `_BATCH` small containers are split.
     """
     return not is_scalar(value) and (share > 0 or (isinstance(value, Sized) and len(value) > _BATCH))
 

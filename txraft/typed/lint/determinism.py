@@ -261,8 +261,8 @@ def _written(methods: Iterable[object]) -> list[types.FunctionType]:
     """
     Return the undecorated functions behind these methods, so that only the user's own source is checked.
 
-    Decorators are left out, since they read the clock for traces and metrics. But a user's wrapper that lacks
-    `functools.wraps` may as well be the product of a factory, so it counts.
+    Decorators are left out, since they read the clock for traces and metrics. But a user's wrapper without
+    `functools.wraps` is returned too, because it can't be told from a method that a factory function has built.
     """
     found = []
     for method in methods:

@@ -372,8 +372,8 @@ def type_arguments(machine: Any, is_part: bool) -> dict[type, Arguments]:
     """
     Return what the type variables of a generic machine stand for, by the class that declares them.
 
-    Before there were parts, a type variable meant `Any`, even in `class Names(Box[str])`. The tags of calls depend on
-    the types, and must not change. So a machine that those releases could serve still gets no type arguments.
+    The result is empty for a class that txraft could serve before it had parts. Those releases treated a type variable
+    as `Any`, even in `class Names(Box[str])`. Resolving it now would change the tags that identify methods in calls.
     """
     is_new = is_part or not isinstance(machine, type) or is_txrafts(machine) or part_types(machine)
     return arguments_of(machine) if is_new else {}

@@ -74,9 +74,9 @@ class Numbering:
 
     Calls of such a method carry a mark: the version that the migration has activated.
 
-    :ivar version: that of the client's class. None: the client takes its types from the servers.
-    :ivar own: the marks that the migrations of that class give.
-    :ivar marks: by method. They begin as `own`, so that servers that haven't migrated yet refuse these calls.
+    :ivar version: the version of the client's class. None: the client takes its types from the servers.
+    :ivar own: each method's mark according to the migrations of the client's class.
+    :ivar marks: the marks to send, by method. They begin as `own`, so servers that haven't migrated refuse these calls.
     """
 
     version: int | None = None

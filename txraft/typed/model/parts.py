@@ -170,8 +170,8 @@ def why_hidden(machine: type, key: str) -> str:
     """
     Return why a command or query, such as `deposit`, can't be called. Empty if it can.
 
-    Calls and schemas have a method's `__name__`, and stored ones must keep their meaning. If several methods have the
-    same `__name__`, it means the attribute of that name, or else the last one in the alphabet.
+    Calls and schemas identify a method by its `__name__`, so only one of several methods with the same `__name__` can
+    be called: the class attribute of that name, or else the alphabetically last. Stored calls rely on this rule.
     """
     name = owner = getattr(machine, key).__name__
     if not hasattr(machine, name):
@@ -190,7 +190,8 @@ def _part(root: type, path: str, kind: Any, spaces: list[dict[str, Any]] | None)
     """
     Collect the attributes, commands and queries of the machine at `path` in the class `root`.
 
-    :param spaces: the globals of all modules of the layout. None: methods stay as they are, as in release 0.2.
+    :param spaces: the globals of the modules of `root` and its parts. If None, the clients' methods aren't wrapped by
+        `_named`, as in release 0.2.
     """
     machine, title = class_of(kind), full_name(root.__name__, path).rstrip(".")
     members, arguments = dict(inspect.getmembers(machine)), type_arguments(kind, bool(path))

@@ -34,14 +34,14 @@ def revision_of(own: int, classes: Iterable[type]) -> int:
     """
     Return the revision of txraft's built-in parts that a machine's schema needs.
 
-    That is `own`, the revision of its class, unless one of the `classes` in its annotations has changed later.
+    This is the highest of `own`, its class's revision, and the revisions of the `classes` in its annotations.
     """
     return max([own, *(_RECORDS.get(f"{each.__module__}.{each.__qualname__}", 1) for each in classes)])
 
 
 def among_parts(revisions: Iterable[int]) -> dict[str, int]:
     """
-    Return `{REVISION: highest}`, which reports the revision of txraft's parts beside the parts' versions.
+    Return `{REVISION: highest}`: the item that adds the built-in parts' revision to a dict of versions by part.
 
     The dict is empty for revision 1, as in release 0.3.
     """

@@ -94,13 +94,13 @@ class Store(Nested, Protocol):
         """Return the definition of each table, index, view and trigger in the SQL schema `text`."""
 
     def elements(self, text: str) -> frozenset[str]:
-        """Return a schema's tables and columns by name, such as `column orders.note`, and its other definitions."""
+        """List a schema's content: tables and columns as names (`column orders.note`), other objects as their SQL."""
 
     def doubts(self) -> list[str]:
         """Return a warning for each place in the class's schema that will make statements fail."""
 
     def obstacles(self, old: str, new: str, declared: str) -> Sequence[str]:
-        """Return the reasons why an upgrade can't change the tables from `old` to the result of `merged`."""
+        """Return the reasons why an upgrade can't change the SQL schema from `old` to `merged(old, new, declared)`."""
 
     def merged(self, old: str, new: str, declared: str) -> str:
         """
@@ -115,7 +115,7 @@ class Store(Nested, Protocol):
         """
 
     def limit(self, max_bytes: int) -> None:
-        """Set the active version's size limit. From now on, SQL also follows the rules of the active revision."""
+        """Set the database's size limit, and switch to the SQL rules of the active revision of txraft's `Database`."""
 
     def install(self, content: Any) -> None:
         """Replace the database's content with a result of `detach`, `freeze` or `Receiver.finish`."""
@@ -141,7 +141,7 @@ class Store(Nested, Protocol):
         """Lift the time limit that `begin_query` has set."""
 
     def patient(self, limit_s: float) -> AbstractContextManager[None]:
-        """Extend the queries' short timeout to `limit_s` inside of the `with` block. They may raise `MemoryError`."""
+        """Give queries `limit_s` seconds in total inside the `with` block. Such queries may raise `MemoryError`."""
 
     def forking(self) -> AbstractContextManager[Callable[[], None] | None]:
         """
@@ -161,7 +161,7 @@ class Store(Nested, Protocol):
         """Rebuild stale indexes after a restore, if other versions of the `libraries` have written the content."""
 
     def rebuild_indexes(self) -> None:
-        """Rebuild the indexes at the entry that activates other `libraries`, so they have one size on all servers."""
+        """Rebuild the indexes when an entry activates another SQLite version, so their size is equal on all servers."""
 
     def repair(self, sql: str) -> int:
         """Run an operator's statement in the open transaction. Return how many rows it has changed."""
@@ -241,7 +241,7 @@ class Transactions(Undo):
         return self.run(function, *arguments, **keywords)
 
     def reading(self, function: Callable[..., R], /, *arguments: Any, **keywords: Any) -> R:
-        """Call a read-only method of a machine that no server runs. Nothing that it calls begins a transaction."""
+        """Call a read-only method outside a server, as in a unit test, and let no callee open a transaction."""
         was_reading, self._is_reading = self._is_reading, True
         try:
             return function(*arguments, **keywords)
@@ -397,7 +397,7 @@ class Files:
     """
 
     def __init__(self, unused: Store) -> None:
-        """:param unused: an empty store of any class in the lineage. It stands in while the running class has none."""
+        """:param unused: an empty store. It gives `descriptors`, and `forking` while the running class has none."""
         self.descriptors, self._unused = unused.descriptors, unused
         self.directory: str | None = None
         self.on_trouble: Callable[[DatabaseFailed], None] = lambda error: None

@@ -39,7 +39,7 @@ def dues_of(due: Any, is_current: bool = True) -> Dues:
     """
     Convert a result of the user's `wake_at` to deadlines, rounded up to whole milliseconds.
 
-    :param is_current: False: only a timedelta counts, as in release 0.2.
+    :param is_current: if False, accept only a timedelta, as release 0.2 does.
     :raises TypeError: `due` is no time.
     """
     if due is None:

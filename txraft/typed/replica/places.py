@@ -15,7 +15,7 @@ from txraft.typed.replica.running import RunningVersion
 
 @attrs.frozen
 class _Front:
-    """Tells which waiting clients are next at one job queue or lock. All clients of that queue get equal objects."""
+    """Tells which waiting clients are next at one job queue or lock. Instances for the same queue compare equal."""
 
     replica: Any
     version: RunningVersion
@@ -29,9 +29,10 @@ class _Front:
 
 def place_of(replica: Any, version: RunningVersion, request: bytes) -> tuple[Front, str] | None:
     """
-    Find the job queue or lock that a watched query waits for. Return its `Front` and the client's name, or None.
+    Find the job queue or lock that a watched query waits for. Return None if there is none.
 
-    See `MachineExtras.place_of`. A part needs the methods `_txraft_place` and `_txraft_front`.
+    Otherwise, return a function that tells which clients are next there, and this client's name. This works for parts
+    with the methods `_txraft_place` and `_txraft_front`. See `MachineExtras.place_of`.
     """
     try:
         path, _, method = name_of_call(request).rpartition(".")

@@ -53,9 +53,10 @@ class RunningClass:
     """
     The user's class that applies entries now, and its instance with the state. Until a migration, it is an old class.
 
-    :ivar name: that of the newest class, for messages.
+    :ivar name: the newest class's name, for messages.
     :ivar modules: the names by which clients know the class's modules; see `encode_error`.
-    :ivar schemas: those of this class and its parts, by path, like `versions` and `objects`. Some may not be active.
+    :ivar schemas: the schemas of this class and its parts, active or not, by path. `versions` has their version
+        numbers, and `objects` their instances.
     """
 
     def __init__(self, name: str, lineage: Lineage, kind: Any, machine: Machine, files: Files | None) -> None:
@@ -93,11 +94,11 @@ class RunningVersion:
     """
     Binds the calls, timers and tables of the cluster's active version to this server's class, which may be newer.
 
-    :ivar active: None: no version is active yet, so queries use the class.
-    :ivar schemas: those of the active versions, by path, like `numbers`. Empty if there are none.
-    :ivar is_current: False: outcomes and snapshots must be those of release 0.2.
+    :ivar active: the cluster's active version. If it has none yet, this is None, and queries use this server's class.
+    :ivar schemas: each active part's schema, by path; empty without `active`. `numbers` has their version numbers.
+    :ivar is_current: False while outcomes and snapshots must have the formats of release 0.2.
     :ivar waking: the timers of the parts, by path, in the order in which they wake.
-    :ivar calls: the codec of the clients' calls, which have these `tags`. `leader_calls` is that of the leader's.
+    :ivar calls: decodes the clients' calls, whose tags are in `tags`. `leader_calls` decodes the leader's own calls.
     :ivar methods: what executes and counts a decoded call, by the call's type.
     :ivar proposers: each `on_leader` method and its command, by name.
 
@@ -289,7 +290,7 @@ class RunningVersion:
         """
         Yield the attributes that this server's class has and the active version lacks.
 
-        Those that only a later revision adds are left out, since txraft's parts don't write to them early.
+        Skip attributes that only a newer txraft adds to a built-in part, which never writes them before they're active.
         """
         if self.active is None or self.upgrade is None:
             return
@@ -365,7 +366,7 @@ def _call_codecs(machine: Any, *tags: str) -> tuple[Mapping[str, type], Codec, C
 
 @functools.cache
 def _attributes_codec(machine: Any, path: str, *names: str) -> Codec:
-    """Return the codec for the values of these attributes of a part."""
+    """Return the codec for the values of the attributes `names` of the part at `path`."""
     return Codec(struct_of(layout_of(machine).parts[path], names))
 
 

@@ -42,7 +42,7 @@ def reencoded(value: object, annotation: Any, title: str) -> Any:
 
 
 def _types_in(value: object) -> Counter[type]:
-    """Count the types in a value, to detect a lossy conversion. Skip those that a conversion is meant to replace."""
+    """Count the types in a value, to detect lossy conversion. Skip str, int, tuple, dict, enum: they may change."""
     found, level = Counter[type](), [value]
     while level:
         found.update(type(it) for it in level if not isinstance(it, str | int | tuple | enum.Enum))

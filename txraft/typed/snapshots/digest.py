@@ -83,10 +83,11 @@ class Fields:
     """
     Selects the record fields that go into a digest: those of the active version, so that old and new servers agree.
 
-    Classes are known by their names, as in snapshots. So a module may be renamed, and an `Any` may hold the record.
+    A record's class is looked up by its bare name, as in snapshots. This works even if its module was renamed, or if
+    the record is stored under the annotation `Any`.
 
     :param active: the schemas of the active versions, by the path of the part.
-    :param own: those of this server's classes.
+    :param own: the schemas of this server's classes, by path.
     :ivar are_filled: whether a record has a field that the active version lacks, and that may differ from its default.
     """
 
@@ -117,9 +118,9 @@ class Fields:
 
     def reader(self, kind: type) -> Callable[[Any], tuple[Iterable[Any], int]]:
         """
-        Return a function that takes a record, and returns the field values for its digest and their number.
+        Return a function that takes a record, and returns the field values to hash and how many there are.
 
-        `of` selects the fields. The function sets `are_filled` if another field may differ from its default.
+        `Fields.of` selects the fields. The function sets `are_filled` if an omitted field may differ from its default.
         """
         names = self.of(kind)
         added = [name for name in names_of(kind).values() if name not in names]
@@ -171,8 +172,8 @@ class _Node(NamedTuple):
     """
     A container from which a reference cycle can be reached. Such containers are hashed together, as a graph.
 
-    :ivar label: its digest with a `_HOLE` for each item that leads to a cycle, too.
-    :ivar edges: the place and the number of each such item. All items of a set have the same place.
+    :ivar label: the container's digest, in which `_HOLE` replaces each item that also leads to a cycle.
+    :ivar edges: for each such item, its position in the container and its node's number. A set has only one position.
     """
 
     label: bytes
@@ -445,7 +446,7 @@ def _names(nodes: Mapping[int, _Node], progress: Progress) -> dict[int, bytes]:
 
 
 def _groups(names: Mapping[int, bytes], progress: Progress) -> dict[bytes, set[int]]:
-    """Group the graph's nodes by name, leaving out unique names. Usually few remain, since records have ids."""
+    """Group the graph's nodes that have the same hash in `names`. Usually few share one, since records have ids."""
     first: dict[bytes, int] = {}
     groups: dict[bytes, set[int]] = defaultdict(set)
     for number, name in _counted(names.items(), progress):
@@ -458,8 +459,8 @@ def _split(group: set[int], pieces: dict[bytes, list[int]], progress: Progress) 
     """
     Split a group of graph nodes that have turned out to differ: keep the largest piece in it, and yield the others.
 
-    :param pieces: the nodes that refer to renamed nodes, grouped by a digest of those references. The rest of the group
-        is a piece, too.
+    :param pieces: the nodes with an edge to a node that `_names` has just given a new hash, grouped by a digest of
+        those edges. The group's remaining nodes form one more piece.
     """
     largest = max(_counted(pieces, progress), key=lambda news: (len(pieces[news]), news))
     rest = len(group) - sum(map(len, pieces.values()))

@@ -183,7 +183,7 @@ class Image:
 
     :param types: the annotations of the attributes.
     :param others: all annotations of the machine.
-    :param parts: these three arguments for each part of the machine. The names of its attributes have its path.
+    :param parts: `(machine, types, others)` for each nested machine, with dotted attribute names such as `mails.jobs`.
     """
 
     def __init__(
@@ -207,7 +207,7 @@ class Image:
         self.labels = {attribute: labels(kind) for attribute, kind in self.types.items()}
 
     def with_names(self, classes: Mapping[str, Any], labels: Mapping[str, list[str]]) -> Image:
-        """Return a copy that writes other class names and `labels`, for a migration. Both are by attribute."""
+        """Return a copy for a migration, which writes each attribute with the given class names and type `labels`."""
         other = copy.copy(self)
         other.classes, other.labels = dict(classes), dict(labels)
         return other
@@ -457,7 +457,7 @@ class Reader:
     Rebuilds a machine's attributes from a snapshot, one chunk at a time.
 
     :param is_upgrade: the snapshot is of an earlier version of the class. So `__post_init__` may have more to add.
-    :param is_replayed: an entry of the log causes this read, so the outcome must be that of release 0.5.
+    :param is_replayed: this read is part of applying a log entry, so it must give the same state as in release 0.5.
     :ivar has_added_fields: whether a record has got a field that the writer's class lacked.
     """
 

@@ -79,8 +79,8 @@ class Codec:
     Encodes and decodes the values of one type.
 
     :ivar may_nest: whether the type allows values of any depth.
-    :ivar is_plain: whether `encode_plain` gives the same bytes as the methods here, unless it raises an exception.
-    :ivar decode_plain: decodes plain msgpack, for any type. It and `encode_plain` save a method call on hot paths.
+    :ivar is_plain: whether the faster function `encode_plain`, if it succeeds, gives the same bytes as this codec.
+    :ivar decode_plain: decodes only plain msgpack, and saves a method call on hot paths. It doesn't need `is_plain`.
     """
 
     def __init__(self, kind: Any, source: Source = Source.STORED, on_private: OnPrivate = None) -> None:

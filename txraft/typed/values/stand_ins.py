@@ -63,7 +63,8 @@ class Source(enum.Enum):
     | `CALL` | | run | may refuse, but changes no field that was sent |
     | the others | | | only adds what is missing |
 
-    `STORED` is the default, as for initial values. `STATE` is a whole attribute that gets another type.
+    `STORED` is the default, used for initial values, for example. `STATE` is for a whole attribute that is converted to
+    a new type, and for snapshots of release 0.2.
     """
 
     JSON, ROW, CALL, RESULT, STORED, STATE = range(6)
@@ -384,7 +385,7 @@ def _sorted(items: Iterator[Any]) -> tuple[Any, ...]:
 
 def _in_form_of(new: Any, old: Any) -> object:
     """
-    Return the value to keep in a decoded field that `__post_init__` has changed from `old` to `new`.
+    Return the value that undoes a change, from `old` to `new`, that `__post_init__` has made to a decoded field.
 
     The result has the content of `old`, if possible in the type of `new`, such as a set or a `defaultdict`.
     """

@@ -55,9 +55,9 @@ class Additions:
     :ivar fills_fields: whether the last digest in this process has left out a new field that may differ from its
         default.
     :ivar lacked_fields: whether the last restored snapshot was written by a class without the new fields.
-    :ivar is_protected: whether `reset` is turned on; see `protect`.
-    :ivar collects_writes: whether writes outlast their command, until `drop_writes` or the activation of the version.
-    :ivar keeps_writes: whether they outlast that activation, too.
+    :ivar is_protected: whether early writes are discarded after each command; see `protect`.
+    :ivar collects_writes: whether early writes are kept instead, until `drop_writes` or the version's activation.
+    :ivar keeps_writes: whether early writes are kept even when the version is activated.
     :ivar early_write: tells an operator which writes were dropped. Empty if there were none, or the version is active.
     """
 
@@ -77,9 +77,9 @@ class Additions:
 
     def protect(self, is_protected: bool) -> None:
         """
-        Turn on or off that `reset` discards writes to attributes that the active version lacks.
+        Set whether `reset` discards writes to attributes that the active version lacks.
 
-        It is off until the log activates code, so that older entries replay as in release 0.3.
+        Discarding begins with the first log entry that activates code, so that older entries replay as in release 0.3.
         """
         if is_protected:
             self.drop_writes()

@@ -39,10 +39,10 @@ class UnfitClass(WrongVersion):
     """
     A class doesn't fit the stored data, and this error says how to fix that.
 
-    Its message is `text`, the command that copies the class `to_copy` if any, and `link`.
+    The message joins `text`, a command for copying the class `to_copy` (if given), and a `link` to the manual.
 
-    :ivar need: completes "this edit needs".
-    :ivar config_file: the server's raft.conf, for that command. A caller that knows it sets it.
+    :ivar need: the remedy, worded to follow "this edit needs".
+    :ivar config_file: the path of raft.conf to show in the copy command. The code that catches the error may set it.
     """
 
     def __init__(self, text: str, need: str = "", link: str = "", to_copy: str = "") -> None:

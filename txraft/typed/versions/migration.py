@@ -201,7 +201,7 @@ class Lineage:
         """
         Refuse a class that would bring back SQL objects that an operator's script has dropped.
 
-        Call this only at the end of a log, since release 0.6 allowed such a class.
+        Check only the schemas at the end of a log: release 0.6 allowed such a class, so older entries must replay.
 
         :raises WrongVersion: the class still declares what a script has removed.
         """
@@ -286,8 +286,8 @@ def require_no_stripped_migration(machine: Any, version: int) -> None:
     """
     Refuse to load older data into a copied class whose migration `raftctl copy-code` of release 0.6 has removed.
 
-    Such a class doesn't say which version the migration read. So check only the data at the end of a log or in a
-    backup: a replay must still pass through the versions that the cluster has left without a migration.
+    Call this only for the version at the end of a log or in a backup. The copy doesn't say which version its migration
+    converted, so during a replay this check would also refuse earlier versions that needed no migration.
 
     :raises WrongVersion: the class would take over data of `version` without converting it.
     """

@@ -56,7 +56,7 @@ class Begin(msgspec.Struct, frozen=True, omit_defaults=True, tag="begin"):
     :ivar after: the versions that it replaces, by path. If others are active, the entry has no effect.
     :ivar schemas: those of the new class and of its parts, by path.
     :ivar offer: a hash of the migration's code. Only a server with the same hash attempts the migration.
-    :ivar renumbered: the methods that get a mark, see `txraft.typed.model.numbering`.
+    :ivar renumbered: the methods that use an enum whose values change; see `txraft.typed.model.numbering`.
     :ivar incomplete: the commands whose old calls lack a field that each server would fill differently.
     """
 
@@ -93,8 +93,8 @@ class Switches(msgspec.Struct, frozen=True, omit_defaults=True):
     """
     The replicated record of migrations: the pending one, the last successful one, and the last failure.
 
-    :ivar index: of the last `End` that has switched the class; 0 if there is none.
-    :ivar failed: the offer of the last attempt, if that was abandoned for a `problem`.
+    :ivar index: the log index of the last `End` entry that has switched the class; 0 if there is none.
+    :ivar failed: if the last attempt has failed, the hash of its code (`Begin.offer`). `problem` then says why.
     """
 
     pending: Pending | None = None
@@ -325,7 +325,7 @@ class Attempt:
         return described, chunks, f"{METHOD}:{digest}"
 
     def _old_rows(self, old: Machine, closing: contextlib.ExitStack) -> object:
-        """Let `old` read the rows of its `Database`. Return them if the new class takes them over, and else None."""
+        """Give the machine `old` a read-only copy of the database. Return it if the new class keeps it, else None."""
         transactions, migration = transactions_of(old), self._migration
         if transactions is None:
             return None

@@ -148,7 +148,7 @@ class _Translation:
 
 
 class _Names:
-    """Replaces the `Classes` of one attribute in a `_Translation`, and gives old classes the names of new ones."""
+    """Names the classes in one attribute for a snapshot, like `Classes`, but maps old classes to their successors."""
 
     def __init__(self, translation: _Translation, new: Classes) -> None:
         self._translation, self._new = translation, new

@@ -54,11 +54,14 @@ class Schema(msgspec.Struct, frozen=True):
 
     :ivar wakes: whether the class has a method `wake`.
     :ivar digest: empty. Releases 0.2 and 0.3 kept a digest of the class's code here.
-    :ivar constants: what stored data relies on, but doesn't contain. These are the encoded values of enum members, such
-        as `Level.LOW`, and the defaults of fields, such as `Point.x`. Further facts are here because all releases keep
-        this dict in their snapshots. Each record class that no annotation names, such as a subclass, has its
-        `outline_of` as a key without a value. A `Database` has its tables and its limit here, see
-        `txraft.typed.model.stores`. txraft's other parts have their `revision` here.
+    :ivar constants: what stored data relies on, but doesn't contain: the encoded values of enum members, such as
+        `Level.LOW`, and the defaults of fields, such as `Point.x`.
+
+    Because all releases keep `constants` in their snapshots, it also holds:
+
+    - the `outline_of` each record class that no annotation names, such as a subclass, as a key without a value;
+    - the tables and the size limit of a `Database` (see `txraft.typed.model.stores`);
+    - the `revision` of a built-in part.
     """
 
     version: int

@@ -54,9 +54,9 @@ class Script(msgspec.Struct, frozen=True, omit_defaults=True):
     """
     A log entry that runs an operator's SQL statements in one transaction.
 
-    :ivar statements: each with the line at which it begins; 0 if errors shall name no line.
+    :ivar statements: pairs of a line number, for error messages, and a statement. With 0, errors name no line.
     :ivar rows: if there are any, the only statement runs once with each of them as its parameters.
-    :ivar first_row: the number that errors give to the first of them.
+    :ivar first_row: the row number of `rows[0]` in error messages.
     :ivar before: the `digest_of_tables` at the script's dry run. With other tables, the entry fails.
     :ivar after: the schema that the dry run has left. Like `before`, it is empty if the script changes only rows.
     """
@@ -89,8 +89,8 @@ class Scripted(msgspec.Struct, frozen=True, omit_defaults=True):
     """
     The history of a database's schema under operators' scripts. It lets a class from before a script still run.
 
-    :ivar declared: the schema of the class that has activated the version.
-    :ivar digests: the `digest_of_tables` of each schema that a class may declare.
+    :ivar declared: the SQL schema as the active version's class has declared it, before any script.
+    :ivar digests: the `digest_of_tables` of each schema in this history. A class may declare any of them.
     :ivar dropped: the `Store.elements` that scripts have made, and removed again. Release 0.6 doesn't record them, so
         the effect of an entry must never depend on them.
     """
@@ -170,7 +170,8 @@ def after_upgrade(before: Mapping[str, Schema], new: Mapping[str, Schema], store
 
     SQL objects that operators' scripts have made are kept, unless a class has declared them.
 
-    None: the upgrade has no effect, since a script has come between the leader's check and its entry.
+    Return None if a script has changed the tables since the leader checked the upgrade, and the upgrade no longer fits
+    them. It then has no effect.
     """
     path = next((path for path in new if path in before and SCRIPTED in before[path].constants), None)
     if path is None:

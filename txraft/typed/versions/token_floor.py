@@ -40,7 +40,7 @@ class Floor(msgspec.Struct, frozen=True, array_like=True):
         """
         Raise the parts' counters of tokens and ids to this bound, so that none is issued twice after a restore.
 
-        Call this again for new parts, since the lost history may have had them.
+        Call this again when parts are added: they may already have issued tokens in the entries that the restore lost.
         """
         for part in parts:
             if self.value and has_counters(type(part)):
