@@ -212,9 +212,9 @@ class Candidate(_Campaign):
         """
         Whether to back off before the next campaign, because a voter granted the pre-vote but voted late or never.
 
-        The voter's disk may be slow, or its answers may not arrive. The next election could end the same way, and each
-        request for votes keeps the others from campaigning. A slow voter also answers all candidates at once. Without a
-        new random timeout, they would split the vote again.
+        That voter's disk may be slow, or its answers may get lost. An immediate retry could fail the same way, while
+        its requests for votes keep other servers from campaigning. Also, a slow voter answers all candidates at once,
+        so they need new random timeouts to avoid another split vote.
         """
         return self._misses_promised_vote or self._grace_ticks < self.raft.settings.stalled_disk_ticks
 

@@ -67,7 +67,7 @@ def unwound(checksum: int, runs: Iterable[EntryRun]) -> int:
 
     Return 0 if the checksums begin within `runs`.
 
-    A CRC can be undone. As polynomials, the end is the CRC of the entries alone, plus the start times x for each bit.
+    A CRC can be undone. As polynomials, `after = crc(runs) + before * x ** bits`, where `bits` is the runs' length.
     """
     of_entries = _PRESENT
     bits = 0
@@ -174,7 +174,7 @@ class Chain:
         self.last = checksum
 
     def compact(self, index: int) -> None:
-        """Forget the checksums before `index`. `Log.checksum` must have been asked for the one at `index`."""
+        """Forget the checksums before `index`. Call `Log.checksum(index)` first, to cache the one at `index`."""
         gone = bisect_right(self._indexes, index - 1)
         del self._indexes[:gone], self._checksums[:gone]
         del self.term_starts[: max(0, self._count_starts(index) - MAX_TERM_STARTS)]

@@ -385,8 +385,8 @@ class Reconfiguration:
         Append a configuration with a new length of the read lease. If that isn't safe yet, do nothing: the caller
         retries.
 
-        The first commit of this leader shows that it has waited out the leases of all earlier ones. Before it, a
-        shorter length could let the next leader commit while one of them still answers reads.
+        It is unsafe before this leader's first commit, which shows that all earlier leaders' leases have expired. With
+        a shorter length, the next leader could commit while an earlier one still answers reads.
         """
         raft = self._raft
         is_committed = raft.commit_index >= raft.memberships.current_index

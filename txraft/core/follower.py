@@ -140,8 +140,8 @@ class Follower(Role):
         """
         Whether this server must campaign although its log calls it a learner, since no other may be able to win.
 
-        Others may count on its vote, because they have an older change that made it a voter. Their logs are shorter, so
-        it has to refuse. Its own vote doesn't count.
+        Peers with shorter logs may still have an older membership in which this server is a voter. They need its vote,
+        but it must refuse, because its log is longer. In its own campaign, its vote doesn't count.
         """
         raft = self.raft
         return self.outvotes and raft.has_vote and raft.is_restored and raft.server_id in raft.membership.members

@@ -57,9 +57,7 @@ def compare_snapshot(raft: Raft, snapshot: SnapshotMeta) -> None:
 
 
 def _compare_term(raft: Raft, index: int, term: int) -> None:
-    """
-    Raise `TwoHistories` if a leader with this entry must lack one that is committed here, since terms never decrease.
-    """
+    """Raise `TwoHistories` if the leader's `term` at `index` contradicts a committed entry, as terms never decrease."""
     log = raft.log
     nearest = min(max(index, log.base_index), raft.commit_index)
     own = log.term(nearest) or 0

@@ -42,8 +42,8 @@ def shortest_timeout_ms(round_trip_ms: float) -> float:
     """
     Return the lower bound for `min_election_timeout` on a link with this round trip time.
 
-    Between regions, packets get lost. TCP needs 600 ms and three round trips to repeat one twice. Below 30 ms, the
-    bound falls quickly, so that the default holds within a region.
+    The timeout must survive packet loss between regions: TCP needs 600 ms and three round trips to retransmit twice.
+    For round trips below 30 ms the bound falls quickly, so that the default timeout suffices within a region.
     """
     return min(600 + 3 * round_trip_ms, 35 * (round_trip_ms - 10))
 

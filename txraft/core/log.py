@@ -470,9 +470,7 @@ class Log:
         return bisect_right(list(accumulate(map(ENTRY_OVERHEAD_BYTES.__add__, lengths))), max_bytes)
 
     def weight(self, entries: LogSlice) -> int:
-        """
-        Return the size of these entries for flow control: their bytes, plus an overhead per entry and further run.
-        """
+        """Return the entries' size for flow control, with an overhead for each entry and each run after the first."""
         if self._cached_slice is not None and self._cached_slice[0] is entries:
             return self._cached_slice[1]
         more_runs = max(0, len(entries.runs) - 1)
@@ -528,7 +526,8 @@ class Log:
         """
         Return the entries to write next, about `max_bytes` at most, but at least one if there are any.
 
-        Runs that were received or sent are reused, since they are already encoded. Received ones have their own limit.
+        Runs that were received or sent are reused, since they are already encoded. Received runs ignore `max_bytes`,
+        because they have their own limit.
         """
         first_index = self.written_index + 1
         received, self._received = self._received, []

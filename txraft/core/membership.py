@@ -138,7 +138,7 @@ class Contact:
     `address` is host:port, or empty if the server is reached at its id. `incarnation` is its data directory id in the
     log, or 0 if the log has none. `is_leaving`: it was removed, and may not have learned of that yet.
     `is_claimed`: it is a member at present, as far as this server can know. Only then does the handshake name its data
-    directory, which stops a server that has lost that directory and has bootstrapped alone.
+    directory. If the server has lost that directory and has bootstrapped a new cluster alone, it then stops.
     """
 
     server_id: str

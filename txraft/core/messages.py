@@ -222,8 +222,8 @@ class Proposed:
     """
     Tell a follower what became of the commands that it forwarded. `term`, `stream` and `id` repeat its `Propose`.
 
-    APPENDED: the commands are in the log from `first_index` on, with `term`. OVERLOADED: the key `bound` in raft.conf
-    has the value `limit`.
+    APPENDED: the commands are in the log from `first_index` on, with `term`. OVERLOADED: a limit was reached. `bound`
+    is its key in raft.conf, and `limit` its value.
     """
 
     term: int
@@ -238,7 +238,7 @@ class Proposed:
 @dataclass(slots=True)
 class ReadIndex:
     """
-    Ask the leader of `term` for its read index, for the reads `id` of a stream and all earlier ones.
+    Ask the leader of `term` for its read index, to confirm the sender's reads with ids up to `id` in `stream`.
 
     :ivar needs_round: the leader must ask a quorum, although it may have a lease.
     """

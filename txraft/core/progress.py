@@ -96,7 +96,7 @@ class Progress:
         """
         Record that the peer has all entries up to `match_index` on disk. Return whether `match_index` grew.
 
-        Only an accepted request ends PROBE. Further refusals may be in flight when the first one has begun it.
+        Only an accepted request ends the state PROBE, since more refusals may follow the one that began that state.
         """
         is_news = match_index > self.match_index
         if is_news:

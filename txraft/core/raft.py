@@ -508,7 +508,7 @@ class Raft:
         self.expects_cluster = is_expected
 
     def started_with_cluster_id(self) -> None:
-        """Record that the disk already named a cluster at the start. If the log is empty, it may have been lost."""
+        """Record that the disk already named a cluster at the start. An empty log then suggests lost entries."""
         self.may_have_lost_log = self.log.last_index == 0
 
     def acknowledge_ordered_transfer(self) -> None:
@@ -614,10 +614,10 @@ class Raft:
         """
         Return whether this server adopts the message's higher term.
 
-        Pre-votes never change a term. A candidate doesn't while a leader is alive, unless that leader told it to
-        campaign. Thesis §4.2.3.
+        Pre-votes never change a term. Nor does a RequestVote while this server hears a leader, unless that leader told
+        the candidate to campaign. Thesis §4.2.3.
 
-        A server that isn't a member changes no term, so a removed one can't depose a leader, whatever it says.
+        Only a sender that this server `believes` changes its term, so a removed server can't depose a leader.
         """
         if not self.believes(sender):
             return False
@@ -814,7 +814,7 @@ class Raft:
 
         The last `log_keep_entries` entries up to `index` stay, or fewer if they would exceed `max_kept_bytes`.
 
-        Cost: few entries are counted twice.
+        Cost: about one pass over the sizes of the entries that stay.
         """
         log = self.log
         settings = self.settings
@@ -940,7 +940,7 @@ class Raft:
         """
         Whether this server belongs to no cluster, so that no leader will answer it.
 
-        A new server that catches up isn't a member either, but it hears the leader. So does a removed one for a while.
+        False for a non-member that hears a leader: a new server that catches up, or for a while a removed one.
         """
         role = self.role
         is_left = isinstance(role, Follower) and (role.leader_id is None or role.is_left)

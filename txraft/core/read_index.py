@@ -57,7 +57,7 @@ class ReadQueue:
         self.waiting = []
 
     def skip_round(self) -> int:
-        """Begin a round without reads, and return its number. It tells answers to later messages from older answers."""
+        """Begin a round without reads, and return its number. Only answers to later messages can have that number."""
         self.round += 1
         return self.round
 

@@ -71,8 +71,9 @@ class Role:
         """
         Return the error for a second leader in one term.
 
-        If both are members, a server has voted twice. With checksums, it is enough to refuse the second leader: the one
-        without a quorum soon follows the other, and then finds the difference. Without them, this server must stop.
+        If both are members, a server has voted twice. If the message has log checksums, it is enough to refuse it: the
+        leader without a quorum soon follows the other, and the checksums then show that their logs differ. Without
+        checksums, this server must stop.
         """
         problem = f"two leaders in term {self.raft.term}: {leader_id} and {sender}"
         is_broken = {leader_id, sender} <= {*self.raft.membership.members} and not message.term_checksum

@@ -39,14 +39,14 @@ class SnapshotMeta:
     """
     The metadata of a snapshot, which replaces the log up to `last_index`. Paper §7, Figure 12.
 
-    `last_term`, `time_ms` and `elapsed_ms` are those of the entry at `last_index`. `membership` was active there. It
-    comes from `Membership.encode` and the entry at `membership_index`. `machine` is the id of the state machine, or
-    empty if an earlier version took the snapshot; see `txraft.core.machine_id`. `chain` has the log's checksums, or
-    is empty if they hadn't begun; see `Log.chain_state`. A snapshot never has a server's term or vote.
+    `last_term`, `time_ms` and `elapsed_ms` are those of the entry at `last_index`. `membership` was active there. It is
+    the encoded configuration entry at `membership_index`; see `Membership.encode`. `machine` is the id of the state
+    machine, or empty if an earlier version took the snapshot; see `txraft.core.machine_id`. `chain` has the log's
+    checksums, or is empty if they hadn't begun; see `Log.chain_state`. A snapshot never has a server's term or vote.
 
-    All members are known to have `level`, so the file may have the format of that release. It says nothing about the
-    state: equality ignores it, and the offer of a snapshot leaves it out. The same holds for `extra`, and for
-    `replaced_index`: once this snapshot is durable, the store may delete the one that ends there, not its oldest.
+    Three fields only guide the store, so equality ignores them and peers aren't offered them. `level` is a release that
+    all members support, whose format the file may use. For `extra` see `Extra`. Once this snapshot is durable, the
+    store may delete the snapshot that ends at `replaced_index` instead of its oldest one.
     """
 
     cluster_id: str

@@ -172,9 +172,8 @@ class Diversion(Protocol):
     """
     Takes over clients' requests while this server's state must not answer them directly.
 
-    It is active while it is `LocalServer.diversion`.
-
-    The node calls the last three methods at all times, like those of `Extension`.
+    It is active while `LocalServer.diversion` is set to it. The node calls `receive`, `end` and `close` even while it
+    is inactive, like the same hooks of `Extension`.
     """
 
     @property

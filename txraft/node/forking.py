@@ -58,7 +58,7 @@ _running: set[int] = set()
 
 
 def has_children() -> bool:
-    """Return whether a child without a memory limit (`Bounded`) runs. It may need as much memory as this process."""
+    """Return whether a child runs that isn't `Bounded`, and so may need as much memory as this process."""
     return bool(_running)
 
 
@@ -67,7 +67,7 @@ class Bounded:
     """
     A job that runs a user's code in a child, with a limit on its memory.
 
-    The code needn't call `alive`, so the caller must limit its time.
+    The code needn't send signs of life (see `IForker.run`), so the caller must limit its time.
 
     :ivar max_bytes: on Linux, it gets a `MemoryError` if it needs more than this beyond its parent's memory.
     """

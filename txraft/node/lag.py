@@ -9,8 +9,9 @@ import msgspec
 
 class Target(msgspec.Struct, frozen=True):
     """
-    An entry that a server must apply to catch up: the cluster had committed it at `since`, in the caller's unit.
+    An entry that a server must apply to catch up. It was known to be committed at the time `since`.
 
+    :ivar since: in a unit that the caller chooses.
     :ivar term: the server must also apply an entry of this term or a later one; 0: any term will do.
     """
 
@@ -21,10 +22,11 @@ class Target(msgspec.Struct, frozen=True):
 
 class Lag(deque[Target]):
     """
-    The targets that this server has yet to apply, oldest first. It has been behind since the time of the first one.
+    Tracks how far this server is behind: a queue of committed entries (`Target`) that it has yet to apply.
 
-    Each caller appends its own targets, up to its own limit. At the limit it must leave out new targets and keep the
-    old ones, because a server under load may never reach the newest one.
+    The oldest comes first, and its `since` says when the lag began. Each caller appends its own targets, up to its own
+    limit. At the limit it must leave out new targets and keep the old ones, because a server under load may never reach
+    the newest one.
     """
 
     def advance(self, applied_index: int, applied_term: int = 0) -> Target | None:

@@ -297,7 +297,7 @@ class Succession:
 
     def _candidates(self, leader: Leader) -> list[str]:
         """
-        Return the voters that may take over from a leader that could also stay, the best first.
+        Return the voters to which a leader may transfer by choice, such as for speed, the best first.
 
         None of them is less preferred than the leader.
         """

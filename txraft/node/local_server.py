@@ -43,8 +43,8 @@ class PlannedTransfer:
     """
     A decision to transfer the leadership. `why` is for the log, where it follows the word "because".
 
-    Proposals wait until it begins: an entry that isn't committed and on this disk by then would end with
-    `OutcomeUnknown`.
+    Proposals wait until the transfer begins, because an entry that isn't committed and on this disk by then would end
+    with `OutcomeUnknown`.
 
     :ivar write_s: the leader's time for a write, if its disk is the reason. `command_s` is its time for a command, if
         its state machine is the reason.
@@ -258,8 +258,8 @@ class LocalServer:
         """
         Whether this leader may answer a follower's request for the read index.
 
-        A leader that refuses clients confirms its own reads while `is_recovering`, since an operator's login needs
-        one. But a follower would answer queries with that index.
+        It may not while it has both `refuses_clients` and `is_recovering`, because the follower would answer clients'
+        queries. It still confirms its own reads then, since an operator's login needs a read.
         """
         return not (self.refuses_clients and self.is_recovering)
 
@@ -285,7 +285,7 @@ class LocalServer:
         """
         Check that this server can take a request of `longest` bytes, and return the core.
 
-        :param needs_state: whether their results come from this server's state.
+        :param needs_state: whether the request's result comes from this server's state.
         :raises Refusal: this server isn't running, `longest` is above `max_command_bytes`, or the state is needed and
             `may_answer` is false.
         """
@@ -312,7 +312,7 @@ class LocalServer:
         return bool(named) and named[-1].incarnation(raft.server_id) in (0, raft.incarnation)
 
     def is_down(self, leader: Leader, server_id: str) -> bool:
-        """Return whether a peer of this leader is silent or has no link. A closed link is known sooner."""
+        """Return whether a peer of this leader is silent or has no link. A closed link shows a crash sooner."""
         return leader.is_silent(server_id) or self.transport.link_status(server_id) != "connected"
 
     def enter(self, phase: Phase) -> None:
@@ -350,8 +350,8 @@ class LocalServer:
         """
         Return the time to compare the deadlines of forwarded requests with: usually now.
 
-        Requests outlast one slow command. So this time stands still until the leader has applied that command, too,
-        and has had an election timeout to answer.
+        One slow command must not make requests time out. So after such a command, this time stands still until the
+        leader has applied it, too, and has had an election timeout to answer.
         """
         role = raft.role
         now = self.clock.seconds()

@@ -547,7 +547,7 @@ class Node(Service):
         Take a snapshot now, whether or not one is due. Fires when it is durable. Every server can take one.
 
         Fails with `SnapshotRefused` if nothing was applied yet, or with `StorageError`. The server goes on in both
-        cases. A server whose code may write no snapshot uses one that the active code has written.
+        cases. During a deployment, a server that may write no snapshot fires with one from the cluster's active code.
         """
         return self.snapshots.obtain()
 

@@ -89,6 +89,7 @@ class Notices(Generic[_T]):
         """
         Send this server's status to its peers, if `news` has changed since the last call or a repetition is due.
 
+        :param news: a value that differs whenever `notice` has a change that peers must learn at once.
         :param peers: the receivers; None for all members that know this kind.
         """
         now = self._clock.seconds()

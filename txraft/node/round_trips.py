@@ -43,8 +43,8 @@ class _Peer:
     """
     The measurements of the round trip to one peer.
 
-    :ivar sent: the pending ping's payload, when it left, and `_work` then.
-    :ivar longer: the last times in a row that were longer than the known one, although the cluster was idle.
+    :ivar sent: the pending ping's payload, when it was sent, and the result of `_work` at that time.
+    :ivar longer: the times of the latest consecutive pings that far exceeded the estimate in an idle cluster.
     :ivar shortest_s: the shortest time since `period_began`.
     """
 
@@ -128,8 +128,8 @@ class RoundTrips:
         """
         Return whether a ping that arrives now may have waited for a slow command, so that it must get no answer.
 
-        A busy host may read the ping well after the command's end. So the margin grows with the harm of a wrong answer:
-        it is a tick, or about a fifth of the command's time.
+        An answer would overstate the round trip. A busy host may read the ping well after the command's end, so pings
+        are ignored for a further tick, or for about a fifth of the command's time if that is longer.
         """
         server = self._server
         now = self._clock.seconds()

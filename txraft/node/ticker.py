@@ -31,9 +31,9 @@ class Ticker:
     The timer for the ticks of one server.
 
     :param tick: called for each tick for which the server is awake.
-    :param make_up: called for each other tick, with the time at which it was due.
+    :param make_up: called later for each tick that the server has slept through, with the time at which it was due.
     :ivar skipped: how many of the next ticks the server sleeps through; 0 while it is awake.
-    :ivar rest_ticks: for how many ticks after those the components still rest.
+    :ivar rest_ticks: for how many ticks after that sleep the components other than the core still need no tick.
     """
 
     def __init__(

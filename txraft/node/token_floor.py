@@ -39,7 +39,7 @@ class TokenFloor:
         """
         After a restore or a recovery, pause commands, reads and timers, so that no fencing token is issued twice.
 
-        The counters may have been raised before this start. But only the state tells that, so `propose` decides later.
+        An earlier run may already have raised the tokens' counters. Only the state shows that, so `propose` checks it.
         """
         identity = self._server.identity
         is_reborn = ids.recoveries(identity.cluster_id) or ids.is_restored_to(identity.cluster_id, identity.incarnation)

@@ -26,9 +26,9 @@ class Upgrades:
     """
     Tracks the members' versions of txraft and of the state machine, and activates those that all support.
 
-    :ivar is_settled: whether `propose` has nothing to do before the next tick, handshake or change of the leader. That
-        doesn't hold while a new voter catches up.
-    :ivar switching: see `MachineExtras`.
+    :ivar is_settled: whether `propose` has nothing to do before the next tick, handshake or change of the leader. While
+        a new voter catches up, `propose` may have work regardless.
+    :ivar switching: converts the machine's state to a new version; None if it has no conversions. See `MachineExtras`.
     """
 
     def __init__(self, server: LocalServer, machine: IStateMachine) -> None:
@@ -157,7 +157,7 @@ class Upgrades:
         self._append(leader, upgrade, with_version)
 
     def append_versions(self, leader: Leader) -> None:
-        """Activate the versions of this server's class, although some members may lack them. Those then stop."""
+        """Append the entry that activates this server's state machine versions. Members that lack them then stop."""
         self._append(leader, self._extras.versions_entry(self.all_know(Level.V0_6)), with_version=True)
 
     def _append(self, leader: Leader, upgrade: bytes, with_version: bool) -> None:

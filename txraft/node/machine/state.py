@@ -46,13 +46,13 @@ class State:
 
     The machine knows nothing of sessions: it gets each command once, however often a client repeats it.
 
-    :ivar elapsed_ms: the elapsed time that a machine with timers knows. Other machines aren't told.
+    :ivar elapsed_ms: the cluster's elapsed time, as last given to the machine. Only a machine with timers gets it.
     :ivar origin: the last entry of the snapshot that the state was restored from; 0 if there was none.
     :ivar proposing: the machine, if it is an `IProposingMachine`; else None.
     :ivar extras: see `MachineExtras`.
     :ivar run: calls a method of the machine with its arguments. The method finds the same `contextvars` in each call.
     :ivar changed_index: the last entry that may have changed the machine; 0: none since the snapshot.
-    :ivar stops: the coming entries at which a run must end, in order, so that a subclass sees the state there.
+    :ivar stops: ascending log indexes at which a run of entries must end, so that a subclass sees the state there.
     :ivar failure: what the machine has raised, if a subclass has survived that. The machine then gets no entries.
     """
 
@@ -97,8 +97,8 @@ class State:
 
         The result for a client of a session may be a `Failure`.
 
-        :param is_late: with it, an `ISlicedMachine` may apply only the first commands, and a run may end after a pack.
-            Then there are fewer results.
+        :param is_late: returns whether the time slice is over. An `ISlicedMachine` may then stop early, and a run may
+            end after a pack (an entry with several calls). Only the applied entries have results.
         :raises MachineError: the machine raised, or broke its contract, at the entries in the message.
         :raises WrongVersion: see `IVersionedMachine`.
         :raises FatalError: an entry of a session can't be decoded. A later version may have written it.

@@ -125,7 +125,7 @@ def bootstrap_list_warnings(raft: Raft | None, listed: Collection[str]) -> Itera
 
 
 class _Answer(Enum):
-    """What an empty server knows about another one. The values are for operators."""
+    """Whether a peer is ready to bootstrap a cluster with this empty server, or why not. Operators see the values."""
 
     READY = "is ready"
     SILENT = "doesn't answer"
@@ -174,14 +174,14 @@ class ClusterIdentity:
 
     @property
     def _has_bootstrapped_alone(self) -> bool:
-        """Whether entry 1 named only this data directory. A restored or recovered cluster has another id."""
+        """Whether this server began its cluster as the only member. False after a restore or a recovery."""
         return self._server.identity.cluster_id == first_membership([self._server.identity]).cluster_id
 
     def update(self) -> None:
         """
         Tell the transport and the disk when the cluster's id has become known.
 
-        Call this before each write, unless the membership is `noted`.
+        Call this before each write, unless the membership is still `self.noted`, for which the id is already stored.
         """
         raft = self._raft
         cluster_id = self._update_id()
@@ -342,7 +342,7 @@ class ClusterIdentity:
         return Reason(reason_codes.MISSING_FOUNDERS, sentence, is_out=True)
 
     def _describe(self, answers: Mapping[str, _Answer], *kinds: _Answer) -> str:
-        """Name the servers with these answers, or all that aren't ready; empty if there are none."""
+        """Describe each peer whose answer is in `kinds`, by default each that isn't ready; empty if there is none."""
         parts = []
         for server_id, answer in sorted(answers.items()):
             if answer in (kinds or {*_Answer} - {_Answer.READY}):

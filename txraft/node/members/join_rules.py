@@ -38,8 +38,8 @@ class Mark(msgspec.Struct, frozen=True):
     The progress of `auto_join`, which a server that began empty stores in its data directory.
 
     :ivar replaces: the id of the data directory that the cluster had for this server; 0 if it had none.
-    :ivar added_index: the highest `added_index` so far. A snapshot may replace that entry.
-    :ivar ended_ms: the time of day at which it stopped asking.
+    :ivar added_index: the last log entry that added this server. It is kept here, since the entry may be compacted.
+    :ivar ended_ms: the time of day at which this server stopped asking to join.
     """
 
     is_asking: bool = True
@@ -53,7 +53,7 @@ class Request(msgspec.Struct, frozen=True, tag=True):
     A new server's request to join. This *applicant* sends it to the listed servers, and in reply to a `Probe`.
 
     :ivar cluster: the `cluster_digest` of the cluster that it wants to join; empty while it has chosen none.
-    :ivar replaces: see `Mark`, also for `added_index`.
+    :ivar replaces: copied from the applicant's stored progress, like `added_index`. `Mark` explains both.
     """
 
     incarnation: int
@@ -88,9 +88,9 @@ class Probe(msgspec.Struct, frozen=True, tag=True):
 @attrs.define
 class Applicant:
     """
-    What a leader knows of a server, with one data directory, that asks to join.
+    What a leader knows of a server that asks to join. With another data directory, it is another applicant.
 
-    The leader's probes have reached that server from `met_since` to `met_at`.
+    It has answered the leader's probes without a long gap from the time `met_since` until the time `met_at`.
     """
 
     server_id: str

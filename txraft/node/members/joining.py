@@ -56,7 +56,7 @@ class Joining:
 
     With `auto_join=no`, a server only tells applicants who leads.
 
-    :param store: keeps the `Mark`. With a program's own store or transport, the server doesn't ask.
+    :param store: stores the progress (`Mark`). With a program's own store or transport, `auto_join` has no effect.
     :param change: see `Node.change_membership`.
     :ivar has_work: whether `tick` must be called.
     """
@@ -214,7 +214,7 @@ class Joining:
     # -- as a member
 
     def dismiss(self, membership: Membership, change: Change) -> Membership:
-        """Keep `auto_join` from adding servers that an operator has removed or cancelled. A callback of that change."""
+        """Keep `auto_join` from adding servers that an operator has removed or cancelled. Return `membership` as is."""
         if change is not self._own_change:
             self._dismissed.update(key for key in self._applicants if key[0] in change.removed)
         return membership

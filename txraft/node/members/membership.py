@@ -33,8 +33,8 @@ class _Waiter:
     """
     An operator's pending request to change the membership or the leader.
 
-    `outcome` is called at every flush. `if_stopped` returns the error for the case that this server stops first. It
-    gets the reason for the stop, and the error for requests that have had no effect.
+    `outcome` is called at every flush. `if_stopped` returns the error for the case that this server stops first. Its
+    arguments are the reason for the stop, and the `Stopped` error to use if the request has had no effect.
     """
 
     deferred: Deferred[Membership]
@@ -134,7 +134,7 @@ class PendingChanges:
         """
         Ask `leader` to transfer the leadership to `server_id`. Fires when that server leads.
 
-        :param is_over: whether the time is up. It only counts while no leader is known.
+        :param is_over: returns whether to stop waiting for the outcome. It is asked only while no leader is known.
         :param is_ordered: an operator asks for the transfer.
         """
         try:

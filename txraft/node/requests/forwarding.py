@@ -51,7 +51,7 @@ MERGE_S = 0.05
 
 class Outbox:
     """
-    Batches of commands on their way to a leader. It's true while there are any.
+    Batches of commands on their way to a leader. The object is truthy while there are any.
 
     A batch waits, is sent to the leader of one term, and leaves when that leader has answered.
 
@@ -121,10 +121,10 @@ class Outbox:
 
     def messages(self, leader_id: str | None, term: int, now: float, applied_index: int = 0) -> list[Propose]:
         """
-        Return what to send to `self.leader_id` now.
+        Return the `Propose` messages to send now to `self.leader_id`, which may be a former leader that owes answers.
 
         :param leader_id: the leader of `term`, or None if none is known.
-        :param applied_index: the leader appends these commands after this entry.
+        :param applied_index: this server's. The commands that are sent now can only get higher indexes.
         """
         if leader_id is not None and (leader_id, term) != (self.leader_id, self.term) and not self._sent:
             self.leader_id = leader_id
@@ -292,7 +292,7 @@ class Forwarder:
 
     :ivar outbox: the commands of this server's clients that another leader must append.
     :ivar has_news: whether messages wait for the next flush of the transport, or reads can be answered.
-    :ivar is_too_early: whether a message has an entry that not all members can read.
+    :ivar is_too_early: returns whether a `Propose` must be refused, because some member can't read one of its entries.
     """
 
     is_too_early: Callable[[Propose], bool] = staticmethod(lambda message: False)
@@ -377,7 +377,7 @@ class Forwarder:
         """
         Move new proposals to the outbox, where they wait for a leader to append them, or time out.
 
-        This is for a server that doesn't lead, didn't lead when they came, or can't append them.
+        Call this if this server doesn't lead, didn't lead when the proposals arrived, or can't append them.
         """
         if self._proposals.gathered_count:
             self.accepted.clear()

@@ -40,7 +40,7 @@ _COMMAND = EntryKind.COMMAND
 
 @attrs.define(eq=False)
 class Intake:
-    """Accepts or refuses the proposals and reads of one server. It gets the components that can refuse or delay one."""
+    """Accepts or refuses the proposals and reads of one server. Its fields are the components that it consults."""
 
     _server: LocalServer
     _proposals: Proposals

@@ -95,7 +95,8 @@ class _AtLimit(msgspec.Struct):
     """
     The waiter for a command whose user has no space for another idempotency key.
 
-    The command's entry may add no key, but drops expired ones. If that frees enough space, this retries the command.
+    The command was proposed without permission to add its key, but applying it drops expired keys. If that frees enough
+    space, this waiter retries the command.
     """
 
     commands: KeyedCommands

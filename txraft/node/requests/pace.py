@@ -92,13 +92,13 @@ class Pace:
         """
         Return the part of the state machine's backlog (`backlog_s`) that this server may refill with new requests.
 
-        The shares of all members add up to less than the backlog, so they can't keep it alive.
+        The shares of all members add up to less than the backlog, so it shrinks even if each uses its share.
         """
         raft = self._server.live
         return self.backlog_s() / (len(raft.membership.members) + 1) if raft else 0.0
 
     def are_commands_held(self) -> bool:
-        """Return whether commands make no progress. Only their age tells a follower that its leader holds them."""
+        """Return whether commands are stalled. A follower infers from their age that its leader holds them back."""
         server = self._server
         raft = self._server.live
         if raft is None:

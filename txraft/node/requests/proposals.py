@@ -41,7 +41,7 @@ class Many(msgspec.Struct, eq=False):
     """
     The waiter for several commands that were proposed together. `results` grows as they are applied.
 
-    :ivar queued_s: see `Meters`.
+    :ivar queued_s: how long they waited in a busy server's queue before they were submitted. See `Meters`.
     """
 
     missing: int
@@ -190,7 +190,7 @@ class _Appended(msgspec.Struct, eq=False):
 
 class Proposals:
     """
-    Proposals that wait for their result. It's true while there are any.
+    Proposals that wait for their result. The object is truthy while there are any.
 
     Commands are gathered until their batch is due, and then appended to the log together. Before that they have had no
     effect, so they can still be refused.

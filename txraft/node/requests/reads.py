@@ -50,9 +50,9 @@ class Separate(PortWaiter):
     """
     The waiter for independent queries that arrived together. They may see different states, and none waits for another.
 
-    :ivar deliver: gets the range of some queries and their answers. An error takes the place of an answer.
-    :ivar presence: gets the number of a query, and returns whether its caller still waits.
-    :ivar release: gets the count of some queries that need no more time of this process.
+    :ivar deliver: called with a slice of the queries' positions, and their answers. An answer may be an error.
+    :ivar presence: called with the position of a query, and returns whether its caller still waits.
+    :ivar release: called with how many queries need no more time of this process, so that the port can admit others.
     """
 
     deliver: Callable[[slice, list[object]], None]
@@ -86,7 +86,7 @@ class _Read(msgspec.Struct, eq=False):
     """
     A pending read.
 
-    :ivar queued_s: see `Meters`.
+    :ivar queued_s: how long it waited in a busy server's queue before it was submitted. See `Meters`.
     :ivar begun: the applied index and the answers so far, if the slice of time ended before the last query.
     """
 
@@ -131,7 +131,7 @@ class _ReadBatch(msgspec.Struct, eq=False):
 
 class Reads:
     """
-    Reads that wait for their answer. It's true while there are any.
+    Reads that wait for their answer. The object is truthy while there are any.
 
     A read begins as *new*. Then the leader is asked to confirm that it still leads, under one read id for all new
     reads. Once it has, the read waits until the state machine has applied everything up to the read index. Thesis §6.4.

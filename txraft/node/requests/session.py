@@ -127,7 +127,7 @@ class Repeating:
     """
     A waiter that proposes a session's entry again while its outcome is unknown.
 
-    `again` is `repeat_if_unknown` for a list with that entry.
+    `again` is the errback that retries: `repeat_if_unknown`, bound to propose a list of only that entry.
     """
 
     waiter: Waiter

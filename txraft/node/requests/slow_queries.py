@@ -57,7 +57,7 @@ class Run:
 
     :ivar index: the last entry in the state that its child sees.
     :ivar seconds: how long that child has run.
-    :ivar stayed: for each waiter, at how many checks its connection was open.
+    :ivar stayed: for each waiter, how many of the periodic checks for departed clients found it still connected.
     """
 
     key: Hashable

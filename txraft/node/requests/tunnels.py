@@ -48,9 +48,10 @@ class _Frame(msgspec.Struct, array_like=True):
     """
     One packet of a tunnel. It holds pieces of messages, and acknowledges the other end's frames.
 
-    :ivar source: the number of the sender's end. `target` is that of the receiver's; 0 asks for a new one.
-    :ivar sent: how many frames with pieces the sender has sent, including this one. It has got `received` of them.
-    :ivar pieces: messages. If `is_cut`, the next piece continues the last one.
+    :ivar source: the id of the sender's end of the tunnel. `target` is the receiver's end, or 0 to open a tunnel.
+    :ivar sent: how many frames with pieces the sender has sent, including this one.
+    :ivar received: how many frames with pieces the sender has received.
+    :ivar pieces: the messages. If `is_cut`, the last one is incomplete, and continues in the next frame.
     """
 
     source: int

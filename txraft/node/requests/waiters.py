@@ -23,9 +23,9 @@ class Waiter(Protocol):
 
 class PortWaiter:
     """
-    The base class of the waiters of txraft's own ports. It declares all that the node may ask beyond `Waiter`.
+    The base class for the `Waiter` objects of txraft's own client ports. It declares a waiter's optional members.
 
-    Other waiters get these defaults, except that `with_presence` can give a Deferred a presence.
+    For other waiters the node assumes these defaults. `with_presence` lets a Deferred tell whether its caller waits.
     """
 
     __slots__ = ()

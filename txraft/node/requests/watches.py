@@ -64,8 +64,8 @@ class _Watch:
 
     :ivar key: equal for watches that want the same answers.
     :ivar index: the applied index at which the query was last evaluated.
-    :ivar waiters: each with the applied index when it began. An answer from an earlier state would go back in time.
-    :ivar place: the queue in which it sleeps or has last slept, and its client's name there.
+    :ivar waiters: the applied index at which each waiter began. It must get no answer from an earlier state.
+    :ivar place: for a job or a lock, the `WaitQueue` in which the watch last slept, and its client's name there.
     """
 
     key: Hashable
@@ -81,7 +81,7 @@ class _Slow:
     """
     A slow query whose child is running, or that pauses after a run. Its watches wait here meanwhile.
 
-    :ivar rest: None while the child runs.
+    :ivar rest: the timer that ends the pause; None while the child runs.
     :ivar answer: the newest answer, from the state at `index`. `index` is 0 until there is an answer.
     """
 
@@ -152,9 +152,9 @@ class Watches:
 
     def index_of_known(self, request: bytes, is_news: Callable[[object], bool]) -> int | None:
         """
-        Let a watch of a slow query skip its first read, and so a fork, if the caller knows the last answer.
+        Return the applied index of a slow query's cached answer if the caller already has that answer; else None.
 
-        In that case, return the index of that answer, for `wait`.
+        The caller can then pass the index to `wait`, and skip the watch's first read, which would cost a fork.
         """
         slow = self._slow.get(request)
         if slow is None or not slow.index or isinstance(slow.answer, Exception) or is_news(slow.answer):
@@ -293,9 +293,9 @@ class Watches:
 
     def _falls_asleep(self, watch: _Watch) -> bool:
         """
-        Stop evaluating a watch that waits for a job or a lock while it is nobody's turn. Return whether it sleeps.
+        Suspend a watch for a job or a lock while no waiting client can have it. Return whether it was suspended.
 
-        The watch must know the current answer.
+        Call this only if the watch's clients already have the current answer.
         """
         if watch.key in self._asleep or (place := self._place_of(watch.request)) is None:
             return False

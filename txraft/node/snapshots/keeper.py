@@ -266,7 +266,7 @@ class SnapshotKeeper:
 
     def _release_files(self, raft: Raft, regular_index: int) -> None:
         """
-        Delete the log files that a regular snapshot has made unnecessary, if their entries have left memory early.
+        Delete the log files that a regular snapshot covers, if compaction dropped their entries only from memory.
 
         This keeps about as many entries on disk as a usual compaction would.
         """
@@ -454,7 +454,7 @@ class SnapshotKeeper:
 
     @property
     def _state_index(self) -> int:
-        """The first entry at which a snapshot would have the present state."""
+        """The index since which the state is unchanged, so that a snapshot from there on has the present state."""
         return max(self._state.changed_index, self._state.origin, 1)
 
     async def _obtain(self, at_least: int, anew: bool) -> Snapshot:

@@ -47,7 +47,8 @@ class Purger:
     """
     Erases deleted data from one server's log files and snapshots. A second request waits for the first.
 
-    :ivar erase_history: deletes the old source archives and the history, and ends the children that read it.
+    :ivar erase_history: deletes archives of old code and the files kept for backups of earlier states, and ends the
+        child processes that read those files.
     """
 
     def __init__(

@@ -124,5 +124,5 @@ class ReplayLimit:
 
 
 def _is_sending(raft: Raft) -> bool:
-    """Return whether this leader is sending a snapshot. If the transfer breaks, only the newest snapshot can resume."""
+    """Return whether this leader is sending a snapshot. A newer one would keep a broken transfer from resuming."""
     return isinstance(raft.role, Leader) and bool(raft.role.snapshots.transfers)

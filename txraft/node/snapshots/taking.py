@@ -90,7 +90,7 @@ class TakingStatus:
     """
     How this server takes snapshots. The facts are about the last one that was taken since the start.
 
-    :ivar way: how the current one is being taken, such as "fork"; empty if none is, or only an extra one.
+    :ivar way: how a snapshot is being taken now, such as "fork"; empty if none is, or one for `max_replay_time`.
     :ivar index: the index of its last entry; 0 if none was taken.
     :ivar seconds: how long it took; None if none was taken.
     :ivar stall_s: the longest time in which the server did nothing else for it; None if none was taken.
@@ -212,8 +212,9 @@ class SnapshotTaker:
         """
         Take a snapshot now. Fires with the snapshot when it is durable and verified.
 
-        If a snapshot is being taken, this waits for that one, and takes another if it was timed. An extra one is
-        aborted. If nothing was applied since the newest regular snapshot, this fires with that, unless `anew` is set.
+        If a regular snapshot is being taken, this fires with it. One from `take_timed` is awaited, and one from
+        `take_extra` is aborted, before a new one begins. If nothing was applied since the newest regular snapshot, this
+        fires with that snapshot, unless `anew` is set.
 
         Fails with `SnapshotRefused` if nothing was applied yet or the server is stopping, with `StorageError`, or with
         the exception of the machine.
@@ -251,11 +252,11 @@ class SnapshotTaker:
 
     def take_timed(self, tap: Tap) -> Deferred[bytes | None]:
         """
-        Take an optional snapshot, to shorten a replay and to compare replicas. No other snapshot may be running.
+        Take a *timed* snapshot: an optional one that shortens a replay and lets replicas compare their states.
 
-        Fails like `take`, but the failure is neither logged nor recorded.
+        No other snapshot may be running. Fails like `take`, but the failure is neither logged nor recorded.
 
-        Fires with the summary of `tap`, or with None if no child has written the snapshot. An empty one isn't kept.
+        Fires with `tap.summary()`, or with None if no forked child wrote the snapshot. An empty one isn't kept.
         """
         assert self._running is None
         done: Deferred[Snapshot] = Deferred()
@@ -382,7 +383,7 @@ class SnapshotTaker:
         """
         Decide whether a fully written snapshot may be kept, and record what it has cost.
 
-        An empty timed snapshot is discarded. An extra one waits here until its state is verified.
+        One from `take_timed` is discarded if it is empty. One from `take_extra` waits here until its state is verified.
         """
         if self._is_timed and not self._has_bytes:
             raise _Empty("the state machine's `snapshot` has returned no bytes")

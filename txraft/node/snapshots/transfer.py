@@ -374,7 +374,7 @@ class SnapshotReceiver:
 
     @property
     def _has_said(self) -> bool:
-        """Whether the log said a short time ago that our disk can't take a snapshot."""
+        """Whether this server has recently logged that its disk can't take a snapshot."""
         return self._clock.seconds() - self._said_at < SAID_AGAIN_S
 
     def closed(self, incoming: Incoming) -> None:
