@@ -212,14 +212,14 @@ def test_a_tick_of_a_sleeping_server_stays_within_its_calls():
 
 
 @pytest.mark.parametrize("settings", [{}, {"machine": lambda: TypedStateMachine(Bank)}], ids=["plugin", "typed"])
-def test_an_idle_leader_has_one_timer_for_each_heartbeat_and_a_follower_fewer(settings):
+def test_an_idle_node_has_one_timer_for_each_heartbeat(settings):
     cluster = Cluster(seed=1, **settings)
     cluster.start()
     cluster.elect()
     cluster.run(5)
     with counted(lambda frame: frame.f_code.co_qualname) as calls:
         cluster.run(24 * 0.08)
-    assert calls["Node._tick"] + calls["LocalServer._armed_flush"] == pytest.approx(24 + 2 * 8, abs=SLACK)
+    assert calls["Node._tick"] + calls["LocalServer._armed_flush"] == pytest.approx(3 * 24, abs=SLACK)
     assert calls["Node._tick_components"] == pytest.approx(3 * 8, abs=SLACK)
 
 

@@ -764,8 +764,8 @@ class Node(Service):
             # If a flush is already scheduled for the end of this turn, wait for it: it also includes new proposals.
             if (raft.has_news or self._forwarder.has_news) and not self._server.is_flush_armed:
                 self._flush(is_time_set=True)
-            if self._ticker.skipped or self._ticker.rest_ticks:
-                self._ticker.after_messages(raft)
+            if self._ticker.skipped:
+                self._ticker.wake_unless_idle(raft)
 
     def _receive_for_node(self, raft: Raft, sender: str, message: ClientMessage) -> None:
         if isinstance(message, Report):

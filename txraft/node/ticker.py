@@ -105,13 +105,10 @@ class Ticker:
         if ticks and (before == self._activity if rest_ticks else is_idle(raft)):
             self._sleep(raft, ticks, rest_ticks or math.ceil(REST_MS / raft.settings.tick_ms))
 
-    def after_messages(self, raft: Raft) -> None:
-        """Wake a sleeping server if messages have brought work. After a mere heartbeat, a follower sleeps on."""
-        ticks = _quiet_ticks(raft)
-        if _activity(raft) != self._activity or ticks < self.skipped:
+    def wake_unless_idle(self, raft: Raft) -> None:
+        """Wake a sleeping server if the messages that have just arrived were more than heartbeats."""
+        if _activity(raft) != self._activity or _quiet_ticks(raft) < self.skipped:
             self.wake()
-        elif ticks > self.skipped and self.rest_ticks:
-            self._sleep(raft, ticks, self.skipped + 1 + self.rest_ticks)
 
     def _sleep(self, raft: Raft, ticks: int, rest_ticks: int) -> None:
         """Skip up to `ticks` ticks. The components get their next tick within `rest_ticks`."""

@@ -14,9 +14,6 @@ from txraft.testing.world.server import Server
 IDLE_TIMERS = 20
 """Number of timers after which a process must have refused the requests that it can't carry out."""
 
-SLEEPING_TIMERS = 6
-"""The same for a follower that sleeps. It has only one timer for three heartbeats."""
-
 
 _Time = tuple[int, float]
 """How many timers a process has run, and the time of its clock."""
@@ -90,15 +87,14 @@ class OpenRequests:
 
     def _check_process(self, server: Server, process: _Process) -> None:
         now = _idle_time(server)
-        timers = SLEEPING_TIMERS if server.node is not None and server.node._ticker.skipped else IDLE_TIMERS
         if now is None or process.idle_since is None:
             process.idle_since = now
-        elif now[0] - process.idle_since[0] > timers:
+        elif now[0] - process.idle_since[0] > IDLE_TIMERS:
             # One slow command may prolong a request: by its own time, and twice that for the leader.
             prolonged_s = 3 * server.longest_busy_s
             for request in process.requests.values():
                 since = request.asked_at if request.asked_at > process.idle_since else process.idle_since
-                if now[0] - since[0] > timers and now[1] - since[1] > request.patience_s + prolonged_s:
+                if now[0] - since[0] > IDLE_TIMERS and now[1] - since[1] > request.patience_s + prolonged_s:
                     broken(
                         "a request was still pending after its leadership had ended", server.server_id, *request.words
                     )
