@@ -11,7 +11,7 @@ import asyncio
 import functools
 import importlib
 import inspect
-import multiprocessing
+import multiprocessing.spawn
 import pathlib
 import pkgutil
 import re
@@ -20,6 +20,7 @@ from collections import namedtuple
 from collections.abc import Iterator
 from enum import Flag
 from importlib.machinery import ModuleSpec
+from types import SimpleNamespace
 
 import attrs
 import pytest
@@ -52,6 +53,7 @@ UNDOCUMENTED = {
     "spec:_initializing": "whether a module's import still runs",
     "glob:_StringGlobber": "Python 3.13 binds `os.scandir` there, which a replay redirects",
     "subprocess:_args_from_interpreter_flags": "a child needs the server's flags, since -O changes results",
+    "spawning:_inheriting": "tells a child that still imports the program from a second instance",
     "process:_target": "tells a pool's worker from a web server's",
     "runner:_interrupt_count": "tells Ctrl-C from another cancellation",
     "flags:_value2member_map_": "finds a known combination of flags without the user's `_missing_`",
@@ -118,6 +120,8 @@ def samples() -> dict[str, object]:
         "member": flags.a,
         "spec": spec,
         "process": multiprocessing.Process(),
+        # The attribute exists only while this function runs.
+        "spawning": SimpleNamespace(**dict.fromkeys(multiprocessing.spawn._main.__code__.co_names)),
         "runner": runner,
         "hashed": attrs.make_class("Hashed", [], frozen=True, unsafe_hash=True, cache_hash=True)(),
         "asyncio_reactor": reactor,
@@ -251,8 +255,3 @@ def certain_uses(nodes: list[ast.AST], foreign: dict[str, str]) -> Iterator[str]
                     if owner in foreign:
                         base = pkgutil.resolve_name(foreign[owner] + dot + rest)
                         yield from {*definitions([*ast.walk(node)])} & {*dir(base)}
-
-
-def test_multiprocessing_still_marks_a_child_that_imports_the_program():
-    """The attribute exists only during that import. It tells such a child from a second instance."""
-    assert "_inheriting" in importlib.import_module("multiprocessing.spawn")._main.__code__.co_names
