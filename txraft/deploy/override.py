@@ -36,12 +36,12 @@ class Override:
     @property
     def may_accept(self) -> bool:
         """Whether `accept_changed_code` applies: it names this code, and no new command has changed the state."""
-        return self.is_accepted and max(1, self._state.changed_index) <= self._accepted_index
+        return max(1, self._state.changed_index) <= self._accepted_index and self.is_accepted
 
     @property
     def accepted_entry(self) -> int:
         """The log index in `accept_changed_code=CODE@INDEX`; 0 if the setting has none, or names other code."""
-        return self._accepted_entry if self.is_accepted else 0
+        return self._accepted_entry if self._accepted_entry and self.is_accepted else 0
 
     def tick(self, facts: Facts) -> bool:
         """

@@ -323,7 +323,8 @@ class LocalServer:
     def hold_time(self, raft: Raft, component: object, is_held: bool) -> None:
         """Stop or release the replicated clock of timers for one component. It runs while no component stops it."""
         self._time_holds[component] = is_held
-        raft.hold_time(any(self._time_holds.values()))
+        if (must_hold := any(self._time_holds.values())) != raft.holds.time:
+            raft.hold_time(must_hold)
 
     def arm_flush(self) -> None:
         """Schedule a flush, which sends, writes and applies what is pending, for the end of this reactor turn."""

@@ -85,7 +85,7 @@ class Quarantine:
         self._server.is_quarantined = alarm is not None and alarm.is_quarantined
         if self._server.is_quarantined:
             self._server.restrict(raft, self._restriction)
-        else:
+        elif self._server.restrictions:
             self._server.lift(self._restriction)
         if (findings := self._findings) is not None:
             self._track_outlier(raft, findings)
