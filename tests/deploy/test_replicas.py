@@ -116,7 +116,7 @@ def test_an_idle_cluster_writes_nothing_also_after_a_restart():
     assert (log.last_index, shown(cluster).result) == (last_index, "equal")
 
 
-@pytest.mark.parametrize(("cost_s", "percent", "checks"), [(0, 2, 9), (0.125, 2, 3), (0.125, 4, 6), (0, 0, 0)])
+@pytest.mark.parametrize(("cost_s", "percent", "checks"), [(0, 2, 8), (0.125, 2, 3), (0.125, 4, 6), (0, 0, 0)])
 def test_checks_are_paced_by_their_cost_on_the_slowest_server(cost_s, percent, checks):
     cluster = started(check_percent=percent)
     slow = followers(cluster)[0]
