@@ -153,6 +153,19 @@ def test_a_leader_stays_awake_until_it_has_told_a_commit():
     assert cluster.run_until(lambda: all(node.raft.applied_index == index for node in followers), 2.5 * TICK_S)
 
 
+@pytest.mark.parametrize("event", ["read", "wake"])
+def test_an_event_in_the_last_tick_of_a_sleep_ends_the_rest_of_the_components(event):
+    cluster, (_, follower, _) = idle()
+    ticker = follower._ticker
+    assert cluster.run_until(lambda: ticker.rest_ticks and not ticker.skipped)
+    ticks = times_of(cluster, follower._extension, "tick")
+    if event == "read":
+        cluster.leader().read(b"")
+    else:
+        follower._wake()
+    assert cluster.run_until(lambda: ticks, 2.5 * TICK_S)
+
+
 def test_a_new_leader_stays_awake_for_an_election_timeout():
     cluster, (leader, successor, _) = idle()
     leader.transfer_leadership(successor.settings.server_id)

@@ -140,6 +140,7 @@ POOLS = {
 @pytest.mark.parametrize("name", ["spawn", long("forkserver")])
 def test_a_program_restarts_beside_the_orphan_of_its_pool(home, name, imports):
     with orphans_of(POOLS[name], home, imports):
+        assert not psutil.pid_exists(int((home / "raft-data" / "lock").read_text())), "the orphan has run the server"
         again = run([sys.executable, "-c", "import web; web.pay()"], home)
     assert again.stdout == "balance 2\n", again.stderr
 
