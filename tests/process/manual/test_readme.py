@@ -46,7 +46,7 @@ LEFTOVERS = shutil.ignore_patterns("raft-*", "*.pid", "*.log", "passwords", "dro
 
 class ReadmeTests(SynchronousTestCase):
     def test_the_code_is_in_the_files_that_the_tests_run(self) -> None:
-        files = ("bank/bank.py", "bank/deposit.py", "tickets/twisted/plugins/tickets_plugin.py")
+        files = ("tickets/twisted/plugins/tickets_plugin.py", "bank/bank.py", "bank/deposit.py")
         files += tuple(f"registry/registry/{name}" for name in ("leases.proto", "machine.py", "web.py", "web.py"))
         files += ("registry/test_registry.py", "registry/registry/plugin.py", "counter/txraft_counter/machine.py")
         files += ("meter/twisted/plugins/meter_plugin.py",)
@@ -128,10 +128,7 @@ def test_the_bank_goes_on_without_its_leader(tmp_path: pathlib.Path, stack: cont
     reader = Reader(shutil.copytree(ROOT / "examples" / "bank", tmp_path / "bank", ignore=LEFTOVERS), stack)
     client = reader.directory / "deposit.py"
     client.write_text(reader.with_real_ports(client.read_text()))
-    # Without pip, which test_packaging.py runs.
-    example = PAGES["README.md"].partition("## The Twisted way")[0]
-    example = example.replace("pip install '.[tls]' && cd examples/bank && ", "")
-    example = example.replace("$ pip install '.[test]' && pytest\n", "")
+    example = PAGES["README.md"].split("\n## A typed class\n")[1].split("\n## ")[0]
     reader.follow(example)
     [page] = re.findall(r"<(http:.*)>", example)
     titles = []
