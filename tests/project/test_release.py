@@ -10,6 +10,8 @@ import txraft
 from tests.support.processes import ROOT
 from tests.support.releases import RELEASES, numbers_of
 
+HEADING = r"(?m)^(?:##|# Release) (\d\S+)$"
+
 
 def test_each_python_that_the_package_names_is_tested():
     setup = configparser.ConfigParser()
@@ -20,17 +22,23 @@ def test_each_python_that_the_package_names_is_tested():
     assert setup["options"]["python_requires"] == f">={named[0]}"
 
 
+def with_earlier_releases(name):
+    """Return a file's text, followed by the pages of the earlier releases that the changelog lists."""
+    pages = re.findall(r"(?m)^- \[Release .*\]\((.*)\)$", (ROOT / "CHANGELOG.md").read_text())
+    return "\n".join((ROOT / each).read_text() for each in [name, *pages])
+
+
 def test_the_changelog_has_the_date_and_the_commit_of_each_release():
-    text = (ROOT / "CHANGELOG.md").read_text()
-    assert dict(re.findall(r"(?m)^## (\S+)\n\nReleased on \d{4}-\d\d-\d\d, as commit `(\w+)`", text)) == RELEASES
-    assert txraft.__version__.startswith(re.search(r"(?m)^## (\S+)$", text)[1] + ".")
+    text = with_earlier_releases("CHANGELOG.md")
+    assert dict(re.findall(HEADING + r"\n\nReleased on \d{4}-\d\d-\d\d, as commit `(\w+)`", text)) == RELEASES
+    assert txraft.__version__.startswith(re.search(HEADING, text)[1] + ".")
 
 
 def test_the_changelog_and_the_upgrade_steps_have_each_release_in_the_order_of_its_numbers():
     releases = sorted({*RELEASES, txraft.__version__.rpartition(".")[0]}, key=numbers_of)
     assert [*RELEASES] == releases[: len(RELEASES)], "the gate upgrades from the last one"
-    assert re.findall(r"(?m)^## (\S+)$", (ROOT / "CHANGELOG.md").read_text()) == releases[::-1]
-    steps = re.findall(r"(?m)^## From (\S+) to (\S+)$", (ROOT / "docs" / "upgrade.md").read_text())
+    assert re.findall(HEADING, with_earlier_releases("CHANGELOG.md")) == releases[::-1]
+    steps = re.findall(r"(?m)^## From (\S+) to (\S+)$", with_earlier_releases("docs/upgrade.md"))
     assert steps[::-1] == [*itertools.pairwise(releases[releases.index("0.6") :])]
 
 
