@@ -123,7 +123,8 @@ def test_a_mistake_in_the_metrics_of_a_machine_is_logged_once_and_spares_the_oth
 def test_the_guide_lists_each_metric_and_each_alert_and_the_rules_use_only_these():
     names = {*re.findall(r"# TYPE (txraft_(?!machine_)\w+)", all_metrics())}
     guide, rules = (ROOT / "docs/monitoring.md").read_text(), (ROOT / "txraft/monitoring/alerts.yml").read_text()
-    assert {*re.findall(r"`(txraft_(?!machine_)\w+)", guide)} == names
+    assert {*re.findall(r"`(txraft_(?!machine_)\w+)", (ROOT / "docs/metrics.md").read_text())} == names
+    assert {*re.findall(r"`(txraft_(?!machine_)\w+)", guide)} <= names
     assert {name.removesuffix("_bucket") for name in re.findall(r"txraft_\w+", rules)} <= names
     assert {*re.findall(r"Txraft\w+", guide)} == {*re.findall(r"Txraft\w+", rules)}
 

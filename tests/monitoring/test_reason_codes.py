@@ -13,8 +13,8 @@ def source() -> str:
 
 
 def test_the_manual_explains_each_code_once_and_no_other():
-    section = (ROOT / "docs/monitoring.md").read_text().split("\n## Reasons of a verdict")[1].split("\n## ")[0]
-    first_cells = " ".join(re.findall(r"^\|([^|]*)\|", section, re.MULTILINE))
+    page = (ROOT / "docs/reasons.md").read_text()
+    first_cells = " ".join(re.findall(r"^\|([^|]*)\|", page, re.MULTILINE))
     assert sorted(re.findall(r"`(\w+)`", first_cells)) == sorted(MEANINGS)
 
 
