@@ -583,7 +583,7 @@ SystemCallArchitectures SystemCallFilter SystemCallLog
 
 
 def test_the_lines_for_sudo_turn_off_each_setting_that_forbids_new_privileges():
-    [lines] = [each for each in blocks("systemd", "operate.md") if "NoNewPrivileges" in each]
+    [lines] = [each for each in blocks("systemd", "troubleshoot.md") if "NoNewPrivileges" in each]
     used = set(re.findall(r"^(\w+)=", (DEPLOY / "txraft.service").read_text(), re.MULTILINE))
     turned_off = set(re.findall(r"^(\w+)=(?:no)?$", lines, re.MULTILINE))
     assert turned_off == used & {"NoNewPrivileges", *IMPLY_NO_NEW_PRIVILEGES.split()}
