@@ -120,7 +120,7 @@ class Site:
                 file.writelines(f"{line}\n" for line in settings)
             assert not self.hosts.run(number, ["ip", "route", "add", "blackhole", Hosts.address(CLIENT)])
             self.start(number, release)
-        (directory / "haproxy.cfg").write_text(manual_configuration() + manual_configuration("admin.md"))
+        (directory / "haproxy.cfg").write_text(manual_configuration() + manual_configuration("txraft_admin"))
         with open(directory / "haproxy.log", "wb") as log:
             self.hosts.start(BALANCER, ["haproxy", "-f", "haproxy.cfg"], cwd=directory, stdout=log, stderr=log)
 

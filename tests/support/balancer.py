@@ -23,9 +23,9 @@ def why_not_possible() -> str:
     return hosts.why_not_possible() if shutil.which("haproxy") else "haproxy is not installed"
 
 
-def manual_configuration(page: str = "clients.md") -> str:
-    """Return the section for HAProxy on a page of the manual, in the network of the test's hosts."""
-    [text] = [block for block in blocks(r"\w+", page) if block.startswith("listen ")]
+def manual_configuration(name: str = "txraft") -> str:
+    """Return the manual's section `listen NAME` for HAProxy, in the network of the test's hosts."""
+    [text] = [block for block in blocks("haproxy", "balancers.md") if block.startswith(f"listen {name}\n")]
     return text.replace(" 10.0.0.", " 10.78.0.")
 
 
