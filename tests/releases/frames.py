@@ -350,3 +350,8 @@ REQUESTS_0_9 = {
     "Forget, must run": wire.Forget(122, wire.Cause.MUST_RUN),
     "Forget, moves": wire.Forget(123, wire.Cause.MOVES),
 }
+
+# -- new in release 0.10
+
+REPLIES_0_10 = {"Welcome 0.10": wire.Welcome(1, ("a:1",), "", 4096, True, term=131, was_stalled=True)}
+STANDING_0_10 = msgspec.structs.replace(STANDING_0_8, is_on_probation=False)

@@ -27,9 +27,11 @@ import redis
 from tests.support.processes import RAFTCTL, TWISTD, ask, free_ports, run, started, terminate, wait_until
 from tests.support.releases import reply_to
 from txraft.client import connect
+from txraft.core.snapshot import Extra
 from txraft.sessions.table import SessionTable
 from txraft.storage.files import FileSystem
 from txraft.storage.snapshot_file import SnapshotFileReader
+from txraft.storage.snapshots import extras_in
 from txraft.typed.calls import wire
 from txraft.typed.calls.methods import encode_call
 
@@ -230,3 +232,8 @@ def test_a_snapshot_of_0_3_has_the_last_comparison(name, cluster_id, index):
     findings = table.comparisons.of(cluster_id)
     assert (findings.all_agreed.index, findings.alarms) == (index, {})
     assert sorted(findings.current.reports) == ["127.0.0.1:9341", "127.0.0.1:9342"]
+
+
+def test_the_marker_of_a_timed_snapshot_of_0_10_is_read():
+    """The file is empty, so its name is the whole format."""
+    assert extras_in([".9-4-100.timed"]) == {9: Extra(previous_index=4, log_bytes=100)}

@@ -105,8 +105,20 @@ def test_joined_requests_and_replies_are_read(release):
         ("0.7", wire.Request, frames.REQUESTS_0_7),
         ("0.8", wire.Reply, frames.REPLIES_0_8),
         ("0.9", wire.Request, frames.REQUESTS_0_9),
+        ("0.10", wire.Reply, frames.REPLIES_0_10),
     ],
-    ids=["0.3-from", "0.4-from", "0.4-to", "0.5-from", "0.5-to", "0.7-from", "0.7-to", "0.8-from", "0.9-to"],
+    ids=[
+        "0.3-from",
+        "0.4-from",
+        "0.4-to",
+        "0.5-from",
+        "0.5-to",
+        "0.7-from",
+        "0.7-to",
+        "0.8-from",
+        "0.9-to",
+        "0.10-from",
+    ],
 )
 def test_the_frames_that_later_releases_have_added_to_that_port_are_read(release, kind, values):
     stream = b"".join(FRAMES[release][name] for name in values)
@@ -134,6 +146,7 @@ def test_the_report_of_a_server_is_read(release, report):
         ("0.6", frames.STANDING_0_6),
         ("0.7", frames.STANDING_0_7),
         ("0.8", frames.STANDING_0_8),
+        ("0.10", frames.STANDING_0_10),
     ],
 )
 def test_what_a_server_says_about_its_code_is_read(release, standing):

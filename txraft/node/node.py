@@ -140,7 +140,6 @@ class Node(Service):
     _inspector_class = Inspector
 
     logins: Authenticator | None = None
-    admission: RequestQueue | None = None
     on_failing: Callable[[FatalError], None] | None = None
 
     def __init__(
@@ -236,6 +235,7 @@ class Node(Service):
         slice_s = self.settings.apply_slice_ms / 1000
         self.applier = Applier(state, self._proposals, self._clock, slice_s, extension.on_applied, server.restrictions)
         self.succession = Succession(server, state, self.applier, extension.excluded_leaders, self._transfer)
+        self.admission: RequestQueue | None = None  # Internal, so it isn't declared with the public attributes.
         self.inspector = self._inspector_class(
             server, store, self.sessions, snapshots, upgrades, self.succession, self.meters, lambda: self.admission
         )
