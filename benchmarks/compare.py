@@ -2,7 +2,7 @@
 Compares txraft with PySyncObj, Postgres, etcd or its earlier self: python benchmarks/compare.py [row ...]
 
 Both clusters get their load by turns. The ratio is the median of these pairs. Quote that: the other numbers depend on
-the host and its load. See docs/speed.md for what has to be installed.
+the host and its load. See benchmarks/README.md for what has to be installed.
 """
 
 from __future__ import annotations

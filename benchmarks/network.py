@@ -1,8 +1,8 @@
 """
 Measures txraft over slow links and after a crash, beside etcd: python benchmarks/network.py [row ...]
 
-Three servers and their clients are on four hosts with the same link between any two. See docs/speed.md for what has to
-be installed.
+Three servers and their clients are on four hosts with the same link between any two. See benchmarks/README.md for what
+has to be installed.
 """
 
 from __future__ import annotations
