@@ -2,11 +2,10 @@
 Settings of the documentation website; `make docs` builds it.
 
 The source directory is the repository's root, so that a link between two pages works on the website as it does in a
-checkout. README.md is the front page, and the sidebar follows the index in docs/README.md.
+checkout. README.md is the front page, and the sidebar follows the lists in docs/README.md and docs/contents.
 """
 
 import pathlib
-import posixpath
 import re
 import sys
 
@@ -34,17 +33,27 @@ html_title = "txraft"
 html_show_copyright = False
 html_show_sphinx = False
 html_copy_source = False
+html_search_scorer = str(pathlib.Path(__file__).with_name("search.js"))
 
 
 def add_navigation(app, docname, source):
-    """Append the sidebar's table of contents to the README, which would show it as code elsewhere."""
-    if docname != root_doc:
-        return
-    source[0] += "\n```{toctree}\n:hidden:\n\ndocs/README\n```\n"
-    for section in pathlib.Path(__file__).with_name("README.md").read_text().split("\n## ")[1:]:
-        heading, _, links = section.partition("\n")
-        pages = [posixpath.normpath(f"docs/{page}") for page in re.findall(r"\]\((\S+)\)", links)]
-        source[0] += "\n".join(["", "```{toctree}", ":hidden:", f":caption: {heading}", "", *pages, "```", ""])
+    """Turn the lists of pages into the sidebar. In a checkout, Sphinx's own notation would show up as code."""
+    is_contents = docname.startswith("docs/contents/")
+    if docname == root_doc:
+        source[0] += toctree(pathlib.Path(__file__).with_name("README.md").read_text(), "docs/")
+    elif is_contents or docname == "CHANGELOG":
+        source[0] += toctree(source[0].rpartition("## Earlier releases")[2])
+    if is_contents or docname == "docs/README":
+        # A search should find a page itself, instead of the list that names it.
+        source[0] = f"---\norphan: true\nno-search: true\n---\n{source[0]}"
+
+
+def toctree(text, folder=""):
+    """Return a hidden table of contents, with the link that begins each list item."""
+    links = re.findall(r"(?m)^- \[(.*?)\]\((\S+)\)", text)
+    return "\n".join(
+        ["", "```{toctree}", ":hidden:", "", *(f"{title} <{folder}{page}>" for title, page in links), "```"]
+    )
 
 
 def add_index(app, exception):

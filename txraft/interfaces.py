@@ -120,7 +120,8 @@ class ITimeOfDayMachine(ITimedStateMachine):
 
 class IComparedMachine(Interface):
     """
-    Provide this beside `IStateMachine`, and the servers compare their states while they run. See docs/replicas.md.
+    Provide this beside `IStateMachine`, and the servers compare their states while they run.
+    See docs/plugin-digests.md.
 
     Typed machines and the key-value store provide it.
     """
@@ -230,7 +231,7 @@ class IStateMachinePlugin(IPlugin):
 
     The optional attribute `service_keys` is the set of keys that only `service` needs, such as `{"seats_token"}`.
     `build` doesn't get them, so changing them is no deployment, and the server doesn't store their values. The service
-    must not hand such a value to the machine. See docs/configure.md#keys-of-the-service.
+    must not hand such a value to the machine. See docs/plugin-keys.md#keys-of-the-service.
 
     The optional method `command_to_text(command: bytes) -> str` returns what `raftctl log` shows and searches for a
     command. It must be quick, and may run in a forked child. If it raises an exception, the log shows the bytes.

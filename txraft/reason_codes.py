@@ -1,7 +1,7 @@
 """
 The codes of txraft's own reasons of health, and what each one means for the verdict. See `Reason`.
 
-A code is a plain string, since it travels between releases and is a label of a metric. `docs/monitoring.md` explains
+A code is a plain string, since it travels between releases and is a label of a metric. `docs/reasons.md` explains
 each one to operators.
 """
 

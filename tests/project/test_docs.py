@@ -18,11 +18,13 @@ admin.md api.rst backup.md clients.md configure.md coordinator.md embed.md encry
 locks.md lost-servers.md manhole.md monitoring.md operate.md pitfalls.md promises.md raftcore.md redis.md replicas.md
 sessions.md simulation.md snapshots.md speed.md start.md state-machine.md troubleshoot.md typed-machine.md users.md
 database.md deploy.md erase.md http.md import.md json.md migrations.md containers.md debugging.md tutorial.md
-deploy-reference.md keys.md members.md
+deploy-reference.md keys.md members.md internals/departures.md metrics.md plugin-deployments.md plugin-digests.md
+plugin-keys.md plugin-snapshots.md reasons.md
 """
 """The pages of txraft 0.3, and each page that a message or a docstring of a release names."""
 
 RELEASED_ANCHORS = [
+    "clients.md#repeat-a-command-safely",
     "configure.md#change-a-key-of-a-plugin",
     "configure.md#keys-of-the-service",
     "containers.md#run-your-own-class",
@@ -49,16 +51,25 @@ RELEASED_ANCHORS = [
     "migrations.md#the-copy",
     "migrations.md#without-a-data-directory",
     "migrations.md#write-a-migration",
+    "plugin-deployments.md#a-release-that-fails",
+    "plugin-deployments.md#calls-on-a-standby",
+    "plugin-keys.md#change-a-key-of-a-plugin",
+    "plugin-keys.md#keys-of-the-service",
+    "plugin-snapshots.md#timed-snapshots",
     "replicas.md#a-machine-of-bytes",
     "replicas.md#plugins",
+    "snapshots.md#restart-time",
     "snapshots.md#timed-snapshots",
     "state-machine.md#push-to-subscribers",
+    "state-machine.md#threads",
     "typed-machine.md#change-the-class",
     "typed-machine.md#decorators",
 ]
 """The sections that messages of these releases send their readers to."""
 
-ADDRESS = re.compile(r'(?:"([^"\n]+)" in )?\bdocs/([\w-]+\.(?:md|rst))(?:#([\w-]+))?')
+AT_THE_TOP = ["ARCHITECTURE", "CHANGELOG", "CONTRIBUTING", "SECURITY"]
+
+ADDRESS = re.compile(r'(?:"([^"\n]+)" in )?\bdocs/([\w/-]+\.(?:md|rst))(?:#([\w-]+))?')
 """`docs/deploy.md#migrations`, or `"Two histories" in docs/lost-servers.md`."""
 
 
@@ -73,7 +84,7 @@ def exists(address: str) -> bool:
     if not path.is_file():
         return False
     prose = re.sub(r"(?ms)^```.*?^```$", "", path.read_text())
-    # A section that was renamed keeps its old address as an HTML anchor.
+    # A section that was renamed or moved keeps its old address as an HTML anchor.
     former = re.findall(r'<a id="([\w-]+)"></a>', prose)
     return not wanted or wanted in [*map(anchor, re.findall(r"(?m)^#{1,3} (.*)$", prose)), *former]
 
@@ -122,6 +133,20 @@ def test_the_reference_has_each_command_and_each_key(generated):
     assert re.findall(r"(?m)^### `(.*)`$", generated["keys.md"]) == keys
 
 
-def test_the_index_lists_each_page_once():
-    listed = re.findall(r"\]\(([\w-]+\.md)\)", (ROOT / "docs" / "README.md").read_text())
-    assert sorted(listed) == sorted(set(PAGES) - {"README.md"})
+def listed_in(path):
+    return [(path.parent / page).resolve() for page in re.findall(r"(?m)^- \[.*?\]\((\S+\.md)\)", path.read_text())]
+
+
+def test_the_six_parts_of_the_manual_list_each_page_once():
+    parts = listed_in(ROOT / "docs" / "README.md")
+    assert [part.stem for part in parts] == [
+        "start",
+        "plugins",
+        "typed-classes",
+        "operations",
+        "reference",
+        "internals",
+    ]
+    pages = [*(ROOT / "docs" / name for name in PAGES), *(ROOT / f"{name}.md" for name in AT_THE_TOP)]
+    listed = [page for part in parts for page in listed_in(part)]
+    assert sorted(listed) == sorted(page.resolve() for page in pages if page.name != "README.md")

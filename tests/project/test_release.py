@@ -43,7 +43,7 @@ def test_the_changelog_and_the_upgrade_steps_have_each_release_in_the_order_of_i
 
 
 def test_each_departure_from_the_paper_names_a_test_that_exists():
-    section = (ROOT / "ARCHITECTURE.md").read_text().split("## Departures from the paper\n")[1].split("\n## ")[0]
+    section = (ROOT / "docs/internals/departures.md").read_text()
     _, *rows = re.findall(r"(?m)^\| .* \| (.*) \|$", section)
     assert rows
     for cell in rows:

@@ -11,10 +11,12 @@ from collections.abc import Callable
 
 from tests.support.processes import ROOT, TWISTD
 
-PAGES = {"README.md": (ROOT / "README.md").read_text()} | {
-    path.name: path.read_text() for path in sorted((ROOT / "docs").glob("*.md")) if path.name != "README.md"
-}
-"""Text by file name. README.md is the front page, not the index in docs/."""
+PAGES = {
+    path.relative_to(ROOT / "docs").as_posix(): path.read_text()
+    for folder in ("docs", "docs/internals")
+    for path in sorted((ROOT / folder).glob("*.md"))
+} | {"README.md": (ROOT / "README.md").read_text()}
+"""Text by the path within docs/. README.md is the front page, not the index in docs/."""
 
 _SEARCHED = [page for page in PAGES if page != "tutorial.md"]
 """Where commands are found by their beginning. The tutorial's test runs that page as a whole."""

@@ -555,7 +555,7 @@ def _host(server_id: str) -> str:
 def _unknown_key(key: str, known: Sequence[str], machine: str, machine_name: Callable[[str], str | None]) -> str:
     """Return an error message for a key that `machine` doesn't have. Another state machine may have it."""
     if key == "service_keys":
-        return "service_keys is an attribute of the plugin's class; see docs/configure.md#keys-of-the-service"
+        return "service_keys is an attribute of the plugin's class; see docs/plugin-keys.md#keys-of-the-service"
     owner = key.partition("_")[0]
     if owner != key and not any(name.startswith(f"{owner}_") for name in KEYS):
         with suppress(ConfigError):

@@ -129,7 +129,7 @@ meanwhile. The owner moves the bytes, and calls `install_snapshot` at the receiv
 Beyond the paper
 ================
 
-ARCHITECTURE.md lists each departure from the paper, with its test. These matter most for reading the code:
+docs/internals/departures.md lists each departure from the paper, with its test. These matter most for reading the code:
 
 - Disks do get lost or restored from old copies. So a member is an id *and* a data directory (`Raft.may_vote`). And a
   chain of checksums over the log shows if two histories have the same indexes and terms (`chain.py`, `histories.py`).

@@ -449,7 +449,7 @@ class PluginRelay:
             self._warned.add(why)
             _log.warn(
                 "this standby gives a client its own result, which the active code may contradict, since the leader's "
-                "{why}; see docs/deploy-reference.md#calls-on-a-standby",
+                "{why}; see docs/plugin-deployments.md#calls-on-a-standby",
                 why=why,
             )
 

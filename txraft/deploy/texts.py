@@ -20,7 +20,7 @@ USUAL_ROLLOUT_S = 600.0
 
 _MAX_NAMES = 5
 _PAGE = "See docs/deploy-reference.md."
-_KEYS_PAGE = "See docs/configure.md#change-a-key-of-a-plugin."
+_KEYS_PAGE = "See docs/plugin-keys.md#change-a-key-of-a-plugin."
 _REFUSAL_PAGE = "See docs/deploy-reference.md#if-the-cluster-refuses-to-serve."
 
 FOR_CLIENTS = {
@@ -118,7 +118,7 @@ def failed(facts: Facts, changed: str, error: MachineError) -> Reason:
         f"This server's changed code{changed} has failed before it became active: {error}{raised}. The server's log "
         f"has the traceback. {meanwhile}. Until it restarts, this server doesn't count towards the majority that the "
         "new code needs. Install the active code here, or deploy corrected code. See "
-        "docs/deploy-reference.md#a-release-that-fails."
+        "docs/plugin-deployments.md#a-release-that-fails."
     )
     return Reason(reason_codes.CODE_DIFFERS, sentence, is_out=True)
 

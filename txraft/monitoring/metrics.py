@@ -1,5 +1,5 @@
 """
-The metrics of one server, for Prometheus. docs/monitoring.md lists them, and `alerts.yml` has rules for them.
+The metrics of one server, for Prometheus. docs/metrics.md lists them, and `alerts.yml` has rules for them.
 
 They are computed when somebody asks, from the status and from `Meters`. The registry is this server's own, so that a
 program can run several servers, and have metrics of its own.

@@ -72,5 +72,5 @@ def _notes_on_keys(plan: Plan, code: Code | None, active: Activate | None) -> It
             continue
         yield (
             f"note: the key {name} has changed, so starting this server is a deployment. If no command depends on "
-            "it, list it in the plugin's service_keys; see docs/configure.md#change-a-key-of-a-plugin"
+            "it, list it in the plugin's service_keys; see docs/plugin-keys.md#change-a-key-of-a-plugin"
         )

@@ -16,7 +16,7 @@ from txraft.node.reason import Reason
 from txraft.sessions.comparisons import Findings, Point, Report, Round
 
 _CANNOT_TELL = "txraft can't tell whether the replicas are equal"
-_DOCS = "docs/replicas.md#plugins"
+_DOCS = "docs/plugin-digests.md"
 
 
 def describe_findings(

@@ -91,7 +91,7 @@ class TimedStart:
         _log.warn(
             "the state machine's `restore` has read no chunk of the snapshot at entry {index}, and the log can't "
             "replace that snapshot. So the state may lack all commands up to there. To get them back, stop this server "
-            "before the next command, and correct `restore`; see docs/snapshots.md#timed-snapshots",
+            "before the next command, and correct `restore`; see docs/plugin-snapshots.md#timed-snapshots",
             index=newest.meta.last_index,
         )
 
@@ -106,7 +106,7 @@ class TimedStart:
             _log.warn(
                 "the state machine's `restore` doesn't use its argument. Unless the state is kept elsewhere, it lacks "
                 "all commands up to entry {index}. To get them back, stop this server before the next command, and "
-                "correct `restore`; see docs/snapshots.md#timed-snapshots",
+                "correct `restore`; see docs/plugin-snapshots.md#timed-snapshots",
                 index=index,
             )
 

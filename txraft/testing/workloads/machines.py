@@ -146,7 +146,7 @@ class MachineWorkload:
             self.stuck_results[str(error)] = (
                 f"the result of a {kind} can't travel between servers: {error}. During a rollout, a standby would give "
                 "the new code's result instead of the active code's. Return plain data; see "
-                "docs/deploy-reference.md#calls-on-a-standby"
+                "docs/plugin-deployments.md#calls-on-a-standby"
             )
 
     def _send(self, node: RaftNode, kind: str, rng: random.Random) -> Deferred[Any]:
