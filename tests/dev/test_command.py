@@ -160,7 +160,7 @@ def test_a_port_in_use_is_one_line_and_nothing_is_written(tmp_path: pathlib.Path
     base_port = free_base_port()
     with socket.create_server(("127.0.0.1", base_port)), started(command(base_port, 1), tmp_path) as raftctl:
         assert raftctl.wait(30) == 1
-    said = f"raftctl: port {base_port}, for n1: Address already in use; choose another --base-port\n"
+    said = f"raftctl: port {base_port}, for n1: Address already in use; free it, or choose another --base-port\n"
     assert output(tmp_path) == said
     assert os.listdir(tmp_path) == ["output"]
 

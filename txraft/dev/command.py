@@ -365,7 +365,8 @@ def write_configurations(
     if any(_defining_lines(pathlib.Path(path).read_text("utf-8")) != settings.get(path) for path in found):
         raise ValueError(
             f"{directory} holds a cluster with other --machine, --nodes, --base-port or --tls; use the same "
-            "options as before, remove the directory, or choose another --dir"
+            "options as before, remove the directory, or choose another --dir. If you have edited a raft.conf there, "
+            "undo that, and use --set instead"
         )
     if not os.path.exists(directory):
         # The directory gets private keys.
@@ -391,4 +392,4 @@ def check_ports(servers: Sequence[Server]) -> None:
     for server in servers:
         for port in (server.client_port, server.rpc_port, server.http_port):
             if reason := why_taken(port):
-                raise ValueError(f"port {port}, for {server.name}: {reason}; choose another --base-port")
+                raise ValueError(f"port {port}, for {server.name}: {reason}; free it, or choose another --base-port")
