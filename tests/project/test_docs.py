@@ -55,7 +55,7 @@ RELEASED_ANCHORS = [
     "plugin-deployments.md#calls-on-a-standby",
     "plugin-keys.md#change-a-key-of-a-plugin",
     "plugin-keys.md#keys-of-the-service",
-    "plugin-snapshots.md#timed-snapshots",
+    "plugin-snapshots.md#if-snapshot-or-restore-is-a-stub",
     "replicas.md#a-machine-of-bytes",
     "replicas.md#plugins",
     "snapshots.md#restart-time",

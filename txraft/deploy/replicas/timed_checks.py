@@ -63,7 +63,7 @@ _STOPPING = "it was stopping"
 _LASTING = TIMED_SNAPSHOT_FAILED, NO_CHILD
 _EMPTY = (
     "The state machine's `snapshot` has returned no bytes. Unless the state really is empty, it will be lost at the "
-    "next clean stop, backup or deployment; see docs/plugin-snapshots.md#timed-snapshots."
+    "next clean stop, backup or deployment; see docs/plugin-snapshots.md#if-snapshot-or-restore-is-a-stub."
 )
 _DOCS = "docs/plugin-digests.md"
 

@@ -91,7 +91,8 @@ class TimedStart:
         _log.warn(
             "the state machine's `restore` has read no chunk of the snapshot at entry {index}, and the log can't "
             "replace that snapshot. So the state may lack all commands up to there. To get them back, stop this server "
-            "before the next command, and correct `restore`; see docs/plugin-snapshots.md#timed-snapshots",
+            "before the next command, and correct `restore`; "
+            "see docs/plugin-snapshots.md#if-snapshot-or-restore-is-a-stub",
             index=newest.meta.last_index,
         )
 
@@ -106,7 +107,7 @@ class TimedStart:
             _log.warn(
                 "the state machine's `restore` doesn't use its argument. Unless the state is kept elsewhere, it lacks "
                 "all commands up to entry {index}. To get them back, stop this server before the next command, and "
-                "correct `restore`; see docs/plugin-snapshots.md#timed-snapshots",
+                "correct `restore`; see docs/plugin-snapshots.md#if-snapshot-or-restore-is-a-stub",
                 index=index,
             )
 
