@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import re
 import runpy
 import subprocess
 import time
@@ -106,9 +107,6 @@ def test_nothing_is_lost_and_the_replay_gets_short(tmp_path, tmp_path_factory, s
     asyncio.run(work(bank, servers, 2500))
     worked_index = status_of(servers[0])["applied_index"]
     last_total = asyncio.run(work(bank, servers, 5000))
-    for server in servers:
-        snapshots = status_of(server)["snapshots"]
-        assert snapshots["index"] > worked_index, "at most the last half of the work needs a replay"
 
     for server in servers:
         server.kill()
@@ -119,6 +117,8 @@ def test_nothing_is_lost_and_the_replay_gets_short(tmp_path, tmp_path_factory, s
     print(f"The first answer came {time.monotonic() - crashed:.1f} s after the crash.")
     load.end()
     wait_until_healthy(servers)
+    loaded = [int(re.search(r"snapshot at (\d+), log to", server.output)[1]) for server in servers]
+    assert min(loaded) > worked_index, "at most the last half of the work was replayed"
     checked = servers[0].raftctl("check")
     assert checked.returncode == 0, checked
 
