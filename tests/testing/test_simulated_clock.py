@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from txraft.testing.world.clock import ProcessClock, SimulatedClock
 from txraft.testing.world.cluster import Cluster
 
@@ -112,3 +114,21 @@ def test_a_busy_process_sees_time_pass_and_gets_no_messages():
     process.callLater(2, lambda: seen.append((clock.now, process.seconds())))
     run_all(clock)
     assert seen == [3, 5, 7, (7, 7)]
+
+
+@pytest.mark.parametrize(
+    ("change", "expected"),
+    [(lambda timer: None, [5]), (lambda timer: timer.cancel(), []), (lambda timer: timer.reset(3), [8])],
+    ids=["kept", "cancelled", "reset"],
+)
+def test_a_timer_that_was_due_during_a_pause_can_be_changed_until_it_runs(change, expected):
+    """Otherwise a server that replaces its timer would have two of them, and tick twice as often."""
+    clock, times = SimulatedClock(), []
+    process = ProcessClock(clock)
+    timer = process.callLater(2, lambda: times.append(clock.now))
+    process.pause()
+    process.when_awake(lambda: change(timer))
+    clock.callLater(5, process.resume)
+    while clock.run_next():
+        pass
+    assert (times, timer.active()) == (expected, False)

@@ -24,6 +24,7 @@ class SimulatedClock:
 
     def __init__(self) -> None:
         self.now = 0.0
+        self._running: DelayedCall | None = None
         self._queue: list[tuple[float, int, DelayedCall]] = []
         self._made = 0
         self._hooks = (_was_cancelled, self._push, self.seconds)
@@ -65,6 +66,7 @@ class SimulatedClock:
                 if when > self.now:
                     self.now = when
                 call.called = 1
+                self._running = call
                 call.func(*call.args, **call.kw)
                 return True
             heapq.heappop(queue)
@@ -73,14 +75,30 @@ class SimulatedClock:
                 self._push(call)
         return False
 
+    def hold_running(self) -> Callable[[], None]:
+        """Make the running timer active again, so that it can still be cancelled or reset. Return what runs it late."""
+        assert self._running is not None
+        self._running.called = 0
+        return partial(self._release, self._running)
+
+    def _release(self, call: DelayedCall) -> None:
+        if not call.active():
+            return
+        if call.getTime() > self.now:
+            self._push(call)
+            return
+        call.called = 1
+        self._running = call
+        call.func(*call.args, **call.kw)
+
 
 @implementer(IReactorTime)
 class ProcessClock:
     """
     The clock of one process. It can run faster or slower, and the process can be paused.
 
-    Calls that are due during a pause run after it, in the order in which they were due. Calls of a dead process never
-    run.
+    Calls that are due during a pause run after it, in the order in which they were due. As in a reactor, a timer can
+    be cancelled until it has run. Calls of a dead process never run.
     """
 
     def __init__(
@@ -125,7 +143,7 @@ class ProcessClock:
     def _run(self, call: Callable[..., object], args: Sequence[object], kw: Mapping[str, object]) -> None:
         """Run a timer now, or after a pause."""
         if self._is_stopped or self._is_busy:
-            self._held.append(partial(self._run, call, args, kw))
+            self._held.append(self._clock.hold_running())
         elif self.is_alive:
             self._on_run(call)
             self.timers += 1
