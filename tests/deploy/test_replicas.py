@@ -420,3 +420,14 @@ def test_a_rebuild_ends_although_servers_crash(seed):
             restart(cluster, rng.choice(cluster.ids))
     await_equal(cluster)
     cluster.check_replay()
+
+
+def test_a_check_on_request_has_a_result_although_commands_follow_it():
+    cluster = started(check_percent=0)
+    write(cluster)
+    cluster.run(1)
+    checked = cluster.elect().replicas.check()
+    write(cluster)
+    assert outcome(cluster, checked).result == "equal"
+    cluster.run(1)
+    assert shown(cluster).why_unchecked == "the state has changed since the last check"

@@ -160,7 +160,7 @@ class Replicas:
             self._log_alarms(raft, findings)
         self.quarantine.advance(raft, findings, leader)
         while findings is not None and self._waiters and not self.checks.awaited(raft, findings):
-            self._waiters.pop(0).callback(self._last_result())
+            self._waiters.pop(0).callback(self._last_result(is_fresh=True))
         self.checks.append_if_due(raft, findings, now)
 
     def _poll_soon(self) -> None:
@@ -323,7 +323,8 @@ class Replicas:
         status = self._last_result()
         return status if raft is None or findings is None else with_outliers(status, findings, directories_of(raft))
 
-    def _last_result(self) -> ComparisonStatus:
+    def _last_result(self, is_fresh: bool = False) -> ComparisonStatus:
+        """Describe the last comparison. `is_fresh`: it has just ended, so later commands don't make it outdated."""
         raft = self._server.raft
         findings = self._findings
         if raft is None:
@@ -337,7 +338,7 @@ class Replicas:
             why = only_asked or why or ("check_percent is 0" if pause_s is None else "no check has been made yet")
             return ComparisonStatus(unchecked=tuple(raft.membership.members), why_unchecked=why)
         stale_s = self._clock.seconds() - self.checks.stale_since if self.checks.stale_since is not None else 0.0
-        if not why and stale_s > (0.0 if pause_s is None else DELAY_S + pause_s + REPORT_TIMEOUT_S):
+        if not why and not is_fresh and stale_s > (0.0 if pause_s is None else DELAY_S + pause_s + REPORT_TIMEOUT_S):
             why = only_asked or "the state has changed since the last check"
         is_pending = bool(self.checks.awaited(raft, findings))
         return describe_findings(findings, directories_of(raft), raft.time_ms, is_pending, why)
