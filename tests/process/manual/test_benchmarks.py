@@ -56,17 +56,13 @@ def needs(program: str, *modules: str) -> list[pytest.MarkDecorator]:
     return [pytest.mark.soak, is_missing]
 
 
-def rival(arguments: str, name: str, program: str, *modules: str):
-    return pytest.param(arguments, {"txraft", name}, marks=needs(program, *modules), id=name)
-
-
 @pytest.mark.long
 @pytest.mark.parametrize(
     ("arguments", "encrypted"),
     [
         pytest.param("call --alone", {"txraft"}, id="alone"),
-        rival("order", "Postgres", "pg_ctlcluster", "asyncpg"),
-        rival("read", "etcd", "etcd"),
+        pytest.param("order", {"txraft", "Postgres"}, marks=needs("pg_ctlcluster", "asyncpg"), id="Postgres"),
+        pytest.param("read", {"txraft", "etcd"}, marks=[*needs("etcd"), *needs("go")], id="etcd"),
     ],
 )
 def test_a_comparison_with_tls_proves_that_each_side_encrypts(arguments, encrypted):
