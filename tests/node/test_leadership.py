@@ -6,6 +6,7 @@ import random
 
 import attrs
 import pytest
+from twisted.logger import capturedLogs
 
 from tests.support.seeds import seeds
 from tests.support.watched import Watched
@@ -222,9 +223,11 @@ def test_a_server_that_leads_while_it_replays_transfers_the_leadership():
     restart_with_a_long_replay(cluster, "s2")
     cluster.run(1.5)
     leader.transfer_leadership("s2")
-    first, second, third = leaders_during(cluster, 1)
+    with capturedLogs() as events:
+        first, second, third = leaders_during(cluster, 1)
     assert (first, second) == ("s1", "s2")
     assert third != "s2"
+    assert [event["why"] for event in events if "successor" in event] == ["it still replays the log"]
 
 
 def test_a_leader_transfers_only_when_it_has_had_no_space_for_ten_election_timeouts():
