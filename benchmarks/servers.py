@@ -39,7 +39,11 @@ BANK = ROOT / "examples" / "bank"
 TWISTD = (sys.executable, "-c", "import sys; from twisted.scripts.twistd import run; sys.exit(run())")
 DEADLINE_S = 60.0
 # The tests use the ports below these, and could take one while a server restarts.
-_PORTS = itertools.cycle(random.sample(range(32_000, 32_768), 768))
+_OUR_PORTS = range(32_000, 32_768)
+if _worker := os.environ.get("PYTEST_XDIST_WORKER", "").removeprefix("gw"):
+    # So could a benchmark that another worker of pytest runs.
+    _OUR_PORTS = _OUR_PORTS[int(_worker) % 5 :: 5]
+_PORTS = itertools.cycle(random.sample(_OUR_PORTS, len(_OUR_PORTS)))
 """Clusters get different ports, because a probe here can't tell whether a port is free on another host."""
 
 

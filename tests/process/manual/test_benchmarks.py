@@ -56,13 +56,18 @@ def needs(program: str, *modules: str) -> list[pytest.MarkDecorator]:
     return [pytest.mark.soak, is_missing]
 
 
+needs_go_client = pytest.mark.skipif(
+    not (shutil.which("go") and os.path.isdir("/usr/share/gocode/src/go.etcd.io")), reason="needs Go and etcd's library"
+)
+
+
 @pytest.mark.long
 @pytest.mark.parametrize(
     ("arguments", "encrypted"),
     [
         pytest.param("call --alone", {"txraft"}, id="alone"),
         pytest.param("order", {"txraft", "Postgres"}, marks=needs("pg_ctlcluster", "asyncpg"), id="Postgres"),
-        pytest.param("read", {"txraft", "etcd"}, marks=[*needs("etcd"), *needs("go")], id="etcd"),
+        pytest.param("read", {"txraft", "etcd"}, marks=[*needs("etcd"), needs_go_client], id="etcd"),
     ],
 )
 def test_a_comparison_with_tls_proves_that_each_side_encrypts(arguments, encrypted):
