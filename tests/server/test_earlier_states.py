@@ -17,7 +17,7 @@ from txraft.server.history.replay_plan import Refused, ReplayPlan, RestoreReques
 from txraft.server.history.replaying import BACKUP, Replayer
 from txraft.server.history.service import CATCH_UP_S, HistoryService
 from txraft.sessions.active_code import Activate
-from txraft.sessions.comparisons import Rebuild, encode
+from txraft.sessions.comparisons import Rebuild, Report, decode, encode
 from txraft.storage.files import Syncs
 from txraft.storage.history import History
 from txraft.storage.history_reader import LogArchive
@@ -159,13 +159,30 @@ def test_after_faults_and_deployments_the_backup_before_an_entry_is_the_state_th
         disk.unlink(path)
     last_index = max(index for index in recorded if recorded[index] != recorded[max(recorded)])
     for index in world.rng.sample([each for each in sorted(recorded) if each <= last_index], 12):
-        found = []
+        found = {}
         for name in world.ids:
             try:
-                found.append(backup(world, name, index + 1))
+                found[name] = backup(world, name, index + 1)
             except Refused as refusal:
                 assert "history" in str(refusal), index
-        assert found and found == [(recorded[index], "")] * len(found), index
+        assert (recorded[index], "") in found.values(), index
+        for name, (values, problem) in found.items():
+            assert values == recorded[index], (name, index)
+            if problem:
+                assert problem.endswith(f"gap after entry {gap_before_digest(world, name, index)}"), (name, index)
+
+
+def gap_before_digest(world, name, index):
+    """Return the entry after which the server's history has a gap; None if a digest of `index` or later comes first."""
+    meta, last_index = world.node(name).snapshots.describe(), index
+    for run in history_on(world.cluster.servers[name].disk).archive.runs((meta.last_index, meta.last_term), index + 1):
+        if run.first_index > last_index + 1:
+            return last_index
+        entries = map(decode, run.commands) if run.kind is EntryKind.CHECK else ()
+        if any(isinstance(each, Report) and each.index >= index and not each.problem for each in entries):
+            break
+        last_index = run.last_index
+    return None
 
 
 def sold(*amounts):
@@ -268,21 +285,42 @@ def test_without_a_copy_there_are_only_the_snapshots():
     assert backup(world, "s1", refused.value.nearest.index, replicas=lambda *_: [])[0]["total"] == 1
 
 
-@pytest.mark.parametrize("why", ["gap", "rebuilt"])
-def test_a_replay_crosses_no_gap_and_no_rebuild(why, monkeypatch):
-    (world, indexes), runs = sold(1, 50, 2), LogArchive.runs
+def interrupt_history(monkeypatch, why, index):
+    runs = LogArchive.runs
 
     def changed(*arguments):
         for run in runs(*arguments):
-            if run.first_index != indexes[1]:
+            if run.first_index != index:
                 yield run
             elif why == "rebuilt":
                 yield run.having(run.first_index, [encode(Rebuild({"s1": 0}))], EntryKind.CHECK)
 
     monkeypatch.setattr(LogArchive, "runs", changed)
+
+
+@pytest.mark.parametrize("why", ["gap", "rebuilt"])
+def test_a_replay_crosses_no_gap_and_no_rebuild(why, monkeypatch):
+    world, indexes = sold(1, 50, 2)
+    interrupt_history(monkeypatch, why, indexes[1])
     with pytest.raises(Refused, match=why) as refused:
         backup(world, "s1", indexes[2], unverified=True)
     assert refused.value.nearest.index == indexes[1]
+
+
+@pytest.mark.parametrize("why", ["gap", "rebuilt"])
+def test_a_server_that_cannot_reach_the_next_digest_advises_another_one(why, monkeypatch):
+    world, indexes = sold(1, 50, 2)
+    interrupt_history(monkeypatch, why, indexes[1] + 2)
+    values, problem = backup(world, "s1", indexes[1] + 2)
+    assert values["total"] == 51
+    assert "Try a server other than s1" in problem and problem.endswith(f"{why} after entry {indexes[1] + 1}")
+
+
+def test_no_other_server_is_advised_if_no_check_has_followed_yet():
+    world = World()
+    world.sell(5000)
+    index = world.node(name := world.node("s1").raft.leader_id).raft.applied_index + 1
+    assert backup(world, name, index)[1] == "the log has no digest after it to compare with"
 
 
 def test_an_activation_may_cover_earlier_entries(monkeypatch):

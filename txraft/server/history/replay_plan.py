@@ -119,6 +119,7 @@ class ReplayPlan:
     :ivar entry: the first log entry after the backup's end, to show to the operator; None if this server lacks it.
     :ivar checkpoints: the state hashes to verify, in log order. All but the last lie before the backup's end.
     :ivar same_from: from this entry up to `same_until`, the machine has the same state as in the backup.
+    :ivar obstacle: why this server can't replay up to a state hash that its peers may have, or else empty.
     :raises Refused: the snapshots and log entries that this server has kept can't produce the requested state.
     """
 
@@ -132,6 +133,7 @@ class ReplayPlan:
         self.checkpoints: list[Checkpoint] = []
         self.entry: EntryRun | None = None
         self.same_from, self.same_until = max(1, self.start.index), request.head[0]
+        self.obstacle = ""
         self._round: Round | None = None
         self._read = Point(self.start.index, self.start.time_ms or 0)
         self._scan(progress)
@@ -187,8 +189,10 @@ class ReplayPlan:
             if self.entry and self.can_verify and (self.ranges[0].code or not self._request.code):
                 break
         self._end_round()
+        if not self.can_verify and self._read.index < self._request.head[0]:
+            self.obstacle = f"{why} after entry {self._read.index}"
         if self._read.index < self.index - 1:
-            raise Refused(f"{why} after entry {self._read.index}", target_after(self._read))
+            raise Refused(self.obstacle, target_after(self._read))
 
     def _record_run(self, run: EntryRun) -> None:
         self._read = Point(run.last_index, run.time_ms)

@@ -111,6 +111,8 @@ class Replayer:
                 self._fail_verification("no digest confirms the result")
             else:
                 self.problem = "the log has no digest after it to compare with"
+                if self.plan.obstacle:
+                    self.problem += f". Try a server other than {self.request.server_id}, because {self.plan.obstacle}"
 
     def _copy(self) -> None:
         plan = self.plan
