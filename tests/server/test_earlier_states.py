@@ -313,7 +313,7 @@ def test_a_server_that_cannot_reach_the_next_digest_advises_another_one(why, mon
     interrupt_history(monkeypatch, why, indexes[1] + 2)
     values, problem = backup(world, "s1", indexes[1] + 2)
     assert values["total"] == 51
-    assert "Try a server other than s1" in problem and problem.endswith(f"{why} after entry {indexes[1] + 1}")
+    assert "try a server other than s1" in problem and problem.endswith(f"{why} after entry {indexes[1] + 1}")
 
 
 def test_no_other_server_is_advised_if_no_check_has_followed_yet():

@@ -119,7 +119,7 @@ class ReplayPlan:
     :ivar entry: the first log entry after the backup's end, to show to the operator; None if this server lacks it.
     :ivar checkpoints: the state hashes to verify, in log order. All but the last lie before the backup's end.
     :ivar same_from: from this entry up to `same_until`, the machine has the same state as in the backup.
-    :ivar obstacle: why this server can't replay up to a state hash that its peers may have, or else empty.
+    :ivar obstacle: the gap or rebuild at which the plan had to end, in words; empty if it has met none.
     :raises Refused: the snapshots and log entries that this server has kept can't produce the requested state.
     """
 
@@ -187,9 +187,9 @@ class ReplayPlan:
             progress(run.last_index)
             # The first activation also covers the entries before it.
             if self.entry and self.can_verify and (self.ranges[0].code or not self._request.code):
-                break
+                return
         self._end_round()
-        if not self.can_verify and self._read.index < self._request.head[0]:
+        if self._read.index < self._request.head[0]:
             self.obstacle = f"{why} after entry {self._read.index}"
         if self._read.index < self.index - 1:
             raise Refused(self.obstacle, target_after(self._read))

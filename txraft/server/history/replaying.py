@@ -112,7 +112,8 @@ class Replayer:
             else:
                 self.problem = "the log has no digest after it to compare with"
                 if self.plan.obstacle:
-                    self.problem += f". Try a server other than {self.request.server_id}, because {self.plan.obstacle}"
+                    advice = f"If the cluster compares its replicas, try a server other than {self.request.server_id}"
+                    self.problem += f". {advice}, because {self.plan.obstacle}"
 
     def _copy(self) -> None:
         plan = self.plan
