@@ -24,6 +24,7 @@ RELEASES = {
     "0.7": "2e80059b",
     "0.8": "d5d291b7",
     "0.9": "d9cb5ba9",
+    "0.10": "739d1e0b",
 }
 
 
@@ -35,9 +36,11 @@ def numbers_of(release: str) -> tuple[int, ...]:
 def since(first):
     """
     Return the releases from this one on, as parameters. The gate upgrades from the last, and the soak from the rest.
+
+    The last one has the id "last", so that a list of tests can name it once for all releases.
     """
     *earlier, last = [*RELEASES][[*RELEASES].index(first) :]
-    return [*(pytest.param(each, marks=pytest.mark.soak) for each in earlier), last]
+    return [*(pytest.param(each, marks=pytest.mark.soak) for each in earlier), pytest.param(last, id="last")]
 
 
 def check_out(release: str, directory: pathlib.Path) -> pathlib.Path:
