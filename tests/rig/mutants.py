@@ -1,5 +1,5 @@
 """
-Plants known bugs into the real code, one at a time, and says which of them the simulation finds.
+Plants known bugs into the real code, one at a time, and says which of them the simulation or a test finds.
 
 A mutant is data: the row of docs/pitfalls.md that it stands for, the function that it changes, a piece of that
 function's text, and what replaces it. Each mutant runs in a process of its own. An import hook changes the text while
@@ -9,6 +9,8 @@ the module is loaded, so the files stay as they are.
 
 The seeds are 0, 1, 2, ..., and each takes the next profile by name. With `--quick` all seeds run under the profile that
 the mutant's entry names, which finds it within few seeds.
+
+With `--check` nothing runs. It names each entry whose quoted text or test is gone, and takes a second or two.
 """
 
 from __future__ import annotations
@@ -21,9 +23,11 @@ import importlib.machinery
 import importlib.util
 import json
 import pathlib
+import re
 import subprocess
 import sys
 import tomllib
+from collections import Counter
 from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from importlib.machinery import ModuleSpec
@@ -80,21 +84,58 @@ class Mutant:
         changed = "".join(lines[first_line - 1 : last_line]).replace(self.old.strip("\n"), self.new.strip("\n"))
         return "".join([*lines[: first_line - 1], changed, *lines[last_line:]])
 
+    def check_test(self) -> None:
+        """
+        Look for `test` in the text of its file. Its parameters stay unchecked, because only pytest can list them.
+
+        :raises ValueError: its file, class or function is gone.
+        """
+        file, *names = self.test.partition("[")[0].split("::")
+        advice = "set `test` to a test that fails with this bug"
+        if not (ROOT / file).exists():
+            raise ValueError(f"{self.name}: {file} doesn't exist; {advice}")
+        for name in names:
+            if name not in _names_in_test(file):
+                raise ValueError(f"{self.name}: {file} has no {name}; {advice}")
+
     def _found(self) -> tuple[pathlib.Path, int, int]:
-        old = self.old.strip("\n")
         # To parse all files would take longer than most bugs take to be found.
-        paths = [path for path, source in _sources().items() if old in source]
+        paths = _files_by_name().get(self.where.partition(".")[0], [])
         places = [place for path in paths for place in definitions(path).get(self.where, [])]
+        if not places:
+            raise ValueError(
+                f"{self.name}: txraft has no {self.where}; "
+                "set `where` to the code's new place, or delete the entry if its rule is gone"
+            )
         # Two definitions may share a name, as a property and its setter do.
-        found = [place for place in places if _source(*place).count(old) == 1]
-        if len(found) != 1:
-            raise ValueError(f"{self.name}: {self.where} has the text {self.old!r} {len(found)} times, not once")
-        return found[0]
+        counts = [_source(*place).count(self.old.strip("\n")) for place in places]
+        if counts.count(1) != 1:
+            shown = ", ".join(f"{path.relative_to(ROOT)}:{first_line}" for path, first_line, _ in places)
+            raise ValueError(
+                f"{self.name}: {self.where} ({shown}) has the text {self.old!r} {sum(counts)} times, not once; "
+                "change `old` and `new` so that they plant the same bug in today's code"
+            )
+        return places[counts.index(1)]
 
 
 @functools.cache
 def _sources() -> dict[pathlib.Path, str]:
     return {path: path.read_text() for path in sorted(PACKAGE.rglob("*.py")) if path.parent.name != "_proto"}
+
+
+@functools.cache
+def _files_by_name() -> dict[str, list[pathlib.Path]]:
+    """Return the files that may define each name at their top level."""
+    found: dict[str, list[pathlib.Path]] = {}
+    for path, source in _sources().items():
+        for name in {*re.findall(r"\n(?:class |def |async def )?(\w+)", f"\n{source}")}:
+            found.setdefault(name, []).append(path)
+    return found
+
+
+@functools.cache
+def _names_in_test(file: str) -> set[str]:
+    return {*re.findall(r"(?:def|class) (\w+)[(:]", (ROOT / file).read_text())}
 
 
 @functools.cache
@@ -137,14 +178,19 @@ def read_mutants(path: pathlib.Path) -> list[Mutant]:
     """
     Read the mutants from a TOML file.
 
-    :raises ValueError: two have one name, or a text isn't where its entry says.
+    :raises ValueError: two have one name, or an entry's text or test is gone. The message has a line for each fault.
     """
     mutants = [Mutant(**fields) for fields in tomllib.loads(path.read_text())["mutant"]]
-    names = [mutant.name for mutant in mutants]
-    if len(set(names)) < len(names):
-        raise ValueError(f"{path}: two mutants have the same name")
+    names = Counter(mutant.name for mutant in mutants)
+    faults = [f"{name}: {count} entries have this name; rename them" for name, count in names.items() if count > 1]
     for mutant in mutants:
-        mutant.file()
+        for check in (mutant.file, mutant.check_test):
+            try:
+                check()
+            except ValueError as error:
+                faults.append(str(error))
+    if faults:
+        raise ValueError("\n".join(f"{path}: {fault}" for fault in faults))
     return mutants
 
 
@@ -265,18 +311,29 @@ def _run_test(test: str, finder: _Finder) -> int:
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Run mutants from the command line. Return 0 if all were killed, else 1."""
+    """Run mutants from the command line. Return 1 if an entry is stale or a mutant survives, else 0."""
     parser = argparse.ArgumentParser(description="Plant known bugs and see whether the simulation finds them.")
     parser.add_argument("file", nargs="?", type=pathlib.Path)
     parser.add_argument("--only", nargs="*", default=[], metavar="NAME")
     parser.add_argument("--seeds", type=int, default=SEEDS)
     parser.add_argument("--jobs", type=int, default=2)
     parser.add_argument("--quick", action="store_true", help="only the profile that a mutant's entry names")
+    parser.add_argument("--check", action="store_true", help="only check that each quoted text and test exists")
     parser.add_argument("--child", help=argparse.SUPPRESS)
     options = parser.parse_args(arguments)
     if options.child:
         return _child(Mutant(**json.loads(options.child)), options.seeds, options.quick)
-    mutants = [mutant for mutant in read_mutants(options.file) if not options.only or mutant.name in options.only]
+    if options.file is None:
+        parser.error("name the file of planted bugs, such as tests/mutants.toml")
+    try:
+        mutants = read_mutants(options.file)
+    except ValueError as error:
+        print(error, file=sys.stderr)
+        return 1
+    if options.check:
+        print(f"{len(mutants)} planted bugs fit the source and the tests")
+        return 0
+    mutants = [mutant for mutant in mutants if not options.only or mutant.name in options.only]
     count = survivors = 0
     for mutant, death in kill_all(mutants, options.seeds, options.jobs, options.quick):
         count += 1

@@ -1,10 +1,9 @@
-"""The simulation must find known bugs. The gate plants a few of them, and `make soak` the others."""
+"""The simulation must find known bugs. The gate plants a few of them, and `make soak` all of them."""
 
 from __future__ import annotations
 
 import json
 import pathlib
-import re
 
 import attrs
 import pytest
@@ -17,10 +16,22 @@ CATALOGUE = TESTS.parent / "docs" / "pitfalls.md"
 SEEDS = 60
 """Number of seeds within which each mutant must be found. See `profile` in mutants.toml."""
 
+FITTING = Mutant("fitting", "E01", "HardState", "term: int = 0", "term: int = 1")
+THIS_FILE = "tests/rig/test_mutants.py"
+
+
+def write_entries(directory: pathlib.Path, *entries: Mutant) -> pathlib.Path:
+    lines = []
+    for entry in entries:
+        lines += ["[[mutant]]", *(f"{name} = {json.dumps(value)}" for name, value in attrs.asdict(entry).items())]
+    path = directory / "mutants.toml"
+    path.write_text("\n".join(lines))
+    return path
+
 
 @pytest.fixture(scope="module")
 def planted() -> list[Mutant]:
-    """Return all planted bugs. Each must still fit the source."""
+    """Return all planted bugs. Each must still fit the source, and its test must exist."""
     return read_mutants(TESTS / "mutants.toml")
 
 
@@ -28,11 +39,6 @@ def test_there_are_eighty_and_each_names_a_row_of_the_catalogue(planted):
     rows = {text.split("|")[1].strip() for text in CATALOGUE.read_text().splitlines() if text.startswith("| ")}
     assert len(planted) >= 80
     assert {mutant.row for mutant in planted} <= rows
-
-
-def test_each_named_test_exists(planted):
-    named = [mutant.test.partition("[")[0].split("::") for mutant in planted if "::" in mutant.test]
-    assert not [name for path, *_, name in named if not re.search(f" {name}[(:]", (TESTS.parent / path).read_text())]
 
 
 @pytest.mark.long
@@ -44,9 +50,7 @@ def test_a_bug_of_each_chapter_of_the_catalogue_is_found(planted):
 
 def test_a_harmless_mutant_survives_and_sets_the_exit_status(capsys, tmp_path):
     harmless = Mutant("harmless", "E01", "Raft.election_timeout", "return 1", "return 0 + 1")
-    fields = [f"{name} = {json.dumps(value)}" for name, value in attrs.asdict(harmless).items()]
-    path = tmp_path / "mutants.toml"
-    path.write_text("\n".join(["[[mutant]]", *fields]))
+    path = write_entries(tmp_path, harmless)
     assert main([str(path), "--seeds", "1", "--jobs", "1"]) == 1
     assert capsys.readouterr().out == f"{line(harmless, None)}\n1 mutants, 1 survived 1 seeds\n"
     assert line(harmless, None).endswith("SURVIVED")
@@ -57,6 +61,29 @@ def test_a_quote_that_is_not_in_the_source_is_refused(tmp_path):
     path.write_text('[[mutant]]\nname = "a"\nrow = "E01"\nwhere = "Raft.send"\nold = "nowhere to be found"\nnew = ""\n')
     with pytest.raises(ValueError, match="0 times, not once"):
         read_mutants(path)
+
+
+@pytest.mark.parametrize("test", ["", THIS_FILE, f"{THIS_FILE}::test_the_check_passes_an_entry_that_fits[a::b]"])
+def test_the_check_passes_an_entry_that_fits(test, capsys, tmp_path):
+    assert main([str(write_entries(tmp_path, attrs.evolve(FITTING, test=test))), "--check"]) == 0
+    assert capsys.readouterr() == ("1 planted bugs fit the source and the tests\n", "")
+
+
+def test_the_check_names_each_stale_entry_and_says_what_to_do(capsys, tmp_path):
+    cases = {
+        "fitting": ({}, "2 entries have this name; rename"),
+        "reworded": ({"old": "nowhere"}, "'nowhere' 0 times, not once; change `old` and `new`"),
+        "ambiguous": ({"old": "e"}, "times, not once; change `old` and `new`"),
+        "moved": ({"where": "HardState.gone"}, "txraft has no HardState.gone; set `where`"),
+        "no_file": ({"test": "tests/test_gone.py"}, "tests/test_gone.py doesn't exist; set `test`"),
+        "no_class": ({"test": f"{THIS_FILE}::Gone::planted"}, "has no Gone; set `test`"),
+        "no_function": ({"test": f"{THIS_FILE}::test_the_check[1]"}, "has no test_the_check; set `test`"),
+    }
+    stale = [attrs.evolve(FITTING, name=name, **changes) for name, (changes, _) in cases.items()]
+    path = write_entries(tmp_path, FITTING, *stale)
+    assert main([str(path), "--check"]) == 1
+    for text, (name, (_, advice)) in zip(capsys.readouterr().err.splitlines(), cases.items(), strict=True):
+        assert text.startswith(f"{path}: {name}: ") and advice in text
 
 
 def test_a_mutant_that_cannot_be_loaded_does_not_count_as_killed():
