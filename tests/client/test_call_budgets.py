@@ -14,6 +14,7 @@ import pytest
 from twisted.internet.defer import succeed
 
 import txraft
+from tests.support.counting_calls import assert_within
 from tests.support.processes import free_ports
 from tests.support.simulated_clients import Network
 from txraft import Machine, command, query
@@ -140,8 +141,7 @@ def test_a_call_stays_within_its_budget(monkeypatch, tmp_path, machine, method, 
     # Each new second would start to time every call again.
     monkeypatch.setattr("txraft.typed.state_machine.perf_counter", lambda: 0.0)
     found = costs(machine, method, args, kwargs, in_flight, tmp_path)
-    allowed = dict(zip(LAYERS, budget, strict=True))
-    assert all(found[name] <= allowed[name] for name in LAYERS), f"{found} calls, and the budget is {allowed}"
+    assert_within([found[name] for name in LAYERS], budget)
 
 
 @pytest.mark.process

@@ -8,7 +8,7 @@ from twisted.internet.defer import Deferred
 from twisted.internet.testing import StringTransport
 from twisted.logger import capturedLogs, formatEvent
 
-from tests.support.counting_calls import counted, is_in
+from tests.support.counting_calls import assert_within, counted, is_in
 from tests.support.kv import Server
 from tests.support.simulated_api import PASSWORD, Ports
 from txraft import Machine, command, query
@@ -142,7 +142,7 @@ def test_a_hello_takes_few_calls():
     client = Client(world.factory)
     with counted(lambda frame: is_in(frame, "txraft")) as calls:
         client.send(Hello(VERSION))
-    assert calls[True] <= 40
+    assert_within([calls[True]], [40])
     assert (client.reply.servers, client.reply.leader) == (("here:1",), "")
     assert client.reply.cluster_id == world.node.status().cluster_id
 

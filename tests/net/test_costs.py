@@ -9,7 +9,7 @@ from collections.abc import Callable
 from twisted.internet.task import Clock
 
 from tests.support import memory_links
-from tests.support.counting_calls import counted, is_in
+from tests.support.counting_calls import assert_within, counted, is_in
 from txraft.core.log import EntryKind, EntryRun, LogSlice
 from txraft.core.messages import AppendEntries, AppendEntriesResponse, Message
 from txraft.formats import codec
@@ -99,7 +99,7 @@ def calls_of_a_write(directory) -> int:
 def test_a_message_and_a_write_stay_within_their_calls(tmp_path):
     found = [*calls_of_a_message(append(b"x")), *calls_of_a_message(AppendEntriesResponse(1, 1, 1))]
     found.append(calls_of_a_write(tmp_path))
-    assert all(0 < each <= most for each, most in zip(found, [13, 20, 11, 12, 28], strict=True)), found
+    assert_within(found, [13, 20, 11, 12, 28])
 
 
 def test_a_message_for_several_peers_is_encoded_once(monkeypatch):

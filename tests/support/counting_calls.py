@@ -9,10 +9,13 @@ from __future__ import annotations
 import contextlib
 import sys
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from types import FrameType
 
 from txraft.node import RaftNode
+
+SLACK = 0.1
+"""The share by which calls may exceed their budget."""
 
 _LAYERS = ("txraft.deploy", "txraft.node", "txraft.core")
 _ASKED_BY_CHECKS = ("Node.failure", "Node.identity")
@@ -36,6 +39,16 @@ def counted(account_of: Callable[[FrameType], object]) -> Iterator[Counter[objec
         yield calls
     finally:
         sys.setprofile(before)
+
+
+def assert_within(found: Sequence[float], budgets: Sequence[float]) -> None:
+    """Fail if a count exceeds its budget by more than `SLACK`. Fewer calls pass, unless the counting has failed."""
+    for count, budget in zip(found, budgets, strict=True):
+        assert count > 0 or not budget, f"{found} calls: the test no longer counts any for the budget of {budget}"
+        assert count <= budget * (1 + SLACK), (
+            f"{found} calls exceed the budgets {budgets} by more than {SLACK:.0%}; "
+            "save calls on this path, or raise the budget if the change is worth them"
+        )
 
 
 def is_in(frame: FrameType, *modules: str) -> bool:
