@@ -113,13 +113,13 @@ def test_new_connections_do_not_starve_an_old_one(server):
     assert {*range(10)} <= {*server.admitted}
 
 
-@pytest.mark.parametrize("others", [1, 40])
-def test_a_slow_call_waits_for_its_fair_turn_but_not_much_longer_than_two_seconds(server, others):
+@pytest.mark.parametrize(("others", "before", "within"), [(1, 49, 2), (40, 50, 100)])
+def test_a_slow_call_waits_for_its_fair_turn_but_not_much_longer_than_two_seconds(server, others, before, within):
     for number in range(others):
         server.ask(server.line(), [(number, each) for each in range(200)])
     server.ask(server.line(), ["slow"], 10**6)
-    assert "slow" not in server.answer(50)
-    assert "slow" in server.answer(100)
+    assert "slow" not in server.answer(before)
+    assert "slow" in server.answer(within)
 
 
 @pytest.mark.parametrize(("waiting", "shares"), [(1, 1), (3, 3), (8, 8), (100, 8)])
@@ -136,12 +136,23 @@ def test_the_share_of_a_line_grows_with_its_waiting_requests_up_to_eight(server,
 
 
 @pytest.mark.parametrize("batches", [1, 4, 20])
-def test_all_batches_together_delay_a_quiet_caller_by_about_seven_further_turns(server, batches):
+def test_the_extra_shares_of_batches_spare_a_quiet_caller_and_delay_a_loop_by_about_seven_turns(server, batches):
     for number in range(batches):
         server.ask(server.line(), [(number, each) for each in range(300)])
     server.answer(100)
+    server.ask(line := server.line(), ["quiet"])
+    assert "quiet" in server.answer(batches + 1)
+    server.ask(line, ["again"])
+    assert "again" in server.answer(batches + 8)
+
+
+def test_a_cheap_call_goes_first_right_after_the_turn_of_a_quiet_caller(server):
+    server.ask(server.line(), range(100))
+    server.answer(20)
     server.ask(server.line(), ["quiet"])
-    assert "quiet" in server.answer(batches + 8)
+    assert "quiet" in server.answer(2)
+    server.ask(server.line(), ["renewal"], 50)
+    assert server.answer()[0] == "renewal"
 
 
 def test_only_a_request_that_still_waits_is_refused(server):

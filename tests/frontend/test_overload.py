@@ -411,6 +411,18 @@ def test_a_batch_gets_most_of_the_time_beside_clients_that_call_in_a_loop(site):
     assert max(each.seconds for loop in loops for each in loop) < 0.5
 
 
+@pytest.mark.parametrize(("pause_s", "longest_s"), [(0, 1.7), (1.5, 1)])
+def test_single_slow_calls_are_answered_in_time_beside_a_batch(pause_s, longest_s):
+    site = BusySite(seconds=SECONDS | {"grind": 0.2})
+    single = site.client(timeout_s=2)
+    calls = batch(site, site.client(), 70)
+    for _ in range(5):
+        site.cluster.run(pause_s)
+        [call] = site.finish([site.call(single)])
+        assert call.is_answered and call.seconds < longest_s
+    assert all(each.is_answered for each in site.finish(calls))
+
+
 def test_forty_http_callers_are_served_in_time_beside_clients_that_call_in_a_loop(site):
     begins = four_clients(site)
     call_in_loops(site, begins + [lambda: site.post(close_after_s=3)[0]] * 40, lambda: len(site.calls) > 250)

@@ -6,7 +6,7 @@ Raft commits much faster than Python applies, and a committed entry can't be dro
 1. A server admits only a little work at a time, by the estimated time of the requests that it hasn't answered yet.
 2. Callers take turns, by the time that they have used (weighted fair queueing). A cheap call of a quiet caller, such as
    the renewal of a lease, therefore goes first. A caller with several waiting requests gets a larger share of the time,
-   since it may stand for many threads or HTTP clients.
+   since it may stand for many threads or HTTP clients. That slows down a busy caller, but doesn't delay a quiet one.
 3. A request that its caller gives up is dropped from the queue.
 4. For each request that is given up, one turn goes to the caller's newest request instead of its oldest. Otherwise,
    each request would be admitted just before its caller leaves.
@@ -45,8 +45,10 @@ EXTRA_SHARES = 7
 """
 A line has one share of the time, and claims another for each further request, up to this many.
 
-If all lines together claim more, they divide these. So any number of batches delays a quiet caller by only seven turns.
+If all lines together claim more, they divide these. So any number of batches delays a loop by only seven turns.
 """
+EXTRA_US = 1_200_000
+"""The extra shares delay each call of a loop by about this long at most, since seven slow turns outlast a timeout."""
 
 REORDER_S = 1.0
 """
@@ -318,18 +320,27 @@ class Admission:
             if not self.lines:
                 self._rest()
         elif (key := line.next_key(self._is_held)) is not None:
-            end_us = line.used_us + self._weight(line, self.times.estimate_us(line.tickets[key].call))
+            # A quiet caller waits only as long as among equals. It pays for its smaller share after its turn.
+            shares = self._shares(line)
+            shares = max(shares, (self._all_shares() - shares) / max(1, len(self.lines) - 1))
+            end_us = line.used_us + self._weight(shares, self.times.estimate_us(line.tickets[key].call))
             line.turn = end_us, next(self._arrivals), line
             heappush(self._turns, line.turn)
 
-    def _weight(self, line: Line, cost_us: int) -> float:
+    def _shares(self, line: Line) -> float:
+        return 1 + line.claim * EXTRA_SHARES / max(self._claims, EXTRA_SHARES)
+
+    def _all_shares(self) -> int:
+        return len(self.lines) + min(self._claims, EXTRA_SHARES)
+
+    def _weight(self, shares: float, cost_us: int) -> float:
         """Return the virtual time that a request uses. Each other line may use as much before its turn."""
-        shares = 1 + line.claim * EXTRA_SHARES / max(self._claims, EXTRA_SHARES)
         weight_us = cost_us / shares
         if weight_us <= BUDGET_US:
             return weight_us
-        all_shares = len(self.lines) + min(self._claims, EXTRA_SHARES)
-        return min(weight_us, max(BUDGET_US, ROUND_US / all_shares))
+        if self._claims:
+            weight_us = min(weight_us, EXTRA_US / min(self._claims, EXTRA_SHARES))
+        return min(weight_us, max(BUDGET_US, ROUND_US / self._all_shares()))
 
     def _rest(self) -> None:
         """The queue is empty."""
@@ -388,6 +399,7 @@ class Admission:
 
     def _take_turn(self, line: Line, admitted: list[tuple[Ticket, int]]) -> None:
         left_us = TURN_US
+        shares = self._shares(line)
         while left_us > 0 and (key := line.next_key(self._is_held)) is not None:
             line.newest_turns -= line.is_newest_next
             line.turns += 1
@@ -398,10 +410,10 @@ class Admission:
             self.load_us[ticket.kind] += cost_us
             self.counts[ticket.kind] += 1
             left_us -= cost_us
-            line.used_us += self._weight(line, cost_us)
+            line.used_us += self._weight(shares, cost_us)
         # The virtual time follows the lines without passing them. So a caller that begins to wait now neither starves
         # the others, nor waits for a whole round of them.
-        self._virtual_us += max(0.0, line.used_us - self._virtual_us) / len(self.lines)
+        self._virtual_us += max(0.0, line.used_us - self._virtual_us) * shares / self._all_shares()
         self._plan(line)
 
     def _admit(self, line: Line, charged: list[tuple[Ticket, int]]) -> None:
