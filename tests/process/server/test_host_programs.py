@@ -113,9 +113,9 @@ if __name__ == "__main__":
 
 
 @contextlib.contextmanager
-def orphans_of(line, home, imports=""):
+def orphans_of(line, home, imports="", script=WITH_CHILDREN):
     """Run a line that calls `work` in a child. Then end the parent, and wait until that child has reacted."""
-    (home / "main.py").write_text(imports + WITH_CHILDREN.format(line))
+    (home / "main.py").write_text(imports + script.format(line))
     with started([sys.executable, "main.py"], home) as program, contextlib.ExitStack() as stack:
         try:
             wait_until((home / "working").exists, "the child's first call")
@@ -131,7 +131,9 @@ def orphans_of(line, home, imports=""):
 
 POOLS = {
     "spawn": "import web; (pool := ProcessPoolExecutor(1, get_context('spawn'))).submit(work)",
-    "forkserver": "import web; (pool := get_context('forkserver').Pool(1)).apply_async(work)",
+    # Without a preload, the worker imports the program itself, on any Python.
+    "forkserver": "import web; (way := get_context('forkserver')).set_forkserver_preload([]); "
+    "(pool := way.Pool(1)).apply_async(work)",
     "the worker serves": "(pool := ProcessPoolExecutor(1, get_context('fork'))).submit(work); os.fork()",
 }
 
@@ -141,6 +143,46 @@ POOLS = {
 def test_a_program_restarts_beside_the_orphan_of_its_pool(home, name, imports):
     with orphans_of(POOLS[name], home, imports):
         assert not psutil.pid_exists(int((home / "raft-data" / "lock").read_text())), "the orphan has run the server"
+        again = run([sys.executable, "-c", "import web; web.pay()"], home)
+    assert again.stdout == "balance 2\n", again.stderr
+
+
+WITH_A_FORK_SERVER = """
+import multiprocessing, os, pathlib, signal, threading, time
+from concurrent.futures import ProcessPoolExecutor
+
+def report():
+    from txraft.server.embedded import processes
+    is_orphan, polls = processes.is_orphan, []
+    processes.is_orphan = lambda: polls.append(os.getppid()) or is_orphan()
+    service, standby = web.server._service, web.server._standby
+    while not (standby.done() if standby else service._server is None and service._stopped.called):
+        if sum(each != parent for each in polls) > 3:
+            break
+        time.sleep(0.02)
+    pathlib.Path("decided").touch()
+
+if __name__ == "__mp_main__":
+    import web
+    web.pay()
+    parent = os.getppid()
+    threading.Thread(target=report, daemon=True).start()
+else:
+    # Older Pythons mean to import the program in the fork server, too, but look for its path under this key.
+    from multiprocessing import spawn
+    usual = spawn.get_preparation_data
+    spawn.get_preparation_data = lambda name: usual(name) | dict(main_path=__file__)
+    {}
+    (pool := ProcessPoolExecutor(1, multiprocessing.get_context("forkserver"))).submit(int).result()
+    pathlib.Path("working").touch()
+    signal.pause()
+"""
+
+
+@pytest.mark.parametrize("line", ["import web", long("")], ids=["it joins", "it starts first"])
+def test_a_program_restarts_beside_a_fork_server_that_has_imported_it(home, line):
+    with orphans_of(line, home, script=WITH_A_FORK_SERVER):
+        assert not (line and psutil.pid_exists(int((home / "raft-data" / "lock").read_text()))), "it has taken over"
         again = run([sys.executable, "-c", "import web; web.pay()"], home)
     assert again.stdout == "balance 2\n", again.stderr
 

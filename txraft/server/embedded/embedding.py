@@ -535,7 +535,8 @@ class AsyncServer:
         """Start the server once no other worker runs it. Return None then, or why this worker never will."""
         try:
             while not processes.is_orphan():
-                if processes.is_rpc_port_free(plan.config) and not await self._start_or_join(plan, _waiting()):
+                may_start = not processes.is_fork_server() and processes.is_rpc_port_free(plan.config)
+                if may_start and not await self._start_or_join(plan, _waiting()):
                     self._standby = None
                     return None
                 await asyncio.sleep(POLL_S)
@@ -547,10 +548,10 @@ class AsyncServer:
         return FatalError(_ORPHANED)
 
     async def _resign_as_orphan(self) -> None:
-        """Leave the server to the program's next run, once this pool's parent has died."""
-        while not processes.is_orphan():
+        """Leave the server to the program's next run, once this pool's parent has died, or this is its fork server."""
+        while not (processes.is_orphan() or processes.is_fork_server()):
             await asyncio.sleep(POLL_S)
-        self._service._stop(_ORPHANED)
+        self._service._stop(_ORPHANED if processes.is_orphan() else "a fork server leaves the server to the program")
 
     async def __aexit__(self, *_: object) -> None:
         if self._home is None or self._home.is_forked:

@@ -14,6 +14,7 @@ import multiprocessing
 import os
 import socket
 import stat
+import sys
 from collections.abc import Iterable
 
 from twisted.internet.error import CannotListenError
@@ -83,6 +84,13 @@ def is_worker() -> bool:
 def is_being_spawned() -> bool:
     """Return whether this child of `multiprocessing` still imports the program. It doesn't know its parent yet."""
     return getattr(multiprocessing.current_process(), "_inheriting", False)
+
+
+def is_fork_server() -> bool:
+    """Return whether this process has imported the program only to fork workers. It lives as long as any of them."""
+    # Its workers have the same command line.
+    is_started_so = any("from multiprocessing.forkserver import main" in each for each in sys.orig_argv)
+    return is_started_so and multiprocessing.current_process().name == "MainProcess" and not is_being_spawned()
 
 
 def is_in_pool() -> bool:
