@@ -13,7 +13,7 @@ from twisted.internet.task import Clock
 
 from tests.support.manhole import PASSWORD, USER, Telnet, leading, log_texts, password_file, same_text, seen
 from txraft.admin.http.api import run_relayed
-from txraft.admin.manhole.commands import MAX_LINE_CHARACTERS, MAX_RUNNING, ChangeQueue
+from txraft.admin.manhole.commands import MAX_LINE_CHARACTERS, MAX_RUNNING, ChangeQueue, QueuedChange, parse
 from txraft.admin.manhole.passwords import Gatekeeper
 from txraft.admin.manhole.python_mode import PythonTerminal, without_strings
 from txraft.admin.manhole.telnet import FAILURE_DELAY_S, LOGIN_S, MAX_AHEAD_BYTES, MAX_FAILURES
@@ -293,6 +293,45 @@ class TestPastedChanges:
         prompt.ask("cancel")
         shown = prompt.wait("#2 is done:")
         assert "The change was cancelled." in shown and "s2      voter" in shown
+
+    @pytest.mark.parametrize("line", ["add s3", "replace s1 s3"])
+    def test_cancel_ends_a_change_and_its_repetition(self, prompt, line):
+        prompt.ask(line)
+        prompt.wait("s3 is catching up")
+        assert "#2 started" in prompt.ask(line)
+        shown = prompt.ask("cancel") + prompt.wait("The change was cancelled.")
+        assert "#1 failed:" in shown and "#2 failed:" in shown
+
+    def test_a_repetition_after_cancel_begins_anew(self, prompt, cluster):
+        prompt.ask("add s3")
+        prompt.wait("s3 is catching up")
+        prompt.type(b"cancel\r\nadd s3\r\n")
+        cluster.start("s3")
+        assert cluster.run_until(lambda: "s3" in cluster.leader().raft.membership.voters, 30)
+
+    @pytest.mark.parametrize(
+        ("lines", "results"),
+        [
+            ("add a b; add_server('b:7', 'a')", [0, 0]),
+            ("add a; add a:8; add_learner a", [0, 1, 2]),
+            ("add a; remove b; add a; remove b", [0, 1, 0, 1]),
+            ("add a; remove a:7; add a; add a", [0, 1, 2, 2]),
+            ("replace a b; replace(new='b', old='a'); replace b a", [0, 0, 2]),
+            ("move a b; move a b; move b a", [0, 0, 2]),
+            ("transfer a; transfer a; transfer b; transfer a", [0, 0, 2, 3]),
+            ("add a:x; add b:x; add", [0, 1, 2]),
+        ],
+    )
+    def test_a_repetition_joins_unless_a_change_between_them_may_undo_the_first(self, lines, results):
+        clock, first, ended = Clock(), Deferred(), []
+        queue = ChangeQueue(clock)
+        queue.run(lambda: first, is_removal=False)
+        for number, line in enumerate(lines.split(";")):
+            change = QueuedChange.of(parse(line), "leader:7")
+            ended.append(queue.run_or_join(change, functools.partial(succeed, number)))
+        first.callback([])
+        clock.advance(1)
+        assert [each.result for each in ended] == results
 
     def test_a_server_stays_if_its_successor_could_not_be_added(self, prompt, cluster):
         prompt.type(b"add s2\r\nadd s3\r\nremove s2\r\n")

@@ -28,6 +28,7 @@ from txraft.admin.operations.operations import Answer, Operations
 from txraft.admin.operations.relay import RelayedRequest
 from txraft.admin.problems import BadRequest, problem_of
 from txraft.errors import NotLeader, TxraftError
+from txraft.net.addresses import parse_address
 from txraft.util.clock import RepeatedCall
 
 MAX_LINE_CHARACTERS = 1000
@@ -347,6 +348,31 @@ class Outcome:
         return self.code == "ok"
 
 
+@attrs.define
+class QueuedChange:
+    """A change, which equals its repetitions however they are spelled. `callers` wait for its result."""
+
+    name: str
+    servers: list[tuple[str, int]]
+    callers: list[Deferred[Lines]] = attrs.field(factory=lambda: [Deferred()], eq=False)
+    is_cancelled: bool = attrs.field(default=False, eq=False)
+
+    @classmethod
+    def of(cls, call: Call, leader_id: str) -> QueuedChange:
+        """Describe a checked call. A server without a port has the leader's."""
+        name = _RAFTCTL_NAMES.get(call.name, call.name)
+        texts = inspect.signature(_COMMANDS[name].run).bind(None, *call.positional, **call.named).args[1:]
+        try:
+            servers = [parse_address(text, parse_address(leader_id, 1)[1]) for text in texts]
+        except ValueError:
+            servers = [(text, 0) for text in texts]  # The leader explains the mistake.
+        return cls(name, servers if name in ("replace_server", "move_server") else sorted(servers))
+
+    def overlaps(self, other: QueuedChange) -> bool:
+        """Return whether one of these changes may undo the other."""
+        return self.name == other.name == "transfer" or any(each in other.servers for each in self.servers)
+
+
 class ChangeQueue:
     """Runs the changes of one login in order, so that a user can paste several lines."""
 
@@ -354,11 +380,33 @@ class ChangeQueue:
         self._clock = clock
         self._lock = DeferredLock()
         self._failures = 0
+        self._pending: list[QueuedChange] = []
 
     @property
     def waiting_count(self) -> int:
         """How many changes have yet to begin."""
         return len(self._lock.waiting)
+
+    def run_or_join(self, change: QueuedChange, run: Callable[[], Deferred[Lines]]) -> Deferred[Lines]:
+        """Like `run`, but a repetition shares the result of a pending change, so that one `cancel` ends both."""
+        latest = next(filter(change.overlaps, reversed(self._pending)), None)
+        if latest is not None and latest == change and not latest.is_cancelled:
+            latest.callers.append(Deferred())
+            return latest.callers[-1]
+
+        def end(result: Lines | Failure) -> None:
+            self._pending.remove(change)
+            for caller in change.callers:
+                caller.callback(result)
+
+        self._pending.append(change)
+        self.run(run, is_removal=change.name == "remove_server").addBoth(end)
+        return change.callers[0]
+
+    def note_cancel(self) -> None:
+        """Let a repetition that follows a `cancel` begin anew, although the leader hasn't answered yet."""
+        if self._pending:
+            self._pending[0].is_cancelled = True
 
     def run(self, change: Callable[[], Deferred[Lines]], is_removal: bool) -> Deferred[Lines]:
         """Run `change` after the earlier ones. If one fails, refuse a removal, which may rely on an addition."""
@@ -434,8 +482,13 @@ class CommandRunner:
             return self._refuse(error)
         command = str(call)
         self.log(command)
-        running = self.changes.run(run, is_removal=call.name.startswith("remove")) if call.name in _CHANGES else run()
-        done = running.addCallbacks(Outcome, self._fail).addCallback(self._log_outcome, command)
+        if call.name == "cancel":
+            self.changes.note_cancel()
+        elif call.name in _CHANGES:
+            status = self.commands.operations.node.status()
+            change = QueuedChange.of(call, status.leader_id or status.server_id)
+            run = functools.partial(self.changes.run_or_join, change, run)
+        done = run().addCallbacks(Outcome, self._fail).addCallback(self._log_outcome, command)
         at_once: list[Outcome] = []
         done.addCallback(_keep, at_once)
         if at_once:
