@@ -219,7 +219,7 @@ def test_chop_refuses_entries_in_a_snapshot_and_missing_ones(server):
 
 
 def test_a_crash_during_chop_leaves_the_old_log_or_the_new(server):
-    for point in range(1, 80):
+    for point in range(1, 250):
         for keep in ("none", "some", "all"):
             crashed = server.disk.copy()
             crashed.halt_at(point)
@@ -484,7 +484,53 @@ def test_a_bar_is_drawn_on_a_terminal_and_nowhere_else():
         assert stream.getvalue() == (drawn and drawn + "\r\x1b[K")
 
 
-def test_chop_says_how_to_get_past_a_timed_snapshot(server):
-    server.disk.write_file(f"{SNAPSHOTS}/.9-0-100.timed", b"")
-    with stopped(server) as data, pytest.raises(StorageError, match=r"move \S+9-\d+\.snapshot away"):
-        data.chop(9)
+def mark_as_timed(server, *indexes):
+    for index in indexes:
+        server.disk.write_file(f"{SNAPSHOTS}/.{index}-0-100.timed", b"")
+
+
+def test_chop_deletes_a_timed_snapshot_only_after_a_yes(server):
+    mark_as_timed(server, 9)
+    before = content(server.disk)
+    assert "deletes the timed snapshot" in session(server, "chop 7", "no")[1][1]
+    assert content(server.disk) == before
+    assert session(server, "chop 7", "yes")[0] == 0
+    recovered = server.open()
+    assert (recovered.snapshot.meta.last_index, recovered.runs[-1].last_index) == (5, 6)
+
+
+@pytest.mark.parametrize(
+    ("index", "timed", "damaged", "why"),
+    [
+        (5, [9], [], "in the snapshot at entry 5"),
+        (5, [5, 9], [], "the log doesn't lead there"),
+        (7, [9], [5], "the log doesn't lead there"),
+        (11, [50], [50], "the log lacks its entry 50"),
+    ],
+)
+def test_chop_keeps_a_timed_snapshot_that_the_log_cannot_replace(server, index, timed, damaged, why):
+    mark_as_timed(server, *timed)
+    for each in damaged:
+        server.disk.write_file(f"{SNAPSHOTS}/{each:020d}-{1:020d}.snapshot", b"garbage" * 9)
+    before = content(server.disk)
+    with stopped(server) as data, pytest.raises(StorageError, match=why):
+        data.chop(index)
+    assert content(server.disk) == before
+
+
+@pytest.mark.parametrize("keep", ["none", "some", "all"])
+def test_a_crash_during_the_chop_of_a_timed_snapshot_loses_nothing(server, keep):
+    mark_as_timed(server, 9)
+    seen = set()
+    point, is_done = 0, False
+    while not is_done:
+        crashed = server.disk.copy()
+        crashed.halt_at(point := point + 1)
+        with contextlib.suppress(Halted), contextlib.closing(StoppedServer(crashed, PATHS)) as data:
+            data.chop(7)
+            is_done = True
+        crashed.crash(keep)
+        with contextlib.closing(StoppedServer(crashed, PATHS)) as data:
+            found = data.log()
+        seen.add((found.snapshot.meta.last_index, found.last_index))
+    assert seen == {(9, 12), (5, 12), (5, 6)}

@@ -14,7 +14,7 @@ from txraft.core.log import EntryRun
 from txraft.core.machine_id import is_other_machine
 from txraft.core.messages import HardState
 from txraft.core.snapshot import SnapshotMeta
-from txraft.errors import DamagedSnapshot, StorageError
+from txraft.errors import DamagedLog, DamagedSnapshot, StorageError
 from txraft.seams import Identity, Snapshot
 from txraft.storage.files import (
     FileSystem,
@@ -285,8 +285,12 @@ class StoppedServer:
 
         :raises StorageError: the log is damaged. Nothing was changed.
         """
+        return self._log_without(())
+
+    def _log_without(self, ignored: Sequence[str]) -> StoppedLog:
+        """Return what `log` would return without the snapshots at these paths."""
         newest = None
-        for path in reversed(snapshot_paths(self._files, self.paths.snapshot_dir)):
+        for path in sorted({*snapshot_paths(self._files, self.paths.snapshot_dir)} - {*ignored}, reverse=True):
             newest, _ = self._verify_snapshot(path, lambda size: None)
             if newest is not None:
                 break
@@ -302,9 +306,12 @@ class StoppedServer:
         """
         Remove the entry at `index` and all later ones durably. A crash leaves either the old log or the new one.
 
-        :raises StorageError: there is no such entry, or it is in a snapshot.
+        :raises StorageError: there is no such entry, or it is in a snapshot that the server needs.
         """
         self.check_chop(index)
+        # The snapshots go first, because a start would discard a log that ends before one of them.
+        for path in self.snapshots_with(index):
+            unlink_if_there(self._files, self._syncs, path)
         log = self.log().log
         kept = [run.before(index) for run in log.runs if run.first_index < index]
         self._change(lambda wal: wal.replace(log.base_index + 1, kept))
@@ -313,15 +320,30 @@ class StoppedServer:
         """Return how many entries `chop` would remove. Raises the same errors."""
         found = self.log()
         first_index, last_index = found.log.base_index + 1, found.last_index
-        path, snapshot_index = self._newest_snapshot()
-        if 0 < index <= snapshot_index:
-            problem = f"entry {index} can't be removed: it is in the snapshot at entry {snapshot_index}"
-            if snapshot_index in extras_in(self._files.list_directory(self.paths.snapshot_dir)):
-                problem += f". That is a timed snapshot, which the log can replace; move {path} away first"
-            raise StorageError(problem)
+        paths = self.snapshots_with(index)
+        for snapshot_index, _ in map(last_entry_of, reversed(paths)):
+            if snapshot_index not in extras_in(self._files.list_directory(self.paths.snapshot_dir)):
+                raise StorageError(f"entry {index} can't be removed: it is in the snapshot at entry {snapshot_index}")
+        if paths and not self._can_replace(paths):
+            raise StorageError(
+                f"entry {index} can't be removed: it is in the timed snapshot {paths[-1]}, and the log doesn't lead "
+                f"there from an intact earlier one. Keep that file, because the server needs it"
+            )
         if not first_index <= index <= last_index:
             raise StorageError(f"there is no entry {index}; the log has {first_index} to {last_index}")
         return last_index - index + 1
+
+    def snapshots_with(self, index: int) -> list[str]:
+        """Return the paths of the snapshots that include this entry, oldest first. `chop` deletes them, if timed."""
+        paths = snapshot_paths(self._files, self.paths.snapshot_dir)
+        return [path for path in paths if 0 < index <= last_entry_of(path)[0]]
+
+    def _can_replace(self, snapshots: Sequence[str]) -> bool:
+        """Return whether the log leads to these newest snapshots, from an intact earlier one or from entry 1."""
+        try:
+            return not self._log_without(snapshots).is_void
+        except (DamagedLog, DamagedSnapshot):
+            return False
 
     def _change(self, change: Callable[[WriteAheadLog], None]) -> None:
         found = self.log()

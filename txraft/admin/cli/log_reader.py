@@ -111,6 +111,8 @@ class Reader:
         self._say(CHOP_WARNING)
         if (commit_index := self._server.log().log.commit_index) >= int(word):
             self._say(f"Everything up to entry {commit_index} is committed.")
+        for path in self._server.snapshots_with(int(word)):
+            self._say(f"This also deletes the timed snapshot {path}. The next start replays the log instead.")
         if self._confirm(f"remove {count} entries, from {word} on?"):
             self._server.chop(int(word))
             self._say("done")
