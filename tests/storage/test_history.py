@@ -72,6 +72,21 @@ def test_compacted_entries_are_found_by_index_and_by_time():
     assert server.indexes(first_index=5) == server.indexes(since_ms=5) == [*range(5, 13)]
 
 
+@pytest.mark.parametrize("seed", range(5))
+def test_reading_from_any_index_gives_the_final_entries_although_leaders_have_replaced_some(seed):
+    server, rng = Server(), random.Random(seed)
+    log, commit_index = [], 0
+    for term in range(1, 80):
+        first = rng.randint(commit_index, len(log)) + 1
+        new = run(first, [b"x"] * rng.randint(1, 4), term=term)
+        log[first - 1 :] = entries([new])
+        if rng.random() < 0.3:
+            commit_index = rng.randint(commit_index, len(log))
+        server.store.write(None, [new], commit_index)
+    for index, _, _ in log:
+        assert entries(server.archive.runs(log[-1][:2], index)) == log[index - 1 :]
+
+
 def test_entries_that_were_never_committed_are_left_out():
     server = Server()
     server.store.write(None, [run(1, "abc")], 1)

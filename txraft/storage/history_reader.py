@@ -243,7 +243,7 @@ class LogArchive:
                 if record := layout.decode_record_header(header, data, offset):
                     offset += layout.extent(record.length)
                     data = self.files.pread(handle, 0, offset + layout.RECORD_HEADER_BYTES)
-            times = [run.time_ms for runs, _, _ in _records(header, data) for run in runs]
+            times = [run.time_ms for runs, _, _ in _records(header, data, layout.HEADER_BYTES) for run in runs]
             time_ms = next(filter(None, times), 0) if times else None
             return ArchivedSegment(paths, self.files.size(handle), header.first_index, time_ms, header)
 
@@ -275,18 +275,19 @@ class LogArchive:
         """
         found = self.look()
         earlier = [each.index for each in found.segments if each.time_ms is not None and each.time_ms < since_ms]
-        for run in self._proven(found.segments_from(max([first_index, *earlier[-1:]])), head):
+        for run in self._proven(found.segments_from(max([first_index, *earlier[-1:]])), head, first_index):
             if run.first_index > head[0]:
                 return
             if min(run.last_index, head[0]) >= first_index and run.time_ms >= since_ms:
                 yield run.starting_at(first_index).before(head[0] + 1)
                 first_index = run.last_index + 1
 
-    def _proven(self, segments: list[ArchivedSegment], head: tuple[int, int]) -> Iterator[EntryRun]:
+    def _proven(self, segments: list[ArchivedSegment], head: tuple[int, int], first_index: int) -> Iterator[EntryRun]:
         """
         Yield only the committed entries of these log segments, which may also contain uncommitted entries.
 
         The proof is the commit index stored with each write, or `head`: the index and term of a committed entry.
+        Entries before `first_index` may be skipped.
         """
         # A segment replaces the log from its first entry on. After `raftctl recover`, that holds for committed ones.
         limits = [head[0] if each.time_ms is None else each.index - 1 for each in segments[1:]]
@@ -298,7 +299,8 @@ class LogArchive:
                 # A snapshot has replaced these entries, or a lost record may have.
                 pending.clear()
             checksum = segment.header.previous_checksum
-            for record in _records(segment.header, _at_any(segment.paths, self._content) or b""):
+            data = _at_any(segment.paths, self._content) or b""
+            for record in _records(segment.header, data, _seek(segment.header, data, first_index)):
                 runs, commit_index, checksum = record
                 _replace(pending, runs)
                 yield from _take(pending, min(commit_index, limit))
@@ -321,9 +323,19 @@ def _at_any(paths: Sequence[str], read: Callable[[str], T]) -> T | None:
     return None
 
 
-def _records(header: SegmentHeader, data: bytes) -> Iterator[tuple[list[EntryRun], int, int]]:
-    """Yield (entries, commit index, checksum) for each record in a log segment. Stop at the first damaged record."""
-    offset = layout.HEADER_BYTES
+def _seek(header: SegmentHeader, data: bytes, index: int) -> int:
+    """Return the offset from which to read for the entries from `index` on. See `Recovery._skip_unwanted` for why."""
+
+    def first_index_at(offset: int) -> int:
+        return next((run.first_index for runs, _, _ in _records(header, data, offset) for run in runs), index + 1)
+
+    offsets = [*layout.record_offsets(data)] if index > header.first_index else []
+    position = bisect_right(offsets, index, key=first_index_at)
+    return offsets[position - 1] if position else layout.HEADER_BYTES
+
+
+def _records(header: SegmentHeader, data: bytes, offset: int) -> Iterator[tuple[list[EntryRun], int, int]]:
+    """Yield (entries, commit index, checksum) for a segment's records from `offset` on. Stop at a damaged record."""
     while (record := layout.decode_record_header(header, data, offset)) and not record.is_seal:
         if (payload := layout.decode_payload(header, data, offset, record)) is None:
             return

@@ -46,7 +46,7 @@ from __future__ import annotations
 
 import struct
 from array import array
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 
 import attrs
 import google_crc32c
@@ -202,6 +202,14 @@ def decode_record_header(segment: SegmentHeader, data: bytes, offset: int) -> Re
     if check != _header_check(segment, offset, length, previous_checksum, checksum):
         return None
     return RecordHeader(length, previous_checksum, checksum)
+
+
+def record_offsets(data: bytes) -> Iterator[int]:
+    """Yield where a segment's records begin, judging only by their lengths. This is quick, and verifies nothing."""
+    offset = HEADER_BYTES
+    while offset + RECORD_HEADER_BYTES <= len(data) and (length := _RECORD_HEADER.unpack_from(data, offset)[0]):
+        yield offset
+        offset += extent(length)
 
 
 def decode_payload(segment: SegmentHeader, data: bytes, offset: int, record: RecordHeader) -> bytes | None:
