@@ -501,6 +501,11 @@ class LogStore:
 
     # -- status and end
 
+    @property
+    def first_index(self) -> int:
+        """The first entry in the log's files, not counting the history; 0 if the store is closed."""
+        return self._wal.segments[0].header.first_index if self._wal else 0
+
     def status(self) -> StorageStatus:
         """See `ILogStore`. `log_bytes` doesn't count the zeros after the last record."""
         started = self._write_started

@@ -141,7 +141,7 @@ ROUTES = (
         "log",
         "Return a page of this server's log.",
         answers.Log,
-        lambda ops, query: ops.log(**query),
+        lambda ops, query: ops.read_log(**query),
         parameters=schema.LogPage,
     ),
     Route(

@@ -41,7 +41,7 @@ def page_endpoints(operations: Operations) -> list[Endpoint]:
     def log(request: Request) -> Deferred[Response]:
         query = read_query(request, LogPage)
         status = (operations.for_monitoring() if is_monitor(request) else operations).status()
-        flat: Deferred[bytes] = flattenString(None, _LogPage(status, operations.log(**query), query))
+        flat = operations.read_log(**query).addCallback(lambda page: flattenString(None, _LogPage(status, page, query)))
         return flat.addCallback(lambda body: Response(200, _HTML, b"<!DOCTYPE html>\n" + body + b"\n"))
 
     def dashboard(request: Request) -> Response | Deferred[Response]:

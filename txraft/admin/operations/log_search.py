@@ -8,11 +8,12 @@ server keeps nothing between two pages, and the next one may come from another m
 from __future__ import annotations
 
 import contextlib
+import json
 import re
 import time
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
-from typing import Any
+from typing import Any, TypeVar, cast
 
 import attrs
 import msgspec
@@ -40,6 +41,8 @@ SHOWN_CHARACTERS = 200
 
 _LINE_BYTES = 80
 _STEP_ENTRIES = 1000
+
+T = TypeVar("T")
 
 
 @attrs.frozen
@@ -88,6 +91,20 @@ class LogSearch:
             except ChildFailed as error:
                 raise Stopped(f"this server can't read its log: {error}") from None
 
+    async def read(self, work: Callable[[], T]) -> T:
+        """Run another function that reads the log's files, and return its JSON value. Fails with `Stopped`."""
+        if self._forker is None:
+            return work()
+        job = Bounded(lambda: json.dumps(work()).encode(), MAX_BYTES)
+        async with self._lock:
+            try:
+                data = await self._forker.run(job).addTimeout(LIMIT_S, self._node.inspector.clock)
+            except defer.TimeoutError:
+                raise Stopped(f"this server couldn't read its log within {LIMIT_S} s; check its disk") from None
+            except ChildFailed as error:
+                raise Stopped(f"this server can't read its log: {error}") from None
+        return cast(T, json.loads(data or b""))
+
 
 def _page(raft: Raft, archive: LogArchive | None, wanted: Wanted, spell: Spell, seconds: float) -> bytes:
     page = FoundLines(
@@ -124,7 +141,7 @@ def _entries(
         )
         first = max([first, *(each.index for each in earlier if each.index <= raft.commit_index)])
     page["next_index"] = first
-    for run in _runs(raft, archive, first):
+    for run in runs_between(raft, archive, first, raft.commit_index + 1):
         if page["next_index"] > wanted.last:
             return
         if run.time_ms < wanted.since_ms:
@@ -142,8 +159,8 @@ def _entries(
             yield run, index, data
 
 
-def _runs(raft: Raft, archive: LogArchive | None, first: int) -> Iterator[EntryRun]:
-    """Yield the committed entries that this server has from `first` on: those on its disk, then those in memory."""
+def runs_between(raft: Raft, archive: LogArchive | None, first: int, stop: int) -> Iterator[EntryRun]:
+    """Yield the entries that this server has from `first` on: those on its disk, then those in memory before `stop`."""
     log = raft.log
     if archive is not None and first < log.first_index:
         head = max(log.base_index, min(raft.commit_index, log.durable_index))
@@ -155,8 +172,8 @@ def _runs(raft: Raft, archive: LogArchive | None, first: int) -> Iterator[EntryR
     if first < log.first_index:
         # A run without entries shows the gap, also if nothing follows it.
         yield EntryRun(log.first_index, 0, EntryKind.NOOP, log.time_ms(log.base_index), [])
-    for start in range(max(first, log.first_index), raft.commit_index + 1, _STEP_ENTRIES):
-        yield from log.runs(start, min(start + _STEP_ENTRIES, raft.commit_index + 1))
+    for start in range(max(first, log.first_index), stop, _STEP_ENTRIES):
+        yield from log.runs(start, min(start + _STEP_ENTRIES, stop))
 
 
 def _shortener(wanted: Wanted) -> Callable[[str], str]:

@@ -11,6 +11,7 @@ import copy
 import functools
 import time
 from collections.abc import Callable, Container, Iterable, Mapping, Sequence
+from itertools import islice
 from typing import TYPE_CHECKING, Any, NoReturn, Protocol
 
 import attrs
@@ -22,7 +23,7 @@ from txraft.admin import answers
 from txraft.admin.operations.application import Application
 from txraft.admin.operations.coordination import Coordination
 from txraft.admin.operations.entries import call_in, without_secrets
-from txraft.admin.operations.log_search import LogSearch
+from txraft.admin.operations.log_search import LogSearch, runs_between
 from txraft.admin.operations.method_counts import MethodCounts
 from txraft.admin.operations.relay import Relay
 from txraft.admin.operations.sql import Sql
@@ -30,7 +31,7 @@ from txraft.admin.operations.watching import for_caller
 from txraft.admin.problems import BadRequest, NoLeaderToMove
 from txraft.core.change import Change
 from txraft.core.leader import Leader
-from txraft.core.log import EntryRun
+from txraft.core.log import EntryKind, EntryRun
 from txraft.core.membership import Membership
 from txraft.core.raft import Raft
 from txraft.deploy.replicas.status import alarm_of
@@ -270,33 +271,50 @@ class Operations:
         Return `answers.Log` with up to `count` entries from index `first` on, or the last ones if `first` is None.
 
         With `payloads`, each entry has the first `MAX_PAYLOAD_BYTES` of its data as text, with backslash escapes for
-        bytes that aren't UTF-8.
+        bytes that aren't UTF-8. This blocks while it reads older entries from disk, unlike `read_log`.
 
         :raises BadRequest: `count` isn't from 1 to `MAX_PAGE`, or `first` is negative.
         :raises Stopped: the server hasn't started.
         """
         raft = self._raft()
-        if not 1 <= count <= MAX_PAGE:
-            raise BadRequest(f"count: expected a number from 1 to {MAX_PAGE}, not {count}")
-        if first is not None and first < 0:
-            raise BadRequest(f"first: expected an index, not {first}")
         log = raft.log
-        begin = max(log.last_index - count + 1 if first is None else first, log.first_index)
-        runs = log.runs(begin, min(begin + count, log.last_index + 1)) if begin <= log.last_index else []
+        first_index, begin = self._page_limits(first, count)
         is_typed = extras_of(self.node.machine).running_class is not None
-        entries = [
+        found = (
             _entry(index, run, command, payloads, is_typed)
-            for run in runs
+            for run in runs_between(raft, self.archive, begin, log.last_index + 1)
             for index, command in enumerate(run.commands, run.first_index)
-        ]
+        )
+        entries = [*islice(found, count)]
+        if (found_index := entries[0]["index"] if entries else log.first_index) > begin:
+            # A file was deleted meanwhile, or is damaged.
+            first_index = found_index
         page = answers.Log(
-            first_index=log.first_index,
+            first_index=first_index,
             last_index=log.last_index,
             commit_index=raft.commit_index,
             applied_index=raft.applied_index,
             entries=entries,
         )
         return as_answer(page)
+
+    def read_log(self, first: int | None = None, count: int = 50, payloads: bool = False) -> Deferred[Answer]:
+        """Fire with the page that `log` returns. If that needs the disk, a child process reads it."""
+        if self._page_limits(first, count)[1] >= self._raft().log.first_index:
+            return succeed(self.log(first, count, payloads))
+        if payloads and extras_of(self.node.machine).running_class is not None:
+            call_in(EntryKind.NOOP, b"")  # This does the imports, which could hang in a child.
+        return Deferred.fromCoroutine(self.log_search.read(lambda: self.log(first, count, payloads)))
+
+    def _page_limits(self, first: int | None, count: int) -> tuple[int, int]:
+        """Check a request for a page. Return the first index of the log, and the first index of the page."""
+        raft = self._raft()
+        if not 1 <= count <= MAX_PAGE:
+            raise BadRequest(f"count: expected a number from 1 to {MAX_PAGE}, not {count}")
+        if first is not None and first < 0:
+            raise BadRequest(f"first: expected an index, not {first}")
+        lowest = raft.log.first_index if self.archive is None else self.node.inspector.first_kept_index(raft)
+        return lowest, max(raft.log.last_index - count + 1 if first is None else first, lowest)
 
     # -- change
 

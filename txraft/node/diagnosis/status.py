@@ -225,6 +225,11 @@ class Inspector:
             queued=admission.waiting if (admission := self._admission()) else None,
         ), reasons
 
+    def first_kept_index(self, raft: Raft) -> int:
+        """Return where the log begins, including the entries that timed snapshots have dropped only from memory."""
+        dropped_index = max(self._snapshots.regular_index - raft.settings.log_keep_entries, raft.unkept_index)
+        return min(raft.log.first_index, max(dropped_index + 1, getattr(self._store, "first_index", 0)))
+
     def busy_s(self) -> float:
         """Return how long this server has run commands and queries since its start."""
         return self.meters.applying.sum_s + self._server.query_s

@@ -51,6 +51,10 @@ class TrueStore(proxyForInterface(ILogStore, "_store")):  # type: ignore[misc]
         """The applied index at which the session table was last checked."""
         self._forgetting = Forgetting(server, self._sizes, record.rows)
 
+    @property
+    def first_index(self) -> int:
+        return getattr(self._store, "first_index", 0)
+
     def open(self) -> Recovered:
         self.snapshots.opening()
         recovered: Recovered = self._store.open()
