@@ -30,7 +30,7 @@ from txraft.admin.client.roll_call import LINKS_UP
 from txraft.admin.problems import BadRequest, NoAnswer, Unreachable
 from txraft.compat.moved import also_has_names_of
 from txraft.compat.renamed import also_takes
-from txraft.errors import NotLeader, TxraftError
+from txraft.errors import TRY_ANOTHER, NotLeader, TxraftError
 from txraft.net.addresses import format_address, parse_address
 
 RETURN_S = 15.0
@@ -414,28 +414,53 @@ class AdminClient:
         """
         Download an earlier state from the first member that has it. See `Operations.prepare_backup` for `wanted`.
 
-        Fires with the last answer of each member that was asked. `show` gets all answers, each with a `server_id`.
+        If a gap in its history keeps a member from verifying the backup, it is used only if no other member can.
+
+        Fires with the last answer of each member that was asked. The backup's source comes last. `show` gets all
+        answers, each with a `server_id`.
         """
         return Deferred.fromCoroutine(self._backup_before(download, wanted | {"id": secrets.token_hex()}, server, show))
 
     async def _backup_before(
         self, download: Download, body: Answer, server: str | None, show: Callable[[Answer], None]
     ) -> list[Answer]:
-        members, answers = _named(await self._members(), server), []
+        members = _named(await self._members(), server)
         asked = self.last_asked
+        answers: dict[str, Answer] = {}
+        unverified: dict[str, Recipient] = {}
+
+        async def prepare(server_id: str, address: Recipient | None) -> Answer:
+            while True:
+                show(answer := await self._prepare_backup(address, body) | {"server_id": server_id})
+                if answer["state"] != "running":
+                    answers.pop(server_id, None)
+                    return answers.setdefault(server_id, answer)
+                if unverified and "index" in answer:
+                    # A server drops a backup that nobody asks for, and this replay may take long.
+                    await self._prepare_backup(next(iter(unverified.values())), body)
+                await deferLater(self._asker.clock, PAUSE_S)
+
+        async def fetch(address: Recipient) -> list[Answer]:
+            await self._ports.held_open(address, "/v1/backup", {"prepared": body["id"]}, download)
+            return [*answers.values()]
+
         # The leader comes first. It can add a digest to the log, which the others then have, too.
         for member in sorted(members, key=lambda each: (not each["is_leader"], each["link"] not in LINKS_UP)):
-            address = await self._ports.port_of(member, asked)
-            while True:
-                show(answer := await self._prepare_backup(address, body) | {"server_id": member["server_id"]})
-                if answer["state"] != "running":
-                    break
-                await deferLater(self._asker.clock, PAUSE_S)
-            answers.append(answer)
-            if address is not None and answer["state"] == "ready":
-                await self._ports.held_open(address, "/v1/backup", {"prepared": body["id"]}, download)
-                break
-        return answers
+            # A further member's failure must not cost the backup that is ready. These errors precede any data.
+            with contextlib.suppress(*(ErrorResponse, Unreachable, NoAnswer) if unverified else ()):
+                address = await self._ports.port_of(member, asked)
+                answer = await prepare(member["server_id"], address)
+                if address is None or answer["state"] != "ready":
+                    continue
+                problem = answer["problem"]
+                if not problem or len(members) == 1 or not (unverified or TRY_ANOTHER in problem):
+                    return await fetch(address)
+                unverified[member["server_id"]] = address
+                self._note(f"{member['server_id']} can't verify this backup: {problem.partition(TRY_ANOTHER)[0]}.")
+        for server_id, address in unverified.items():
+            if (await prepare(server_id, address))["state"] == "ready":
+                return await fetch(address)
+        return [*answers.values()]
 
     async def _prepare_backup(self, address: Recipient | None, body: Answer) -> Answer:
         if address is None:

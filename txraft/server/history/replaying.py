@@ -17,7 +17,7 @@ import attrs
 from txraft.core.log import EntryRun
 from txraft.core.snapshot import SnapshotMeta
 from txraft.deploy.replay_job import CAUSES, FailedAtEntry
-from txraft.errors import ChildFailed, DamagedSnapshot, StorageError
+from txraft.errors import TRY_ANOTHER, ChildFailed, DamagedSnapshot, StorageError
 from txraft.server.history.replay_plan import Checkpoint, LogRange, Refused, ReplayPlan, RestoreRequest, target_after
 from txraft.sessions.active_code import Activate
 from txraft.sessions.comparisons import Point, Report, differing_parts
@@ -112,8 +112,7 @@ class Replayer:
             else:
                 self.problem = "the log has no digest after it to compare with"
                 if self.plan.obstacle:
-                    advice = f"If the cluster compares its replicas, try a server other than {self.request.server_id}"
-                    self.problem += f". {advice}, because {self.plan.obstacle}"
+                    self.problem += f"{TRY_ANOTHER} {self.request.server_id}, because {self.plan.obstacle}"
 
     def _copy(self) -> None:
         plan = self.plan
