@@ -256,8 +256,8 @@ class Commands:
         "show log entries, but not their content",
         "Starts at index `first` and shows `count` entries. By default, it shows the last 20.",
     )
-    def _log(self, first: int = 0, count: int = 20) -> Lines:
-        return tables.log(self.operations.log(first or None, count))
+    def _log(self, first: int = 0, count: int = 20) -> Deferred[Lines]:
+        return self.operations.read_log(first or None, count).addCallback(tables.log)
 
     @_command(
         'add_server("host:port", ...)',
