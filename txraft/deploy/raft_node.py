@@ -54,11 +54,6 @@ class DeploymentInspector(Inspector):
         """The installed package that has the user's class, such as "shop 1.4.0"; empty if none is known."""
         return self._protection.migrations.distribution
 
-    @property
-    def takes_timed_snapshots(self) -> bool:
-        """Whether this server compares its plugin's state with its peers' by frequent snapshots."""
-        return self._protection.replicas.timed.is_on
-
 
 class RaftNode(Node):
     """

@@ -169,6 +169,10 @@ class Health:
         membership = node.raft.membership if node.raft else Membership("", ())
         return judge(node.settings.server_id, membership, known, node.inspector.outlook)
 
+    def regular_indexes(self) -> dict[str, int]:
+        """Return the last entry of each server's newest regular snapshot, as far as the last look has shown it."""
+        return {name: each.regular_index for name, each in self._known.items() if each.regular_index is not None}
+
     def may_be_absent(self, server_id: str) -> bool:
         """Return whether a server has announced its stop, or hasn't reported since this server started."""
         last = self._last_reports.get(server_id)
@@ -224,6 +228,7 @@ class Health:
             leader_id=status.leader_id,
             applied_index=status.applied_index,
             snapshot_index=status.snapshots.index,
+            regular_index=self.node.snapshots.regular_index,
             uptime_s=now - self._began,
             clients=count_clients() if count_clients else None,
             findings=self._grace.lasting(reasons, now - self._looked),

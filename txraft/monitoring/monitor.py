@@ -94,6 +94,7 @@ class Monitor(Periodic):
         self._wall_s = wall_s
         self._last: ClusterHealth | None = None
         self._announced_term = 0
+        self._regular_indexes: dict[str, int] = {}
         self._announced_code = "", False
         """The active fingerprint at the last look, and whether this server had other code."""
         self._logged: object = None
@@ -199,21 +200,26 @@ class Monitor(Periodic):
             self._announced_term = own.term
             yield "election", f"{own.leader_id} is the leader of term {own.term}."
         yield from self._switch(health)
+        yield from self._new_snapshots()
         if self._last is None or not self._last.servers:
             return
         before = {server.server_id: server for server in self._last.servers}
-        # Timed snapshots would push out all other events within minutes.
-        are_rare = not self._health.node.inspector.takes_timed_snapshots
         for server in health.servers:
             old, role = before.pop(server.server_id, None), _place(server.role)
             if old is None or _place(old.role) != role:
                 yield "members", f"{server.server_id} is {role if role == 'catching up' else f'now a {role}'}."
             elif old.address != server.address:
                 yield "members", f"{server.server_id} has moved to {server.address}."
-            elif are_rare and old.snapshot_index is not None and (server.snapshot_index or 0) > old.snapshot_index:
-                yield "snapshot", f"{server.server_id} has a new snapshot, up to entry {server.snapshot_index:,}."
         for server_id in before:
             yield "members", f"{server_id} was removed."
+
+    def _new_snapshots(self) -> Iterator[tuple[str, str]]:
+        """Yield an event for each new regular snapshot. Timed ones would push out all other events within minutes."""
+        before = self._regular_indexes
+        self._regular_indexes = self._health.regular_indexes()
+        for server_id, index in sorted(self._regular_indexes.items()):
+            if index > before.get(server_id, index):
+                yield "snapshot", f"{server_id} has a new snapshot, up to entry {index:,}."
 
     def _switch(self, health: ClusterHealth) -> Iterator[tuple[str, str]]:
         """Yield an event if other code has become active. The switches in a replayed log are no news."""

@@ -58,6 +58,7 @@ class ServerReport:
     """
     One moment of one server.
 
+    :ivar regular_index: like `snapshot_index`, but without timed snapshots. None: a release before 0.11.
     :ivar clients: how many are connected; None if the service for clients doesn't say.
     :ivar findings: the reasons that have lasted long enough to count. Their `grace_s` isn't sent.
     :ivar down: voters that the leader doesn't hear. Without a leader, those that this server has no link to.
@@ -74,6 +75,7 @@ class ServerReport:
     leader_id: str | None = None
     applied_index: int = 0
     snapshot_index: int = 0
+    regular_index: int | None = None
     uptime_s: float = 0.0
     clients: int | None = None
     findings: tuple[Reason, ...] = attrs.field(default=(), converter=_sendable_reasons)
