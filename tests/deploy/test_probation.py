@@ -64,11 +64,21 @@ def test_a_clean_restart_of_all_needs_none(kind):
 
 @pytest.mark.parametrize("size", [1, 3])
 @pytest.mark.parametrize("has_unanswered_call", [False, True])
-def test_checksums_that_match_end_it(size, has_unanswered_call):
+def test_checksums_that_match_do_not_end_it(size, has_unanswered_call):
     world = Typed(size=size, code=priced)
     sell_after_a_digest(world)
     if has_unanswered_call:
         crash_before_checksums(world, world.ids)
+    world.start_again(*world.ids)
+    assert not saving(world)
+
+
+@pytest.mark.parametrize("size", [1, 3])
+@pytest.mark.parametrize("kind", [Typed, Hashed])
+def test_a_digest_after_the_last_command_ends_it(kind, size):
+    world = kind(size=size)
+    world.sell(1)
+    world.run(4)
     world.start_again(*world.ids)
     assert len(saving(world)) == size
 

@@ -10,6 +10,8 @@ from tests.support.working_worlds import COMMAND_S, Hashed, Typed, Unhashed, Unp
 from txraft.core.change import Change
 from txraft.deploy.replicas import checks
 from txraft.interfaces import SnapshotWay
+from txraft.monitoring.health import Health
+from txraft.monitoring.monitor import History, Monitor
 from txraft.node.snapshots import replay_limit
 from txraft.testing.world import server as simulated
 
@@ -207,6 +209,36 @@ def test_an_operators_snapshot_is_regular_even_if_nothing_was_applied_since():
     assert world.node("s1").snapshots.regular_index == index and not world.files_of("s1", ".timed")
 
 
+@pytest.mark.parametrize("kind", [Typed, Hashed])
+@pytest.mark.parametrize("has_crashed", [False, True])
+def test_a_clean_stop_makes_it_regular_if_it_has_the_last_command(kind, has_crashed):
+    world = kind(size=1, max_replay_time=100)
+    world.work(COMMAND_S)
+    world.wait(world.with_extras)
+    index = world.extra_of("s1").last_index
+    if has_crashed:
+        world.start_again("s1")
+        world.wait_for_service()
+    world.stop("s1")
+    world.start("s1")
+    assert world.node("s1").snapshots.regular_index == index
+
+
+def test_only_a_regular_snapshot_is_an_event():
+    world = Typed()
+    histories = {name: History() for name in world.ids}
+    for name, history in histories.items():
+        clock = world.cluster.servers[name].clock
+        Monitor(Health(world.node(name), clock.seconds), history, clock).startService()
+    world.work(7)
+    assert len(world.with_extras()) == 3
+    world.node("s2").take_snapshot()
+    world.run(3)
+    sentence = f"s2 has a new snapshot, up to entry {world.node('s2').snapshots.regular_index}."
+    for history in histories.values():
+        assert [event.sentence for event in history.events if event.kind == "snapshot"] == [sentence]
+
+
 def test_the_last_server_with_the_active_code_vouches_for_itself_and_a_standby_takes_none():
     world = Typed()
     for name in "s2", "s3":
@@ -237,19 +269,60 @@ def test_a_wrong_replay_from_it_meets_a_digest():
     assert (world.sell(0), world.alarms()) == (25, [])
 
 
+@pytest.mark.parametrize("has_lost_the_older", [False, True])
+def test_a_refusal_advises_moving_it_away_only_if_the_log_can_replace_it(has_lost_the_older):
+    world = Typed(size=1, code=priced, log_keep_entries=0)
+    world.work(12)
+    world.node("s1").take_snapshot()
+    world.work(5)
+    world.run(3)
+    older, timed = sorted(world.files_of("s1", ".snapshot"))
+    world.kill("s1")
+    if has_lost_the_older:
+        world.cluster.servers["s1"].disk.remove_file(older)
+    world.start_again("s1", price="2")
+    node = world.node("s1")
+    node.rollout.removable_snapshot = node._store._store.removable_snapshot
+    world.wait(world.all_refuse)
+    assert (f"move the timed snapshot {timed} away" in world.refusal("s1")) != has_lost_the_older
+
+
 # -- the log
 
 
-@pytest.mark.parametrize("kind", [Typed, Hashed, Unhashed])
+@pytest.mark.parametrize("kind", [Typed, Hashed])
 def test_a_server_that_has_missed_much_gets_one_transfer(kind):
     world = kind()
     leader, follower, late = world.roles()
     world.kill(late)
-    world.work(24 if kind is Unhashed else 10)
+    world.work(10)
     world.start(late)
     world.wait(lambda: world.serves(late), 8)
     world.work(8)
     assert [world.node(name).status().snapshots.received for name in (leader, follower, late)] == [0, 0, 1]
+
+
+def test_without_digests_a_returning_server_does_not_get_the_state_of_a_wrong_leader():
+    world = Unhashed()
+    leader, _, late = world.roles()
+    world.cluster.servers[leader].machine.most = 1
+    world.kill(late)
+    for _ in range(2):
+        world.sell_and_save(20)
+    world.start(late)
+    world.wait(lambda: world.cluster.servers[late].machine.total == 40)
+    assert world.node(late).status().snapshots.received == 0
+
+
+def test_without_a_history_a_rolling_restart_keeps_each_log():
+    world = Typed(has_history=False)
+    for name in world.ids:
+        world.stop(name)
+        world.work(10)
+        assert world.with_extras()
+        world.start(name)
+        world.wait_for_service()
+    assert [node.raft.log.first_index for node in world.cluster.running()] == [1, 1, 1]
 
 
 def test_a_new_server_gets_a_transfer_also_after_all_have_restarted():

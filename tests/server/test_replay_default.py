@@ -40,3 +40,8 @@ def test_the_default_depends_on_the_machine_and_on_other_keys(tmp_path, text, fo
 @pytest.mark.parametrize("text", ["", "log_keep_entries=10000"])
 def test_log_keep_entries_holds_once_it_is_set_even_to_its_default(tmp_path, text):
     assert node_settings(config_with(tmp_path, text)).insists_on_kept_entries == bool(text)
+
+
+@pytest.mark.parametrize("text", ["", "history_age=0", "history_bytes=0"])
+def test_either_key_turns_the_history_off(tmp_path, text):
+    assert node_settings(config_with(tmp_path, text)).has_history == (not text)

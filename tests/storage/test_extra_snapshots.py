@@ -56,6 +56,24 @@ def test_a_crash_at_each_step_between_writing_and_adopting(keep, seed):
             break
 
 
+@pytest.mark.parametrize(("keep", "seed"), [("none", 0), ("all", 0), *(("some", seed) for seed in range(6))])
+def test_a_crash_at_each_step_of_making_it_a_regular_one(keep, seed):
+    stages = [[(2, Extra(1, 200)), (1, None)], [(2, None)]]
+    for point in itertools.count(1):
+        server, done = Server(seed, keep=1), 0
+        server.take(meta(1))
+        server.take(extra(2))
+        server.disk.halt_at(point)
+        with contextlib.suppress(Halted):
+            server.wait(server.store.promote_extra())
+            done = 1
+        server.crash(keep)
+        assert server.chunks(server.start()) == CHUNKS
+        assert kept(server) in stages[done:], point
+        if done:
+            break
+
+
 def test_it_leaves_the_room_that_the_next_regular_one_needs():
     server = Server()
     size = server.take(meta(1)).size

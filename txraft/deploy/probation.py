@@ -5,7 +5,8 @@ A command that reads the environment may have another effect in a replay. Until 
 the right environment repairs it. So a server with the user's code starts on *probation*, and takes no extra snapshot
 until one of these events:
 
-- Digests and result checksums have verified its replay.
+- A digest from before the restart has verified its whole replay. Equal results aren't enough, since a command may store
+  a wrong price and still return the same id.
 - A new check has agreed with a server that isn't on probation.
 - It has been a standby, and its code has become active. That takes a regular snapshot anyway.
 - `RESTART_DELAY_S` have passed since it began to serve.
@@ -45,8 +46,6 @@ class Probation:
         self._was_standby = False
         self._evidence_index = 0
         """Up to this entry, the server had digests or checksums at its start."""
-        self._verified_index = 0
-        """Up to this entry, checksums have verified the replay, but more calls followed; else 0."""
         self._agreeing: Collection[str] = ()
 
     def start(self, raft: Raft) -> None:
@@ -58,7 +57,7 @@ class Probation:
 
     def after_election(self, raft: Raft) -> None:
         """
-        End the probation if state hashes and result checksums from before the restart have verified the whole replay.
+        End the probation if a state hash from before the restart has verified the whole replay.
 
         Call this at a leader's first entry. It does nothing unless that leader was elected after this server's stop.
         """
@@ -73,14 +72,8 @@ class Probation:
             return
         findings = state.sessions.comparisons.last
         agreed = findings.agreed.get(raft.server_id) if findings else None
-        digest_index = max(state.origin, agreed.index if agreed else 0)
-        # A checksum says nothing about a call that returns None.
-        if state.extras.last_none_index > digest_index:
-            return
-        if not verifier.tentative_index:
+        if state.changed_index <= (agreed.index if agreed else 0) and not verifier.tentative_index:
             self.is_on = False
-        elif any(each.index > digest_index and each.has_calls for each in verifier.expected(raft)):
-            self._verified_index = verifier.unproven[0]
 
     def _first_command(self, raft: Raft) -> tuple[int, float]:
         """Return (term, index) of the first command after the restored snapshot; (current term, infinity) if none."""
@@ -120,15 +113,10 @@ class Probation:
         return term < raft.term or (term, index) <= self._last_entry
 
     def _is_cleared_by_peers(self, raft: Raft) -> bool:
-        if not (self._agreeing or self._verified_index):
+        if not self._agreeing:
             return False
         peers = self._peers.others(raft)
-        if any(self._is_verified_peer(peers[name]) for name in self._agreeing if name in peers):
-            return True
-        # A server stores checksums before it answers. If no member has later ones, no client has seen the later calls.
-        others = {*raft.membership.members} - {raft.server_id}
-        has_newest = all(name in peers and peers[name].unproven[0] <= self._verified_index for name in others)
-        return has_newest and self._verified_index > 0 and not self._verifier.has_differed
+        return any(self._is_verified_peer(peers[name]) for name in self._agreeing if name in peers)
 
     def _is_verified_peer(self, peer: DeploymentStatus) -> bool:
         if peer.is_on_probation is None:

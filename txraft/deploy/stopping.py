@@ -92,9 +92,14 @@ class Stopping:
             changed_index = state.changed_index
             is_unfit = state.unconfirmed_index or state.has_inactive_plugin or not self._server.may_share_state
             distrusts_restore = self._snapshots.cannot_restore or state.must_skip_snapshot(is_compared=False)
-            if is_unfit or distrusts_restore or changed_index <= self._snapshots.newest_index:
+            if is_unfit or distrusts_restore:
                 return
             try:
+                if changed_index <= self._snapshots.newest_index:
+                    # The environment may change at this stop, so `backup --before` must be able to begin here. Writing
+                    # the state again would take longer, and would keep the effect of a faulty `restore`.
+                    await self._snapshots.promote_extra()
+                    return
                 if (await self._snapshots.take()).meta.last_index >= changed_index:
                     return
             except Exception as error:

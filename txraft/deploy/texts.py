@@ -77,6 +77,7 @@ class Found(NamedTuple):
     :ivar why_no_replay: why replaying the log with the old code has failed; else empty.
     :ivar difference: how this server's own replay differs from the evidence, or None.
     :ivar fatal_index: the entry at which that replay crashed or hung; else 0.
+    :ivar timed_path: the timed snapshot at which the replay began, if the log can replace it; else empty.
     """
 
     changes: str
@@ -87,6 +88,7 @@ class Found(NamedTuple):
     why_no_replay: str
     difference: Mismatch | None
     fatal_index: int
+    timed_path: str
 
 
 def reason_of(facts: Facts, found: Found) -> Reason:
@@ -328,9 +330,14 @@ def _left_behind(dispute: Mismatch, flag: str) -> str:
 
 def _wrong_replay(facts: Facts, found: Found, others: str, flag: str) -> str:
     cause = f"The libraries have changed{found.changes}, so install the old ones. " if found.changes else ""
+    start = "Start"
+    if found.timed_path and not cause:
+        # A snapshot doesn't keep the order of a set, but a replay from the previous snapshot may repeat it.
+        cause = f"If nothing has changed, move the timed snapshot {found.timed_path} away, and restart. "
+        start = "Otherwise, start"
     return (
         f"In a replay of the log, {facts.dispute or found.difference}. No running server is known to have the right "
-        f"state, so this one serves nothing. No data is lost. {others}{cause}Start each server as before the crash: "
+        f"state, so this one serves nothing. No data is lost. {others}{cause}{start} each server as before the crash: "
         "with the same environment variables, working directory, files and libraries. To change those, stop it with "
         "Ctrl-C or SIGTERM first. If you can't restore them, a command reads the date, or the previous start was the "
         f"wrong one, restart with {flag}. That can change acknowledged results. {_REFUSAL_PAGE}"

@@ -62,6 +62,8 @@ class NodeSettings:
     """None is off, like 0. `twistd raftcore` has a default for txraft's own machines."""
     insists_on_kept_entries: bool = False
     """Whether the user has set `log_keep_entries`, so that `max_replay_time` doesn't override it."""
+    has_history: bool = True
+    """Whether old files of the log are kept. If not, `max_replay_time` doesn't shorten the log in memory."""
     check_percent: int = 2
     accept_changed_code: str | None = None
     leader_priority: int = DEFAULT_PRIORITY

@@ -588,9 +588,10 @@ def make_node(
     silence_s, files = config.snapshot_child_timeout / 1000, files_of(machine)
     forker = Forker(reactor, silence_s) if files is None else HoldingForker(reactor, silence_s, files)
     needs = StartNeeds(config.log_keep_entries, ends_timed_snapshot)
+    store = make_store(config, log_writer, snapshot_writer, machine_id, history=history, needs=needs)
     node = RaftNode(
         settings=attrs.evolve(node_settings(config), max_replay_time=max_replay_time(config, machine)),
-        log_store=make_store(config, log_writer, snapshot_writer, machine_id, history=history, needs=needs),
+        log_store=store,
         transport=transport,
         machine=machine,
         clock=reactor,
@@ -598,6 +599,7 @@ def make_node(
         wall_ms=lambda: time.time_ns() // 1_000_000,
         forker=forker if can_fork() else None,
     )
+    node.rollout.removable_snapshot = store.removable_snapshot
     # Report these only in `why`. The cluster must still count as healthy, since a rolling upgrade waits for that.
     notes = [Reason(reason_codes.LITERAL_PATH, f"{each}.", grace_s=math.inf) for each in config.path_warnings]
     notes += [Reason(reason_codes.SLOW_CHECKSUMS, f"{each}.", grace_s=math.inf) for each in slow_checksums()]
@@ -631,6 +633,7 @@ def node_settings(config: Config) -> NodeSettings:
     """
     shared = {name: getattr(config, name) for name in attrs.fields_dict(NodeSettings) if hasattr(config, name)}
     shared["insists_on_kept_entries"] = "log_keep_entries" in config.places
+    shared["has_history"] = config.history_age != 0 and config.history_bytes != 0
     settings = NodeSettings(bootstrap=config.founders, **shared)
     try:
         settings.for_core()

@@ -16,7 +16,8 @@ snapshots and the log are deleted after that. A crash can leave these states:
 - **It crashed after renaming a snapshot.** More snapshots than `keep` may be there. The next start deletes them.
 
 An extra snapshot doesn't count towards `keep`, and is deleted as soon as there is a newer snapshot. Its marker is
-durable before the snapshot gets its name, and is deleted after it. Release 0.9 ignores markers.
+durable before the snapshot gets its name, and is deleted after it, unless the snapshot is to become a regular one.
+Release 0.9 ignores markers.
 
 A start uses the newest intact snapshot. If the disk has damaged the newest one, it uses the one before. The log
 must then have the entries between the two, or the server doesn't start.
@@ -295,6 +296,15 @@ class SnapshotDirectory:
         self.problem = ""
         self._remove_others(replaced_index)
 
+    def promote_extra(self) -> None:
+        """If the newest snapshot is an extra one, make it a regular one."""
+        if not (self.kept and self.kept[0].meta.extra):
+            return
+        newest, *older = self.kept
+        unlink_if_there(self._files, self._syncs, self._join(_marker_of(newest.meta)))
+        self.kept = self._worth_keeping([_marked(newest, None), *older])
+        self._remove_others(replaced_index=0)
+
     def set_aside(self, name: str, index: int) -> str:
         """Make a directory for the snapshots before `index`, and return its path. See `ISnapshotArchive`."""
         path = self._join(name)
@@ -547,6 +557,14 @@ class SnapshotStore:
     def withdraw(self, snapshot: Snapshot, name: str = "") -> Deferred[str]:
         """See `SnapshotDirectory.withdraw`."""
         return self._writer.run(self._directory.withdraw, snapshot, name)
+
+    def promote_extra(self) -> Deferred[None]:
+        """See `SnapshotDirectory.promote_extra`."""
+        return self._writer.run(self._directory.promote_extra)
+
+    def path_of(self, snapshot: Snapshot) -> str:
+        """Return the path of a snapshot's file."""
+        return self._directory.path_of(snapshot.meta)
 
     def clear_history(self) -> Deferred[None]:
         """See `History.clear`."""

@@ -467,8 +467,18 @@ class LogStore:
                 count=len(missing),
                 path=missing[-1],
             )
+        return not self._reaches_regular_snapshot()
+
+    def _reaches_regular_snapshot(self) -> bool:
         kept = [each for each in self.snapshots.kept() if not each.meta.extra]
-        return self._wal.segments[0].header.first_index > (kept[0].meta.last_index + 1 if kept else 1)
+        return self.first_index <= (kept[0].meta.last_index + 1 if kept else 1)
+
+    def removable_snapshot(self) -> str:
+        """Return the path of the extra snapshot if a start could replay the log in its place; else an empty string."""
+        kept = self.snapshots.kept()
+        if kept and kept[0].meta.extra and self._reaches_regular_snapshot():
+            return self.snapshots.path_of(kept[0])
+        return ""
 
     def _restore_lock(self) -> list[str]:
         """Lock the data directory again if the lock file is missing. Otherwise, a second process could use it."""

@@ -4,8 +4,10 @@ Everything that a node does with snapshots: it restores, takes, sends and receiv
 `taking` writes this server's own state. `transfer` exchanges snapshots with other servers.
 
 A timed snapshot only shortens the replay after a crash. The next snapshot replaces it, and the log's files stay as if
-it didn't exist. So the history loses nothing, however often one is taken. With `max_replay_time`, the log in memory
-reaches back only to the snapshot before a timed one: a server that lacks more is quicker with a transfer.
+it didn't exist. So the history loses nothing, however often one is taken. After a snapshot for `max_replay_time`, the
+log in memory reaches back only to the one before: a server that lacks more is quicker with a transfer. That doesn't
+apply to `take_timed`, whose state no check has vouched for, or without a history, since a transfer deletes the
+receiver's log.
 """
 
 from __future__ import annotations
@@ -257,7 +259,8 @@ class SnapshotKeeper:
             self._log_store.compact(raft.log.first_index).addErrback(self._server.on_failure)
         elif self._previous_index is not None:
             self._release_files(raft, index)
-            raft.compact_early(self._previous_index, self._server.settings.insists_on_kept_entries)
+            if self._server.settings.has_history:
+                raft.compact_early(self._previous_index, self._server.settings.insists_on_kept_entries)
         dropped = raft.log.base_index - before
         if dropped == raft.settings.max_dropped_entries or (dropped and self._previous_index):
             # There may be more to drop.
@@ -316,13 +319,9 @@ class SnapshotKeeper:
         def taken(summary: bytes | None) -> bytes | None:
             if self.newest_index >= index:
                 self._replaced_index = index
-                if self._server.settings.max_replay_time:
-                    self._previous_index = previous_index
-                    self._compacted = ()
             return summary
 
         index = raft.applied_index
-        previous_index = self.newest_index
         self._timed = range(self.regular_index + 1, index + 1)
         return self.taker.take_timed(tap).addCallback(taken)
 
@@ -333,6 +332,12 @@ class SnapshotKeeper:
         if kept and kept[0].meta.extra:
             log_bytes += kept[0].meta.extra.log_bytes
         return self.taker.take_extra(Extra(self.newest_index, log_bytes), vouched)
+
+    async def promote_extra(self) -> None:
+        """If the newest snapshot is one for `max_replay_time`, make it a regular one, so that no other replaces it."""
+        # A program's own store may lack this method.
+        if promote := getattr(self._store, "promote_extra", None):
+            await promote()
 
     def found_timed(self) -> None:
         """

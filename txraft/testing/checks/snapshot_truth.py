@@ -157,6 +157,9 @@ class TrueSnapshots(proxyForInterface(ISnapshotStore, "_store")):  # type: ignor
     def set_aside(self, name: str, index: int) -> Deferred[ISnapshotStore]:
         return ISnapshotArchive(self._store).set_aside(name, index)
 
+    def promote_extra(self) -> Deferred[None]:
+        return cast(SnapshotStore, self._store).promote_extra()
+
     def withdraw(self, snapshot: Snapshot, name: str = "") -> Deferred[str]:
         return cast(SnapshotStore, self._store).withdraw(snapshot, name)
 
