@@ -14,8 +14,6 @@ from __future__ import annotations
 from typing import Any
 
 REMOVED = "this server was removed from the cluster"
-TRY_ANOTHER = ". If the cluster compares its replicas, try a server other than"
-"""Marks a backup that a gap leaves unverified. `raftctl` looks for these words, also in other releases' answers."""
 
 
 def reduce_error(error: BaseException) -> tuple[Any, ...]:

@@ -25,6 +25,9 @@ def private_in_migration(problem: str) -> str:
     return problem.partition(": ")[2] if problem.startswith("on ") else ""
 
 
+TRY_ANOTHER = ". If the cluster compares its replicas, try a server other than"
+"""A backup's `problem` has these words if a gap in the server's history leaves it unverified."""
+
 SNAPSHOTS_DIFFER = "the snapshots differ"
 """`why_unchecked` begins with these words if a machine without digests has written different snapshots."""
 

@@ -30,7 +30,8 @@ from txraft.admin.client.roll_call import LINKS_UP
 from txraft.admin.problems import BadRequest, NoAnswer, Unreachable
 from txraft.compat.moved import also_has_names_of
 from txraft.compat.renamed import also_takes
-from txraft.errors import TRY_ANOTHER, NotLeader, TxraftError
+from txraft.compat.sentences import TRY_ANOTHER
+from txraft.errors import NotLeader, TxraftError
 from txraft.net.addresses import format_address, parse_address
 
 RETURN_S = 15.0
