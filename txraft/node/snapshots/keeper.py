@@ -472,8 +472,8 @@ class SnapshotKeeper:
                 give_up_at = self._clock.seconds() + FETCHED_WITHIN_S
             elif self._clock.seconds() >= give_up_at:
                 raise SnapshotRefused(
-                    "this server may write no snapshot during a deployment, and hasn't got the leader's snapshot "
-                    f"within {FETCHED_WITHIN_S:.0f} s; see `raftctl health`"
+                    f"this server is on standby, and hasn't got the leader's snapshot within {FETCHED_WITHIN_S:.0f} s; "
+                    "see `raftctl health`"
                 )
             server.extension.ask_for_snapshot(server.live, at_least)
             await deferLater(self._clock, server.settings.tick_s)

@@ -78,7 +78,7 @@ class ReplayLimit:
         if self._taker.would_stall:
             return "this server can't fork"
         if self._keeper.regular_index < raft.unkept_index:
-            return "a regular snapshot must replace the old entries first"
+            return "a migration needs a regular snapshot first"
         return self._server.extension.why_no_extra_snapshot()
 
     def _settle(self, raft: Raft) -> None:
