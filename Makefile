@@ -1,14 +1,22 @@
 PYTHON ?= python
 MINUTES ?= 20
 
-.PHONY: check test-macos wine all soak soak-all docs
+.PHONY: check subject test-macos wine all soak soak-all docs
 
-# Style, types and the quick tests, in the current environment. Needs: pip install -e '.[test,lint]'
+# Style, stale planted bugs, types and the quick tests, in the current environment. Needs: pip install -e '.[test,lint]'
 check:
 	$(PYTHON) -m ruff check
 	$(PYTHON) -m ruff format --check
+	$(PYTHON) -m tests.rig.mutants tests/mutants.toml --check
 	$(PYTHON) -m mypy
 	$(PYTHON) -m pytest -q
+
+# The quick, slow and process tests of some subjects: make subject SUBJECT="deploy storage"
+# Tests that measure pauses run afterwards, one by one. Status 5 means that these subjects have none.
+subjects = $(addprefix --subject=,$(or $(SUBJECT),$(error name a subject, as in `make subject SUBJECT=deploy`)))
+subject:
+	$(PYTHON) -m pytest -q $(subjects) --dist loadfile --no-loadscope-reorder -m "not alone"
+	$(PYTHON) -m pytest -qq $(subjects) -n 0 -m alone || test $$? = 5
 
 # The quick tests on Linux, under an imitation of macOS.
 test-macos:
@@ -23,7 +31,7 @@ wine:
 all:
 	bash .ci/run
 
-# Fresh seeds, the other long tests, planted bugs, fuzzing and the lowest versions. Needs: pip install -e '.[test,fuzz,hosts,benchmarks]'
+# All tests that the gate leaves out, fresh seeds, planted bugs, fuzzing and the lowest versions. Needs: pip install -e '.[test,fuzz,hosts,benchmarks]'
 soak:
 	@$(PYTHON) -m tests.rig.soak --minutes $(MINUTES)
 

@@ -25,7 +25,7 @@ import hypothesis
 import pytest
 from twisted.logger import LogEvent, globalLogPublisher
 
-from tests.rig import slow
+from tests.rig import slow, tiers
 from tests.rig.coverage.watch import observe_simulations
 from tests.support import warm_starts
 from tests.support.processes import ROOT
@@ -34,10 +34,9 @@ from tests.support.readme import Shell, make_shell
 
 LEFT_OUT = pytest.StashKey[dict[str, int]]()
 HINTS = {
-    "slow": "`pytest --slow` runs them, too, and so does `make all`.",
+    "slow": "`pytest --slow` runs them, too.",
     "long": "`pytest --long` runs everything; `make all` and `make soak` share them.",
 }
-SLOW = slow.listed()
 COLD = ("test_readme", "test_tutorial", "test_tap", "test_user_logging", "test_moved", "test_surface")
 """Files whose names begin so test the README, the start or imports, and get the mark `cold`."""
 
@@ -45,11 +44,18 @@ COLD = ("test_readme", "test_tutorial", "test_tap", "test_user_logging", "test_m
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--slow", action="store_true", help="also run the tests that tests/slow.txt lists")
     parser.addoption("--long", action="store_true", help="also run those, and the tests that are marked `long`")
-    parser.addoption("--gate", action="store_true", help="run only the slow and long tests of the gate's queue")
+    explained = "; ".join(f"{name}: {text}" for name, text in tiers.TIERS.items())
+    parser.addoption("--tier", action="append", choices=tiers.TIERS, help=f"run only these tests. {explained}")
+    parser.addoption("--subject", action="append", choices=tiers.SUBJECTS, help="run its quick, slow and process tests")
 
 
 def pytest_configure(config: pytest.Config) -> None:
     observe_simulations()
+    if subjects := config.getoption("--subject"):
+        config.args = [str(config.rootpath / "tests" / each) for name in subjects for each in tiers.SUBJECTS[name]]
+        config.option.tier = config.option.tier or ["quick", "gate", "nightly"]
+    elif config.option.tier == ["seeds"]:
+        config.args = [str(path) for each in tiers.SEEDS if (path := config.rootpath / each).exists()]
     # Otherwise, each of hundreds of servers compiles txraft anew.
     sys.dont_write_bytecode = False
     os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
@@ -81,9 +87,9 @@ def pytest_collection() -> Generator[None, object, object]:
 
 def pytest_itemcollected(item: pytest.Item) -> None:
     """Add the marks that follow from a list or from other marks, so that none can be forgotten."""
-    if slow.name_of(item) in SLOW:
+    if slow.name_of(item) in tiers.slow_tests():
         item.add_marker("slow")
-    if item.get_closest_marker("soak"):
+    if item.get_closest_marker("soak") or item.get_closest_marker("alone"):
         item.add_marker("long")
     if item.get_closest_marker("long") and item.nodeid.startswith(("tests/process/", "tests/releases/")):
         item.add_marker("process")
@@ -99,13 +105,13 @@ def wants_slow(config: pytest.Config) -> bool:
     return has_paths or any(config.getoption(name, None) for name in ("slow", "long", "markexpr", "keyword", "lf"))
 
 
-def queue_of_the_gate(items: list[pytest.Item]) -> list[pytest.Item]:
-    """Return what the gate runs after a plain `pytest`. Long files come first, so that the workers end together."""
+def queue_of(wanted: list[str], items: list[pytest.Item]) -> list[pytest.Item]:
+    """Return the tests of these tiers. Long files come first, so that the workers end together."""
     queue = []
     weights: collections.Counter[pathlib.Path] = collections.Counter()
     for item in items:
         marks = {mark.name for mark in item.iter_markers()}
-        if marks & {"process", "soak", "alone"} == {"process"} if "long" in marks else "slow" in marks:
+        if tiers.tier_of(slow.name_of(item), marks) in wanted:
             queue.append(item)
             weights[item.path] += 100 if "long" in marks else 10 if "process" in marks else 1
     return sorted(queue, key=lambda item: -weights[item.path])
@@ -113,8 +119,8 @@ def queue_of_the_gate(items: list[pytest.Item]) -> list[pytest.Item]:
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     """Leave out the slow and the long tests, unless they were asked for. Naming a file asks for all of its tests."""
-    if config.getoption("--gate"):
-        items[:] = queue_of_the_gate(items)
+    if wanted := config.getoption("--tier"):
+        items[:] = queue_of(wanted, items)
         return
     named = {config.rootpath / argument.partition("::")[0] for argument in config.args}
     counts = config.stash[LEFT_OUT] = {}

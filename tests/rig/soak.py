@@ -39,8 +39,6 @@ from tests.rig import mutants
 from tests.rig.soak_results import FAILED, NOT_RUN, PASSED, SKIPPED, Results
 
 ROOT = pathlib.Path(__file__).parents[2]
-GATE = ("tests/testing/test_campaign.py", "tests/rig/test_mutants.py")
-"""The long tests of these files are in the gate. So are those with real processes, unless they are marked `soak`."""
 
 INCOMPLETE = 3
 
@@ -108,11 +106,11 @@ class Stage:
 
 
 class Long(Stage):
-    """The long tests that the gate leaves out."""
+    """The long tests that run nowhere else."""
 
     share = 6
     python: str | pathlib.Path = sys.executable
-    selection: Sequence[str] = ("--long", "-m", "soak or (long and not process)", *(f"--ignore={at}" for at in GATE))
+    selection: Sequence[str] = ("--long", "--tier=soak")
 
     @property
     def _list(self) -> pathlib.Path:
@@ -133,6 +131,19 @@ class Long(Stage):
         # Status 5 means that none of the cases was collected. They are recorded as skipped.
         if self._pytest(*options, allowed=(0, 1, 5)) == 1 and not self.having(FAILED):
             raise RuntimeError("pytest has failed outside of any test")
+
+
+class Nightly(Long):
+    """The slow and process tests that don't fit into the gate."""
+
+    selection = ("--tier=nightly", "-m", "not alone")
+
+
+class Alone(Long):
+    """The tests that measure pauses, with nothing beside them."""
+
+    share = 1
+    selection = ("--tier=nightly", "-m", "alone", "-n", "0")
 
 
 def lowest_requirements(setup_cfg: str) -> list[str]:
@@ -243,7 +254,7 @@ class Seeds(Seeded):
         return "tests.rig.simulate", f"--first-seed={seed}", *which, f"--scripts={self.directory}"
 
 
-STAGES = {kind.__name__.lower(): kind for kind in (Fuzz, Projects, Seeds, Lowest, Long, Bugs)}
+STAGES = {kind.__name__.lower(): kind for kind in (Fuzz, Alone, Projects, Seeds, Nightly, Lowest, Long, Bugs)}
 """The short ones come first, so that the others get the time that these leave."""
 
 

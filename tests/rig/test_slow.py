@@ -1,16 +1,13 @@
-"""A plain `pytest` runs the quickest tests. The gate, and each selection by hand, also runs the slow ones."""
+"""A plain `pytest` runs the quickest tests. The gate also runs the next ones."""
 
 from __future__ import annotations
 
 import pathlib
-import re
-import shutil
-import sys
 
 import pytest
 
-from tests.rig import slow
-from tests.support.processes import ROOT, run
+from tests.rig import slow, tiers
+from tests.support.processes import ROOT
 
 
 def test_the_quickest_tests_fill_what_the_required_ones_leave_of_the_budget():
@@ -44,28 +41,11 @@ def test_a_report_gives_the_cases_of_each_test_that_has_run(tmp_path: pathlib.Pa
 def test_a_required_test_exists_and_is_quick(name: str):
     path, function = name.split("::")
     assert f"def {function}(" in (ROOT / path).read_text()
-    assert name not in slow.listed()
+    assert name not in tiers.slow_tests()
 
 
-def test_the_gate_runs_the_slow_tests_that_a_plain_pytest_leaves_out(tmp_path: pathlib.Path):
-    def collected(*options: str) -> str:
-        command = [sys.executable, "-m", "pytest", "-q", "-n", "0", "--collect-only", "-o", f"pythonpath='{ROOT}'"]
-        ran = run([*command, *options], tmp_path)
-        assert ran.returncode == 0, ran.stdout + ran.stderr
-        return ran.stdout
-
-    name = min(each for each in slow.listed() if each.count("::") == 1)
-    path, function = name.split("::")
-    (tmp_path / path).parent.mkdir(parents=True)
-    (tmp_path / path).write_text(f"def {function}(): pass\ndef test_new(): pass\n")
-    marks = ("process", "long", "long_process", "long_process_alone", "process_soak")
-    tests = ("".join(f"@mark.{mark}\n" for mark in each.split("_")) + f"def test_{each}(): pass\n" for each in marks)
-    (tmp_path / "tests" / "test_z.py").write_text("from pytest import mark\n" + "".join(tests))
-    shutil.copy(ROOT / "setup.cfg", tmp_path)
-    shutil.copy(ROOT / "tests" / "conftest.py", tmp_path)
-
-    plain = collected()
-    assert (name in plain, "::test_new" in plain, "`pytest --slow`" in plain) == (False, True, True)
-    [of_gate] = re.findall(r'stage "slow tests.*" pytest \S+ \S+ (.*) \|\|', (ROOT / ".ci" / "run").read_text())
-    assert re.findall(".*::.*", collected(*of_gate.split())) == ["tests/test_z.py::test_long_process", name]
-    assert name in collected("-m", "not process")
+def test_the_gate_gets_the_cheap_slow_tests_without_processes_and_its_short_list():
+    listed = tiers.SHORT_LIST[-1]
+    durations = {"quick": [1], "cheap": [2], "servers": [2], "costly": [slow.GATE_BUDGET_S], listed: [9999]}
+    chosen = slow.choose_tiers([{name} for name in durations], durations, {"servers", listed}, budget_s=1)
+    assert chosen == {"cheap": "gate", listed: "gate", "servers": "nightly", "costly": "nightly"}

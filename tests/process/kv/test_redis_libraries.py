@@ -264,7 +264,7 @@ def node_program(tmp_path_factory: pytest.TempPathFactory) -> str:
     return shutil.copy(ROOT / "tests/process/kv/redis_clients.mjs", directory)
 
 
-# It installs them from the registry of npm, which the gate should not depend on.
+# It installs them from the registry of npm, which the nightly run should not depend on.
 @pytest.mark.soak
 @pytest.mark.parametrize("client", ["ioredis", "ioredis cluster", "node-redis", "node-redis cluster"])
 def test_clients_for_node_js(cluster: Cluster, node_program: str, client: str) -> None:
