@@ -225,7 +225,7 @@ def test_all_requests_for_an_earlier_state_reach_one_member(any_release):
         raise BadRequest("the download")
 
     for admin in any_release.admins.values():
-        admin.operations.prepare_backup = lambda **_: {"state": next(states)}
+        admin.operations.prepare_backup = lambda **_: {"state": next(states), "problem": ""}
         admin.operations.backup = backup
     any_release.record("prepare_backup", "backup")
     any_release.result(any_release.client.backup_before(None, {"index": 3}, None, lambda answer: None))

@@ -224,6 +224,19 @@ def test_a_clean_stop_makes_it_regular_if_it_has_the_last_command(kind, has_cras
     assert world.node("s1").snapshots.regular_index == index
 
 
+def test_it_stays_a_timed_one_at_a_stop_before_the_replay():
+    world = Typed()
+    until_one_waits(world, "s1")
+    world.wait(lambda: len(world.with_extras()) == 3)
+    leader, *_ = world.roles()
+    world.sell(1)
+    world.kill(*world.ids)
+    world.start(leader)
+    world.run(2)
+    world.stop(leader)
+    assert world.files_of(leader, ".timed")
+
+
 def test_only_a_regular_snapshot_is_an_event():
     world = Typed()
     histories = {name: History() for name in world.ids}
@@ -282,9 +295,22 @@ def test_a_refusal_advises_moving_it_away_only_if_the_log_can_replace_it(has_los
         world.cluster.servers["s1"].disk.remove_file(older)
     world.start_again("s1", price="2")
     node = world.node("s1")
-    node.rollout.removable_snapshot = node._store._store.removable_snapshot
+    node.deployments.removable_snapshot = node._store._store.removable_snapshot
     world.wait(world.all_refuse)
-    assert (f"move the timed snapshot {timed} away" in world.refusal("s1")) != has_lost_the_older
+    assert (f"move the timed snapshot {timed.rpartition('/')[2]} away" in world.refusal("s1")) != has_lost_the_older
+
+
+def test_the_warning_about_other_results_names_it_too():
+    world = Typed(size=1, code=priced, max_replay_time=100)
+    world.work(COMMAND_S)
+    world.wait(world.with_extras)
+    world.sell(1)
+    world.start_again("s1", price="2")
+    node = world.node("s1")
+    node.deployments.removable_snapshot = node._store._store.removable_snapshot
+    world.wait(world.alarms)
+    [path] = world.files_of("s1", ".snapshot")
+    assert f"without the timed snapshot {path.rpartition('/')[2]}" in world.alarms()[0]
 
 
 # -- the log

@@ -98,8 +98,8 @@ RULES = {
     "server.check_class": "config.keys core.log errors sessions storage typed user_code",
     "deploy.source_archive": "config.keys config.plugins config_values core.levels core.log deploy errors interfaces "
     "machine_extras node seams sessions storage.files storage.writer typed user_code util",
-    "server.history": "admin.operations.entries config.keys core errors interfaces machine_extras node deploy "
-    "server.plan sessions storage user_code util",
+    "server.history": "admin.operations.entries compat.sentences config.keys core errors interfaces machine_extras "
+    "node deploy server.plan sessions storage user_code util",
     "server.collector": "core.leader core.raft deploy.raft_node node util",
     "server.new_version": "config core.log errors server.plan storage typed",
     "server.tap": "__version__ compat.abbreviations config config_values errors net.open_files server "

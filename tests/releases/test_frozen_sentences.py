@@ -15,6 +15,7 @@ def test_each_compared_sentence_has_the_words_of_the_releases():
         "NO_DIGEST": "the state machine doesn't provide IComparedMachine",
         "SNAPSHOTS_DIFFER": "the snapshots differ",
         "TIMED_SNAPSHOT_FAILED": "a timed snapshot has failed; see its log",
+        "TRY_ANOTHER": ". If the cluster compares its replicas, try a server other than",
     }
 
 

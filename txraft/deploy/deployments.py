@@ -54,6 +54,7 @@ class Deployments:
     :ivar changed_past: the warning that acknowledged results may have changed; empty if there is none.
     :ivar on_evaluated: called at the end of `tick`, so that the progress can be logged.
     :ivar explain_outage: returns the message for clients if the cluster is down until an operator acts; else "".
+    :ivar removable_snapshot: see `LogStore.removable_snapshot`.
     """
 
     def __init__(
@@ -100,6 +101,7 @@ class Deployments:
         """`TrackedState.trust` at the last evaluation."""
         self.on_evaluated: Callable[[Raft, Facts], None] = lambda raft, facts: None
         self.explain_outage: Callable[[], str] = lambda: ""
+        self.removable_snapshot: Callable[[], str] = lambda: ""
 
     @property
     def is_enabled(self) -> bool:
@@ -601,7 +603,7 @@ class Deployments:
         """Log that acknowledged results may have changed. Health shows this warning until the server is restarted."""
         active = self._table.code
         changes = texts.changes(self._state.code, active) if active else ""
-        self.changed_past = texts.changed_past(cause, changes, self.verifier.mismatch)
+        self.changed_past = texts.changed_past(cause, changes, self.verifier.mismatch, self.removable_snapshot())
         self.verifier.settle()
         _log.error("{sentence}", sentence=self.changed_past)
 

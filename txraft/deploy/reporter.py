@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 
 from twisted.internet.task import deferLater
 from twisted.logger import Logger
@@ -32,16 +32,11 @@ _log = Logger("txraft.node.deployments.reporter.Reporter")
 
 
 class Reporter:
-    """
-    Tells operators how a code deployment goes on this server, in its status, health and log, without repeats.
-
-    :ivar removable_snapshot: see `LogStore.removable_snapshot`.
-    """
+    """Tells operators how a code deployment goes on this server, in its status, health and log, without repeats."""
 
     def __init__(
         self, server: LocalServer, state: TrackedState, deployments: Deployments, replicas: Replicas, replays: Replays
     ) -> None:
-        self.removable_snapshot: Callable[[], str] = lambda: ""
         self._server = server
         self._clock = server.clock
         self._state = state
@@ -198,7 +193,7 @@ class Reporter:
             why_no_replay=self._replays.problem,
             difference=self._deployments.verifier.difference(raft),
             fatal_index=self._replays.fatal_index,
-            timed_path=self.removable_snapshot(),
+            removable_snapshot=self._deployments.removable_snapshot(),
         )
         return texts.reason_of(facts, found)
 

@@ -14,6 +14,8 @@ from twisted.internet.defer import Deferred
 from twisted.internet.task import deferLater
 from twisted.logger import Logger
 
+from txraft.core.log import EntryKind
+from txraft.core.raft import Raft
 from txraft.deploy.deployments import Deployments
 from txraft.deploy.tracked_state import TrackedState
 from txraft.errors import Refusal, StorageError
@@ -96,9 +98,7 @@ class Stopping:
                 return
             try:
                 if changed_index <= self._snapshots.newest_index:
-                    # The environment may change at this stop, so `backup --before` must be able to begin here. Writing
-                    # the state again would take longer, and would keep the effect of a faulty `restore`.
-                    await self._snapshots.promote_extra()
+                    await self._keep_timed_snapshot(raft)
                     return
                 if (await self._snapshots.take()).meta.last_index >= changed_index:
                     return
@@ -107,6 +107,16 @@ class Stopping:
                 if not isinstance(error, Refusal) or self._server.live is not None:
                     _log.error("stopping without a snapshot, so the next start replays the log: {why}", why=error)
                 return
+
+    async def _keep_timed_snapshot(self, raft: Raft) -> None:
+        """
+        Make a timed snapshot a regular one if no command follows it, so that `backup --before` can begin at this stop.
+
+        Writing the state again would take longer, and would keep the effect of a faulty `restore`.
+        """
+        kinds = EntryKind.COMMAND, EntryKind.SESSION
+        if not any(any(raft.log.entries_of(kind, raft.applied_index + 1)) for kind in kinds):
+            await self._snapshots.promote_extra()
 
     async def _until(self, is_done: Callable[[], bool], limit_s: float) -> None:
         clock = self._server.clock

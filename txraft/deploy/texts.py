@@ -77,7 +77,7 @@ class Found(NamedTuple):
     :ivar why_no_replay: why replaying the log with the old code has failed; else empty.
     :ivar difference: how this server's own replay differs from the evidence, or None.
     :ivar fatal_index: the entry at which that replay crashed or hung; else 0.
-    :ivar timed_path: the timed snapshot at which the replay began, if the log can replace it; else empty.
+    :ivar removable_snapshot: the file name of the timed snapshot, if the log can replace it; else empty.
     """
 
     changes: str
@@ -88,7 +88,7 @@ class Found(NamedTuple):
     why_no_replay: str
     difference: Mismatch | None
     fatal_index: int
-    timed_path: str
+    removable_snapshot: str
 
 
 def reason_of(facts: Facts, found: Found) -> Reason:
@@ -331,10 +331,10 @@ def _left_behind(dispute: Mismatch, flag: str) -> str:
 def _wrong_replay(facts: Facts, found: Found, others: str, flag: str) -> str:
     cause = f"The libraries have changed{found.changes}, so install the old ones. " if found.changes else ""
     start = "Start"
-    if found.timed_path and not cause:
+    if found.removable_snapshot and not cause:
         # A snapshot doesn't keep the order of a set, but a replay from the previous snapshot may repeat it.
-        cause = f"If nothing has changed, move the timed snapshot {found.timed_path} away, and restart. "
-        start = "Otherwise, start"
+        cause = f"If nothing has changed, move the timed snapshot {found.removable_snapshot} away, and restart. "
+        start = "If it refuses again, put that file back first. Otherwise, start"
     return (
         f"In a replay of the log, {facts.dispute or found.difference}. No running server is known to have the right "
         f"state, so this one serves nothing. No data is lost. {others}{cause}{start} each server as before the crash: "
@@ -366,7 +366,12 @@ def _other_code(facts: Facts, found: Found, others: str, flag: str) -> str:
     )
 
 
-def changed_past(cause: str, changes: str, mismatch: Mismatch | None) -> str:
+def changed_past(cause: str, changes: str, mismatch: Mismatch | None, removable_snapshot: str) -> str:
+    if cause == OTHER_REPLAY and removable_snapshot:
+        cause += (
+            f" If nothing has changed, a replay without the timed snapshot {removable_snapshot} may repair that, but "
+            "not after a clean stop."
+        )
     found = f"The code has changed{changes}. " if changes else ""
     found += f"In a replay of the log, {mismatch}. " if mismatch else ""
     return (

@@ -228,7 +228,7 @@ class Health:
             leader_id=status.leader_id,
             applied_index=status.applied_index,
             snapshot_index=status.snapshots.index,
-            regular_index=self.node.snapshots.regular_index,
+            regular_index=self.node.inspector.regular_index,
             uptime_s=now - self._began,
             clients=count_clients() if count_clients else None,
             findings=self._grace.lasting(reasons, now - self._looked),

@@ -65,6 +65,11 @@ def _prefix(meta: SnapshotMeta) -> str:
     return f"{meta.last_index:020d}-{meta.last_term:020d}"
 
 
+def file_name_of(meta: SnapshotMeta) -> str:
+    """Return the name of a complete snapshot's file."""
+    return _prefix(meta) + ".snapshot"
+
+
 def _marker_of(meta: SnapshotMeta) -> str:
     """Return the name of an extra snapshot's marker; empty for a regular snapshot."""
     return f".{meta.last_index}-{meta.extra.previous_index}-{meta.extra.log_bytes}.timed" if meta.extra else ""
@@ -183,7 +188,7 @@ class SnapshotDirectory:
 
     def path_of(self, meta: SnapshotMeta) -> str:
         """Return the path for a complete snapshot."""
-        return self._join(_prefix(meta) + ".snapshot")
+        return self._join(file_name_of(meta))
 
     def check(self, snapshot: Snapshot) -> bool:
         """Read a kept snapshot again. Return whether it is intact. A damaged one leaves `kept`."""
@@ -561,10 +566,6 @@ class SnapshotStore:
     def promote_extra(self) -> Deferred[None]:
         """See `SnapshotDirectory.promote_extra`."""
         return self._writer.run(self._directory.promote_extra)
-
-    def path_of(self, snapshot: Snapshot) -> str:
-        """Return the path of a snapshot's file."""
-        return self._directory.path_of(snapshot.meta)
 
     def clear_history(self) -> Deferred[None]:
         """See `History.clear`."""

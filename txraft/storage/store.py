@@ -26,7 +26,7 @@ from txraft.storage.clean_stop import take_served, write_served
 from txraft.storage.files import IFileSystem, Syncs, directory_of, make_directory
 from txraft.storage.recovery import REMEDY, find_segments, is_untouched, segment_path
 from txraft.storage.run_list import RunList
-from txraft.storage.snapshots import SnapshotStore
+from txraft.storage.snapshots import SnapshotStore, file_name_of
 from txraft.storage.state_file import VOTE_REMEDY, StateFile
 from txraft.storage.wal import WriteAheadLog
 from txraft.storage.writer import IWriter
@@ -474,10 +474,10 @@ class LogStore:
         return self.first_index <= (kept[0].meta.last_index + 1 if kept else 1)
 
     def removable_snapshot(self) -> str:
-        """Return the path of the extra snapshot if a start could replay the log in its place; else an empty string."""
+        """Return the extra snapshot's file name if a start could replay the log in its place; else an empty string."""
         kept = self.snapshots.kept()
         if kept and kept[0].meta.extra and self._reaches_regular_snapshot():
-            return self.snapshots.path_of(kept[0])
+            return file_name_of(kept[0].meta)
         return ""
 
     def _restore_lock(self) -> list[str]:

@@ -1,7 +1,6 @@
 """With the timed snapshots of `max_replay_time`, an operator can still take back a wrong start, or a mistake."""
 
 import json
-import pathlib
 import re
 import sys
 import types
@@ -141,7 +140,8 @@ def test_the_advice_brings_back_the_seats_that_a_set_has_given(start):
     server.kill()
     server.start()
     assert server.process.wait(DEADLINE_S) != 0
-    pathlib.Path(re.search(r"If nothing has changed, move the timed snapshot (\S+) away", server.output)[1]).unlink()
+    name = re.search(r"move the timed snapshot (\S+) away.* put that file back", server.output)[1]
+    next(server.directory.rglob(name)).unlink()
     server.start()
     assert shop.books() == sold
     assert "may have changed" not in server.output

@@ -448,13 +448,15 @@ class AdminClient:
         # The leader comes first. It can add a digest to the log, which the others then have, too.
         for member in sorted(members, key=lambda each: (not each["is_leader"], each["link"] not in LINKS_UP)):
             # A further member's failure must not cost the backup that is ready. These errors precede any data.
-            with contextlib.suppress(*(ErrorResponse, Unreachable, NoAnswer) if unverified else ()):
+            harmless = (ErrorResponse, Unreachable, NoAnswer) if unverified else ()
+            with contextlib.suppress(*harmless):
                 address = await self._ports.port_of(member, asked)
                 answer = await prepare(member["server_id"], address)
                 if address is None or answer["state"] != "ready":
                     continue
                 problem = answer["problem"]
-                if not problem or len(members) == 1 or not (unverified or TRY_ANOTHER in problem):
+                another_may_verify = len(members) > 1 and (unverified or TRY_ANOTHER in problem)
+                if not (problem and another_may_verify):
                     return await fetch(address)
                 unverified[member["server_id"]] = address
                 self._note(f"{member['server_id']} can't verify this backup: {problem.partition(TRY_ANOTHER)[0]}.")

@@ -225,6 +225,11 @@ class Inspector:
             queued=admission.waiting if (admission := self._admission()) else None,
         ), reasons
 
+    @property
+    def regular_index(self) -> int:
+        """The last entry of the newest regular snapshot; 0 if there is none."""
+        return self._snapshots.regular_index
+
     def first_kept_index(self, raft: Raft) -> int:
         """Return where the log begins, including the entries that timed snapshots have dropped only from memory."""
         dropped_index = max(self._snapshots.regular_index - raft.settings.log_keep_entries, raft.unkept_index)
