@@ -218,6 +218,12 @@ class Log:
         """Return whether a client's command is in memory. Cost: a search in C."""
         return EntryKind.COMMAND in self._kinds or EntryKind.SESSION in self._kinds
 
+    def first_command_after(self, index: int) -> int | None:
+        """Return the index of the first client's command in memory after `index`, or None. Cost: a search in C."""
+        first_index = max(index, self.base_index) + 1
+        found = (next(self.entries_of(kind, first_index), None) for kind in (EntryKind.COMMAND, EntryKind.SESSION))
+        return min((each[0] for each in found if each), default=None)
+
     def command(self, index: int) -> bytes:
         """Return the command of the entry at `index`, which must be here."""
         assert self.base_index < index <= self.last_index, (self.base_index, index, self.last_index)

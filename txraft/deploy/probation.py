@@ -17,7 +17,6 @@ from __future__ import annotations
 import math
 from collections.abc import Collection
 
-from txraft.core.log import EntryKind
 from txraft.core.raft import Raft
 from txraft.deploy.replicas.timed_checks import RESTART_DELAY_S
 from txraft.deploy.rules.peer_status import DeploymentStatus
@@ -77,9 +76,7 @@ class Probation:
 
     def _first_command(self, raft: Raft) -> tuple[int, float]:
         """Return (term, index) of the first command after the restored snapshot; (current term, infinity) if none."""
-        after = max(self._state.origin, raft.log.base_index)
-        found = (next(raft.log.entries_of(kind, after + 1), None) for kind in (EntryKind.COMMAND, EntryKind.SESSION))
-        index = min((each[0] for each in found if each), default=None)
+        index = raft.log.first_command_after(self._state.origin)
         return (raft.term, math.inf) if index is None else (raft.log.term(index) or 0, index)
 
     def after_agreement(self, raft: Raft, index: int, server_ids: Collection[str]) -> None:

@@ -14,7 +14,6 @@ from twisted.internet.defer import Deferred
 from twisted.internet.task import deferLater
 from twisted.logger import Logger
 
-from txraft.core.log import EntryKind
 from txraft.core.raft import Raft
 from txraft.deploy.deployments import Deployments
 from txraft.deploy.tracked_state import TrackedState
@@ -98,7 +97,7 @@ class Stopping:
                 return
             try:
                 if changed_index <= self._snapshots.newest_index:
-                    await self._keep_timed_snapshot(raft)
+                    await self._promote_timed_snapshot(raft)
                     return
                 if (await self._snapshots.take()).meta.last_index >= changed_index:
                     return
@@ -108,14 +107,13 @@ class Stopping:
                     _log.error("stopping without a snapshot, so the next start replays the log: {why}", why=error)
                 return
 
-    async def _keep_timed_snapshot(self, raft: Raft) -> None:
+    async def _promote_timed_snapshot(self, raft: Raft) -> None:
         """
         Make a timed snapshot a regular one if no command follows it, so that `backup --before` can begin at this stop.
 
         Writing the state again would take longer, and would keep the effect of a faulty `restore`.
         """
-        kinds = EntryKind.COMMAND, EntryKind.SESSION
-        if not any(any(raft.log.entries_of(kind, raft.applied_index + 1)) for kind in kinds):
+        if raft.log.first_command_after(raft.applied_index) is None:
             await self._snapshots.promote_extra()
 
     async def _until(self, is_done: Callable[[], bool], limit_s: float) -> None:

@@ -334,7 +334,7 @@ def _wrong_replay(facts: Facts, found: Found, others: str, flag: str) -> str:
     if found.removable_snapshot and not cause:
         # A snapshot doesn't keep the order of a set, but a replay from the previous snapshot may repeat it.
         cause = f"If nothing has changed, move the timed snapshot {found.removable_snapshot} away, and restart. "
-        start = "If it refuses again, put that file back first. Otherwise, start"
+        start = "If it refuses again, put that file back. Then, or if something has changed, start"
     return (
         f"In a replay of the log, {facts.dispute or found.difference}. No running server is known to have the right "
         f"state, so this one serves nothing. No data is lost. {others}{cause}{start} each server as before the crash: "

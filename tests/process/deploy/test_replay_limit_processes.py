@@ -151,10 +151,11 @@ def test_without_a_history_a_mistake_can_be_undone_after_a_rolling_restart(start
     shop, *servers = start(3, "history_age=0")
     shop.order()
     shop.mistake()
-    for number, server in enumerate(servers):
+    for server in servers:
         stop(server)
-        for _ in range(3):
-            work_until_saved(shop, servers[number - 1])
+        for other in [each for each in servers if each is not server] * 3:
+            work_until_saved(shop, other)
         server.start()
         server.wait_until_ready()
+        assert status(server)["snapshots"]["received"] == 0
     assert ", verified." in backup_before_the_mistake(servers[0])
