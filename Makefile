@@ -15,8 +15,8 @@ check:
 # Tests that measure pauses run afterwards, one by one. Status 5 means that these subjects have none.
 subjects = $(addprefix --subject=,$(or $(SUBJECT),$(error name a subject, as in `make subject SUBJECT=deploy`)))
 subject:
-	$(PYTHON) -m pytest -q $(subjects) --dist loadfile --no-loadscope-reorder -m "not alone"
-	$(PYTHON) -m pytest -qq $(subjects) -n 0 -m alone || test $$? = 5
+	$(PYTHON) -m pytest -q -rfEs $(subjects) --dist loadfile --no-loadscope-reorder -m "not alone"
+	$(PYTHON) -m pytest -qq -rfEs $(subjects) -n 0 -m alone || test $$? = 5
 
 # The quick tests on Linux, under an imitation of macOS.
 test-macos:
@@ -31,7 +31,7 @@ wine:
 all:
 	bash .ci/run
 
-# All tests that the gate leaves out, fresh seeds, planted bugs, fuzzing and the lowest versions. Needs: pip install -e '.[test,fuzz,hosts,benchmarks]'
+# All tests that the gate leaves out, fresh seeds, planted bugs, fuzzing and the lowest versions. Needs: pip install -e '.[test,lint,fuzz,hosts,benchmarks]'
 soak:
 	@$(PYTHON) -m tests.rig.soak --minutes $(MINUTES)
 

@@ -51,10 +51,11 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 def pytest_configure(config: pytest.Config) -> None:
     observe_simulations()
+    paths = config.option.file_or_dir
     if subjects := config.getoption("--subject"):
-        config.args = [str(config.rootpath / "tests" / each) for name in subjects for each in tiers.SUBJECTS[name]]
+        config.args = paths + [f"{config.rootpath}/tests/{each}" for name in subjects for each in tiers.SUBJECTS[name]]
         config.option.tier = config.option.tier or ["quick", "gate", "nightly"]
-    elif config.option.tier == ["seeds"]:
+    elif config.option.tier == ["seeds"] and not paths:
         config.args = [str(path) for each in tiers.SEEDS if (path := config.rootpath / each).exists()]
     # Otherwise, each of hundreds of servers compiles txraft anew.
     sys.dont_write_bytecode = False

@@ -333,6 +333,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
     if options.check:
         print(f"{len(mutants)} planted bugs fit the source and the tests")
         return 0
+    if unknown := {*options.only} - {mutant.name for mutant in mutants}:
+        parser.error(f"{options.file} has no planted bug named {', '.join(sorted(unknown))}; check the spelling")
     mutants = [mutant for mutant in mutants if not options.only or mutant.name in options.only]
     count = survivors = 0
     for mutant, death in kill_all(mutants, options.seeds, options.jobs, options.quick):

@@ -54,6 +54,9 @@ def test_a_harmless_mutant_survives_and_sets_the_exit_status(capsys, tmp_path):
     assert main([str(path), "--seeds", "1", "--jobs", "1"]) == 1
     assert capsys.readouterr().out == f"{line(harmless, None)}\n1 mutants, 1 survived 1 seeds\n"
     assert line(harmless, None).endswith("SURVIVED")
+    with pytest.raises(SystemExit):
+        main([str(path), "--only", "harmles"])
+    assert "no planted bug named harmles;" in capsys.readouterr().err
 
 
 def test_a_quote_that_is_not_in_the_source_is_refused(tmp_path):

@@ -6,6 +6,8 @@ import functools
 import pathlib
 from collections.abc import Set
 
+import pytest
+
 TESTS = pathlib.Path(__file__).parents[1]
 
 TIERS = {
@@ -21,6 +23,7 @@ SEEDS = ("tests/testing/test_campaign.py", "tests/rig/test_mutants.py")
 SHORT_LIST = (
     # The docs, the rules on imports, and the rule that each test runs somewhere.
     "tests/project/",
+    "tests/process/server/test_loaded_modules.py",
     "tests/rig/test_gate.py",
     # The frozen formats and names.
     "tests/releases/test_frozen_",
@@ -67,12 +70,17 @@ SLOW_LIST = TESTS / "slow.txt"
 @functools.cache
 def slow_tests() -> dict[str, str]:
     """Return the tier that `python -m tests.rig.slow` has chosen for each slow test, by the test's name."""
-    return dict(line.split() for line in SLOW_LIST.read_text().splitlines() if line and not line.startswith("#"))
+    rows = [row for line in SLOW_LIST.read_text().splitlines() if (row := line.partition("#")[0].split())]
+    for name, *tier in rows:
+        if tier not in (["gate"], ["nightly"]):
+            raise pytest.UsageError(f"{SLOW_LIST}: write `gate` or `nightly` after {name}")
+    return dict(rows)
 
 
 def tier_of(name: str, marks: Set[str]) -> str:
     """Return the tier of a case with these marks. `name` is its id without parameters."""
     if "alone" in marks:
+        # Even with the mark `soak`, since no other tier runs tests one by one.
         return "nightly"
     if "soak" in marks:
         return "soak"
