@@ -11,7 +11,7 @@ from tests.support.releases import check_out
 from tests.support.rollouts import KEPT, Cluster, Release, shop
 
 SLOW = shop("price = 3\nthreading.Event().wait(0.03)", "import threading")
-SETTINGS = ["history_age=0", "snapshot_keep=1", "log_segment_bytes=4096", "check_percent=50"]
+SETTINGS = ["snapshot_keep=1", "log_segment_bytes=4096", "check_percent=50"]
 
 
 def status_of(host):
@@ -46,7 +46,8 @@ def test_each_release_works_beside_the_other_and_with_its_files(tmp_path, tmp_pa
     assert "txraft_replay_seconds " in upgraded.get("/metrics")[1]
     assert cluster.outcome() == KEPT
 
-    # No other server may stand in for this one's log.
+    # Neither another server nor the history may stand in for this one's log.
+    assert not [*upgraded.directory.rglob("*history/*")]
     only = f"--server=127.0.0.1:{upgraded.http_port}"
     assert status_of(upgraded)["history"]["first_index"] == 2
     entry = upgraded.raftctl("log", only, "--from", "1", "--grep", "order 2").stdout.split()[0]
