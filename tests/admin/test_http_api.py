@@ -214,7 +214,7 @@ def test_the_guide_names_every_error_and_only_existing_paths():
     codes = set(re.findall(r"`([a-z]+_[a-z_]+)`", text))
     client_codes = {kind.code for kind in CLIENT_KINDS.values()}
     fields = "leader_admin_address", "machine_version", "has_active_code", "code_differs"
-    fields += "code_failed", "changed_keys"
+    fields += "code_failed", "changed_keys", "first_index"
     assert codes <= {*KINDS_BY_CODE, *client_codes, *KEYS, *fields}, codes
     # The tables of errors are complete.
     errors = re.findall(r"^\| `([a-z_]+)` \| (\d+) \|", text, re.MULTILINE)
