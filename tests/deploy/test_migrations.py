@@ -477,4 +477,4 @@ def test_no_timed_snapshot_stands_in_for_the_regular_one_after_a_switch():
         world.call(NEW.deposit, "eve", 1)
         world.run(0.2)
     assert server.node.snapshots.newest_index == 0
-    world.wait(lambda: server.node.snapshots.regular_index >= server.machine.switching.switched_index)
+    world.wait(lambda: server.node.snapshots.timed.regular_index >= server.machine.switching.switched_index)

@@ -12,7 +12,7 @@ from txraft.deploy.replicas import checks
 from txraft.interfaces import SnapshotWay
 from txraft.monitoring.health import Health
 from txraft.monitoring.monitor import History, Monitor
-from txraft.node.snapshots import replay_limit
+from txraft.node.snapshots import keeper, replay_limit, taking
 from txraft.testing.world import server as simulated
 
 
@@ -70,7 +70,7 @@ def test_a_costly_snapshot_must_save_ten_times_its_cost(cost, monkeypatch):
     server.apply_seconds = COMMAND_S
     world.wait(world.with_extras)
     if cost == "size":
-        monkeypatch.setattr(replay_limit, "DISK_BYTES_PER_S", server.node.snapshots.newest_size)
+        monkeypatch.setattr(taking, "DISK_BYTES_PER_S", server.node.snapshots.newest_size)
     before = world.extra_of("s1")
     world.work(9)
     world.run(5)
@@ -95,11 +95,11 @@ def test_the_time_of_slow_commands_is_no_cost_of_the_snapshot():
 
 def test_it_waits_for_other_children_and_then_asks_an_idle_cluster_for_a_check(monkeypatch):
     world = Typed()
-    monkeypatch.setattr(replay_limit, "has_children", lambda: True)
+    monkeypatch.setattr(keeper, "has_children", lambda: True)
     world.work(4)
     world.run(5)
     assert not world.files_of("s1", "/snapshots/")
-    monkeypatch.setattr(replay_limit, "has_children", lambda: False)
+    monkeypatch.setattr(keeper, "has_children", lambda: False)
     world.wait(lambda: len(world.with_extras()) == 3, 5)
     world.run(5)
     index = world.node("s1").raft.log.last_index
@@ -206,7 +206,7 @@ def test_an_operators_snapshot_is_regular_even_if_nothing_was_applied_since():
     index = world.extra_of("s1").last_index
     world.node("s1").take_snapshot()
     world.run(1)
-    assert world.node("s1").snapshots.regular_index == index and not world.files_of("s1", ".timed")
+    assert world.node("s1").snapshots.timed.regular_index == index and not world.files_of("s1", ".timed")
 
 
 @pytest.mark.parametrize("kind", [Typed, Hashed])
@@ -221,7 +221,7 @@ def test_a_clean_stop_makes_it_regular_if_it_has_the_last_command(kind, has_cras
         world.wait_for_service()
     world.stop("s1")
     world.start("s1")
-    assert world.node("s1").snapshots.regular_index == index
+    assert world.node("s1").snapshots.timed.regular_index == index
 
 
 def test_it_stays_a_timed_one_at_a_stop_before_the_replay():
@@ -247,7 +247,7 @@ def test_only_a_regular_snapshot_is_an_event():
     assert len(world.with_extras()) == 3
     world.node("s2").take_snapshot()
     world.run(3)
-    sentence = f"s2 has a new snapshot, up to entry {world.node('s2').snapshots.regular_index}."
+    sentence = f"s2 has a new snapshot, up to entry {world.node('s2').snapshots.timed.regular_index}."
     for history in histories.values():
         assert [event.sentence for event in history.events if event.kind == "snapshot"] == [sentence]
 
@@ -359,7 +359,7 @@ def test_a_new_server_gets_a_transfer_also_after_all_have_restarted():
     assert all(world.node(each).raft.log.base_index == world.extra_of(each).extra.previous_index for each in world.ids)
     world.start("s4", first)
     world.cluster.elect().change_membership(Change(voters=("s4",)))
-    world.wait(lambda: world.node("s4").snapshots.regular_index and world.serves("s4"), 8)
+    world.wait(lambda: world.node("s4").snapshots.timed.regular_index and world.serves("s4"), 8)
 
 
 @pytest.mark.parametrize(
@@ -408,7 +408,7 @@ def files_and_regular_snapshots(**settings):
         world.work(5)
         world.run(3)
         on_disk = world.node("s1")._store._store._wal.segments[0].header.first_index
-        found.append((world.node("s1").snapshots.regular_index, on_disk, bool(world.extra_of("s1"))))
+        found.append((world.node("s1").snapshots.timed.regular_index, on_disk, bool(world.extra_of("s1"))))
         world.start_again("s1")
         world.wait_for_service()
     return found

@@ -15,7 +15,7 @@ from txraft.core.raft import Raft
 from txraft.errors import Overloaded
 from txraft.interfaces import IStateMachine
 from txraft.node import RaftNode
-from txraft.node.snapshots.keeper import LogGrowth
+from txraft.node.snapshots.log_limit import LogGrowth
 from txraft.node.snapshots.taking import URGENT_RETRY_S
 from txraft.testing.world.cluster import Cluster
 

@@ -16,6 +16,7 @@ from txraft.interfaces import ISnapshotImage, SnapshotWay
 from txraft.node.forking import IForker
 from txraft.node.machine.state import State
 from txraft.node.settings import NodeSettings
+from txraft.node.snapshots.policy import LOG_SIZE
 from txraft.node.snapshots.taking import RETRY_S, SLICE_BYTES, URGENT_RETRY_S, SnapshotTaker
 from txraft.sessions.table import SessionTable
 
@@ -113,6 +114,11 @@ class TakerTests(SynchronousTestCase):
             state, self.server.store, lambda: meta(self.machine.index), self.clock, self.forker, settings
         )
 
+    def is_due(self, log_bytes):
+        """Return whether a log of this size makes the server begin a snapshot."""
+        conditions = self.taker.conditions()
+        return self.taker.is_due(log_bytes) and not any(conditions[each](None) for each in LOG_SIZE.obstacles_to_begin)
+
     def wait(self, done):
         return self.server.wait(done)
 
@@ -194,9 +200,9 @@ class TakerTests(SynchronousTestCase):
 
         self.machine.snapshot_way, self.machine.image = SnapshotWay.INCREMENTAL, image
         self.server.job_seconds = 1
-        self.assertTrue(self.taker.is_due(5 * SLICE_BYTES))
+        self.assertTrue(self.is_due(5 * SLICE_BYTES))
         done = self.taker.take()
-        self.assertFalse(self.taker.is_due(5 * SLICE_BYTES + log_growth))
+        self.assertFalse(self.is_due(5 * SLICE_BYTES + log_growth))
         self.assertEqual(len(self.server.chunks(self.wait(done))), 20)
         return [*Counter(made_at).values()]
 
@@ -234,18 +240,18 @@ class TakerTests(SynchronousTestCase):
     # -- when
 
     def test_a_snapshot_is_due_when_the_log_is_large(self):
-        self.assertFalse(self.taker.is_due(999))
-        self.assertTrue(self.taker.is_due(1000))
+        self.assertFalse(self.is_due(999))
+        self.assertTrue(self.is_due(1000))
 
     def test_a_snapshot_is_due_later_if_the_last_one_was_large(self):
         size = self.wait(self.taker.take()).size
-        self.assertFalse(self.taker.is_due(4 * size - 1))
-        self.assertTrue(self.taker.is_due(4 * size))
+        self.assertFalse(self.is_due(4 * size - 1))
+        self.assertTrue(self.is_due(4 * size))
 
     def test_a_request_during_a_snapshot_gets_that_snapshot(self):
         """S13."""
         first, second = self.taker.take(), self.taker.take()
-        self.assertFalse(self.taker.is_due(10**9))
+        self.assertFalse(self.is_due(10**9))
         self.assertEqual(self.wait(first), self.wait(second))
         self.assertEqual(self.machine.calls, ["image"])
 
@@ -270,11 +276,11 @@ class TakerTests(SynchronousTestCase):
         self.assertEqual(len(self.errors()), 1)
         self.assertIn("No space left", self.taker.status().failure)
         at_limit = self.taker.limit_bytes()
-        self.assertFalse(self.taker.is_due(at_limit))
+        self.assertFalse(self.is_due(at_limit))
         self.clock.advance(URGENT_RETRY_S)
-        self.assertEqual([self.taker.is_due(size) for size in (at_limit - 1, at_limit)], [False, True])
+        self.assertEqual([self.is_due(size) for size in (at_limit - 1, at_limit)], [False, True])
         self.clock.advance(RETRY_S - URGENT_RETRY_S)
-        self.assertTrue(self.taker.is_due(at_limit - 1))
+        self.assertTrue(self.is_due(at_limit - 1))
         self.assertEqual(self.taken()[0], 7)
         self.assertEqual(self.taker.status().failure, "")
 
@@ -286,9 +292,9 @@ class TakerTests(SynchronousTestCase):
             self.forker.hanging.errback(ChildFailed("StorageError: x: full", "StorageError"))
             self.assertRaises(StorageError, self.wait, done)
             self.clock.advance(wait - 0.4)
-            self.assertFalse(self.taker.is_due(self.taker.limit_bytes()), seconds)
+            self.assertFalse(self.is_due(self.taker.limit_bytes()), seconds)
             self.clock.advance(0.5)
-            self.assertTrue(self.taker.is_due(self.taker.limit_bytes()), seconds)
+            self.assertTrue(self.is_due(self.taker.limit_bytes()), seconds)
 
     def test_a_child_with_a_full_disk_is_not_followed_by_another_attempt(self):
         self.forker.does = "hang"
@@ -297,7 +303,7 @@ class TakerTests(SynchronousTestCase):
         with self.assertRaisesRegex(StorageError, "No space left"):
             self.wait(done)
         self.assertEqual(self.machine.calls, [])
-        self.assertFalse(self.taker.is_due(10**9))
+        self.assertFalse(self.is_due(10**9))
 
     def test_an_error_of_the_machine_in_a_child_does_not_come_again_in_the_server(self):
         """A large state would keep the server busy for so long that another one is elected."""
@@ -324,7 +330,7 @@ class TakerTests(SynchronousTestCase):
         self.wait(stopped)
         self.failureResultOf(done, SnapshotRefused)
         self.failureResultOf(self.taker.take(), SnapshotRefused)
-        self.assertFalse(self.taker.is_due(10**9))
+        self.assertFalse(self.is_due(10**9))
         self.assertEqual((self.errors(), self.server.disk.file_names()), ([], []))
 
     def test_a_stop_between_slices_leaves_no_file(self):

@@ -16,7 +16,7 @@ from twisted.internet.defer import CancelledError
 from tests.support.processes import free_ports, is_gone, wait_until
 from tests.support.projects import BROKEN, Project, bank, entry_of, in_asyncio, order_for, outcome, replay_all, replayed
 from txraft.errors import ChildFailed
-from txraft.node.snapshots.keeper import SnapshotKeeper
+from txraft.node.snapshots.compaction import Compaction
 from txraft.user_code.fingerprint import code_of
 from txraft.user_code.launching import interpreter
 
@@ -65,7 +65,7 @@ async def test_a_child_replays_with_the_files_of_the_start(tmp_path, monkeypatch
 @in_asyncio
 async def test_a_copy_has_the_old_classes_and_replays_their_migration(project, monkeypatch):
     # The server would soon drop the log of the migration, which the child needs.
-    monkeypatch.setattr(SnapshotKeeper, "keep_nothing_before", lambda keeper, index: None)
+    monkeypatch.setattr(Compaction, "keep_nothing_before", lambda *_: None)
     old = project.load("bank:Bank", {"bank.py": bank()})
     method = """
     @migration

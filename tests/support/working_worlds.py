@@ -33,7 +33,7 @@ class Working:
         return leader, *(name for name in self.up() if name != leader)
 
     def extra_of(self, name):
-        """Return the metadata of the server's extra snapshot, or None."""
+        """Return the metadata of the server's marked snapshot, or None."""
         return next((each.meta for each in self.node(name)._store.snapshots.kept() if each.meta.extra), None)
 
     def with_extras(self):

@@ -21,6 +21,7 @@ from txraft.deploy.rules import own_code, peer_codes, peer_status, recording, re
 from txraft.deploy.rules.facts import Facts, Unconfirmed, Verdict
 from txraft.deploy.rules.peer_status import DeploymentStatus
 from txraft.deploy.rules.recovery import OverrideReason
+from txraft.deploy.rules.snapshots import NEW_CODE
 from txraft.deploy.rules.switch import MAY, Leaving, Step
 from txraft.deploy.shutdown import Shutdown
 from txraft.deploy.standby import SnapshotRequests, StandbyComparison
@@ -561,10 +562,9 @@ class Deployments:
         if active is not None:
             self._upgrades.found(active.level)
         if self._needs_snapshot and state.is_trusted and not self._server.is_replaying:
-            # Take a snapshot, so that a restart need not replay entries of the old code.
             self._needs_snapshot = False
             if state.changed_index:
-                self._snapshots.take().addErrback(lambda _: None)
+                self._snapshots.begin(NEW_CODE)
         self.on_evaluated(raft, facts)
         all_serve = facts.is_current and state.is_trusted and all(each.serves for each in facts.others.values())
         if all_serve and (active or not facts.has_digests):

@@ -27,6 +27,7 @@ from txraft.compat.sentences import private_in_migration
 from txraft.core.leader import Leader
 from txraft.core.log import EntryKind
 from txraft.core.raft import Raft
+from txraft.deploy.rules.snapshots import MIGRATION
 from txraft.deploy.tracked_state import TrackedState
 from txraft.errors import ChangeRefused, ChangeUnderWay
 from txraft.machine_extras import Attempt, Switching
@@ -146,10 +147,11 @@ class Migrations:
         """
         if index != self._switched_index:
             self._switched_index = index
-            self._snapshots.keep_nothing_before(index)
+            self._snapshots.compaction.keep_nothing_before(raft, index)
         # Wait until the new code is active. Its activation needs a snapshot, too, and one is enough for both.
-        if raft.log.base_index < index and self._server.may_lead and self._server.may_answer:
-            self._snapshots.take_unless_kept(index)
+        is_serving = self._server.may_lead and self._server.may_answer
+        if raft.log.base_index < index and is_serving and self._snapshots.timed.regular_index < index:
+            self._snapshots.begin(MIGRATION)
 
     def _own_status(self, raft: Raft, switching: Switching) -> MigrationStatus:
         is_ready = raft.commit_index - raft.applied_index <= MAX_LAG and self._server.may_lead

@@ -2,7 +2,7 @@
 Lets an operator take back a start in the wrong environment, although `max_replay_time` causes frequent snapshots.
 
 A command that reads the environment may have another effect in a replay. Until a snapshot keeps that state, a start in
-the right environment repairs it. So a server with the user's code starts on *probation*, and takes no extra snapshot
+the right environment repairs it. So a server with the user's code starts on *probation*, and takes no timed snapshot
 until one of these events:
 
 - A digest from before the restart has verified its whole replay. Equal results aren't enough, since a command may store
@@ -28,7 +28,7 @@ from txraft.node.local_server import LocalServer
 
 class Probation:
     """
-    Delays the extra snapshots of `max_replay_time` after a restart, since they would make a wrong replay permanent.
+    Delays the timed snapshots of `max_replay_time` after a restart, since they would make a wrong replay permanent.
 
     :ivar is_on: whether the delay lasts, since nothing has verified the replay yet. Then call `tick`.
     """
@@ -48,7 +48,7 @@ class Probation:
         self._agreeing: Collection[str] = ()
 
     def start(self, raft: Raft) -> None:
-        """Begin to delay extra snapshots if commands run the user's code. Call this after `ReplayVerifier.start`."""
+        """Begin to delay timed snapshots if commands run the user's code. Call this after `ReplayVerifier.start`."""
         log = raft.log
         self.is_on = self._state.has_users_code
         self._last_entry = log.last_term, log.last_index

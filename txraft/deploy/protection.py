@@ -22,12 +22,13 @@ from txraft.deploy.replicas.status import differences
 from txraft.deploy.replicas.timed_start import TimedStart
 from txraft.deploy.reporter import Reporter
 from txraft.deploy.rules import peer_codes
+from txraft.deploy.rules import snapshots as rows
 from txraft.deploy.rules.own_code import id_of
 from txraft.deploy.stopping import Stopping
 from txraft.deploy.tracked_state import TrackedState
 from txraft.deploy.verifier import ReplayVerifier
 from txraft.deploy.vouching import Vouching
-from txraft.errors import Refusal, SnapshotRefused, Stopped
+from txraft.errors import Refusal, Stopped
 from txraft.node.diagnosis.machine_status import ComparisonStatus, MemberCode
 from txraft.node.extension import Extension
 from txraft.node.forking import IForker
@@ -35,16 +36,19 @@ from txraft.node.local_server import LocalServer
 from txraft.node.reason import Reason
 from txraft.node.requests.proposals import Proposals
 from txraft.node.snapshots.keeper import SnapshotKeeper
+from txraft.node.snapshots.policy import Obstacle
 from txraft.node.upgrades import Upgrades
 from txraft.seams import ILogStore, Snapshot
 from txraft.sessions.active_code import Activate
-from txraft.user_code.fingerprint import Code
 
 _CHECK = EntryKind.CHECK
 
 
 class Protection(Extension):
     """The node's hooks that keep clients from seeing a wrong state, after a code change or when replicas diverge."""
+
+    unsavable = rows.UNSAVABLE
+    replay_time = rows.REPLAY_TIME
 
     def __init__(
         self,
@@ -180,36 +184,34 @@ class Protection(Extension):
 
     # -- snapshots
 
-    def check_snapshot(self, raft: Raft) -> None:
+    def snapshot_conditions(self) -> dict[Obstacle, Callable[[Raft], object]]:
+        server = self._server
         state = self._state
-        if self.replicas.rebuild_index:
-            # Our own snapshot would be mistaken for the one that is to replace this state.
-            raise SnapshotRefused("this server is being rebuilt, and takes no snapshot until then")
-        # A replay that is being verified is refused below, and needn't search the rest of its log at each attempt.
-        code = None if self.verifier.is_verifying else state.code
-        if state.unconfirmed_index or (code and awaits_other_code(raft, code, state.changed_index)):
-            raise SnapshotRefused(
-                "changed code has made this server's state, and nothing has confirmed it yet; ask a server with the "
-                "active code, or finish the deployment"
-            )
-        if not self.deployments.may_write_snapshot(raft):
-            raise SnapshotRefused(
-                "this server is on standby, and the active code may be unable to read its snapshots; ask a server "
-                "with the active code, or finish the deployment"
-            )
-        if raft.applied_index < self.timed_start.skipped_index:
-            # The core has begun with that snapshot, and may not know the members before it.
-            raise SnapshotRefused("this server is still replaying its log; try again in a moment")
-        if state.keeps_writes:
-            raise SnapshotRefused("the new version is about to become active; try again in a moment")
-        if self.verifier.is_verifying or self.deployments.awaits_evidence(raft):
-            raise SnapshotRefused("this server has yet to compare its replay with what was computed before")
-
-    def why_no_extra_snapshot(self) -> str:
-        return self.vouching.obstacle()
-
-    def is_check_near(self) -> bool:
-        return self.vouching.is_check_near()
+        deployments = self.deployments
+        timed = self.replicas.timed
+        return {
+            rows.REBUILDING: lambda _: self.replicas.rebuild_index,
+            rows.UNCONFIRMED: lambda _: state.unconfirmed_index,
+            # A replay that is being verified is refused anyway, and needn't search the rest of its log each time.
+            rows.AWAITS_OTHER_CODE: lambda raft: not self.verifier.is_verifying and awaits_other_code(raft, state),
+            rows.OTHER_FORMAT: lambda raft: not deployments.may_write_snapshot(raft),
+            rows.BEFORE_SKIPPED: lambda raft: raft.applied_index < self.timed_start.skipped_index,
+            rows.KEEPS_WRITES: lambda _: state.keeps_writes,
+            rows.UNVERIFIED_REPLAY: lambda raft: self.verifier.is_verifying or deployments.awaits_evidence(raft),
+            rows.UNTRUSTED: lambda _: not state.is_trusted or server.is_quarantined,
+            rows.INACTIVE_PLUGIN: lambda _: state.has_inactive_plugin,
+            rows.QUARANTINED: lambda _: not server.may_share_state,
+            rows.STOPPING: lambda _: deployments.shutdown.is_leaving,
+            rows.CANNOT_RESTORE: lambda _: self.timed_start.cannot_restore,
+            rows.UNVERIFIED_REBUILD: lambda _: state.has_unverified_rebuild,
+            rows.UNCOMPARED_REBUILD: lambda raft: state.has_unverified_rebuild and deployments.is_rolling(raft),
+            rows.PEER_NOT_SERVING: timed.awaits_peer,
+            rows.NO_CHECKS: lambda _: state.has_users_code and not server.settings.check_percent,
+            rows.TIMED_CHECKS_ON: lambda _: timed.is_on,
+            rows.TIMED_CHECKS_OFF: lambda _: not timed.is_on,
+            rows.PROBATION: lambda _: deployments.probation.is_on,
+            rows.CHECK_IS_FAR: lambda _: not self.vouching.is_check_near(),
+        }
 
     def request_verification(self, raft: Raft, index: int) -> bool:
         return self.vouching.request_verification(raft, index)
@@ -273,12 +275,13 @@ class Protection(Extension):
         self.verifier.stop()
 
 
-def awaits_other_code(raft: Raft, code: Code, changed_index: int) -> bool:
+def awaits_other_code(raft: Raft, state: TrackedState) -> bool:
     """
     Return whether this server has applied entries with the wrong code, as a later `Activate` entry in its log shows.
 
     An `Activate` entry names the code that must apply the log, and may do so for entries before itself, too.
-    `changed_index` is the last entry that this server has applied with `code`.
     """
+    if not state.code:
+        return False
     activations = (entry for _, entry in unapplied(raft) if isinstance(entry, Activate))
-    return not all(each.has_source(id_of(code, each)) for each in activations if each.covers(changed_index))
+    return not all(each.has_source(id_of(state.code, each)) for each in activations if each.covers(state.changed_index))

@@ -226,7 +226,7 @@ class Replays:
         Start a child process that replays the log from the newest snapshot with the source archive. Do nothing while
         a snapshot is being taken.
         """
-        if self._snapshots.taker.is_busy:
+        if self._snapshots.is_taking:
             return
         state = self._state
         snapshot = next(iter(self._store.kept()), None)

@@ -16,6 +16,7 @@ from twisted.logger import Logger
 
 from txraft.core.raft import Raft
 from txraft.deploy.deployments import Deployments
+from txraft.deploy.rules.snapshots import CLEAN_STOP
 from txraft.deploy.tracked_state import TrackedState
 from txraft.errors import Refusal, StorageError
 from txraft.node.local_server import LocalServer
@@ -91,15 +92,13 @@ class Stopping:
         # Try twice: the first call may join a snapshot that had begun earlier, and lacks the last entries.
         for _ in range(2):
             changed_index = state.changed_index
-            is_unfit = state.unconfirmed_index or state.has_inactive_plugin or not self._server.may_share_state
-            distrusts_restore = self._snapshots.cannot_restore or state.must_skip_snapshot(is_compared=False)
-            if is_unfit or distrusts_restore:
+            if self._snapshots.first_of(CLEAN_STOP.obstacles_to_begin, raft):
                 return
             try:
                 if changed_index <= self._snapshots.newest_index:
                     await self._promote_timed_snapshot(raft)
                     return
-                if (await self._snapshots.take()).meta.last_index >= changed_index:
+                if (await self._snapshots.take(CLEAN_STOP)).meta.last_index >= changed_index:
                     return
             except Exception as error:
                 # The machine may raise anything.
@@ -114,7 +113,7 @@ class Stopping:
         Writing the state again would take longer, and would keep the effect of a faulty `restore`.
         """
         if raft.log.first_command_after(raft.applied_index) is None:
-            await self._snapshots.promote_extra()
+            await self._snapshots.timed.promote_marked()
 
     async def _until(self, is_done: Callable[[], bool], limit_s: float) -> None:
         clock = self._server.clock

@@ -181,15 +181,6 @@ class TrackedState(State):
         """Return whether restoring the snapshot that ends at this entry would undo what the wrong code has computed."""
         return own_code.is_confirmed_by(snapshot_index, self.unconfirmed_index, self.origin)
 
-    def must_skip_snapshot(self, is_compared: bool) -> bool:
-        """
-        Return whether to skip an optional snapshot, because the repair of this diverged state is still unverified. A
-        faulty `restore` may have kept wrong data, which a snapshot would make permanent.
-
-        :param is_compared: whether the snapshot would be compared with the peers', which verifies the repair.
-        """
-        return self.has_unverified_rebuild and not is_compared
-
     def mark_equal(self, index: int) -> None:
         """Record that the state at entry `index` is `==` to a trusted peer's. The order of dicts may still differ."""
         if self._since_equal.cause is Unconfirmed.SKIPPED:

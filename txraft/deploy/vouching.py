@@ -1,4 +1,4 @@
-"""Decides up to which entry a server's state may get into an extra snapshot. See `node.snapshots.replay_limit`."""
+"""Decides up to which entry a server's state may get into a timed snapshot. See `node.snapshots.replay_limit`."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ LEAD_SHARE = 0.1
 
 class Vouching:
     """
-    Decides whether the state is verified well enough for an extra snapshot, which `max_replay_time` asks for to keep
+    Decides whether the state is verified well enough for a timed snapshot, which `max_replay_time` asks for to keep
     restarts short. It remembers the last comparison of the replicas that this server has passed since its start.
     """
 
@@ -86,17 +86,3 @@ class Vouching:
             pause_s = min(pause_s, (findings.current.at.time_ms - findings.previous.at.time_ms) / 1000)
         waited_s = self._server.clock.seconds() - self._replicas.own.checked_at
         return waited_s + DELAY_S >= (1 - LEAD_SHARE) * pause_s
-
-    def obstacle(self) -> str:
-        """Return why this server must take no extra snapshot now, as a clause after "because"; else empty."""
-        if not self._state.is_trusted or self._server.is_quarantined:
-            return "this server is on standby, or its state may be wrong"
-        if self._deployments.shutdown.is_leaving:
-            return "this server is stopping"
-        if self._state.has_users_code and not self._server.settings.check_percent:
-            return "check_percent is 0"
-        if self._replicas.timed.is_on:
-            return "check_percent limits those of a plugin without digests"
-        if self._deployments.probation.is_on:
-            return "nothing has verified the last replay, so this server takes none in its first ten minutes"
-        return ""

@@ -15,6 +15,7 @@ from txraft.errors import Quarantined, Refusal, Stopped
 from txraft.node.diagnosis.machine_status import ComparisonStatus, MemberCode
 from txraft.node.reason import Check, Reason
 from txraft.node.requests.waiters import Waiter
+from txraft.node.snapshots.policy import REPLAY_TIME, Obstacle
 from txraft.seams import Snapshot
 
 
@@ -29,12 +30,16 @@ class Extension:
     :ivar checks: functions that report problems to operators. See `Node.checks`.
     :ivar may_convert_state: whether `is_converting_state` can ever return True. If not, it isn't called.
     :ivar needs_after_slice: whether to call `after_slice`. `on_applied` may set this.
+    :ivar unsavable: the obstacles that keep the state out of every snapshot.
+    :ivar replay_time: the row for the snapshots of `max_replay_time`.
     """
 
     preferred_leaders: Sequence[Callable[[], Collection[str] | None]] = ()
     checks: Sequence[Check] = ()
     may_convert_state = False
     needs_after_slice = False
+    unsavable: Sequence[Obstacle] = ()
+    replay_time = REPLAY_TIME
 
     # -- events
 
@@ -89,16 +94,9 @@ class Extension:
 
     # -- snapshots
 
-    def check_snapshot(self, raft: Raft) -> None:
-        """Raise `SnapshotRefused` if the present state must not get into a snapshot."""
-
-    def why_no_extra_snapshot(self) -> str:
-        """Return why no snapshot may be taken now for `max_replay_time`, as a clause after "because"; else ""."""
-        return ""
-
-    def is_check_near(self) -> bool:
-        """Return whether a snapshot of the present state could be verified soon. See `request_verification`."""
-        return True
+    def snapshot_conditions(self) -> dict[Obstacle, Callable[[Raft], object]]:
+        """Return the conditions of the extension's own obstacles. See `SnapshotKeeper.conditions`."""
+        return {}
 
     def request_verification(self, raft: Raft, index: int) -> bool:
         """
@@ -115,7 +113,7 @@ class Extension:
         """
         Restore the state at the start from a timed snapshot: one that was taken to shorten the replay.
 
-        The node calls this if `start` has called `SnapshotKeeper.found_timed` for this snapshot.
+        The node calls this if `start` has called `TimedSnapshots.found_unmarked` for this snapshot.
         """
         return succeed(None)
 

@@ -230,7 +230,7 @@ class LocalServer:
         """
         Whether the state may reach the disk and the peers at all: as a snapshot, a checksum, or an entry of its timers.
 
-        A snapshot also depends on which code has computed the state; see `Extension.check_snapshot`.
+        A snapshot also depends on which code has computed the state; see `Extension.unsavable`.
         """
         return not self.is_quarantined
 

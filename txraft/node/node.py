@@ -257,6 +257,7 @@ class Node(Service):
         receiver.is_wanted = extension.wants_snapshot
         receiver.offered = lambda: self._cluster_identity.store_id() if self._cluster_identity else None
         receiver.before_receiving = extension.before_receiving
+        self.snapshots.conditions |= extension.snapshot_conditions()
         self.succession.preferred += extension.preferred_leaders
         self.checks += self.succession.reasons, self._replay_limit.reasons, *extension.checks
 
@@ -812,7 +813,7 @@ class Node(Service):
             self.fail_with(error)
         # Most ticks of a follower need no flush. It flushes at the leader's next message, or when it campaigns.
         awaits_help = self._forwarder.outbox if isinstance(raft.role, Leader) else self._has_requests
-        if raft.has_news or self.snapshots.has_news or awaits_help or self._disk_space.is_due(raft):
+        if raft.has_news or self.snapshots.compaction.has_news or awaits_help or self._disk_space.is_due(raft):
             self._flush()
         if self._server.live is not None:
             self._ticker.sleep_if_idle(raft, self._is_idle)
@@ -825,7 +826,10 @@ class Node(Service):
         if is_unobserved != raft.hints.accepts_late_commits:
             raft.accept_late_commits(is_unobserved)
         self._extension.tick(raft)
-        if self.snapshots.taker.replay_s > self._replay_limit.limit_s:
+        taker = self.snapshots.taker
+        if taker.attempt and taker.attempt.unchecked_index:
+            self.snapshots.settle(raft, taker.attempt)
+        elif taker.replay_s > taker.limit_s:
             self._replay_limit.tick(raft)
         self.keyed.tick()
         self.succession.tick(raft)

@@ -4,7 +4,7 @@ A server's snapshots on disk: their directory, and the `ISnapshotStore` that use
     <index>-<term>.snapshot              a complete snapshot; index and term have 20 digits
     <index>-<term>.tmp                   a snapshot that this server is writing
     <index>-<term>-<size>-<digest>.part  a snapshot that another server is sending
-    .<index>-<previous>-<bytes>.timed    an empty file that marks the snapshot at this index as an `Extra`
+    .<index>-<previous>-<bytes>.timed    an empty file that marks the snapshot at this index as a timed one
     before-...-<index>/                  snapshots of a state that differed, or that can't be restored; never deleted
     .history/                            older snapshots; see `txraft.storage.history`
 
@@ -15,7 +15,7 @@ snapshots and the log are deleted after that. A crash can leave these states:
 - **It crashed while a snapshot was received.** A `.part` file is left. The transfer continues where it stopped.
 - **It crashed after renaming a snapshot.** More snapshots than `keep` may be there. The next start deletes them.
 
-An extra snapshot doesn't count towards `keep`, and is deleted as soon as there is a newer snapshot. Its marker is
+A marked snapshot doesn't count towards `keep`, and is deleted as soon as there is a newer snapshot. Its marker is
 durable before the snapshot gets its name, and is deleted after it, unless the snapshot is to become a regular one.
 Release 0.9 ignores markers.
 
@@ -58,7 +58,7 @@ _MARKER = re.compile(r"\.(\d+)-(\d+)-(\d+)\.timed")
 _PARTIAL_SYNC_BYTES = 1 << 23
 
 SPARE_SNAPSHOTS = 3
-"""An extra snapshot must leave room for so many of its size, so that the log and the next regular one still fit."""
+"""A marked snapshot must leave room for so many of its size, so that the log and the next regular one still fit."""
 
 
 def _prefix(meta: SnapshotMeta) -> str:
@@ -71,7 +71,7 @@ def file_name_of(meta: SnapshotMeta) -> str:
 
 
 def _marker_of(meta: SnapshotMeta) -> str:
-    """Return the name of an extra snapshot's marker; empty for a regular snapshot."""
+    """Return the name of a timed snapshot's marker; empty if it has none."""
     return f".{meta.last_index}-{meta.extra.previous_index}-{meta.extra.log_bytes}.timed" if meta.extra else ""
 
 
@@ -105,7 +105,7 @@ class SnapshotDirectory:
     """
     The directory of a server's snapshots. Call `open` first. All methods block.
 
-    :ivar kept: the usable snapshots, newest first; at most `keep` regular ones. Only the first can be an extra one.
+    :ivar kept: the usable snapshots, newest first; at most `keep` regular ones. Only the first can be a marked one.
     :ivar problem: why a newer snapshot can't be used, or an empty string.
     :ivar skipped: path of the newest snapshot if `open` found it damaged, otherwise an empty string.
     """
@@ -255,7 +255,7 @@ class SnapshotDirectory:
             )
 
     def _leave_spare_room(self, size: int, unwritten: int = 0) -> None:
-        """Refuse an extra snapshot unless the disk can spare its room. The history doesn't give way for it."""
+        """Refuse a marked snapshot unless the disk can spare its room. The history doesn't give way for it."""
         needed = SPARE_SNAPSHOTS * size + unwritten
         if self._files.free_bytes(self.path) < needed:
             raise StorageError(f"{self.path}: a timed snapshot needs {needed} free bytes. Free some space on this disk")
@@ -302,7 +302,7 @@ class SnapshotDirectory:
         self._remove_others(replaced_index)
 
     def promote_extra(self) -> None:
-        """If the newest snapshot is an extra one, make it a regular one."""
+        """If the newest snapshot is a marked one, make it a regular one."""
         if not (self.kept and self.kept[0].meta.extra):
             return
         newest, *older = self.kept

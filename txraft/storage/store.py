@@ -474,7 +474,7 @@ class LogStore:
         return self.first_index <= (kept[0].meta.last_index + 1 if kept else 1)
 
     def removable_snapshot(self) -> str:
-        """Return the extra snapshot's file name if a start could replay the log in its place; else an empty string."""
+        """Return the marked snapshot's file name if a start could replay the log in its place; else an empty string."""
         kept = self.snapshots.kept()
         if kept and kept[0].meta.extra and self._reaches_regular_snapshot():
             return file_name_of(kept[0].meta)

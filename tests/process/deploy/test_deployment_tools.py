@@ -72,8 +72,8 @@ def test_no_start_blames_an_entry_for_a_refused_class(tmp_path, stack, place, is
         stop(server)
         (server.directory / "bank_v1.py").write_text(OLD)
         (server.directory / "bank.py").write_text(MIGRATED)
-        without = "from txraft.node.snapshots.keeper import SnapshotKeeper as k; k.take_unless_kept = lambda *_: None; "
-        without += "from twisted.internet.defer import Deferred; k.take = lambda _: Deferred(); "
+        without = "from txraft.node.snapshots.keeper import SnapshotKeeper as k; "
+        without += "from twisted.internet.defer import Deferred; k.take = lambda *_: Deferred(); "
         command = [sys.executable, "-B", "-c", without + TWISTD[-1], "-n", "--pidfile=", "raftcore"]
         server.process = stack.enter_context(started(command, server.directory))
         server.wait_for("version 2 of Bank is active")

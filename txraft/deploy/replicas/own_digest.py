@@ -36,6 +36,7 @@ from txraft.deploy.replicas.digests import Digest, Digester
 from txraft.deploy.replicas.quarantine import Quarantine
 from txraft.deploy.replicas.timed_checks import TimedChecks
 from txraft.deploy.rules.facts import Unconfirmed
+from txraft.deploy.rules.snapshots import CONFIRMATION
 from txraft.deploy.tracked_state import TrackedState
 from txraft.node.local_server import LocalServer
 from txraft.node.snapshots.keeper import SnapshotKeeper
@@ -256,7 +257,7 @@ class OwnDigest:
             state.confirm(raft.applied_index)
             self.on_compared(raft)
             if self._snapshots.is_due:
-                self._snapshots.take().addErrback(lambda _: None)
+                self._snapshots.begin(CONFIRMATION)
         elif found.is_equal:
             # The regular comparison needs only `==`. But this exact digest must not confirm another server.
             self.report = msgspec.structs.replace(own, exact=msgspec.UNSET)

@@ -29,6 +29,7 @@ from twisted.python.failure import Failure
 from txraft.core.leader import Leader
 from txraft.core.progress import ReplicationState
 from txraft.core.raft import Raft
+from txraft.deploy.rules.snapshots import PEER_NEEDS_STATE
 from txraft.deploy.same_state import comparer
 from txraft.deploy.tracked_state import TrackedState
 from txraft.errors import StorageError
@@ -220,15 +221,13 @@ class RebuildSender:
                 self._begin(leader, server_id, index)
 
     def _begin(self, leader: Leader, server_id: str, index: int) -> None:
-        snapshots = self._keeper
         newest = next(iter(self._store.kept()), None)
         if newest is not None and newest.meta.last_index >= index:
             sending = self._sending[server_id] = _Sending(leader, server_id, newest)
             leader.snapshots.hold(server_id, newest.meta.last_index)
             self._store.open(newest).addCallback(self._send, sending).addBoth(self._end, sending)
-        elif not snapshots.taker.status().way and not snapshots.taker.is_pausing(is_urgent=True):
-            # The log and the status say why an attempt failed.
-            snapshots.take().addErrback(lambda _: None)
+        else:
+            self._keeper.begin(PEER_NEEDS_STATE)
 
     def _send(self, reader: ISnapshotReader, sending: _Sending) -> Deferred[None]:
         if self._sending.get(sending.server_id) is not sending:

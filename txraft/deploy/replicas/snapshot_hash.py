@@ -65,6 +65,7 @@ class SnapshotHasher:
     """
 
     def __init__(self, delay_s: float, sleep: Callable[[float], None], cpu_s: Callable[[], float]) -> None:
+        self.received: bytes | None = None
         self._delay_s = delay_s
         self._sleep = sleep
         self._cpu_s = cpu_s

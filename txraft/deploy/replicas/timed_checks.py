@@ -33,12 +33,12 @@ from txraft.core.raft import Raft
 from txraft.deploy.replicas.confirmation import unapplied
 from txraft.deploy.replicas.digests import Digester
 from txraft.deploy.replicas.snapshot_hash import SnapshotHash, SnapshotHasher
+from txraft.deploy.rules.snapshots import REPORTED_AS, STOPPING, TIMED_CHECK
 from txraft.deploy.tracked_state import TrackedState
-from txraft.errors import SnapshotRefused
 from txraft.node.local_server import LocalServer
 from txraft.node.reason import Reason
 from txraft.node.snapshots.keeper import SnapshotKeeper
-from txraft.node.snapshots.taking import DISK_BYTES_PER_S
+from txraft.node.snapshots.taking import DISK_BYTES_PER_S, EmptySnapshot
 from txraft.sessions.comparisons import Check, Findings, Report, Round, decode
 
 DELAY_S = 10.0
@@ -59,7 +59,6 @@ METHOD = "unordered"
 Fields = dict[str, Any]
 """The fields of a `Report` that say what a server has found."""
 
-_STOPPING = "it was stopping"
 _LASTING = TIMED_SNAPSHOT_FAILED, NO_CHILD
 _EMPTY = (
     "The state machine's `snapshot` has returned no bytes. Unless the state really is empty, it will be lost at the "
@@ -102,7 +101,6 @@ class TimedChecks:
         self._checked_index = 0
         self._checked_at = -math.inf
         self._due_at = math.inf
-        self._has_failed = False
         self._is_owed = False
         self._was_empty = False
         self._is_stopping = False
@@ -131,16 +129,13 @@ class TimedChecks:
         self._replayed = log.term(log.last_index) or 0, log.last_index
         self.is_found = ends_timed_snapshot(_check_entry(raft, index))
         if self.is_found:
-            self._snapshots.found_timed()
+            self._snapshots.timed.found_unmarked()
 
     def stop(self) -> None:
-        """
-        At shutdown, abort a running timed snapshot, and take no more. It would delay the snapshot with the last
-        command, which a successor or the next start needs.
-        """
+        """At shutdown, abort a running timed snapshot, and append no more timed checks."""
         if not self._is_stopping:
             self._is_stopping = True
-            self._snapshots.taker.abort_timed()
+            self._snapshots.abort_timed()
 
     def _is_new(self, raft: Raft, index: int) -> bool:
         """
@@ -180,7 +175,8 @@ class TimedChecks:
         is_due = now >= max(self._due_at, self._checked_at + pause_s)
         repetition = findings.next_attempt if findings else 0
         attempt = repetition if repetition and not self._is_rolling(raft) else int(is_due)
-        return 0 if not attempt or self._is_stopping or self._is_paused(raft) else attempt
+        may_check = self._state.is_trusted and not self._is_stopping
+        return attempt if attempt and may_check and not self.awaits_peer(raft) else 0
 
     def _owes_comparison(self, raft: Raft, findings: Findings) -> bool:
         """Return whether to repeat the last comparison, because a rollout has prevented it and is now over."""
@@ -190,12 +186,9 @@ class TimedChecks:
         # Later commands have their own timer, which gives replayed ones more time.
         return self._state.changed_index <= self._snapshots.newest_index and not self._is_rolling(raft)
 
-    def _is_paused(self, raft: Raft) -> bool:
-        """
-        Return whether timed snapshots must wait: this server is on standby, or a peer can't answer clients although it
-        has the active code.
-        """
-        return not self._state.is_trusted or (self._is_rolling(raft) and not self.has_standby(raft))
+    def awaits_peer(self, raft: Raft) -> bool:
+        """Return whether timed checks must wait for a peer that has the active code, but can't answer clients."""
+        return self._is_rolling(raft) and not self.has_standby(raft)
 
     # -- at a check
 
@@ -223,43 +216,27 @@ class TimedChecks:
 
     def _obstacle(self, raft: Raft) -> str:
         """Return why this server can't take a timed snapshot now; empty if it can."""
-        snapshots = self._snapshots
-        if self._has_failed or snapshots.cannot_restore:
-            return TIMED_SNAPSHOT_FAILED
-        if self._is_stopping:
-            return _STOPPING
-        if snapshots.taker.would_stall:
-            return NO_CHILD
-        if not self.is_on or self._server.is_quarantined or self._is_paused(raft):
-            return CHECKS_PAUSED
-        if self._state.must_skip_snapshot(is_compared=not self._is_rolling(raft)):
-            return CHECKS_PAUSED
-        if snapshots.taker.is_busy or snapshots.newest_index >= raft.applied_index:
-            return "it was busy with another snapshot"
-        try:
-            snapshots.require_savable()
-        except SnapshotRefused as refusal:
-            return str(refusal)
-        return ""
+        obstacle = self._snapshots.first_of(TIMED_CHECK.obstacles_to_begin, raft)
+        return REPORTED_AS.get(obstacle, obstacle.why) if obstacle else ""
 
     def _take(self, raft: Raft, delay_s: float) -> Deferred[Fields]:
         self._is_owed = False
         cpu_s = self._digester.cpu_s
         began_s = cpu_s()
-        taking = self._snapshots.take_timed(raft, SnapshotHasher(delay_s, self.sleep, cpu_s))
-        taking.addCallback(self._note_if_empty, raft.applied_index)
-        return taking.addCallbacks(_fields_of, self._failed, callbackArgs=(int((cpu_s() - began_s) * 1000),))
+        hasher = SnapshotHasher(delay_s, self.sleep, cpu_s)
+        taking = self._snapshots.take(TIMED_CHECK, tap=hasher).addErrback(self._note_if_empty)
+        own_ms = int((cpu_s() - began_s) * 1000)
+        return taking.addCallbacks(lambda _: _fields_of(hasher.received, own_ms), self._failed)
 
-    def _note_if_empty(self, summary: bytes | None, index: int) -> bytes | None:
-        if self._snapshots.newest_index < index and not self._was_empty:
+    def _note_if_empty(self, failure: Failure) -> None:
+        failure.trap(EmptySnapshot)
+        if not self._was_empty:
             self._was_empty = True
             _log.info(_EMPTY)
-        return summary
 
     def _failed(self, failure: Failure) -> Fields:
         if self._is_stopping:
-            return {"problem": _STOPPING}
-        self._has_failed = True
+            return {"problem": REPORTED_AS[STOPPING]}
         if self._server.live is not None:
             _log.warn(
                 "a timed snapshot has failed, so this server takes no more of them until its restart, and replays more "

@@ -39,12 +39,14 @@ class TimedStart:
     doesn't work yet. It withdraws the snapshots that it skips.
 
     :ivar build: returns a new machine. Set it before the start. None: no snapshot is skipped.
+    :ivar cannot_restore: whether the start has skipped a snapshot because `restore` has failed.
     :ivar skipped_index: the last entry of the newest snapshot that was skipped; 0 if none was.
     """
 
     def __init__(self, server: LocalServer, state: TrackedState, store: ISnapshotStore, keeper: SnapshotKeeper) -> None:
         self.build: Callable[[], IStateMachine] | None = None
         self.skipped_index = 0
+        self.cannot_restore = False
         self._server = server
         self._state = state
         self._store: Any = store
@@ -189,7 +191,7 @@ class TimedStart:
                 first=first_index,
             )
             return
-        self._keeper.cannot_restore = True
+        self.cannot_restore = True
         _log.warn(
             "the state machine's `restore` has {fault} the snapshot at entry {index}. Nothing is "
             "lost: this server replays the log from entry {first}, and takes no timed snapshots until its restart. "

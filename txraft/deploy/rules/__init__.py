@@ -24,4 +24,5 @@ Read the modules in this order. Each uses only earlier ones, and `txraft.session
 - `recording`: what an `Activate` entry records, and so what counts as code.
 - `recovery`: what happens if no running server has a confirmed state.
 - `switch`: the stages of a server, and the leader's steps from the old code to the new one.
+- `snapshots`: when a server takes a snapshot for a deployment, and when it must take none.
 """

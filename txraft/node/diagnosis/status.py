@@ -228,11 +228,11 @@ class Inspector:
     @property
     def regular_index(self) -> int:
         """The last entry of the newest regular snapshot; 0 if there is none."""
-        return self._snapshots.regular_index
+        return self._snapshots.timed.regular_index
 
     def first_kept_index(self, raft: Raft) -> int:
         """Return where the log begins, including the entries that timed snapshots have dropped only from memory."""
-        dropped_index = max(self._snapshots.regular_index - raft.settings.log_keep_entries, raft.unkept_index)
+        dropped_index = max(self._snapshots.timed.regular_index - raft.settings.log_keep_entries, raft.unkept_index)
         return min(raft.log.first_index, max(dropped_index + 1, getattr(self._store, "first_index", 0)))
 
     def busy_s(self) -> float:

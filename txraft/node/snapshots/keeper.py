@@ -1,19 +1,9 @@
-"""
-Everything that a node does with snapshots: it restores, takes, sends and receives them.
-
-`taking` writes this server's own state. `transfer` exchanges snapshots with other servers.
-
-A timed snapshot only shortens the replay after a crash. The next snapshot replaces it, and the log's files stay as if
-it didn't exist. So the history loses nothing, however often one is taken. After a snapshot for `max_replay_time`, the
-log in memory reaches back only to the one before: a server that lacks more is quicker with a transfer. That doesn't
-apply to `take_timed`, whose state no check has vouched for, or without a history, since a transfer deletes the
-receiver's log.
-"""
+"""Everything that a node does with snapshots: it restores, takes, sends and receives them."""
 
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Callable, Generator
+from collections.abc import Callable, Generator, Iterable
 from typing import Any
 
 import attrs
@@ -26,13 +16,18 @@ from txraft.core.leader import Leader
 from txraft.core.levels import Level
 from txraft.core.log import Log
 from txraft.core.raft import Raft
-from txraft.core.snapshot import Extra, SnapshotMeta
+from txraft.core.snapshot import SnapshotMeta
 from txraft.errors import SnapshotRefused
 from txraft.interfaces import IPreparedRestore
-from txraft.node.forking import IForker
-from txraft.node.local_server import LocalServer
+from txraft.node.forking import IForker, has_children
+from txraft.node.local_server import LocalServer, Phase
 from txraft.node.machine.state import Restore, State, prepare
-from txraft.node.snapshots.taking import SnapshotTaker, TakingStatus, Tap
+from txraft.node.snapshots import policy
+from txraft.node.snapshots.compaction import Compaction
+from txraft.node.snapshots.log_limit import LogGrowth, LogLimit
+from txraft.node.snapshots.policy import Cause, Kind, Obstacle
+from txraft.node.snapshots.taking import Attempt, SnapshotTaker, TakingStatus, Tap
+from txraft.node.snapshots.timed import TimedSnapshots
 from txraft.node.snapshots.transfer import SnapshotReceiver, SnapshotSender, TransferStatus
 from txraft.seams import ILogStore, ISnapshotReader, ISnapshotStore, Snapshot
 
@@ -46,9 +41,6 @@ APPLIED_WITHIN_S = 30.0
 
 FETCHED_WITHIN_S = 300.0
 """How long `SnapshotKeeper.obtain` waits for the leader to take a snapshot and begin to send it, in seconds."""
-
-_FOLLOWERS_SHARE = 2
-"""A follower's limit for its log is this many times a leader's. Usually the leader's limit stops the growth first."""
 
 
 @attrs.frozen
@@ -107,12 +99,11 @@ class _Waiter:
 
 class SnapshotKeeper:
     """
-    Decides when one server takes, sends and restores snapshots, and compacts its log.
+    Takes one server's snapshots as the `policy` says, sends and restores them, and has its log compacted.
 
     :ivar look_at_bytes: once `Log.added_bytes` reaches this, call `update` in each flush. Before, once a tick is
         enough.
-    :ivar cannot_restore: whether the start has skipped a snapshot because `restore` has raised. The server then takes
-        only the snapshots that it can't do without.
+    :ivar conditions: for each obstacle, a function that returns whether it applies. It must change nothing.
     """
 
     def __init__(
@@ -132,26 +123,19 @@ class SnapshotKeeper:
         self._store: ISnapshotStore = log_store.snapshots
         store = self._store
         clock = server.clock
-        self._sender = SnapshotSender(store, server.transport, clock, self._take_in_time)
+        self._sender = SnapshotSender(store, server.transport, clock, lambda: self.begin(policy.LOST_FILE))
         self.receiver = SnapshotReceiver(store, state, clock, lambda: server.live, self._install, server.fail_with)
         self.taker = SnapshotTaker(state, store, self._describe, clock, forker, server.settings)
         self.limit = LogLimit()
+        self.timed = TimedSnapshots(store)
+        self.compaction = Compaction(server, log_store, self._wake)
+        self.conditions = self._own_conditions()
         self._applied = LogGrowth()
-        self._timed = range(0)
-        """The entries after the newest regular snapshot, up to the last timed one."""
-        self._replaced_index = 0
-        """The last entry of the timed snapshot that the next snapshot replaces; 0 if there is none."""
-        self._previous_index: int | None = None
-        """The log in memory need only reach back to this snapshot. None: it goes by the regular snapshots alone."""
-        self._released_for = 0, 0
         self._restore_stall_s: float | None = None
         self.look_at_bytes = 0
-        self.cannot_restore = False
         self._due_for = -1, -1
         self._due_at_bytes = 0
         self._bytes_before = 0
-        self._log_bytes = 0
-        self._compacted: tuple[object, ...] = ()
         self._waiters: list[_Waiter] = []
 
     # -- start, flush and stop
@@ -162,7 +146,7 @@ class SnapshotKeeper:
             return
         assert self._server.raft is not None
         prepared: Deferred[Any]
-        if self._timed:
+        if self.timed.unmarked:
             prepared = self._server.extension.restore_timed(self._server.raft, snapshot)
         else:
             prepared = prepare(self._store, self._state, snapshot)
@@ -193,21 +177,14 @@ class SnapshotKeeper:
         return next((each.size for each in self._store.kept()), 0)
 
     @property
-    def regular_index(self) -> int:
-        """The last entry of the newest snapshot, ignoring timed ones, which only shorten a replay; else 0."""
-        index = next((each.meta.last_index for each in self._store.kept() if not each.meta.extra), 0)
-        return self._timed.start - 1 if index in self._timed else index
+    def is_taking(self) -> bool:
+        """Whether a snapshot of any kind is being taken."""
+        return self.taker.attempt is not None
 
     @property
     def is_due(self) -> bool:
         """Whether the log after the newest snapshot is large enough for the next one."""
         return self.limit.bytes >= self.taker.due_bytes()
-
-    @property
-    def has_news(self) -> bool:
-        """Whether there is a new snapshot, so that the log can be compacted."""
-        kept = self._store.kept()
-        return bool(kept) and self._compacted[:1] != (kept[0].meta.last_index,)
 
     def update(self, raft: Raft, wanted: tuple[str, ...]) -> None:
         """
@@ -219,29 +196,25 @@ class SnapshotKeeper:
         # A quarantined leader sends no snapshot. Its wrong state could become the majority's.
         self._sender.update(leader, wanted if self._server.may_share_state else ())
         kept = self._store.kept()
-        newest, newest_index = (kept[0], kept[0].meta.last_index) if kept else (None, 0)
-        is_busy = self._waiters or self._sender.is_sending
-        extra = newest.meta.extra if newest else None
-        regular_index = self.regular_index if self._timed or extra else newest_index
-        # The entries in an extra snapshot still count towards the next regular one, but may have left the memory.
-        counted_index = newest_index if extra else regular_index
-        counted_bytes = extra.log_bytes if extra else 0
-        if extra:
-            self._previous_index = extra.previous_index
-        self.look_at_bytes = 0 if is_busy else self._due_at(raft.log, newest_index, counted_index) - counted_bytes
-        self._log_bytes = counted_bytes + self._applied.measure(raft.log, counted_index, raft.applied_index)
-        # Until a timed snapshot is restored, the log may be needed in its place.
-        if newest is not None and (raft.is_restored or not self._timed):
-            # Compact again only if one of these values has changed. `is_applied` is among them, since a received
-            # snapshot may be ahead of the machine.
-            is_applied = raft.applied_index >= newest_index
-            key = (newest_index, regular_index, is_applied, leader, leader and leader.snapshots.held_index)
-            if key != self._compacted:
-                self._compacted = key
-                self._compact(raft, regular_index)
-        self._take_if_due(raft, newest_index)
+        newest_index = kept[0].meta.last_index if kept else 0
+        log_bytes = self._measure(raft, newest_index)
+        # Until an unmarked timed snapshot is restored, the log may be needed in its place.
+        if kept and (raft.is_restored or not self.timed.unmarked):
+            self.compaction.update(raft, kept[0].meta, self.timed.regular_index)
+        # The newest snapshot was deleted or damaged, and there is a gap between the older one and the log.
+        is_missing = newest_index < raft.log.base_index
+        if raft.is_restored and (self.taker.is_due(log_bytes) or is_missing):
+            self.begin(policy.LOG_SIZE)
+        self.limit.update(raft, newest_index, self.taker.limit_bytes())
         if self._waiters:
             self._end_waiters(lambda waiter: waiter.index <= raft.applied_index, None)
+
+    def _measure(self, raft: Raft, newest_index: int) -> int:
+        """Return the size of the applied log after the newest regular snapshot, and set `look_at_bytes`."""
+        counted_index, counted_bytes = self.timed.counted()
+        is_busy = self._waiters or self._sender.is_sending
+        self.look_at_bytes = 0 if is_busy else self._due_at(raft.log, newest_index, counted_index) - counted_bytes
+        return counted_bytes + self._applied.measure(raft.log, counted_index, raft.applied_index)
 
     def _due_at(self, log: Log, newest_index: int, counted_index: int) -> int:
         """Return how far `Log.added_bytes` can grow before a snapshot may be due, or the log may reach its limit."""
@@ -253,36 +226,6 @@ class SnapshotKeeper:
             self._due_at_bytes = self._bytes_before + self.taker.due_bytes()
         return self._due_at_bytes
 
-    def _compact(self, raft: Raft, index: int) -> None:
-        before = raft.log.base_index
-        if raft.compact(index):
-            self._log_store.compact(raft.log.first_index).addErrback(self._server.on_failure)
-        elif self._previous_index is not None:
-            self._release_files(raft, index)
-            if self._server.settings.has_history:
-                raft.compact_early(self._previous_index, self._server.settings.insists_on_kept_entries)
-        dropped = raft.log.base_index - before
-        if dropped == raft.settings.max_dropped_entries or (dropped and self._previous_index):
-            # There may be more to drop.
-            self._compacted = ()
-            self._wake()
-
-    def _release_files(self, raft: Raft, regular_index: int) -> None:
-        """
-        Delete the log files that a regular snapshot covers, if compaction dropped their entries only from memory.
-
-        This keeps about as many entries on disk as a usual compaction would.
-        """
-        log = raft.log
-        if (regular_index, raft.unkept_index) == self._released_for:
-            return
-        self._released_for = regular_index, raft.unkept_index
-        # The sizes of those entries are forgotten, so the later ones stand in for them.
-        later_bytes = max(1, log.bytes_between(log.first_index, log.last_index + 1))
-        fitting = raft.settings.max_kept_bytes * (log.last_index - log.base_index) // later_bytes
-        last_index = max(regular_index - min(raft.settings.log_keep_entries, fitting), raft.unkept_index)
-        self._log_store.compact(min(last_index, regular_index, log.base_index) + 1).addErrback(self._server.on_failure)
-
     def stop(self) -> Deferred[None]:
         """Stop taking, sending and receiving. Fires with None when that is done. Never fails."""
         self._sender.stop()
@@ -292,9 +235,31 @@ class SnapshotKeeper:
 
     # -- this server's own snapshots
 
-    def take(self, anew: bool = False) -> Deferred[Snapshot]:
+    def _own_conditions(self) -> dict[Obstacle, Callable[[Raft], object]]:
+        server = self._server
+        return self.taker.conditions() | {
+            policy.BUSY: lambda raft: self.is_taking or self.newest_index >= raft.applied_index,
+            policy.HAS_CHILDREN: lambda _: has_children(),
+            policy.STARTING_OR_STOPPING: lambda _: server.is_replaying or server.phase is not Phase.RUNNING,
+            policy.OWES_REGULAR: lambda raft: self.timed.regular_index < raft.unkept_index,
+        }
+
+    def first_of(self, obstacles: Iterable[Obstacle], raft: Raft) -> Obstacle | None:
+        """Return the first of these obstacles that applies now, or None."""
+        return next((each for each in obstacles if self.conditions[each](raft)), None)
+
+    def begin(self, cause: Cause) -> None:
+        """Begin a snapshot, unless an obstacle applies. The cause's row says what a failure does."""
+        raft = self._server.live
+        # `take` would refuse, too, but a failure in each flush is expensive.
+        if raft is not None and not self.first_of(cause.obstacles_to_begin, raft):
+            self.take(cause).addErrback(lambda _: None)
+
+    def take(self, cause: Cause = policy.REQUEST, anew: bool = False, tap: Tap | None = None) -> Deferred[Snapshot]:
         """
-        Take a snapshot of the state as it is now. Fires when the snapshot is durable. See `SnapshotTaker.take`.
+        Take a snapshot of the state as it is now. Fires when the snapshot is durable.
+
+        For a regular snapshot and `anew`, see `SnapshotTaker.take`. A `tap` observes a timed one.
 
         Fails with `SnapshotRefused`, or with the error that ended the attempt. The server goes on in both cases.
         """
@@ -304,53 +269,34 @@ class SnapshotKeeper:
         if not raft.is_restored:
             # The machine is still empty. It doesn't have the state of `applied_index`.
             return fail(SnapshotRefused("this server has not restored its own state yet"))
-        return maybeDeferred(self.taker.take, anew).addCallback(self._taken)
+        if obstacle := self.first_of(cause.obstacles_to_begin, raft):
+            return fail(SnapshotRefused(obstacle.why))
+        if cause.kind is Kind.REGULAR:
+            return maybeDeferred(self.taker.take, cause, anew).addCallback(self._taken)
+        attempt = Attempt(cause, tap, marker=self.timed.begin(raft, cause, self.newest_index))
+        return self.taker.begin(attempt).addCallback(self.timed.taken, cause)
 
     def _taken(self, snapshot: Snapshot) -> Snapshot:
-        # The snapshot may be a timed one, if nothing was applied since. It counts as regular from now on.
-        self._timed = range(0)
-        self._replaced_index = 0
+        # The snapshot may be a timed one, if nothing was applied since.
+        self.timed.promote_unmarked()
         self._wake()
         return snapshot
 
-    def take_timed(self, raft: Raft, tap: Tap) -> Deferred[bytes | None]:
-        """Take a snapshot now, to shorten a replay and to compare replicas. See `SnapshotTaker.take_timed`."""
+    def settle(self, raft: Raft, attempt: Attempt) -> None:
+        """Keep or abort the snapshot that awaits a check, if that can be decided. Call this in each tick meanwhile."""
+        if self.first_of(attempt.cause.obstacles, raft):
+            attempt.abort()
+        elif self._server.extension.request_verification(raft, attempt.unchecked_index) and not is_sending(raft):
+            attempt.release()
 
-        def taken(summary: bytes | None) -> bytes | None:
-            if self.newest_index >= index:
-                self._replaced_index = index
-            return summary
-
-        index = raft.applied_index
-        self._timed = range(self.regular_index + 1, index + 1)
-        return self.taker.take_timed(tap).addCallback(taken)
-
-    def take_extra(self, raft: Raft, vouched: Deferred[None]) -> Deferred[Snapshot]:
-        """Take a snapshot for `max_replay_time`, which is kept once `vouched` fires. See `SnapshotTaker.take_extra`."""
-        kept = self._store.kept()
-        log_bytes = raft.log.bytes_between(max(self.newest_index, raft.log.base_index) + 1, raft.applied_index + 1)
-        if kept and kept[0].meta.extra:
-            log_bytes += kept[0].meta.extra.log_bytes
-        return self.taker.take_extra(Extra(self.newest_index, log_bytes), vouched)
-
-    async def promote_extra(self) -> None:
-        """If the newest snapshot is one for `max_replay_time`, make it a regular one, so that no other replaces it."""
-        # A program's own store may lack this method.
-        if promote := getattr(self._store, "promote_extra", None):
-            await promote()
-
-    def found_timed(self) -> None:
-        """
-        At the start, record that the newest snapshot is a timed one, which was taken to shorten a replay.
-
-        No later snapshot replaces it, since this process may compute another state from the same entries.
-        """
-        older = [each.meta.last_index for each in self._store.kept()[1:]]
-        self._timed = range(max(older, default=0) + 1, self.newest_index + 1)
+    def abort_timed(self) -> None:
+        """Abort the current snapshot if it is a timed one. A waiting `take` then begins its own."""
+        if self.taker.attempt and self.taker.attempt.cause.kind is Kind.TIMED:
+            self.taker.attempt.abort()
 
     def _describe(self) -> SnapshotMeta:
         self.require_savable()
-        meta = dataclasses.replace(self.describe(), replaced_index=self._replaced_index)
+        meta = dataclasses.replace(self.describe(), replaced_index=self.timed.replaced_index)
         self._server.extension.before_taking(meta)
         return meta
 
@@ -361,7 +307,8 @@ class SnapshotKeeper:
         :raises SnapshotRefused: this server's state must not get into a snapshot.
         """
         assert self._server.raft is not None
-        self._server.extension.check_snapshot(self._server.raft)
+        if obstacle := self.first_of(self._server.extension.unsavable, self._server.raft):
+            raise SnapshotRefused(obstacle.why)
 
     def describe(self, index: int = 0) -> SnapshotMeta:
         """Return the metadata for a snapshot of the present state, or for one that ends at an earlier `index`."""
@@ -372,36 +319,12 @@ class SnapshotKeeper:
         level = Level(max(self._server.found_level, self._state.extras.txraft_level))
         return dataclasses.replace(raft.snapshot_meta(index), machine=self._server.identity.machine, level=level)
 
-    def _take_if_due(self, raft: Raft, newest_index: int) -> None:
-        """Take a snapshot if one is due. Call this even if nothing was applied, so that a failed attempt is retried."""
-        # The newest snapshot was deleted or damaged, and there is a gap between the older one and the log.
-        is_missing = newest_index < raft.log.base_index
-        if raft.is_restored and self.taker.is_due(self._log_bytes, is_missing):
-            self._take_in_time()
-        self.limit.update(raft, newest_index, self.taker.limit_bytes())
-
-    def _take_in_time(self) -> None:
-        # The log and the status say why an attempt failed.
-        self.take().addErrback(lambda _: None)
-
-    def take_unless_kept(self, index: int) -> None:
-        """Begin a snapshot, unless a regular one includes this entry. After a failure, the usual pause applies."""
-        if self.regular_index < index and self.taker.is_due(self._log_bytes, is_missing=True):
-            self._take_in_time()
-
-    def keep_nothing_before(self, index: int) -> None:
-        """Drop the entries up to `index` as soon as a snapshot includes them, whatever `log_keep_entries` says."""
-        assert self._server.raft is not None
-        self._server.raft.request_purge(index)
-        self._compacted = ()
-        self._wake()
-
     def restore_files(self) -> Deferred[None]:
         """Write files again that somebody has deleted. If entries are lost with them, take a snapshot. Never fails."""
 
         def take_if(is_needed: bool) -> None:
             if is_needed:
-                self._take_in_time()
+                self.begin(policy.LOST_FILE)
 
         if self._server.live is None:
             return succeed(None)
@@ -477,7 +400,7 @@ class SnapshotKeeper:
                 )
             server.extension.ask_for_snapshot(server.live, at_least)
             await deferLater(self._clock, server.settings.tick_s)
-        return await self.take(anew)
+        return await self.take(policy.REQUEST, anew)
 
     @inlineCallbacks
     def hold(self, at_least: int) -> Generator[Deferred[Any], Any, HeldSnapshot]:
@@ -566,87 +489,6 @@ class SnapshotKeeper:
         )
 
 
-class LogGrowth:
-    """The size of the log between the newest snapshot and an index that only grows. Each entry is measured once."""
-
-    def __init__(self) -> None:
-        self.bytes = 0
-        self._first_index = 0
-        self._last_index = 0
-
-    def measure(self, log: Log, newest_index: int, last_index: int) -> int:
-        """
-        Return the bytes of the entries after `newest_index`, up to `last_index`.
-
-        Entries that are no longer in memory aren't counted.
-        """
-        if newest_index != self._first_index:  # It may also be a lower one, if the newest snapshot was damaged.
-            self._first_index = self._last_index = newest_index
-            self.bytes = 0
-        first_index = max(self._last_index, log.base_index) + 1
-        if first_index <= last_index:
-            self.bytes += log.bytes_between(first_index, last_index + 1)
-            self._last_index = last_index
-        return self.bytes
-
-
-class LogLimit:
-    """
-    Keeps the log from growing without end while a snapshot takes long, or can't be taken.
-
-    At the limit, a leader refuses commands, and transfers the leadership if that lasts. A follower can't refuse
-    entries. At twice the limit it keeps new ones in memory, unwritten and unacknowledged. Then the leader's window for
-    this follower closes, as it does for a follower with a slow disk. If such a follower is elected, it does write them.
-
-    Only entries that are committed and on this disk count, because the next snapshot can hold those in any case. Others
-    have bounds of their own: `max_uncommitted_bytes` at a leader, and the leader's window at a follower.
-
-    :ivar is_reached: whether a leader refuses commands.
-    :ivar is_held: whether a follower keeps entries in memory.
-    :ivar bytes: the size of the log that counts.
-    """
-
-    _log = Logger()
-
-    def __init__(self) -> None:
-        self.is_reached = False
-        self.is_held = False
-        self.bytes = 0
-        self.limit_bytes = 0
-        self._lasting = LogGrowth()
-
-    def update(self, raft: Raft, newest_index: int, limit_bytes: int) -> None:
-        """
-        Measure the log after the newest snapshot, and decide whether this server must stop its growth.
-
-        :param newest_index: of the newest snapshot's last entry.
-        """
-        self.limit_bytes = limit_bytes
-        lasting_index = min(raft.commit_index, raft.log.durable_index)
-        self.bytes = self._lasting.measure(raft.log, newest_index, lasting_index)
-        if self.bytes < limit_bytes and not self.is_reached:
-            return
-        if self.is_reached != (self.bytes >= limit_bytes):
-            self.is_reached = not self.is_reached
-            self._say(self.is_reached, limit_bytes, "refuses commands when it leads", "it takes commands")
-        followers_bytes = limit_bytes * _FOLLOWERS_SHARE
-        is_held = self.bytes >= followers_bytes
-        if self.is_held != is_held:
-            self.is_held = is_held
-            self._say(is_held, followers_bytes, "writes entries only when it leads", "it writes entries")
-
-    def _say(self, is_over: bool, limit_bytes: int, does: str, does_again: str) -> None:
-        if is_over:
-            self._log.warn(
-                "{bytes} bytes of log are not in a snapshot yet, and snapshot_log_limit allows {limit}: until there is "
-                "a newer snapshot, this server {does}",
-                bytes=self.bytes,
-                limit=limit_bytes,
-                does=does,
-            )
-        else:
-            self._log.info(
-                "the log has space again, and {does}: {bytes} bytes of log are not in a snapshot yet",
-                bytes=self.bytes,
-                does=does_again,
-            )
+def is_sending(raft: Raft) -> bool:
+    """Return whether this leader is sending a snapshot. A newer one would keep a broken transfer from resuming."""
+    return isinstance(raft.role, Leader) and bool(raft.role.snapshots.transfers)

@@ -121,7 +121,7 @@ class Purger:
         clock = self._server.clock
         raft = self._trusted_raft()
         give_up_at = clock.seconds() + FORGOTTEN_WITHIN_S
-        self._keeper.keep_nothing_before(max(index, raft.unkept_index))
+        self._keeper.compaction.keep_nothing_before(raft, max(index, raft.unkept_index))
         while self._trusted_raft().log.base_index < index:
             if clock.seconds() >= give_up_at:
                 raise SnapshotRefused(

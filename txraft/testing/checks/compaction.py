@@ -74,7 +74,7 @@ class Forgetting:
         """Entries in a snapshot may only be kept for followers that are receiving one, and up to a size limit."""
         node, clock, log = self._server.node, self._server.clock, raft.log
         # No entry need be dropped for a timed snapshot.
-        regular_index = node.snapshots.regular_index if node is not None else newest_index
+        regular_index = node.snapshots.timed.regular_index if node is not None else newest_index
         stop_index = regular_index - raft.settings.log_keep_entries + 1
         # Nor is any dropped while a start may still skip such a snapshot.
         may_skip = node is not None and not raft.is_restored and node.replicas.timed.is_found

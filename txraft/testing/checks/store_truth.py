@@ -143,7 +143,7 @@ class TrueStore(proxyForInterface(ILogStore, "_store")):  # type: ignore[misc]
             return
         index = self._base_index
         if node.settings.max_replay_time:
-            index = min(index, node.snapshots.regular_index - raft.settings.log_keep_entries)
+            index = min(index, node.snapshots.timed.regular_index - raft.settings.log_keep_entries)
         if index > self._released_index:
             broken("log entries were dropped, but their files were not released", raft.server_id, index)
 
