@@ -27,6 +27,7 @@ import pytest
 from txraft import Machine, command
 from txraft.typed.calls.methods import encode_call
 from txraft.typed.snapshots import digest as module
+from txraft.typed.snapshots import digest_format
 from txraft.typed.snapshots.digest import METHOD, digest_of
 from txraft.typed.state_machine import TypedStateMachine
 
@@ -197,7 +198,8 @@ def test_values_have_the_same_digest_exactly_if_they_are_equal():
 def test_a_digest_is_the_same_in_every_process_and_release(hash_seed):
     """If this digest has to change, change `METHOD`, too."""
     code = (
-        "from txraft.typed.snapshots.digest import *; import uuid; words = {*'abcdefgh'};"
+        "from txraft.typed.snapshots.digest import *; import uuid, datetime as dt; from decimal import Decimal;"
+        "words = {*'abcdefgh'};"
         "value = [words, dict.fromkeys(words, 1.5), uuid.UUID(int=1), dt.timedelta(1), Decimal('0.1'), b'', None];"
         "print(METHOD, digest_of(value, int).hex())"
     )
@@ -291,9 +293,10 @@ def test_a_large_value_shows_progress_until_its_end(make, monkeypatch):
 
         return call
 
-    monkeypatch.setattr(module, "_encode", counted(module._encode, lambda _, data: 1 + len(data) // 200))
-    monkeypatch.setattr(module, "_hash", counted(module._hash, lambda data, _: 1 + len(data) // 200))
-    monkeypatch.setattr(module, "sorted", counted(sorted, lambda _, items: len(items)), raising=False)
+    for each in (module, digest_format):
+        monkeypatch.setattr(each, "encode", counted(each.encode, lambda _, data: 1 + len(data) // 200))
+    monkeypatch.setattr(digest_format, "_hash", counted(digest_format._hash, lambda data, _: 1 + len(data) // 200))
+    monkeypatch.setattr(digest_format, "sorted", counted(sorted, lambda _, items: len(items)), raising=False)
     digest_of(make(10_000), lambda count: silences.append(0))
     assert max(silences) < 4000
 

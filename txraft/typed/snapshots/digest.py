@@ -8,7 +8,10 @@ their bytes can't be compared instead. The digest is stricter than `==` in a few
 `Decimal` from an equal float, and fields with `compare=False` count.
 
 **Trees.** The digest of a container is made of those of its items. It is remembered, so a shared container is visited
-once. Nothing here is recursive, and no step takes long without a call of `progress`.
+once. A value may have any depth, and no step takes long without a call of `progress`. `digest_format` has the bytes.
+
+**Columns.** `_Walk` visits one value after another. `_ColumnWalk` gets the same digests sooner: it takes many values of
+one type at once, such as one field of a thousand records, so that most loops run in C.
 
 **Cycles.** `==` never ends on a cycle. Two such values count as equal if `==` would never find a difference, however
 far it followed the references. To decide that, the containers that lead to a cycle are collected as a graph, and the
@@ -20,22 +23,19 @@ notes whether they hold anything.
 
 from __future__ import annotations
 
-import datetime as dt
 import functools
 import json
-import re
-import zoneinfo
-from collections import defaultdict, deque
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
-from decimal import Decimal
+from collections import Counter, OrderedDict, defaultdict, deque
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from enum import Enum
-from fractions import Fraction
-from hashlib import blake2b
-from itertools import chain, islice
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
+from itertools import chain, compress
+from operator import attrgetter, not_
+from typing import TYPE_CHECKING, Any, NamedTuple
 
-import msgspec
+import attrs
 
+from txraft.typed.snapshots import digest_format as form
+from txraft.typed.snapshots.digest_format import BATCH, DICT, LIST, SET, counted, encode, joined, unordered
 from txraft.typed.values.records import RECORD, family_of, is_record, names_of, record_of
 
 if TYPE_CHECKING:
@@ -45,21 +45,23 @@ if TYPE_CHECKING:
 METHOD = "typed 2"
 """Names the digest algorithm. Change it if any value's digest changes, or a rolling upgrade raises a false alarm."""
 
-Progress = Callable[[int], None]
-_T = TypeVar("_T")
+Progress = form.Progress
 
-_encode = msgspec.msgpack.Encoder().encode
-_PLAIN = frozenset({type(None), bool, int, str, bytes})
 _CONTAINERS = dict, set, frozenset, list, tuple, deque
-_SHORT_BYTES = 64
-_LONG_BYTES = 1000
-_BYTES_PER_VALUE = 200
-"""For progress reports: hashing this many bytes takes as long as visiting one value."""
-_BATCH = 1024
 _FEW_ITEMS = 16
 """A container with up to this many plain items is visited again, since that is cheaper than remembering its digest."""
 
-_LIST, _SET, _DICT = b"l", b"s", b"d"
+_MANY_ITEMS = 128
+"""The items of a container are hashed by columns if there are at least this many. A dict's keys count, too."""
+_MIN_COLUMN = 32
+"""Fewer values are quicker to visit one by one."""
+_MAX_ITEMS = 8 * BATCH
+"""Containers that are hashed together have at most this many items in all. This limits the memory."""
+_MAX_DEPTH = 10
+"""Columns are recursive, so they leave deeper values to the walk."""
+_PAUSE_BATCHES = 8
+"""If columns fail at a batch, the next ones are probably alike. So this many are walked without an attempt."""
+
 _HOLE = b"\xc1"
 """Stands for an item that leads to a cycle. No value of msgpack begins with this byte."""
 
@@ -71,9 +73,7 @@ def digest_of(value: object, progress: Progress, fields: Fields | None = None) -
     :param fields: None if all fields of records count.
     :raises TypeError: a part of the value has an unknown type, or see `Fields.of`.
     """
-    walk = _Walk(progress, fields or Fields({}, {}))
-    found = walk.digest(value)
-    return found if isinstance(found, bytes) else _of_graph(walk.nodes, found, progress)
+    return _ColumnWalk(progress, fields or Fields({}, {})).digest(value)
 
 
 # -- the fields that count
@@ -116,34 +116,39 @@ class Fields:
             )
         return tuple(own[key] for key in max(sorted(fitting), key=len, default=sorted(own)))
 
-    def reader(self, kind: type) -> Callable[[Any], tuple[Iterable[Any], int]]:
+    def watcher(self, kind: type, names: Sequence[str]) -> Callable[[Sequence[object]], None] | None:
         """
-        Return a function that takes a record, and returns the field values to hash and how many there are.
+        Return a function that takes records, and sets `are_filled` if an omitted field may differ from its default.
 
-        `Fields.of` selects the fields. The function sets `are_filled` if an omitted field may differ from its default.
+        Return None if `names`, which is the result of `Fields.of`, omits no field.
         """
-        names = self.of(kind)
         added = [name for name in names_of(kind).values() if name not in names]
 
-        def read(record: object) -> tuple[Iterable[Any], int]:
-            if added and not self.are_filled:
-                self.are_filled = not all(_has_default(record, name) for name in added)
-            return [getattr(record, name, None) for name in names], len(names)
+        def watch(records: Sequence[object]) -> None:
+            if not self.are_filled:
+                self.are_filled = not all(_have_default(kind, records, name) for name in added)
 
-        return read
+        return watch if added else None
 
 
-def _has_default(record: Any, name: str) -> bool:
+def _have_default(kind: Any, records: Sequence[object], name: str) -> bool:
     """Return whether a newly added field surely still has its default, as after restoring a snapshot without it."""
-    kind: Any = type(record)
     if family_of(kind) != RECORD or (about := record_of(kind)).has_post_init:
         return False
-    if not about.has_default(name) or name in about.derived or not hasattr(record, name):
+    if not about.has_default(name) or name in about.derived:
         return False
-    value, default = getattr(record, name), about.default(name)
+    for record in records:
+        if not hasattr(record, name) or not _is_default(getattr(record, name), about.default(name)):
+            return False
+    return True
+
+
+def _is_default(value: object, default: object) -> bool:
+    if value is default:
+        return True
     # `==` may overlook a field of a record.
     is_simple = not (is_record(type(default)) or (isinstance(default, _CONTAINERS) and default))
-    return value is default or (is_simple and type(value) is type(default) and value == default)
+    return is_simple and type(value) is type(default) and value == default
 
 
 def outline_of(kind: type) -> str:
@@ -184,207 +189,325 @@ class _Walk:
     """
     Computes the digest of one value by visiting everything in it, without recursion.
 
-    :ivar nodes: the containers that lead to a cycle, by their numbers.
+    :ivar _nodes: the containers that lead to a cycle, by their numbers.
+    :ivar _known: digests by `id`. A container that is still being visited, or is a node, has its `id` here instead.
+    :ivar _kept: keeps those containers alive. A property may return a new object, whose `id` must not be reused.
     """
 
     def __init__(self, progress: Progress, fields: Fields) -> None:
-        self.nodes: dict[int, _Node] = {}
+        self._nodes: dict[int, _Node] = {}
+        self._known: dict[int, bytes | int] = {}
+        self._kept: list[object] = []
         self._progress = progress
-        self._shape_of = functools.cache(functools.partial(_shape_of, fields))
+        self._shape_of: Callable[[type], _Shape | None] = functools.cache(functools.partial(_shape_of, fields))
 
-    def digest(self, value: object) -> bytes | int:
-        """Return the value's digest. If the value contains a reference cycle, return its key in `nodes` instead."""
+    def digest(self, value: object) -> bytes:
+        """Return the value's digest."""
+        [found] = self._visit([value])
+        # The graph needs the memory.
+        self._known.clear()
+        self._kept.clear()
+        return found if isinstance(found, bytes) else _of_graph(self._nodes, found, self._progress)
+
+    def _visit(self, values: Iterable[object]) -> list[Any]:
+        """Return each value's digest. For a value that leads to a cycle, return its node's number instead."""
         progress, shape_of = self._progress, self._shape_of
-        # Digests by `id`. A container that is still being visited has its `id` here instead.
-        known: dict[int, bytes | int] = {}
-        kept = []  # Keeps containers alive. A property may return a new object, whose `id` must not be reused.
+        known = self._known
+        of_plain: Callable[[Any], bytes] = encode  # Saves a call for each value, until msgpack refuses one.
         outer = []
         # The container that is being visited, its remaining items, and the digests of the items so far.
-        container, tag, is_flat, has_holes = None, _LIST, True, False
-        items: Iterator[Any] = iter([value])
+        container, tag, is_flat, has_holes = None, LIST, True, False
+        items: Iterator[Any] = iter(values)
         found: list[Any] = []
         while True:
             for item in items:
-                kind: Any = type(item)
-                if kind in _PLAIN or (shape := shape_of(kind)) is None:
-                    data = _of_plain(item) if kind in _PLAIN else _of_scalar(item)
-                    if len(data) > _LONG_BYTES:
-                        progress(len(data) // _BYTES_PER_VALUE)
-                        data, is_flat = _joined(b"t", [data]), False
-                    found.append(data)
-                    continue
-                if (result := known.get(id(item))) is not None:
+                if (kind := type(item)) in form.PLAIN:
+                    try:
+                        data = of_plain(item)
+                    except (OverflowError, UnicodeError):
+                        of_plain = form.of_plain
+                        data = of_plain(item)
+                elif (shape := shape_of(kind)) is None:
+                    data = form.ENCODERS.get(kind, _of_other)(item)
+                elif (result := known.get(key := id(item))) is not None:
                     found.append(result)
                     is_flat, has_holes = False, has_holes or type(result) is int
                     continue
-                outer.append((container, tag, has_holes, items, found))
-                container, (tag, parts_of), is_flat, has_holes, found = item, shape, True, False, []
-                known[id(item)] = id(item)
-                parts, count = parts_of(item)
-                progress(count)
-                items = iter(parts if count <= _BATCH else _counted(parts, progress))
-                break
+                else:
+                    outer.append((container, tag, has_holes, items, found))
+                    container, tag, is_flat, has_holes, found = item, shape.tag, True, False, []
+                    known[key] = key
+                    parts, count = shape.items_of(item)
+                    progress(count)
+                    items = iter(parts if count < _MANY_ITEMS else self._to_visit(tag, parts, count, found))
+                    break
+                if len(data) > form.LONG_BYTES:
+                    data, is_flat = form.of_long(data, progress), False
+                found.append(data)
             else:
                 if not outer:
-                    return found[0]  # type: ignore[no-any-return]
+                    return found
+                result = key = id(container)
                 if has_holes:
-                    result = id(container)
-                    self.nodes[result] = self._node(tag, found)
+                    self._nodes[key] = self._node(tag, found)
                 else:
-                    result = known[id(container)] = _of_container(tag, found, progress)
+                    result = known[key] = form.of_container(tag, found, progress)
                 if is_flat and len(found) <= _FEW_ITEMS:
-                    del known[id(container)]
+                    del known[key]
                 else:
-                    kept.append(container)
+                    self._kept.append(container)
                 container, tag, had_holes, items, found = outer.pop()
                 found.append(result)
                 is_flat, has_holes = False, has_holes or had_holes
 
+    def _to_visit(self, tag: bytes, items: Iterable[Any], count: int, found: list[Any]) -> Iterable[Any]:
+        """Return the items of a large container. A subclass may leave some out, and append their digests to `found`."""
+        return items if count <= BATCH else counted(items, self._progress)
+
     def _node(self, tag: bytes, found: list[Any]) -> _Node:
         edges, items = [], []
-        for index, item in enumerate(_counted(found, self._progress)):
+        for index, item in enumerate(counted(found, self._progress)):
             items.append(_HOLE if type(item) is int else item)
-            if tag is not _DICT:
+            if tag is not DICT:
                 if type(item) is int:
-                    edges.append((_encode(None if tag is _SET else index), item))
+                    edges.append((encode(None if tag is SET else index), item))
             elif index % 2 and type(key := found[index - 1]) is int:
                 # An edge is named by its key's digest, but a key with a cycle has none. So the pair becomes a node of
                 # its own. Its number is negative, unlike any `id`.
-                number = -1 - len(self.nodes)
-                self.nodes[number] = self._node(_LIST, [key, item])
+                number = -1 - len(self._nodes)
+                self._nodes[number] = self._node(LIST, [key, item])
                 edges.append((_HOLE, number))
             elif index % 2 and type(item) is int:
                 edges.append((key, item))
-        return _Node(_of_container(tag, items, self._progress), edges)
+        return _Node(form.of_container(tag, items, self._progress), edges)
 
 
-_Shape = tuple[bytes, Callable[[Any], tuple[Iterable[Any], int]]]
-"""How to hash a type of container: its tag, and a function that returns a container's items and their number."""
+@attrs.define
+class _Shape:
+    """
+    How to hash a type of container.
+
+    :ivar items_of: returns a container's items and their number.
+    :ivar names: the fields that count; None unless the type is a record.
+    :ivar watch: see `Fields.watcher`.
+    """
+
+    tag: bytes
+    items_of: Callable[[Any], tuple[Iterable[Any], int]]
+    names: tuple[str, ...] | None = None
+    watch: Callable[[Sequence[object]], None] | None = None
+
+
+_OF_DICT = _Shape(DICT, lambda pairs: (chain.from_iterable(pairs.items()), 2 * len(pairs)))
+_OF_LIST = _Shape(LIST, lambda items: (items, len(items)))
+_OF_SET = _Shape(SET, _OF_LIST.items_of)
 
 
 def _shape_of(fields: Fields, kind: type) -> _Shape | None:
     """Return how to visit the items or fields of a value of this type, or None if it has none."""
-    if issubclass(kind, Enum):
+    if kind in form.ENCODERS or issubclass(kind, Enum):
         return None
-    if is_record(kind):
-        return b"r" + _encode(kind.__name__), fields.reader(kind)
+    if kind not in _CONTAINERS and is_record(kind):
+        return _shape_of_record(fields, kind)
     if issubclass(kind, dict):
-        return _DICT, lambda pairs: (chain.from_iterable(pairs.items()), 2 * len(pairs))
-    if issubclass(kind, set | frozenset | list | tuple | deque):
-        return _SET if issubclass(kind, set | frozenset) else _LIST, lambda items: (items, len(items))
+        return _OF_DICT
+    if issubclass(kind, _CONTAINERS):
+        return _OF_SET if issubclass(kind, set | frozenset) else _OF_LIST
     return None
 
 
-def _of_container(tag: bytes, items: list[bytes], progress: Progress) -> bytes:
-    """Return the digest of a container from those of its items. In a dict, keys and values alternate."""
-    if tag is _DICT:
-        return _unordered(tag, map(bytes.__add__, each := iter(items), each), len(items) // 2, progress)
-    if tag is _SET:
-        return _unordered(tag, items, len(items), progress)
-    if len(items) <= _BATCH:
-        return _joined(tag, items)
-    return _joined(tag + b"+", [_joined(tag, batch) for batch in _batches(items, progress)])
+def _shape_of_record(fields: Fields, kind: type) -> _Shape:
+    names = fields.of(kind)
+    watch = fields.watcher(kind, names)
+    count = len(names)
+    get_all = attrgetter(*names) if count > 1 else None
+
+    def read(record: object) -> tuple[Iterable[Any], int]:
+        nonlocal get_all
+        if watch:
+            watch([record])
+        if get_all:
+            try:
+                return get_all(record), count
+            except AttributeError:
+                get_all = None  # A field is unset, probably in more records, and exceptions are slow.
+        return [getattr(record, name, None) for name in names], count
+
+    return _Shape(form.tag_of_record(kind), read, names, watch)
 
 
-def _unordered(tag: bytes, items: Iterable[bytes], count: int, progress: Progress) -> bytes:
-    """Combine the digests of items into one digest that doesn't depend on their order."""
-    if count <= _BATCH:
-        return _joined(tag, sorted(items))
-    # A sum of hashes doesn't depend on the order either. Unlike a long sort, it can report progress.
-    total = sum(map(int.from_bytes, map(blake2b.digest, map(blake2b, _counted(items, progress)))))
-    return _joined(tag + b"+", [b"%x" % total])
-
-
-def _joined(tag: bytes, items: Iterable[bytes]) -> bytes:
-    """
-    Combine the digests of items, in order, into one digest.
-
-    Each digest is one msgpack value, so the boundaries between neighbours are unambiguous.
-    """
-    data = b"".join(items)
-    if len(data) > _SHORT_BYTES:
-        return _encode((tag, True, _hash(data)))
-    return _encode((tag, data))
-
-
-def _hash(data: bytes) -> bytes:
-    return blake2b(data, digest_size=16).digest()
-
-
-def _batches(items: Iterable[_T], progress: Progress) -> Iterator[list[_T]]:
-    remaining = iter(items)
-    while batch := [*islice(remaining, _BATCH)]:
-        progress(len(batch))
-        yield batch
-
-
-def _counted(items: Iterable[_T], progress: Progress) -> Iterable[_T]:
-    """Return the same items, and show progress while they are used."""
-    if type(items) is list and len(items) <= _BATCH:
-        progress(len(items))
-        return items
-    return chain.from_iterable(_batches(items, progress))
-
-
-# -- values without parts
-
-
-def _of_plain(value: Any) -> bytes:
-    try:
-        return _encode(value)
-    except OverflowError:
-        return _encode(("integer", hex(value)))
-    except UnicodeError:
-        return _encode(("text", value.encode(errors="surrogatepass")))
-
-
-def _of_scalar(value: Any) -> bytes:
-    if isinstance(value, float):
-        return _of_plain(int(value)) if value.is_integer() else _encode(float(value) if value == value else ("NaN",))
-    if isinstance(value, Enum):
+def _of_other(value: Any) -> bytes:
+    """Return the digest of a value without parts. An enum's member counts as its value, which may have parts."""
+    if isinstance(value, Enum) and not isinstance(value, float):
         inner = value.value
-        return _of_plain(inner) if type(inner) in _PLAIN else digest_of(inner, lambda count: None)
-    if isinstance(value, Decimal | Fraction):
-        return _of_ratio(value)
-    if isinstance(value, bytes | bytearray | memoryview):
-        return _encode(bytes(value))
-    if isinstance(value, int | str):
-        return _of_plain(int.__int__(value) if isinstance(value, int) else str.__str__(value))
-    if isinstance(value, dt.datetime | dt.time | dt.date | dt.timedelta):
-        return _of_time(value)
-    if value is msgspec.UNSET:
-        return _encode(("unset",))
-    if isinstance(value, complex):
-        return _joined(b"c", map(_of_scalar, (value.real, value.imag))) if value.imag else _of_scalar(value.real)
-    if isinstance(value, re.Pattern):
-        return _joined(b"p", map(_of_plain, (value.pattern, value.flags)))
-    # Such as a UUID. This raises a TypeError that names an unknown type.
-    return _encode(value)
+        return form.of_plain(inner) if type(inner) in form.PLAIN else digest_of(inner, lambda count: None)
+    return form.of_scalar(value)
 
 
-def _of_time(value: dt.date | dt.time | dt.timedelta) -> bytes:
-    if isinstance(value, dt.timedelta):
-        return _encode(("duration", value.days, value.seconds, value.microseconds))
-    if isinstance(value, dt.datetime | dt.time) and isinstance(zone := value.tzinfo, zoneinfo.ZoneInfo):  # noqa: SIM102
-        if zone.key not in (None, "UTC"):
-            # The offset isn't state: it comes from this host's time zone files, and another host may have newer ones.
-            return _encode(("local", value.replace(tzinfo=None).isoformat(), value.fold, zone.key))
-    if isinstance(value, dt.datetime) and value.utcoffset() is not None:
-        since = value - dt.datetime(1970, 1, 1, tzinfo=dt.UTC)
-        return _encode(("instant", since.days, since.seconds, since.microseconds))
-    return _encode(value.isoformat())
+# -- columns
 
 
-def _of_ratio(value: Decimal | Fraction) -> bytes:
+class _Entangled(Exception):
+    """Values can't be hashed together, because one leads to a cycle, or because some contain others."""
+
+
+class _ColumnWalk(_Walk):
     """
-    Return the digest of a `Decimal` or a `Fraction`.
+    A walk that hashes the items of a large container in batches.
 
-    A whole number gets the digest of the equal `int`, because a restore may turn a command's 0 into `Decimal(0)`.
+    A *column* is a list of values that are hashed together. It is split by type. Records then give a column for each
+    field, and small containers of equal length one for each position. Others pool their items, or keys and values.
+    Short, deep and unusual columns are walked. So is the whole batch if it is `_Entangled`, or raises an error.
+
+    :ivar _open: the type and the ids of each column of containers that is being hashed. They can't be marked in
+        `_known`, since a reference from one to another is no cycle.
+    :ivar _pause: how many batches to walk before the next attempt.
     """
-    if isinstance(value, Decimal) and (not value.is_finite() or abs(value.adjusted()) > 1000):
-        return _encode(("decimal", str(value).upper()))
-    numerator, denominator = value.as_integer_ratio()
-    return _of_plain(numerator) if denominator == 1 else _encode(("ratio", hex(numerator), hex(denominator)))
+
+    _open: tuple[tuple[type, Collection[int]], ...] = ()
+    _depth = 0
+    _pause = 0
+    _errors = 0
+
+    def _to_visit(self, tag: bytes, items: Iterable[Any], count: int, found: list[Any]) -> Iterable[Any]:
+        if count <= BATCH:
+            return self._attempt(tag, found, [*items])
+        attempt = functools.partial(self._attempt, tag, found)
+        return chain.from_iterable(map(attempt, form.batches(items, self._progress)))
+
+    def _attempt(self, tag: bytes, found: list[Any], batch: list[Any]) -> list[Any]:
+        """Try to append the digests of a batch to `found`. Return the items that are left to visit: none or all."""
+        if self._pause or self._depth >= _MAX_DEPTH:
+            self._pause = max(self._pause - 1, 0)
+            return batch
+        sizes = (self._known, len(self._known)), (self._nodes, len(self._nodes))
+        digests = [b""] * len(batch)
+        try:
+            if tag is DICT:
+                digests[::2], digests[1::2] = self._columns([batch[::2], batch[1::2]])
+            else:
+                digests = self._column(batch)
+        except _Entangled:
+            self._pause = _PAUSE_BATCHES
+            return batch
+        except Exception:
+            if self._depth:
+                raise
+            # Of several errors, the walk's first one counts. It must not skip the containers that were left halfway.
+            for memo, size in sizes:
+                while len(memo) > size:
+                    memo.popitem()
+            # Each large container on the way to the error would fail again.
+            self._errors += 1
+            self._pause = _PAUSE_BATCHES**self._errors
+            return batch
+        found += digests
+        return []
+
+    def _columns(self, columns: list[list[Any]]) -> list[list[bytes]]:
+        """Return the digests of several columns. Those that may be `_Entangled` go first, so that little is wasted."""
+        early = [self._column(each) if each and type(each[-1]) not in form.ENCODERS else None for each in columns]
+        return [digests or self._column(each) for digests, each in zip(early, columns, strict=True)]
+
+    def _column(self, values: list[Any]) -> list[bytes]:
+        """Return the digest of each value."""
+        kinds = {*map(type, values)}
+        if len(kinds) > 1 and kinds <= form.ENCODERS.keys():
+            return self._visit(values)
+        self._depth += 1
+        try:
+            if len(values) < _MIN_COLUMN * len(kinds) or self._depth > _MAX_DEPTH:
+                return _acyclic(self._visit(values))
+            if len(kinds) == 1:
+                return self._of_kind(kinds.pop(), values)
+            groups = defaultdict(list)
+            for value in values:
+                groups[type(value)].append(value)
+            digests = {kind: iter(self._of_kind(kind, group)) for kind, group in groups.items()}
+            return [*map(next, map(digests.__getitem__, map(type, values)))]
+        finally:
+            self._depth -= 1
+
+    def _of_kind(self, kind: Any, values: list[Any]) -> list[bytes]:
+        """Return the digests of values of one type. A container or an enum's member that repeats is hashed once."""
+        shape = self._shape_of(kind)
+        if shape is None and not issubclass(kind, Enum):
+            return form.of_scalars(kind, values, self._progress)
+        ids = [*map(id, values)]
+        known: list[Any] = [*map(self._known.get, ids)]
+        pairs = zip(ids, values, strict=True)
+        new = dict(compress(pairs, map(not_, _acyclic(known))) if any(known) else pairs)
+        if shape is None or len(new) < _MIN_COLUMN or (shape.names is None and not _is_standard(kind)):
+            digests = _acyclic(self._visit(new.values()))
+        else:
+            digests = self._of_containers(kind, shape, new)
+        if len(new) == len(values):
+            return digests
+        get: Callable[[int, bytes], bytes] = dict(zip(new, digests, strict=True)).get
+        return [*map(get, ids, known)]
+
+    def _of_containers(self, kind: Any, shape: _Shape, by_id: dict[int, Any]) -> list[bytes]:
+        """Return the digests of distinct containers of one type, which aren't known yet."""
+        outer = self._open
+        if any(other is kind and not by_id.keys().isdisjoint(ids) for other, ids in outer):
+            raise _Entangled
+        values = [*by_id.values()]
+        lengths = [*map(len, values)] if shape.names is None else [len(shape.names)] * len(values)
+        is_table = lengths.count(lengths[0]) == len(lengths)
+        longest = lengths[0] if is_table else max(lengths)
+        width = 2 if shape.tag is DICT else 1
+        count = width * sum(lengths)
+        if count > _MAX_ITEMS or longest > BATCH:
+            half = len(values) // 2
+            return self._of_kind(kind, values[:half]) + self._of_kind(kind, values[half:])
+        self._open = (*outer, (kind, by_id.keys()))
+        try:
+            columns = self._columns(
+                _columns_of(kind, shape, values, longest if is_table and longest <= _FEW_ITEMS else 1)
+            )
+        finally:
+            self._open = outer
+        # Only now, or the walk might count these items again. A server that can't fork limits the total.
+        self._progress(count)
+        contents = form.contents_of(shape.tag, columns, lengths)
+        digests = form.of_contents(shape.tag, contents)
+        # Like the walk, remember all but the small, flat containers.
+        few = _FEW_ITEMS // width
+        if longest > few or form.find_nested(b"".join(contents)):
+            costly = [length > few or form.find_nested(data) for length, data in zip(lengths, contents, strict=True)]
+            self._known.update(compress(zip(by_id, digests, strict=True), costly))
+            self._kept += compress(values, costly)
+        return digests
+
+
+def _columns_of(kind: Any, shape: _Shape, values: list[Any], step: int) -> list[list[Any]]:
+    """
+    Return the items of containers of one type, as columns. See `contents_of`.
+
+    :param step: 1, or the length that all containers have. Items at the same position usually have the same type.
+    """
+    if shape.watch:
+        shape.watch(values)
+    if shape.names is not None:
+        return [[getattr(record, name, None) for record in values] for name in shape.names]
+    sides = [[*chain.from_iterable(values)]]
+    if shape.tag is DICT:
+        sides.append([*chain.from_iterable(map(kind.values, values))])
+    return [items[first::step] for items in sides for first in range(step)]
+
+
+def _is_standard(kind: Any) -> bool:
+    """Return whether a type of container surely yields as many items as its `len` says. A subclass may not."""
+    if issubclass(kind, tuple):
+        return kind.__iter__ is tuple.__iter__ and kind.__len__ is tuple.__len__
+    return kind in _CONTAINERS or kind in (defaultdict, OrderedDict, Counter)
+
+
+def _acyclic(found: list[Any]) -> list[bytes]:
+    """Return the same digests, or raise `_Entangled` if the number of a node is among them."""
+    if int in {*map(type, found)}:
+        raise _Entangled
+    return found
 
 
 # -- cycles
@@ -393,21 +516,21 @@ def _of_ratio(value: Decimal | Fraction) -> bytes:
 def _of_graph(nodes: Mapping[int, _Node], root: int, progress: Progress) -> bytes:
     """Return the digest of a value with reference cycles, from the graph of its containers."""
     names = _names(nodes, progress)
-    chosen = {name: number for number, name in _counted(names.items(), progress)}
+    chosen = {name: number for number, name in counted(names.items(), progress)}
     if len(chosen) < len(nodes):
         # The names depend on how many equal nodes there are. So keep one of each kind, and begin again.
         merged = {}
-        for number in _counted(chosen.values(), progress):
+        for number in counted(chosen.values(), progress):
             label, edges = nodes[number]
-            merged[number] = _Node(label, [(place, chosen[names[to]]) for place, to in _counted(edges, progress)])
+            merged[number] = _Node(label, [(place, chosen[names[to]]) for place, to in counted(edges, progress)])
         return _of_graph(merged, chosen[names[root]], progress)
 
     def whole(number: int) -> bytes:
         label, edges = nodes[number]
         progress(len(edges))
-        return names[number] + label + _unordered(_SET, (at + names[to] for at, to in edges), len(edges), progress)
+        return names[number] + label + unordered(SET, (at + names[to] for at, to in edges), len(edges), progress)
 
-    return _joined(b"g", [names[root], _unordered(_SET, map(whole, nodes), len(nodes), progress)])
+    return joined(b"g", [names[root], unordered(SET, map(whole, nodes), len(nodes), progress)])
 
 
 def _names(nodes: Mapping[int, _Node], progress: Progress) -> dict[int, bytes]:
@@ -419,28 +542,28 @@ def _names(nodes: Mapping[int, _Node], progress: Progress) -> dict[int, bytes]:
     Nodes with the same label begin as one group. When some nodes get a new name, the groups that refer to them may
     split. The largest piece keeps its name. So a node is renamed at most log n times, as in Hopcroft's algorithm.
     """
-    names = {number: node.label for number, node in _counted(nodes.items(), progress)}
+    names = {number: node.label for number, node in counted(nodes.items(), progress)}
     groups = _groups(names, progress)
     referrers = defaultdict(list)
-    for number in _counted(chain.from_iterable(groups.values()), progress):
-        for place, to in _counted(nodes[number].edges, progress):
+    for number in counted(chain.from_iterable(groups.values()), progress):
+        for place, to in counted(nodes[number].edges, progress):
             referrers[to].append((place, number))
     renamed: Collection[int] = [*referrers]
     step = 0
     while renamed:
         news = defaultdict(list)
-        for to in _counted(renamed, progress):
-            for place, number in _counted(referrers.get(to, ()), progress):
+        for to in counted(renamed, progress):
+            for place, number in counted(referrers.get(to, ()), progress):
                 news[number].append(place + names[to])
         pieces: dict[bytes, dict[bytes, list[int]]] = defaultdict(lambda: defaultdict(list))
-        for number, heard in _counted(news.items(), progress):
-            pieces[names[number]][_unordered(_SET, heard, len(heard), progress)].append(number)
+        for number, heard in counted(news.items(), progress):
+            pieces[names[number]][unordered(SET, heard, len(heard), progress)].append(number)
         step, renamed = step + 1, []
-        for name, by_news in _counted(pieces.items(), progress):
+        for name, by_news in counted(pieces.items(), progress):
             for heard_of, piece in _split(groups[name], by_news, progress):
-                new_name = _joined(b"n", [_encode(step), name, heard_of])
+                new_name = joined(b"n", [encode(step), name, heard_of])
                 groups[new_name] = piece
-                names.update((number, new_name) for number in _counted(piece, progress))
+                names.update((number, new_name) for number in counted(piece, progress))
                 renamed += piece
     return names
 
@@ -449,7 +572,7 @@ def _groups(names: Mapping[int, bytes], progress: Progress) -> dict[bytes, set[i
     """Group the graph's nodes that have the same hash in `names`. Usually few share one, since records have ids."""
     first: dict[bytes, int] = {}
     groups: dict[bytes, set[int]] = defaultdict(set)
-    for number, name in _counted(names.items(), progress):
+    for number, name in counted(names.items(), progress):
         if first.setdefault(name, number) != number:
             groups[name].update((first[name], number))
     return groups
@@ -462,11 +585,11 @@ def _split(group: set[int], pieces: dict[bytes, list[int]], progress: Progress) 
     :param pieces: the nodes with an edge to a node that `_names` has just given a new hash, grouped by a digest of
         those edges. The group's remaining nodes form one more piece.
     """
-    largest = max(_counted(pieces, progress), key=lambda news: (len(pieces[news]), news))
+    largest = max(counted(pieces, progress), key=lambda news: (len(pieces[news]), news))
     rest = len(group) - sum(map(len, pieces.values()))
     # The cost must not depend on the size of the rest, unless that is small.
     kept = {*pieces.pop(largest)} if len(pieces[largest]) > rest else None
-    for news, piece in _counted(pieces.items(), progress):
+    for news, piece in counted(pieces.items(), progress):
         group.difference_update(piece)
         yield news, {*piece}
     if kept is not None and rest:
