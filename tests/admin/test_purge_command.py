@@ -191,7 +191,7 @@ def test_a_quarantined_member_drops_nothing(is_meanwhile):
         # Only the snapshot is slow, and not the digest.
         keeper, release = cluster.node(odd).snapshots, Deferred()
         take = keeper.take
-        keeper.take = lambda anew=False: take(anew).addCallback(lambda taken: release.addCallback(lambda _: taken))
+        keeper.take = lambda *args: take(*args).addCallback(lambda taken: release.addCallback(lambda _: taken))
         purging = cluster.node(odd).purger.purge()
     cluster.record.skews[odd] = b"odd"
     assert odd in operator.wait(operator.leader.replicas.check()).quarantined

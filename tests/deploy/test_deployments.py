@@ -116,7 +116,7 @@ def test_a_clean_stop_without_its_snapshot_has_served_its_last_entry():
         world.run(0.1)
         number = world.begin_sale(client, amount)
         world.wait(lambda: number in world.told)  # noqa: B023
-    world.node("s1").snapshots.take = lambda: fail(SnapshotRefused("the disk is full"))
+    world.node("s1").snapshots.take = lambda cause: fail(SnapshotRefused("the disk is full"))
     world.stop("s1")
     world.start("s1", capped)
     world.wait(lambda: world.node("s1").failure, 5)
@@ -387,7 +387,7 @@ def test_the_active_code_starts_although_its_own_commands_are_not_deterministic(
     world.has_copies = True
     for name in ("s1", "s2"):
         world.deploy(name, capped)
-        world.node(name).snapshots.take = Deferred
+        world.node(name).snapshots.take = lambda cause: Deferred()
     world.sell(1)
     world.stop("s3")
     world.sell(2)
