@@ -1,4 +1,4 @@
-"""An extra snapshot costs no regular one its place, whatever crashes."""
+"""A timed snapshot with a marker costs no regular one its place, whatever crashes."""
 
 import contextlib
 import itertools

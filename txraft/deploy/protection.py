@@ -207,8 +207,8 @@ class Protection(Extension):
             rows.UNCOMPARED_REBUILD: lambda raft: state.has_unverified_rebuild and deployments.is_rolling(raft),
             rows.PEER_NOT_SERVING: timed.awaits_peer,
             rows.NO_CHECKS: lambda _: state.has_users_code and not server.settings.check_percent,
-            rows.TIMED_CHECKS_ON: lambda _: timed.is_on,
-            rows.TIMED_CHECKS_OFF: lambda _: not timed.is_on,
+            rows.LACKS_DIGESTS: lambda _: timed.is_on,
+            rows.NEEDS_NO_TIMED_CHECKS: lambda _: not timed.is_on,
             rows.PROBATION: lambda _: deployments.probation.is_on,
             rows.CHECK_IS_FAR: lambda _: not self.vouching.is_check_near(),
         }

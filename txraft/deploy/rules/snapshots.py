@@ -1,7 +1,7 @@
 """
 The rows that deployments and checks add to `txraft.node.snapshots.policy`. `Protection` has the obstacles' conditions.
 
-A snapshot makes a state permanent, and other servers may get it. So a state that may be wrong gets into none, whatever
+A snapshot makes a state permanent, and other servers may get it. So an unconfirmed state gets into none, whatever
 the cause: see `UNSAVABLE`. That is why a standby takes no snapshot once its own code has applied a command.
 """
 
@@ -29,23 +29,26 @@ KEEPS_WRITES = Obstacle("the new version is about to become active; try again in
 UNVERIFIED_REPLAY = Obstacle("this server has yet to compare its replay with what was computed before")
 
 UNSAVABLE = REBUILDING, UNCONFIRMED, AWAITS_OTHER_CODE, OTHER_FORMAT, BEFORE_SKIPPED, KEEPS_WRITES, UNVERIFIED_REPLAY
-"""These fail each attempt to write a snapshot. A row that lists one skips its snapshot instead, without an error."""
+"""These refuse every snapshot as it begins. A timed one has then failed, unless its row lists them."""
 
 # -- obstacles to the snapshots that a server can do without
 
 UNTRUSTED = Obstacle("this server is on standby, or its state may be wrong")
 INACTIVE_PLUGIN = Obstacle("this plugin is on standby, and the next start may have code that can't read its snapshots")
+"""Like `OTHER_FORMAT`, without its exemption."""
 QUARANTINED = Obstacle("this server's state differs from the majority's")
+"""Such a server still takes regular snapshots while it runs, to keep its log short. It sends none."""
 STOPPING = Obstacle("this server is stopping")
-"""A timed snapshot would delay the regular one that a successor or the next start needs."""
+"""From the signal on, timed snapshots are aborted, too. They would delay the regular one of the stop."""
 CANNOT_RESTORE = Obstacle("`restore` has failed at the start, so the log is worth more than a snapshot")
 UNVERIFIED_REBUILD = Obstacle("no timed check has agreed since the rebuild, and `restore` may have kept wrong data")
 UNCOMPARED_REBUILD = Obstacle("the rebuild is unverified, and snapshots aren't compared during a rollout")
 PEER_NOT_SERVING = Obstacle("a peer has the active code, but can't answer clients yet")
 NO_CHECKS = Obstacle("check_percent is 0")
 """Nothing would verify what the user's code has computed. Built-in machines are exempt."""
-TIMED_CHECKS_ON = Obstacle("check_percent limits those of a plugin without digests")
-TIMED_CHECKS_OFF = Obstacle("the active code has digests, or isn't protected")
+LACKS_DIGESTS = Obstacle("check_percent limits those of a plugin without digests")
+"""Such a plugin gets its timed snapshots from `TIMED_CHECK` alone."""
+NEEDS_NO_TIMED_CHECKS = Obstacle("the active code has digests, or isn't protected")
 PROBATION = Obstacle("nothing has verified the last replay, so this server takes none in its first ten minutes")
 CHECK_IS_FAR = Obstacle("the snapshot would only age while it waits for the next check")
 
@@ -68,7 +71,7 @@ PEER_NEEDS_STATE = Cause(delays=(policy.WRITING, policy.FAILED_JUST_NOW))
 
 REPLAY_TIME = attrs.evolve(
     policy.REPLAY_TIME,
-    obstacles=(*policy.REPLAY_TIME.obstacles, UNTRUSTED, STOPPING, NO_CHECKS, TIMED_CHECKS_ON, PROBATION),
+    obstacles=(*policy.REPLAY_TIME.obstacles, UNTRUSTED, STOPPING, NO_CHECKS, LACKS_DIGESTS, PROBATION),
     delays=(*policy.REPLAY_TIME.delays, CHECK_IS_FAR),
 )
 """Replaces the node's row. `CANNOT_RESTORE` and `UNVERIFIED_REBUILD` only arise from timed checks, which exclude it."""
@@ -78,12 +81,12 @@ REPORTED_AS = {
     CANNOT_RESTORE: TIMED_SNAPSHOT_FAILED,
     STOPPING: "it was stopping",
     policy.CANNOT_FORK: NO_CHILD,
-    TIMED_CHECKS_OFF: CHECKS_PAUSED,
+    NEEDS_NO_TIMED_CHECKS: CHECKS_PAUSED,
     UNTRUSTED: CHECKS_PAUSED,
     PEER_NOT_SERVING: CHECKS_PAUSED,
     UNCOMPARED_REBUILD: CHECKS_PAUSED,
 }
-"""The obstacles of `TIMED_CHECK`, with the words that a server's report stores in the log."""
+"""The obstacles of `TIMED_CHECK`, with the words that a server's report stores in the log. Others store `why`."""
 
 TIMED_CHECK = Cause(Kind.TIMED, on_failure=OnFailure.GIVE_UP, obstacles=tuple(REPORTED_AS), delays=UNSAVABLE)
 """A protected plugin without digests has applied a command. The servers compare hashes of these snapshots."""

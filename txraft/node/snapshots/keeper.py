@@ -249,9 +249,9 @@ class SnapshotKeeper:
         return next((each for each in obstacles if self.conditions[each](raft)), None)
 
     def begin(self, cause: Cause) -> None:
-        """Begin a snapshot, unless an obstacle applies. The cause's row says what a failure does."""
+        """Like `take`, for a caller that needs no outcome. It does nothing if an obstacle applies."""
         raft = self._server.live
-        # `take` would refuse, too, but a failure in each flush is expensive.
+        # `take` would refuse, too, but each flush calls this while a snapshot is written.
         if raft is not None and not self.first_of(cause.obstacles_to_begin, raft):
             self.take(cause).addErrback(lambda _: None)
 
@@ -273,7 +273,7 @@ class SnapshotKeeper:
             return fail(SnapshotRefused(obstacle.why))
         if cause.kind is Kind.REGULAR:
             return maybeDeferred(self.taker.take, cause, anew).addCallback(self._taken)
-        attempt = Attempt(cause, tap, marker=self.timed.begin(raft, cause, self.newest_index))
+        attempt = Attempt(cause, tap, marker=self.timed.register(raft, cause, self.newest_index))
         return self.taker.begin(attempt).addCallback(self.timed.taken, cause)
 
     def _taken(self, snapshot: Snapshot) -> Snapshot:

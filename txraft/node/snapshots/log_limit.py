@@ -5,7 +5,7 @@ from twisted.logger import Logger
 from txraft.core.log import Log
 from txraft.core.raft import Raft
 
-_log = Logger("txraft.node.snapshots.keeper.LogLimit")
+_log = Logger("txraft.node.snapshots.keeper.LogLimit")  # Users may filter by this name of earlier releases.
 
 _FOLLOWERS_SHARE = 2
 """A follower's limit for its log is this many times a leader's. Usually the leader's limit stops the growth first."""

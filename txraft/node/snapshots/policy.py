@@ -24,14 +24,14 @@ class Kind(Enum):
 
 
 class OnFailure(Enum):
-    """What a failed attempt does. Each member raises an obstacle, for the rows that list it."""
+    """What a failed attempt does. Each member sets an obstacle, which holds back all rows that list it."""
 
     REPORT = auto()
-    """Log an error, and show it in the server's health. Raises `FAILED_LATELY` and `FAILED_JUST_NOW`."""
+    """Log an error, and show it in the server's health. Sets `FAILED_LATELY` and `FAILED_JUST_NOW`."""
     BACK_OFF = auto()
-    """Raise `BACKING_OFF` for as long as a replay would take, so that a lasting failure costs few attempts."""
+    """Set `BACKING_OFF` for as long as a replay would take, so that a lasting failure costs few attempts."""
     GIVE_UP = auto()
-    """Raise `GIVEN_UP` until the restart, unless the snapshot was only empty."""
+    """Set `GIVEN_UP` until the restart, unless the snapshot was only empty."""
 
 
 @attrs.frozen(eq=False)
@@ -52,7 +52,7 @@ GIVEN_UP = Obstacle("a timed snapshot has failed since the start")
 CANNOT_FORK = Obstacle("this server can't fork")
 """Writing would block the server. A small state is exempt, and so is a machine that writes its image in slices."""
 HAS_CHILDREN = Obstacle("another child process may need the memory")
-STARTING_OR_STOPPING = Obstacle("this server is replaying its log, or refuses requests before its stop")
+STARTING_OR_STOPPING = Obstacle("this server is replaying its log, or has reached the last steps of its stop")
 OWES_REGULAR = Obstacle("a migration needs a regular snapshot first")
 
 
@@ -62,7 +62,8 @@ class Cause:
     One reason to take a snapshot, with its rules. The defaults give a regular snapshot that is taken at once.
 
     :ivar awaits_check: whether a timed snapshot stays a temporary file until a later check has agreed on the state, and
-        no older snapshot is being sent. Meanwhile, it gives way to a regular snapshot.
+        no older snapshot is being sent. Meanwhile, it gives way to a regular snapshot. Only such a snapshot gets a
+        marker on disk, by which the next start knows its kind; see `timed`.
     :ivar obstacles: each forbids the snapshot, and aborts one that awaits a check. Messages name the first.
     :ivar delays: obstacles that only keep the snapshot from beginning.
     """
@@ -72,6 +73,9 @@ class Cause:
     on_failure: OnFailure = OnFailure.REPORT
     obstacles: tuple[Obstacle, ...] = ()
     delays: tuple[Obstacle, ...] = ()
+
+    def __attrs_post_init__(self) -> None:
+        assert self.kind is Kind.TIMED or not self.awaits_check, "only a timed snapshot can await a check"
 
     @property
     def obstacles_to_begin(self) -> tuple[Obstacle, ...]:

@@ -444,14 +444,14 @@ class SnapshotTaker:
     def _end(self, result: Snapshot | Failure, attempt: Attempt) -> None:
         if not isinstance(result, Failure):
             self._succeeded(attempt, result)
-        elif not result.check(CancelledError):
-            self._failed(attempt, result)
-        elif attempt.cause.kind is Kind.REGULAR:
+        elif result.check(CancelledError) and attempt.cause.kind is Kind.REGULAR:
             result = Failure(SnapshotRefused("this server is stopping"))
             self._failed(attempt, result)
+        elif not (result.check(CancelledError) and attempt.is_aborted):
+            self._failed(attempt, result)
         self.attempt = None
-        for waiter in attempt.waiters:
-            waiter.callback(result)  # Twisted turns a Failure into an errback.
+        while attempt.waiters:
+            attempt.waiters.pop(0).callback(result)  # Twisted turns a Failure into an errback.
 
     def _succeeded(self, attempt: Attempt, snapshot: Snapshot) -> None:
         seconds = self._clock.seconds() - attempt.started

@@ -46,7 +46,7 @@ class TimedSnapshots:
             return kept[0].meta.last_index, kept[0].meta.extra.log_bytes
         return self.regular_index, 0
 
-    def begin(self, raft: Raft, cause: Cause, newest_index: int) -> Extra | None:
+    def register(self, raft: Raft, cause: Cause, newest_index: int) -> Extra | None:
         """Record that a timed snapshot of the present state begins, and return its marker, if it gets one."""
         if not cause.awaits_check:
             self.unmarked = range(self.regular_index + 1, raft.applied_index + 1)
