@@ -5,7 +5,7 @@ import errno
 import pytest
 
 from tests.support.simulated_deployments import show_code
-from tests.support.working_worlds import Typed
+from tests.support.working_worlds import Hashed, Typed
 from txraft.deploy.rules import snapshots as rows
 from txraft.node.snapshots import policy
 from txraft.node.snapshots.policy import Cause, Kind, Obstacle, OnFailure
@@ -87,3 +87,13 @@ def test_a_failure_raises_the_obstacle_of_its_row(world, keeper, on_failure):
     raft = world.node("s1").raft
     assert [each for each in RAISED.values() if keeper.first_of([each], raft)] == [RAISED[on_failure]]
     assert bool(keeper.status().taking.failure) == (on_failure is OnFailure.REPORT)
+
+
+@pytest.mark.parametrize("cannot_restore", [False, True])
+def test_after_a_failed_restore_the_replay_time_causes_no_snapshot(cannot_restore):
+    """The server may have started with new code that has digests, which ends the timed checks."""
+    world = Hashed(size=1, max_replay_time=100)
+    world.node("s1").timed_start.cannot_restore = cannot_restore
+    world.work(1)
+    world.run(3)
+    assert bool(world.with_extras()) != cannot_restore

@@ -71,10 +71,10 @@ PEER_NEEDS_STATE = Cause(delays=(policy.WRITING, policy.FAILED_JUST_NOW))
 
 REPLAY_TIME = attrs.evolve(
     policy.REPLAY_TIME,
-    obstacles=(*policy.REPLAY_TIME.obstacles, UNTRUSTED, STOPPING, NO_CHECKS, LACKS_DIGESTS, PROBATION),
+    obstacles=(*policy.REPLAY_TIME.obstacles, UNTRUSTED, STOPPING, NO_CHECKS, LACKS_DIGESTS, CANNOT_RESTORE, PROBATION),
     delays=(*policy.REPLAY_TIME.delays, CHECK_IS_FAR),
 )
-"""Replaces the node's row. `CANNOT_RESTORE` and `UNVERIFIED_REBUILD` only arise from timed checks, which exclude it."""
+"""Replaces the node's row. It lacks `UNVERIFIED_REBUILD`, since the check that it awaits verifies the state."""
 
 REPORTED_AS = {
     policy.GIVEN_UP: TIMED_SNAPSHOT_FAILED,
