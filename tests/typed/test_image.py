@@ -5,6 +5,8 @@ import dataclasses
 import datetime as dt
 import enum
 import functools
+import hashlib
+import random
 import re
 import threading
 import zoneinfo
@@ -278,6 +280,13 @@ def test_an_object_of_a_generic_class_is_kept():
     assert kept(Box[int](1), Box[int]) == Box(1)
 
 
+@pytest.mark.parametrize("zone", [None, dt.UTC])
+def test_a_time_is_written_as_by_isoformat_with_any_version_of_msgspec(zone):
+    times = [dt.datetime(year, 2, 3, 4, 0, 0, micro, zone) for year in (1, 9999) for micro in (0, 1, 1000, 500_000)]
+    snapshot = founded(machine_with(times=list[dt.datetime]), times=times).snapshot()
+    assert msgspec.msgpack.encode([each.isoformat() for each in times]) in snapshot[-1]
+
+
 def test_a_time_keeps_its_zone():
     if "Europe/Berlin" not in zoneinfo.available_timezones():
         pytest.skip("this machine has no time zones")
@@ -307,6 +316,15 @@ def test_an_object_in_two_places_stays_one():
     assert after.tags[1] is not after.tags[2]
 
 
+def test_shared_and_cyclic_objects_have_the_bytes_of_release_0_10():
+    rng = random.Random(1)
+    boxes = [Box([number]) for number in range(600)]
+    for box in boxes:
+        box.thing += rng.choices(boxes, k=2)
+    chunks = image.image_of(machine_with(boxes=list[Any])).write({"boxes": rng.choices(boxes, k=400)})
+    assert hashlib.sha256(b"".join(chunks)).hexdigest()[:16] == "e93167a618444370"
+
+
 @dataclasses.dataclass
 class Route:
     stops: list[str]
@@ -317,6 +335,11 @@ class Route:
 
 def test_a_key_is_hashed_when_it_is_complete():
     assert kept({Route(["a", "b"]): 1})[Route(["a", "b"])] == 1
+
+
+def test_the_keys_of_several_dicts_in_one_piece_are_hashed_when_they_are_complete():
+    first, second = kept([{Route(["a"]): 1}, {Route(["b"]): 2}])
+    assert (first[Route(["a"])], second[Route(["b"])]) == (1, 2)
 
 
 def test_equal_sets_give_equal_snapshots():

@@ -37,8 +37,8 @@ from collections.abc import Callable, Generator, Hashable, Iterable, Iterator, M
 from decimal import Decimal
 from fractions import Fraction
 from hashlib import blake2b
-from itertools import chain, count, islice, repeat
-from operator import attrgetter
+from itertools import chain, compress, count, islice, repeat
+from operator import attrgetter, ne, not_
 from typing import Any
 from uuid import UUID
 
@@ -112,7 +112,8 @@ def shown(value: object) -> str:
 def _plain_time(value: dt.datetime | dt.time) -> object:
     zone = value.tzinfo
     if (zone is None or zone is dt.UTC) and not value.fold:
-        return value.isoformat()
+        # msgspec gives the text of `isoformat` several times as fast, but refuses a subclass.
+        return msgspec.to_builtins(value).replace("Z", "+00:00") if type(value) is dt.datetime else value.isoformat()
     place: object = None
     if isinstance(zone, dt.timezone):
         place = zone.utcoffset(None) // dt.timedelta(microseconds=1), *zone.__getinitargs__()[1:]  # type: ignore[attr-defined]
@@ -344,16 +345,18 @@ class _Writer:
         Otherwise, number the objects for later references, and return None.
         """
         known = self._numbers
-        new = dict(zip(map(id, values), count(len(known))))
-        if len(new) == len(values) and known.keys().isdisjoint(new):
-            known.update(new)
+        first = len(known)
+        # Look each object up only once, since a large table misses the processor's cache.
+        numbers = [*map(known.setdefault, map(id, values), count(first))]
+        added = len(known) - first
+        if added == len(values):
             return None
-        if known.keys() >= new.keys():
-            return ["same", [*map(known.__getitem__, map(id, values))]], ()
-        is_repeated = [key in known or new.pop(key, None) is None for key in map(id, values)]
-        parts = [
-            [value for value, flag in zip(values, is_repeated, strict=True) if flag is each] for each in (False, True)
-        ]
+        if not added:
+            return ["same", numbers], ()
+        # The new objects get their numbers when their own column is written.
+        deque(map(dict.popitem, repeat(known, added)), 0)
+        is_repeated = [*map(ne, numbers, count(first))]
+        parts = [[*compress(values, map(not_, is_repeated))], [*compress(values, is_repeated)]]
         return ["mixed", [*map(int, is_repeated)]], parts
 
     def _containers(self, kind: type, values: list[Any]) -> Column:
@@ -379,9 +382,10 @@ class _Writer:
     def _records(self, about: Record, name: str, values: list[Any]) -> Column:
         # `__dict__` shows which attributes an object has, but not which of its slots are unset.
         is_full = all(all(map(hasattr, values, repeat(slot))) for slot in about.slots)
+        dicts: list[Any] = [*map(vars, values)] if about.has_dict else []
         layouts: Iterable[tuple[str, ...]] = [()]
         if about.has_dict or not is_full:
-            layouts = {*(map(tuple, map(vars, values)) if is_full else map(about.names_in, values))}
+            layouts = {*(map(tuple, dicts) if is_full else map(about.names_in, values))}
         if len({frozenset(each) - about.cached for each in layouts}) > 1:
             return _mixed(values, (frozenset(about.names_in(each)) - about.cached for each in values))
         names = {*about.names_in(values[0])} - about.cached
@@ -397,7 +401,7 @@ class _Writer:
         keys |= {each: each for each in others if each not in lost}
         column = [RECORD, name, len(values), not about.is_value, [*about.fields], [*keys.values()], bool(lost)]
         shared = None if about.is_value else self._shared(values)
-        return shared or (column, [about.get(values, each) for each in keys])
+        return shared or (column, [about.get(values, each, dicts) for each in keys])
 
     def _can_store(self, values: list[Any]) -> bool:
         """Return whether these values and the items in them have types that a snapshot can hold."""
@@ -442,8 +446,12 @@ def _plain_member(member: Any) -> object:
     return value if type(value) is str or (type(value) is int and abs(value) < 2**63) else [member._name_]
 
 
-def _member(kind: Any, plain: Any) -> object:
-    return kind[plain[0]] if type(plain) is list else kind(plain)
+def _members(kind: Any, column: list[Any]) -> list[Any]:
+    try:
+        # `kind(plain)` looks here first, too, but takes ten times as long.
+        return [*map(kind._value2member_map_.__getitem__, column)]
+    except (KeyError, TypeError):
+        return [kind[plain[0]] if type(plain) is list else kind(plain) for plain in column]
 
 
 # -- reading
@@ -545,6 +553,11 @@ class Reader:
         items: Iterator[Any] = iter(())
         available, is_late = 0, False
         for container, length in zip(containers, lengths, strict=True):
+            if 0 < length <= available and not is_late:
+                # A shortcut for the many small containers whose items are all in this piece.
+                fill(container, islice(items, length))
+                available -= length
+                continue
             while length:
                 if not available:
                     columns, before = iter((yield)), self._mutables
@@ -598,7 +611,7 @@ class Reader:
         if code == ENUM and kind is None and self._replaces_enums:
             return [*map(OldMember, rest[0])]
         if code == ENUM:
-            return [*(rest[0] if kind is None else map(_member, repeat(kind), rest[0]))]
+            return list(rest[0]) if kind is None else _members(kind, rest[0])
         if code == ROW:
             return [*map(tuple.__new__, repeat(kind or tuple), map(islice, repeat(iter((yield))), rest[0]))]
         return (yield from self._records(kind, *rest))

@@ -349,11 +349,15 @@ class Record:
         slots = [name for name in self.slots if hasattr(record, name)]
         return (*slots, *vars(record)) if self.has_dict else (*slots,)
 
-    def get(self, records: Sequence[object], name: str) -> list[Any]:
-        """Return the value of the attribute `name` for each object in `records`."""
+    def get(self, records: Sequence[object], name: str, dicts: Sequence[dict[str, Any]] = ()) -> list[Any]:
+        """
+        Return the value of the attribute `name` for each object in `records`.
+
+        :param dicts: the `__dict__` of each object, if the caller has them already. This halves the time.
+        """
         if name in self.slots:
             return [*map(self.slots[name].__get__, records)]
-        return [*map(dict.__getitem__, map(vars, records), repeat(name))]
+        return [*map(dict.__getitem__, dicts or map(vars, records), repeat(name))]
 
     def set(self, records: Sequence[object], name: str, values: Iterable[object]) -> None:
         """Set the attribute `name` of each object to the matching item of `values`, even if the class is frozen."""
@@ -362,8 +366,10 @@ class Record:
         elif name in self._descriptors or issubclass(self.kind, msgspec.Struct):
             deque(map(setitem, map(vars, records), repeat(name), values), 0)
         else:
+            # `setattr` is quicker, but would call a method of the class.
+            assign: Any = setattr if self.kind.__setattr__ is object.__setattr__ else object.__setattr__
             # This saves memory: Python makes `__dict__` only when it is asked for.
-            deque(map(object.__setattr__, records, repeat(name), values), 0)
+            deque(map(assign, records, repeat(name), values), 0)
 
     def set_one(self, record: object, name: str, value: object) -> None:
         """Set an attribute of one object. Like a constructor, and unlike `set`, this calls a property's setter."""
