@@ -8,9 +8,11 @@ import weakref
 
 import attrs
 import pytest
-from twisted.internet.defer import fail, succeed
+from twisted.internet.defer import Deferred, fail, succeed
+from twisted.python.failure import Failure
 
-from txraft.errors import ChildFailed
+from txraft.errors import ChildFailed, StorageError
+from txraft.node.machine.state import read_snapshot
 from txraft.server import collector as module
 from txraft.server.collector import FEW_BLOCKS, FREEZE_S, LOOK_S, PERIOD_MS, Collector, Usage
 from txraft.testing.world.cluster import Cluster
@@ -110,6 +112,38 @@ def test_a_state_that_grows_pauses_no_server(hosts):
             host.live, host.garbage = 2 * host.live, host.live // 10
         cluster.run(3 * PERIOD_S)
     assert [(host.forks, host.pauses) for host in everybody] == [(3, [])] * 3
+
+
+class SlowSnapshot:
+    """A store and its reader, whose snapshot ends when `end` fires."""
+
+    def __init__(self):
+        self.end = Deferred()
+
+    def open(self, snapshot):
+        return succeed(self)
+
+    def next_chunk(self):
+        return self.end
+
+    def next_sessions(self):
+        return None
+
+    def close(self):
+        pass
+
+
+@pytest.mark.parametrize("outcome", [None, Failure(StorageError("the disk has failed"))], ids=["read", "failed"])
+def test_no_child_counts_the_garbage_until_a_restore_has_ended(hosts, outcome):
+    cluster, [host] = hosts(1)
+    store = SlowSnapshot()
+    read_snapshot(store, host.node._state, None).addErrback(Failure.trap, StorageError)
+    host.live *= 2
+    cluster.run(3)
+    assert host.forks == 0
+    store.end.callback(outcome)
+    cluster.run(3)
+    assert host.forks == 1
 
 
 @pytest.mark.parametrize("cause", [{"garbage": FEW_BLOCKS}, {"garbage_bytes": FEW_BLOCKS}, {"can_fork": False}])

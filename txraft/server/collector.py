@@ -143,7 +143,9 @@ class Collector(Periodic):
             # Skip the counting. A child would copy the memory that it visits, and without Python's own allocator there
             # are no blocks to count.
             self._due_since = self._clock.seconds()
-        elif not has_children():
+        # A restore doubles the memory only until the old state is freed. A child would copy both states, and compete
+        # with the restore for the processor.
+        elif not has_children() and not self._node.is_reading_snapshot:
             self._counting = self._forker.run(self._count_garbage)
             self._counting.addBoth(self._counted, usage)
 

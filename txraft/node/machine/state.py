@@ -48,6 +48,7 @@ class State:
 
     :ivar elapsed_ms: the cluster's elapsed time, as last given to the machine. Only a machine with timers gets it.
     :ivar origin: the last entry of the snapshot that the state was restored from; 0 if there was none.
+    :ivar pending_restores: how many snapshots are being read to replace this state.
     :ivar proposing: the machine, if it is an `IProposingMachine`; else None.
     :ivar extras: see `MachineExtras`.
     :ivar run: calls a method of the machine with its arguments. The method finds the same `contextvars` in each call.
@@ -63,6 +64,7 @@ class State:
         self.sessions = SessionTable() if sessions is None else sessions
         self.elapsed_ms = 0
         self.origin = 0
+        self.pending_restores = 0
         self.changed_index = 0
         self.failure: MachineError | None = None
         self._comparisons = self.sessions.comparisons
@@ -307,6 +309,7 @@ def read_snapshot(
     """Read a snapshot without changing the state, like `prepare`. Fires with the `Restoring` that can install it."""
     restoring = Restoring(state, snapshot, has_state)
     reader: ISnapshotReader = yield store.open(snapshot)
+    state.pending_restores += 1
     try:
         chunk: bytes | None = yield reader.next_chunk()
         while (coming := reader.next_sessions()) is not None:
@@ -317,7 +320,9 @@ def read_snapshot(
     except Exception:
         reader.close()
         raise
-    # Not in a `finally`. When a simulated server crashes, this generator never goes on. The interpreter closes it at
+    finally:
+        state.pending_restores -= 1
+    # Not in the `finally`. When a simulated server crashes, this generator never goes on. The interpreter closes it at
     # some later moment, and a `finally` would then act in the middle of the simulation.
     reader.close()
     return restoring
