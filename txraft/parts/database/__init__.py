@@ -9,6 +9,8 @@ never synced, so no start can find it, let alone trust it.
 | `state` | the public class. Clients import it, so it needs no apsw |
 | `store` | transactions, limits, snapshots and migrations: what `txraft.typed.model.stores` asks for |
 | `connection` | one connection, which runs only statements that give the same result on every server |
+| `revision_rules` | what differs between revisions, so that old entries replay as they ran |
+| `hooks` | finds statements of release 0.4 that need the program's hooks of apsw |
 | `engine` | txraft's own instance of apsw |
 | `dates` | SQL's date functions, with the cluster's clock |
 | `values` | parameters, and rows as objects |
@@ -19,6 +21,7 @@ never synced, so no start can find it, let alone trust it.
 | `doubts` | warnings about a schema |
 | `blanking` | keeps deleted data out of snapshots |
 | `importing`, `source_file`, `exporting` | from and to an ordinary SQLite file |
+| `misfits` | warnings about imported values whose meaning changes |
 | `indexes` | finds indexes that another SQLite has made stale |
 | `pages` | the file, with checksums, and frozen views of it for forked children |
 | `tokens` | the words of SQL |

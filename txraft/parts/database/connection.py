@@ -22,6 +22,7 @@ from txraft.errors import ConstraintError, DatabaseError, DatabaseFailed, Invali
 from txraft.parts.database import dates, hooks, values
 from txraft.parts.database.engine import apsw, connect, own_parameter, wait_for_fork
 from txraft.parts.database.pages import PAGE_BYTES, File, MemoryFile, Pages, failure, new_file
+from txraft.parts.database.revision_rules import rules_of
 from txraft.parts.database.tokens import lower, shown, words
 
 VERSION = apsw.sqlite_lib_version()
@@ -98,7 +99,7 @@ class Connection:
     :ivar error_offset: the byte at which SQLite has last found a mistake in a statement; 0 if it names none.
     :ivar hooked: the function or collation that release 0.4 took from a hook for the statement that was checked last;
         empty if there is none. See `txraft.parts.database.hooks`.
-    :ivar revision: the revision whose rules this connection follows; see `txraft.typed.model.revisions`.
+    :ivar rules: those of the revision that was active when this connection was opened.
     :param machine: the `Database`, which has `now`, `random` and the active revision. None: use the rules of revision
         1, which are enough to make tables and to read them.
     """
@@ -110,8 +111,8 @@ class Connection:
         self.hooked = self._verb = self._refusal = ""
         self.error_offset = 0
         self._called: set[str] = set()  # The functions in the statement that was compiled last.
-        self.revision: int = 1 if machine is None else machine._txraft_revision
-        self._schema_verbs = _SCHEMA | {"reindex"} if self.revision >= 3 else _SCHEMA
+        self.rules = rules_of(1 if machine is None else machine._txraft_revision)
+        self._schema_verbs = _SCHEMA | {"reindex"} if self.rules.allows_reindex else _SCHEMA
         self._is_now_constant = self._has_changed_schema = False
         self._modified: set[tuple[str, int]] = set()  # The replaced date functions, with their numbers of arguments.
         self._fixed: list[dates.Call] = []  # See `txraft.parts.database.dates`.
@@ -260,13 +261,13 @@ class Connection:
         if changes_schema or len(self.checked) >= 4 * MAX_STATEMENTS:
             self.checked.clear()
             self._respelled.clear()
-        if self.revision >= 3:
+        if self.rules.allows_now:
             self._prepare_dates(tokens, changes_schema)
         is_readonly, columns, length = self._compile(sql, parameters, verb)
         if {*words(sql[length:])} - {";"}:
             raise self._invalid("this is more than one statement; pass one at a time")
         statement = Statement(not (is_readonly or is_plan) or changes_schema, changes_schema, columns)
-        if changes_schema and self.revision >= 3:
+        if changes_schema and self.rules.allows_now:
             self._fixed += dates.fixed_calls(sql)
         elif statement.writes and self._fixed:
             self._respelled[sql] = dates.with_plain_now(sql, self._fixed)
@@ -301,7 +302,7 @@ class Connection:
         return found[0]
 
     def _update_hooks(self, error: str) -> None:
-        if self.revision < 3 and self._machine is not None:
+        if self.rules.stops_for_hooks and self._machine is not None:
             self.hooked = hooks.needed(self._called - _REPLACED, error)
 
     def _authorize(self, action: int, first: str | None, second: str | None, database: str | None, _: object) -> int:
@@ -383,11 +384,11 @@ class Connection:
         define("randomblob", self._weakly(Connection._random_blob), 1)
         for name, pattern in _NOW.items():
             define(name, self._weakly(Connection._now, pattern), 0)
-        for name in dates.WITHOUT_MODIFIERS if self.revision < 3 else ():
+        for name in () if self.rules.allows_now else dates.WITHOUT_MODIFIERS:
             define(name, self._weakly(Connection._date, name), 2 if name == "timediff" else -1, deterministic=True)
         for name in _REFUSED:
             define(name, functools.partial(_refuse, name))
-        if self.revision >= 3:
+        if self.rules.allows_now:
             # Replace the calls with up to four modifiers in advance, so that these don't depend on `dates.calls_in`
             # finding them.
             for name, plain in dates.WITHOUT_MODIFIERS.items():

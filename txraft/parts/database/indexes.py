@@ -53,7 +53,7 @@ def mend(connection: Connection) -> None:
     writer = writer_of(connection.pages)
     # Earlier releases went on with a stale index, and their entries must give the same results. Only a partial one
     # stopped them.
-    for table, names in computing(connection, only_partial=connection.revision < 4).items():
+    for table, names in computing(connection, only_partial=not connection.rules.rebuilds_indexes).items():
         for name in names if stale(connection, [table], bool) else ():
             if problem := _reindex(connection, name):
                 raise DatabaseFailed(

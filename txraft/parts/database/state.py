@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any, TypeVar, overload
 
 from txraft import Machine
 from txraft.errors import InvalidStatement
+from txraft.parts.database.revision_rules import rules_of
 from txraft.parts.database.values import converted
 
 if TYPE_CHECKING:
@@ -66,7 +67,7 @@ class Database(Machine):
             rows, statement = self.__dict__["txraft store"].execute(sql, parameters)
         else:
             rows, statement = self._outside(sql, parameters)
-        return rows if into is None else converted(rows, statement.columns, into, self._txraft_revision)
+        return rows if into is None else converted(rows, statement.columns, into, rules_of(self._txraft_revision))
 
     def executemany(self, sql: str, parameters: Iterable[Sequence[object] | dict[str, Any]]) -> None:
         """Run one statement for each tuple or dict of parameters. See `execute`."""

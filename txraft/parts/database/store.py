@@ -23,6 +23,7 @@ from txraft.parts.database.connection import CACHE_KIB, VERSION, Connection, Int
 from txraft.parts.database.counters import Counters
 from txraft.parts.database.engine import apsw, forking
 from txraft.parts.database.pages import PAGE_BYTES, File, MemoryFile, Pages, Receiver, descriptors, failure, new_file
+from txraft.parts.database.revision_rules import rules_of
 from txraft.parts.database.tokens import shown
 from txraft.parts.database.values import checked
 from txraft.typed.versions.scripts import Script, Step
@@ -214,7 +215,7 @@ class Store:
             statement = connection.checked.get(sql) or self._check(connection, sql, parameters)
             if statement.writes and not self._is_migrating:
                 self._prepare_write(connection, statement, sql)
-            elif statement.changes_schema and connection.revision >= 3:
+            elif statement.changes_schema and connection.rules.keeps_counters:
                 with self._counters.kept(connection):
                     return connection.run(sql, parameters), statement
             return connection.run(sql, parameters), statement
@@ -361,7 +362,7 @@ class Store:
 
     def limit(self, max_bytes: int) -> None:
         self._max_bytes = max_bytes
-        if self._connection is not None and self._connection.revision != self._part._txraft_revision:
+        if self._connection is not None and self._connection.rules.revision != self._part._txraft_revision:
             # Connect again for the new revision's rules. A connection can't get back a built-in function that was
             # replaced.
             self.install(self.detach())
@@ -532,7 +533,7 @@ class Store:
             self._reindex(indexes.mend)
 
     def rebuild_indexes(self) -> None:
-        if self._part._txraft_revision >= 4:
+        if rules_of(self._part._txraft_revision).rebuilds_indexes:
             self._reindex(indexes.rebuild)
 
     def _reindex(self, how: Callable[[Connection], None]) -> None:
@@ -545,7 +546,7 @@ class Store:
         return self._flushed().pages.freeze()
 
     def chunks(self) -> Iterator[bytes]:
-        return self._chunks(self.freeze(), is_sparse=self._part._txraft_revision >= 3)
+        return self._chunks(self.freeze(), is_sparse=rules_of(self._part._txraft_revision).has_sparse_snapshots)
 
     def _chunks(self, view: Pages, is_sparse: bool) -> Iterator[bytes]:
         with self._guarded():

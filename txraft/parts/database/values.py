@@ -15,6 +15,7 @@ import msgspec
 from msgspec import inspect as kinds
 
 from txraft.errors import DatabaseError, InvalidStatement
+from txraft.parts.database.revision_rules import Rules
 from txraft.typed.values.encoding import type_info
 from txraft.typed.values.generics import class_of
 from txraft.typed.values.records import fields_of
@@ -94,23 +95,17 @@ def _stored(number: int, value: object) -> Any:
 # -- rows
 
 
-def converted(rows: list[Any], columns: tuple[str, ...], into: Any, revision: int) -> list[Any]:
-    """
-    Return an object for each row.
-
-    msgspec reads a text as Base64 for bytes, and `null` in any case as None. From revision 3 on, these are errors.
-    Revision 4 allows the two texts that have no other meaning: an empty one for bytes, and JSON's `null`.
-    It also makes each class of attrs, where msgspec alone can only make the simple ones.
-    """
+def converted(rows: list[Any], columns: tuple[str, ...], into: Any, rules: Rules) -> list[Any]:
+    """Return an object for each row. Left alone, msgspec would read a text as Base64, or `null` in any case as None."""
     if len({*columns}) < len(columns):
         raise InvalidStatement(f"the columns {', '.join(columns)} don't have distinct names; use AS")
-    is_of_attrs = revision >= 4 and bool(rows) and _has_attrs(into)
+    is_of_attrs = rules.converts_all_attrs and bool(rows) and _has_attrs(into)
     if is_of_attrs:
         columns = _without_aliases(into, columns)
     try:
-        for at, is_binary, allowed in _misread_columns(into, columns) if revision >= 3 and rows else ():
+        for at, is_binary, allowed in _misread_columns(into, columns) if rules.refuses_misread_texts and rows else ():
             for text in (row[at] for row in rows if type(row[at]) is str):
-                if text == allowed and revision >= 4:
+                if text == allowed and rules.allows_unambiguous_texts:
                     continue
                 if is_binary:
                     raise msgspec.ValidationError(f"`{columns[at]}` has a text, and not bytes; use CAST(… AS BLOB)")
@@ -129,7 +124,7 @@ def _misread_columns(into: Any, columns: tuple[str, ...]) -> list[tuple[int, boo
     """
     Return each column whose field takes bytes or None, but no `str`.
 
-    An item has its number, whether it takes bytes, and the text that revision 4 allows.
+    An item has its number, whether it takes bytes, and the text that has no other meaning there.
     """
     found = []
     records = _choices(type_info(into) if _has_attrs(into) else kinds.type_info(into))
