@@ -23,7 +23,7 @@ from txraft.admin.operations.sql import Sql
 from txraft.core.levels import Level
 from txraft.errors import ProtocolError
 from txraft.parts import Coordinator
-from txraft.parts.database import store, trial
+from txraft.parts.database import query_timer, trial
 from txraft.parts.database.operators import repair_entry
 from txraft.testing.world.cluster import Cluster
 from txraft.typed.calls.methods import encode_call
@@ -129,7 +129,7 @@ def test_a_repair_whose_answer_is_lost_is_not_repeated(site):
 
 
 def test_a_slow_statement_runs_again_until_its_time_is_up(site, monkeypatch):
-    monkeypatch.setattr(store, "QUERY_S", -1)
+    monkeypatch.setattr(query_timer, "QUERY_S", -1)
     slow = site.node.slow_queries
     counting = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 5000) SELECT {} FROM n"
     assert site.admin.post("/v1/sql", {"sql": counting.format("max(i)")}).json["rows_json"] == "[[5000]]"
@@ -201,7 +201,7 @@ def test_a_dry_run_shows_the_rows_of_a_cascade(site, tmp_path, monkeypatch):
     with contextlib.closing(sqlite3.connect(tmp_path / "ids")) as ids:
         ids.execute("CREATE TABLE t AS VALUES (1), (2)")
     monkeypatch.setattr(sql_writing, "BATCH_ROWS", 1)
-    monkeypatch.setattr(store, "QUERY_S", -1)
+    monkeypatch.setattr(query_timer, "QUERY_S", -1)
     each = ["DELETE FROM orders WHERE id = ?", "--from", str(tmp_path / "ids"), "--select", "SELECT * FROM t"]
     for words in (["DELETE FROM orders"], each):
         first, *rest = site.raftctl("sql", "--write", *words, "--dry-run")[1].splitlines()
@@ -311,7 +311,7 @@ def test_a_file_that_is_no_script_is_named(site, tmp_path, capsys):
 
 
 def test_a_long_trial_runs_in_a_child_until_its_limit(site, monkeypatch):
-    monkeypatch.setattr(store, "QUERY_S", -1)
+    monkeypatch.setattr(query_timer, "QUERY_S", -1)
     endless = "(WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n) SELECT max(i) FROM n)"
     for more in ("", "; DROP INDEX by_customer"):
         err = site.raftctl("sql", "--write", f"UPDATE orders SET amount = {endless}{more}", "--time-limit", "0.02")[2]

@@ -24,7 +24,7 @@ from tests.support.typed_log import Log
 from txraft import Machine, command, on_leader, query
 from txraft.errors import ConfigError, DatabaseFailed, Stopped
 from txraft.parts import ConstraintError, Database, DatabaseError, InvalidStatement, Jobs, Locks, on_failed
-from txraft.parts.database import operators, pages, store
+from txraft.parts.database import operators, pages, query_timer, store
 from txraft.testing import pass_time
 from txraft.typed.calls.methods import encode_call, wrap
 from txraft.typed.model.stores import fingerprinted
@@ -415,15 +415,15 @@ def test_a_count_is_interrupted_although_it_is_one_step(monkeypatch):
     log.replica.transactions.run(
         log.replica.machine.db.executemany, "INSERT INTO orders VALUES (NULL, ?, 1, 1)", [("x" * 900,)] * 1500
     )
-    monkeypatch.setattr(store, "QUERY_S", -1)
+    monkeypatch.setattr(query_timer, "QUERY_S", -1)
     with pytest.raises(DatabaseError, match="interrupted"):
         log.ask(Shop.totals)
     assert log.call(Shop.order, "ann", 1) == 1501
 
 
 def test_a_slow_command_is_logged_and_not_interrupted(log, monkeypatch):
-    monkeypatch.setattr(store, "QUERY_S", -1)
-    monkeypatch.setattr(store, "SLOW_S", -1)
+    monkeypatch.setattr(query_timer, "QUERY_S", -1)
+    monkeypatch.setattr(query_timer, "SLOW_S", -1)
     values(log)
     with capturedLogs() as events:
         write(log, "INSERT INTO t (v) " + ENDLESS.replace("FROM n)", "FROM n WHERE i < 9999)"))

@@ -9,7 +9,7 @@ from tests.support.typed_log import Log
 from txraft import Machine, command, migration, query
 from txraft.errors import DatabaseError
 from txraft.parts import Database
-from txraft.parts.database import store
+from txraft.parts.database import query_timer, store
 from txraft.parts.database.pages import PAGE_BYTES
 from txraft.typed.state_machine import TypedStateMachine
 
@@ -47,7 +47,7 @@ def on_disk(directory, machine=Notes):
 
 
 def test_a_query_that_is_late_can_still_read_the_sizes(tmp_path, monkeypatch):
-    monkeypatch.setattr(store, "QUERY_S", -1)
+    monkeypatch.setattr(query_timer, "QUERY_S", -1)
     assert on_disk(tmp_path).ask(Notes.measure, 2000) == ["bytes", "file_bytes", "max_bytes"]
 
 

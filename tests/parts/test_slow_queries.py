@@ -15,7 +15,7 @@ from txraft.node.requests import slow_queries, tunnels
 from txraft.node.requests.reads import Reads
 from txraft.node.requests.watches import MIN_SLOW_REST_S
 from txraft.parts import Database
-from txraft.parts.database import store
+from txraft.parts.database import query_timer
 from txraft.server.embedded.own_reads import OwnReads
 from txraft.testing import InMemory
 from txraft.testing.world.cluster import Cluster
@@ -52,7 +52,7 @@ class Reports(Machine):
 @pytest.fixture(autouse=True)
 def _no_time(monkeypatch):
     """Each statement with a few thousand steps is slow."""
-    monkeypatch.setattr(store, "QUERY_S", -1)
+    monkeypatch.setattr(query_timer, "QUERY_S", -1)
 
 
 class Children:

@@ -8,6 +8,7 @@ never synced, so no start can find it, let alone trust it.
 |---|---|
 | `state` | the public class. Clients import it, so it needs no apsw |
 | `store` | transactions, limits, snapshots and migrations: what `txraft.typed.model.stores` asks for |
+| `query_timer` | interrupts slow queries, and logs slow commands |
 | `connection` | one connection, which runs only statements that give the same result on every server |
 | `revision_rules` | what differs between revisions, so that old entries replay as they ran |
 | `hooks` | finds statements of release 0.4 that need the program's hooks of apsw |

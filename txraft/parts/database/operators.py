@@ -131,9 +131,10 @@ def script_of(machine: Any, text: str, rows: str = "", first_row: int = 1) -> Sc
 def tried(machine: object, script: Script, limit_s: float, is_child: bool = False, counts: bool = False) -> Tried:
     """Try a script. Outside of a child, it has at most a query's time. Propose the result, and call `scripted`."""
     original = store_of(machine)
-    from txraft.parts.database import store, trial
+    from txraft.parts.database import query_timer, trial
 
-    limits = (limit_s,) if is_child else (min(limit_s, store.QUERY_S), original.query_wall_s)
+    wall_s = query_timer.wall_limit_s(may_retry=original.directory is not None)
+    limits = (limit_s,) if is_child else (min(limit_s, query_timer.QUERY_S), wall_s)
     return (trial.CountingTrial if counts else trial.Trial)(original, *limits).run(script)
 
 

@@ -10,12 +10,8 @@ from __future__ import annotations
 
 import contextlib
 import copy
-import os
-import time
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any
-
-from twisted.logger import Logger
 
 from txraft.errors import ConstraintError, DatabaseError, DatabaseFailed, InvalidStatement, Stopped
 from txraft.parts.database import doubts, extending, hooks, indexes, schema, scripts
@@ -23,21 +19,12 @@ from txraft.parts.database.connection import CACHE_KIB, VERSION, Connection, Int
 from txraft.parts.database.counters import Counters
 from txraft.parts.database.engine import apsw, forking
 from txraft.parts.database.pages import PAGE_BYTES, File, MemoryFile, Pages, Receiver, descriptors, failure, new_file
+from txraft.parts.database.query_timer import QueryTimer
 from txraft.parts.database.revision_rules import rules_of
 from txraft.parts.database.tokens import shown
 from txraft.parts.database.values import checked
 from txraft.typed.versions.scripts import Script, Step
 from txraft.util.breakpoints import running_s
-
-QUERY_S = 0.05
-"""A query is interrupted after this much processor time in SQL. That is a third of the default election timeout."""
-QUERY_WALL_S = 1.0
-"""A query is also interrupted after this much real time, as when it waits for the disk or for the processor."""
-FORKING_WALL_S = 0.1
-"""The limit of real time on a server that can run an interrupted query again in a child process."""
-SLOW_S = 0.1
-"""A command that takes longer is logged, at most once in `LOG_PAUSE_S`."""
-LOG_PAUSE_S = 10.0
 
 SHARED_ROWS = 1000
 SHARED_BYTES = 8 << 20
@@ -55,8 +42,6 @@ would look like a failed disk. So a query that recurses without end could stop o
 
 _UNWRITTEN_PAGES = 2 * (CACHE_KIB << 10) // PAGE_BYTES
 """A database on disk has fewer pages than this that are only in SQLite's cache."""
-
-_log = Logger()
 
 
 class Store:
@@ -89,12 +74,9 @@ class Store:
         self._sharing = self._memory_bytes = 0
         # The pages in use before this command. It may be too low while the database is within its limit.
         self._used_pages = 0
-        self._is_migrating = self._is_query = self._has_deferred_keys = False
+        self._is_migrating = self._has_deferred_keys = False
         self._had_broken_keys: dict[int, bool] = {}  # At each savepoint.
-        self._began: tuple[float, float] | None = None
-        self._log_at = 0.0
-        self._wall_s = QUERY_WALL_S
-        self._patient_until: float | None = None
+        self._timer = QueryTimer()
         self._counters = Counters()
 
     def __deepcopy__(self, memo: dict[int, Any]) -> Store:
@@ -193,14 +175,14 @@ class Store:
 
         Any error in one stops the server, so a query's time limit doesn't apply.
         """
-        is_query, self._is_query = self._is_query, False
+        is_query, self._timer.is_query = self._timer.is_query, False
         try:
             yield
         except DatabaseFailed as error:
             self.fail(error)
             raise
         finally:
-            self._is_query = is_query
+            self._timer.is_query = is_query
 
     # -- statements
 
@@ -226,14 +208,14 @@ class Store:
             self._require_transaction(connection)
             if isinstance(error, Interrupted):
                 self.interrupted = self.interrupted or shown(sql)
-                raise DatabaseError(self._too_slow(sql)) from None
+                raise DatabaseError(self._timer.why_interrupted(sql)) from None
             raise
 
     def _check(self, connection: Connection, sql: str, parameters: Any) -> Statement:
         try:
             return connection.check(sql, parameters)
         finally:
-            if connection.hooked and not self._is_query:
+            if connection.hooked and not self._timer.is_query:
                 raise hooks.refusal(sql, connection.hooked) from None
 
     def _require_transaction(self, connection: Connection) -> None:
@@ -265,7 +247,7 @@ class Store:
             raise self.trouble.with_traceback(None)
         self._depth = depth
         if depth == 1:
-            self._began = None
+            self._timer.began = None
 
     def commit(self, depth: int) -> None:
         if self._marked == depth or self.trouble is not None:
@@ -383,16 +365,11 @@ class Store:
     # -- time
 
     def begin_query(self) -> None:
-        self._is_query, self._began, self.interrupted = True, None, ""
-        self._wall_s = self.query_wall_s
-
-    @property
-    def query_wall_s(self) -> float:
-        """The real time for which a query or a trial may stop this server."""
-        return FORKING_WALL_S if self.directory is not None and hasattr(os, "fork") else QUERY_WALL_S
+        self.interrupted = ""
+        self._timer.begin_query(self.directory is not None)
 
     def end_query(self) -> None:
-        self._is_query = False
+        self._timer.is_query = False
 
     @contextlib.contextmanager
     def patient(self, limit_s: float) -> Iterator[None]:
@@ -409,47 +386,20 @@ class Store:
         """
         connection = self.connection
         connection.sort_in_memory(True)
-        self._patient_until = running_s() + limit_s
+        self._timer.patient_until = running_s() + limit_s
         try:
             yield
         except (Stopped, DatabaseFailed) as error:
             # Only damage concerns the server. A child that is short of memory may fail in any way.
             raise connection.file_trouble or DatabaseError(f"a slow query has failed: {error}") from None
         finally:
-            self._patient_until = None
+            self._timer.patient_until = None
             connection.sort_in_memory(False)
 
-    def _too_slow(self, sql: str, is_repair: bool = False) -> str:
-        """Return the message for a statement that was interrupted."""
-        when = f"after {QUERY_S * 1000:.0f} ms, since its server does nothing else meanwhile"
-        if is_repair:
-            return f"the repair was interrupted {when}; use a narrower WHERE on an index for `{shown(sql)}`"
-        when = when if self._patient_until is None else "at the end of query_timeout"
-        return f"the query was interrupted {when}; add an index or a LIMIT for `{shown(sql)}`"
-
     def _is_late(self) -> bool:
-        """
-        Return whether to interrupt the running query, and log a slow command.
-
-        The time counts from the first call of this method, so a quick command or query never reads a clock.
-        """
-        if not (self._is_query or self._depth) or self._connection is None:
+        if not (self._timer.is_query or self._depth) or self._connection is None:
             return False
-        cpu_s, wall_s = time.thread_time(), running_s()
-        self._began = self._began or (cpu_s, wall_s)
-        if self._is_query and self._patient_until is not None:
-            return wall_s > self._patient_until
-        if self._is_query:
-            return cpu_s - self._began[0] > QUERY_S or wall_s - self._began[1] > self._wall_s
-        if wall_s - self._began[1] > SLOW_S and wall_s >= self._log_at:
-            self._log_at = wall_s + LOG_PAUSE_S
-            _log.warn(
-                "a command has run for {seconds:.1f} s, in which this server does nothing else; it is at `{sql}`. "
-                "Add an index, or change fewer rows in one command",
-                seconds=wall_s - self._began[1],
-                sql=shown(self._connection.sql),
-            )
-        return False
+        return self._timer.is_late(self._connection.sql)
 
     @contextlib.contextmanager
     def reading(self, may_try: bool = False) -> Iterator[Connection]:
@@ -462,13 +412,13 @@ class Store:
         with self._guarded():
             if may_try:
                 connection.own("BEGIN")
-            self.begin_query()
-            self._wall_s = QUERY_WALL_S if may_try else self._wall_s
+            self.interrupted = ""
+            self._timer.begin_query(may_retry=self.directory is not None and not may_try)
             try:
                 yield connection
             except Interrupted:
                 self.interrupted = shown(connection.sql)
-                raise DatabaseError(self._too_slow(connection.sql, is_repair=may_try)) from None
+                raise DatabaseError(self._timer.why_interrupted(connection.sql, is_repair=may_try)) from None
             finally:
                 self.end_query()
                 self._require_transaction(connection)
