@@ -9,7 +9,7 @@ from tests.support.typed_log import Log
 from txraft import Machine, command, migration, query
 from txraft.errors import DatabaseError
 from txraft.parts import Database
-from txraft.parts.database import query_timer, store
+from txraft.parts.database import query_timer, shared_transaction
 from txraft.parts.database.pages import PAGE_BYTES
 from txraft.typed.state_machine import TypedStateMachine
 
@@ -83,12 +83,12 @@ def test_a_migration_fails_if_it_has_caught_damage_of_the_old_rows(tmp_path):
 
 
 def test_a_shared_transaction_ends_before_its_commit_would_take_long(tmp_path, monkeypatch):
-    monkeypatch.setattr(store, "SHARED_ROWS", 20)
+    monkeypatch.setattr(shared_transaction, "SHARED_ROWS", 20)
     log = on_disk(tmp_path)
     pages = log.replica.txraft_files.store.connection.pages
     sizes = [len(pages)]
     for _ in range(2):
-        for _ in range(store.SHARED_ROWS // 2):
+        for _ in range(shared_transaction.SHARED_ROWS // 2):
             log.call(Notes.add, 1000)
         sizes.append(len(pages))
     assert sizes[0] == sizes[1] < sizes[2]

@@ -7,7 +7,8 @@ never synced, so no start can find it, let alone trust it.
 | module | job |
 |---|---|
 | `state` | the public class. Clients import it, so it needs no apsw |
-| `store` | transactions, limits, snapshots and migrations: what `txraft.typed.model.stores` asks for |
+| `store` | holds the connection, and runs statements, scripts and migrations: see `txraft.typed.model.stores` |
+| `shared_transaction` | a savepoint for each command, the size limit, and when SQLite commits |
 | `query_timer` | interrupts slow queries, and logs slow commands |
 | `connection` | one connection, which runs only statements that give the same result on every server |
 | `revision_rules` | what differs between revisions, so that old entries replay as they ran |
@@ -35,8 +36,6 @@ never synced, so no start can find it, let alone trust it.
   than a running one, and so other results.
 - txraft loads its own instance of SQLite. So the program's hooks and limits change no result, and no mutex of the
   program's threads stays locked in a child.
-- Each command is a savepoint in a shared transaction. ROLLBACK is refused and a write is never interrupted, since
-  either would end that transaction.
 - A committed entry must succeed. So without a migration, a higher version may only make additions that can't fail on
   any existing row. The tables follow the schema in the entry, and not the server's class. All triggers are made again,
   so that they fire in the same order as in a new cluster.

@@ -179,6 +179,10 @@ class Connection:
         """Whether a row breaks a deferred foreign key."""
         return bool(self.raw.status(apsw.SQLITE_DBSTATUS_DEFERRED_FKS)[0])
 
+    def used_pages(self) -> int:
+        """Return how many pages count for the size limit."""
+        return int(self.own("PRAGMA page_count")[0][0] - self.own("PRAGMA freelist_count")[0][0])
+
     def enforce_keys(self, are_on: bool) -> None:
         """Turn foreign keys on or off. Unlike the pragma, this works in a transaction."""
         self.raw.config(apsw.SQLITE_DBCONFIG_ENABLE_FKEY, int(are_on))

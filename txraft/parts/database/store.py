@@ -1,10 +1,4 @@
-"""
-The database of one machine: its transactions, limits, snapshots and migrations. See `txraft.typed.model.stores.Store`.
-
-A commit of SQLite costs more than a command. So commands share a transaction of SQLite, and each has a savepoint in it.
-Only `Store` may end that transaction: `Connection.check` refuses ROLLBACK in all its forms, and a write is never
-interrupted. If it ends all the same, this server stops.
-"""
+"""One machine's database: its connection, and all that runs on it. See `txraft.typed.model.stores.Store`."""
 
 from __future__ import annotations
 
@@ -13,35 +7,25 @@ import copy
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
-from txraft.errors import ConstraintError, DatabaseError, DatabaseFailed, InvalidStatement, Stopped
+from txraft.errors import DatabaseError, DatabaseFailed, InvalidStatement, Stopped
 from txraft.parts.database import doubts, extending, hooks, indexes, schema, scripts
-from txraft.parts.database.connection import CACHE_KIB, VERSION, Connection, Interrupted, Statement
+from txraft.parts.database.connection import VERSION, Connection, Interrupted, Statement
 from txraft.parts.database.counters import Counters
-from txraft.parts.database.engine import apsw, forking
-from txraft.parts.database.pages import PAGE_BYTES, File, MemoryFile, Pages, Receiver, descriptors, failure, new_file
+from txraft.parts.database.engine import forking
+from txraft.parts.database.pages import PAGE_BYTES, File, Pages, Receiver, descriptors, failure, new_file
 from txraft.parts.database.query_timer import QueryTimer
 from txraft.parts.database.revision_rules import rules_of
+from txraft.parts.database.shared_transaction import SharedTransaction
 from txraft.parts.database.tokens import shown
 from txraft.parts.database.values import checked
 from txraft.typed.versions.scripts import Script, Step
 from txraft.util.breakpoints import running_s
-
-SHARED_ROWS = 1000
-SHARED_BYTES = 8 << 20
-"""
-Commands share a transaction until they have changed this many rows, or SQLite needs this much more memory.
-
-Each row may change a page of each index, and the server answers nothing while a commit writes these pages.
-"""
 
 CALLBACK_FRAMES = 16
 """
 How many stack frames must be left before a statement runs, for SQLite's callbacks. A `RecursionError` in a callback
 would look like a failed disk. So a query that recurses without end could stop one server after the other.
 """
-
-_UNWRITTEN_PAGES = 2 * (CACHE_KIB << 10) // PAGE_BYTES
-"""A database on disk has fewer pages than this that are only in SQLite's cache."""
 
 
 class Store:
@@ -67,15 +51,9 @@ class Store:
         self._part = part
         self._connection: Connection | None = None
         self._max_bytes: int | None = None
-        self._safe_pages = 0  # With fewer pages than this, the database is surely within its limit.
-        self._shared_rows = self._commit_at_rows = 0
-        self._depth = self._marked = 0  # The savepoints of the command, and how many of them SQLite knows.
-        # How many commands share SQLite's transaction, and the memory use at which it is committed.
-        self._sharing = self._memory_bytes = 0
-        # The pages in use before this command. It may be too low while the database is within its limit.
-        self._used_pages = 0
-        self._is_migrating = self._has_deferred_keys = False
-        self._had_broken_keys: dict[int, bool] = {}  # At each savepoint.
+        self._depth = 0  # How many savepoints the running command has. 0: no command runs.
+        self._is_migrating = False
+        self._transaction = SharedTransaction()
         self._timer = QueryTimer()
         self._counters = Counters()
 
@@ -83,7 +61,7 @@ class Store:
         if self._depth or self._is_migrating:
             raise DatabaseError("a Database can't be copied in a command or a migration; raise an exception to undo it")
         other = memo[id(self)] = Store(None)
-        other._part, other._max_bytes = copy.deepcopy(self._part, memo), self._max_bytes
+        other._part, other._max_bytes = copy.deepcopy(self._part, memo), self.max_bytes
         if self._connection is not None:
             other.install(self.freeze().copy_to(new_file(self._connection.pages.file.directory)))
         return other
@@ -141,9 +119,7 @@ class Store:
         with self._guarded():
             connection = self._connection = Connection(pages, self._part)
             schema.guard_rowids(connection)
-            self._has_deferred_keys = schema.has_deferred_keys(connection)
-            self._update_size(connection)
-        self._shared_rows = 0 if isinstance(pages.file, MemoryFile) else SHARED_ROWS
+            self._transaction.attach(connection, self.max_bytes)
         connection.is_late = self._is_late
 
     def detach(self) -> Pages:
@@ -157,7 +133,7 @@ class Store:
 
     def _disconnect(self) -> None:
         connection, self._connection = self._connection, None
-        self._marked = self._sharing = 0
+        self._transaction.forget()
         if connection is not None:
             connection.close()
 
@@ -196,7 +172,9 @@ class Store:
         try:
             statement = connection.checked.get(sql) or self._check(connection, sql, parameters)
             if statement.writes and not self._is_migrating:
-                self._prepare_write(connection, statement, sql)
+                if statement.changes_schema or not self._depth:
+                    raise InvalidStatement(f"{self._why_read_only(statement)}, in `{shown(sql)}`")
+                self._transaction.prepare_write(connection, self._depth)
             elif statement.changes_schema and connection.rules.keeps_counters:
                 with self._counters.kept(connection):
                     return connection.run(sql, parameters), statement
@@ -219,26 +197,15 @@ class Store:
                 raise hooks.refusal(sql, connection.hooked) from None
 
     def _require_transaction(self, connection: Connection) -> None:
-        if (self._marked or self._sharing) and not connection.raw.in_transaction:
+        if (self._transaction.savepoints or self._transaction.has_commands) and not connection.raw.in_transaction:
             raise self.fail(failure(self.directory, f"SQLite has ended its transaction at `{shown(connection.sql)}`"))
 
-    def _prepare_write(self, connection: Connection, statement: Statement, sql: str) -> None:
+    def _why_read_only(self, statement: Statement) -> str:
         if statement.changes_schema:
-            raise InvalidStatement(f"only a @migration can change the schema, in `{shown(sql)}`")
-        if not self._depth:
-            why = "only a @command or wake can write, and not a query"
-            if not self.is_active:
-                why = "the active version has no database yet; use it after `if self.version >= ...`"
-            raise InvalidStatement(f"{why}, in `{shown(sql)}`")
-        if not (self._sharing or self._marked):
-            connection.do("BEGIN")
-            self._memory_bytes = apsw.memory_used() + SHARED_BYTES
-            self._commit_at_rows = connection.raw.total_changes() + self._shared_rows
-        while self._marked < self._depth:
-            connection.do("SAVEPOINT s")
-            self._marked += 1
-            if self._has_deferred_keys:
-                self._had_broken_keys[self._marked] = connection.has_broken_keys
+            return "only a @migration can change the schema"
+        if not self.is_active:
+            return "the active version has no database yet; use it after `if self.version >= ...`"
+        return "only a @command or wake can write, and not a query"
 
     # -- transactions
 
@@ -250,16 +217,11 @@ class Store:
             self._timer.began = None
 
     def commit(self, depth: int) -> None:
-        if self._marked == depth or self.trouble is not None:
-            connection = self._connection
-            if connection is None or self.trouble is not None:
-                connection = self.connection
+        if self.trouble is not None:
+            raise self.trouble.with_traceback(None)
+        if self._transaction.savepoints == depth:
             try:
-                if self._has_deferred_keys or len(connection.pages.places) >= self._safe_pages:
-                    self._require_valid(connection, depth)
-                elif depth == 1:
-                    self._used_pages = 0
-                self._release(connection)
+                self._transaction.commit(self._connection or self.connection)
             except DatabaseFailed as error:
                 self.fail(error)
                 raise
@@ -267,75 +229,19 @@ class Store:
 
     def rollback(self, depth: int) -> None:
         self._depth = depth - 1
-        connection = self.connection if self.trouble is not None else self._connection
-        if self._marked == depth and connection is not None:
+        if self.trouble is not None:
+            raise self.trouble.with_traceback(None)
+        if self._transaction.savepoints == depth:
             with self._guarded():
-                if depth == 1 and not self._sharing:
-                    self._marked = 0
-                    self._end(connection, "ROLLBACK")
-                else:
-                    connection.own("ROLLBACK TO s")
-                    self._release(connection)
-
-    def _release(self, connection: Connection) -> None:
-        connection.do("RELEASE s")
-        self._marked -= 1
-        if not self._marked:
-            self._sharing += 1
-            # Otherwise, `last_insert_rowid()` would show this command's row to a later call, except on a server that
-            # has restarted since.
-            connection.raw.set_last_insert_rowid(0)
-            if connection.raw.total_changes() >= self._commit_at_rows or apsw.memory_used() > self._memory_bytes:
-                self._end(connection, "COMMIT")
-
-    def _end(self, connection: Connection, how: str) -> None:
-        connection.own(how)
-        connection.raw.set_last_insert_rowid(0)
-        self._sharing = 0
-        if type(connection.pages.file) is MemoryFile:
-            # After a rollback, the cache keeps old data in free pages. Drop it, or the file's bytes would depend on
-            # when the server has restarted.
-            connection.raw.release_memory()
+                self._transaction.rollback(self.connection)
 
     def _flushed(self) -> Connection:
         """Return the connection after all commands are in its pages."""
         connection = self.connection
-        if self._sharing:
+        if self._transaction.has_commands:
             with self._guarded():
-                self._end(connection, "COMMIT")
+                self._transaction.end(connection, "COMMIT")
         return connection
-
-    def _require_valid(self, connection: Connection, depth: int) -> None:
-        """
-        Check the deferred foreign keys and the size, at the end of a command or a savepoint.
-
-        SQLite's own size limit isn't used, since its error would look like a full disk.
-        """
-        if self._has_deferred_keys and connection.has_broken_keys and not self._had_broken_keys[depth]:
-            raise ConstraintError("FOREIGN KEY constraint failed at the end of the command")
-        used = self._require_space(connection)
-        if depth == 1:
-            self._used_pages = used
-
-    def _require_space(self, connection: Connection) -> int:
-        """Return the next `_used_pages`. :raises DatabaseError: the database has grown beyond its limit."""
-        max_bytes, used = self.max_bytes, 0
-        if connection.own("PRAGMA page_count")[0][0] * PAGE_BYTES > max_bytes:
-            used = self._count_used(connection)
-            if used * PAGE_BYTES > max_bytes and used > self._used_pages:
-                raise DatabaseError(
-                    f"the database is full: it would have {used * PAGE_BYTES} bytes, and max_bytes is {max_bytes}; "
-                    "delete rows, or raise max_bytes and the machine's version"
-                )
-        return used
-
-    def _update_size(self, connection: Connection) -> None:
-        self._used_pages = self._count_used(connection)
-        is_on_disk = not isinstance(connection.pages.file, MemoryFile)
-        self._safe_pages = self.max_bytes // PAGE_BYTES - _UNWRITTEN_PAGES if is_on_disk else 0
-
-    def _count_used(self, connection: Connection) -> int:
-        return int(connection.own("PRAGMA page_count")[0][0] - connection.own("PRAGMA freelist_count")[0][0])
 
     @property
     def max_bytes(self) -> int:
@@ -350,7 +256,7 @@ class Store:
             self.install(self.detach())
         if self._connection is not None:
             with self._guarded():
-                self._update_size(self.connection)
+                self._transaction.limit(self.connection, self.max_bytes)
 
     def sizes(self) -> dict[str, float]:
         """Return the bytes that count for the limit, that limit, and outside of a command the size of the file."""
@@ -358,7 +264,7 @@ class Store:
             return {}
         _require_stack(CALLBACK_FRAMES)
         with self._guarded():
-            sizes: dict[str, float] = {"bytes": self._count_used(self._connection) * PAGE_BYTES}
+            sizes: dict[str, float] = {"bytes": self._connection.used_pages() * PAGE_BYTES}
         sizes["max_bytes"] = self.max_bytes
         return sizes if self._depth else sizes | {"file_bytes": self._connection.pages.file.size}
 
@@ -423,7 +329,7 @@ class Store:
                 self.end_query()
                 self._require_transaction(connection)
                 if may_try and connection.raw.in_transaction:
-                    self._end(connection, "ROLLBACK")
+                    self._transaction.end(connection, "ROLLBACK")
                 connection.raw.set_last_insert_rowid(0)
 
     def repair(self, sql: str) -> int:
@@ -453,7 +359,7 @@ class Store:
                     changed = scripts.run(connection, script, self._steps(connection, script), execute)
                     if script.before:
                         scripts.require_sound(connection, script.after)
-                    self._require_space(connection)
+                    self._transaction.require_space(connection)
         finally:
             if self.trouble is None:
                 self.install(pages)
