@@ -60,13 +60,13 @@ class Replica:
         return decode_outcome(People.run, self.apply(sql, *parameters))
 
     def working_copy(self):
-        pages = self.store.freeze()
+        pages = self.store.freeze().pages
         return b"".join(map(pages.read, range(len(pages))))
 
     def snapshot(self, is_sparse):
         return [
             next(self.machine.chunks()),
-            *self.store.freeze().chunks(is_sparse),
+            *self.store.freeze().pages.chunks(is_sparse),
             *self.machine._version.running.image.write({}),
         ]
 
@@ -153,7 +153,7 @@ def test_free_pages_are_left_out_only_when_no_member_runs_0_4(shrunk, revision):
 
 
 def test_until_then_the_chunks_are_a_whole_sqlite_file(shrunk):
-    count, *chunks = shrunk.store.freeze().chunks()
+    count, *chunks = shrunk.store.freeze().pages.chunks()
     assert (len(count), all(chunks)) == (8, True)
     assert int.from_bytes(count) * PAGE_BYTES == len(b"".join(chunks)) == len(shrunk.working_copy())
 
@@ -239,7 +239,7 @@ def test_auto_vacuum_is_off_whatever_the_default_and_a_new_connection_changes_no
     monkeypatch.setattr("txraft.parts.database.connection.connect", connect_with_auto_vacuum)
     replica = Replica(tmp_path)
     replica.run("INSERT INTO plain VALUES ('ann', 30)")
-    pages = replica.store.freeze().copy_to(MemoryFile())
+    pages = replica.store.freeze().pages.copy_to(MemoryFile())
     with contextlib.closing(Connection(pages)) as connection:
         assert connection.own("PRAGMA auto_vacuum") == [(0,)]
     assert pages.file.data == replica.working_copy()

@@ -61,7 +61,7 @@ class Mixed(Machine):
 
 def state(replica):
     """Return the rows, and the bytes of all attributes. The database is one chunk."""
-    return replica.transactions.store.digests(lambda count: None), replica.snapshot()[3:]
+    return replica.transactions.store.freeze().digests(lambda count: None), replica.snapshot()[3:]
 
 
 @pytest.mark.parametrize("seed", seeds(1, 20))

@@ -10,6 +10,7 @@ never synced, so no start can find it, let alone trust it.
 | `store` | holds the connection, and runs statements, scripts and migrations: see `txraft.typed.model.stores` |
 | `shared_transaction` | a savepoint for each command, the size limit, and when SQLite commits |
 | `query_timer` | interrupts slow queries, and logs slow commands |
+| `frozen` | an image of the rows at one moment, with its chunks and digests |
 | `connection` | one connection, which runs only statements that give the same result on every server |
 | `revision_rules` | what differs between revisions, so that old entries replay as they ran |
 | `hooks` | finds statements of release 0.4 that need the program's hooks of apsw |
@@ -17,7 +18,7 @@ never synced, so no start can find it, let alone trust it.
 | `dates` | SQL's date functions, with the cluster's clock |
 | `values` | parameters, and rows as objects |
 | `counters` | AUTOINCREMENT across a migration |
-| `schema` | the tables: whether they are as declared, and a digest of their rows |
+| `schema` | the tables: how they are made, and whether they are as declared |
 | `extending` | what a higher version may add to the tables |
 | `scripts`, `trial` | an operator's script, and its trial before the entry |
 | `doubts` | warnings about a schema |

@@ -1,16 +1,13 @@
-"""The tables of a database: how they are made, whether they are as declared, and a digest of their rows."""
+"""The tables of a database: how they are made, and whether they are as declared."""
 
 from __future__ import annotations
 
 import contextlib
 import functools
-import hashlib
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from typing import NamedTuple
 
-import msgspec
-
-from txraft.errors import DatabaseError, InvalidStatement
+from txraft.errors import InvalidStatement
 from txraft.parts.database.connection import Connection
 from txraft.parts.database.engine import apsw
 from txraft.parts.database.pages import MemoryFile, Pages
@@ -19,10 +16,6 @@ from txraft.parts.database.tokens import canonical, lower, quoted, semicolons, s
 LAST_ROWID = (1 << 63) - 1
 """After a row with this id, SQLite would choose ids at random. So it is refused."""
 _TOO_LARGE = f"the id {LAST_ROWID} is too large; use a smaller one"
-
-_BYTES_PER_VALUE = 200
-_STEP_BYTES = 64 << 10
-_encode = msgspec.msgpack.Encoder().encode
 
 
 class Table(NamedTuple):
@@ -171,33 +164,3 @@ def _difference(found: str | None, wanted: str | None) -> str:
     if found and wanted:
         return f"it has `{found}` instead of `{wanted}`"
     return f"it lacks `{wanted}`" if wanted else f"it still has `{found}`"
-
-
-def digests(connection: Connection, progress: Callable[[int], None]) -> dict[str, bytes]:
-    """Return a digest of each table. It depends on the rows and their ids, and not on how SQLite has stored them."""
-    found = {}
-    for table in tables(connection):
-        columns = [*filter(None, [table.rowid]), *map(quoted, table.stored)]
-        try:
-            found[lower(table.name)] = _digest(connection, table, columns, progress)
-        except DatabaseError:
-            # A text isn't UTF-8, as after CAST(x'ff' AS TEXT).
-            columns = [f"iif(typeof({each}) = 'text', 't' || hex({each}), {each})" for each in columns]
-            found[lower(table.name)] = _digest(connection, table, columns, progress)
-    return found
-
-
-def _digest(connection: Connection, table: Table, columns: list[str], progress: Callable[[int], None]) -> bytes:
-    digest, data, count = hashlib.blake2b(digest_size=16), bytearray(), 0
-    sql = f"SELECT {', '.join(columns)} FROM {quoted(table.name)} ORDER BY {table.order}"
-    with contextlib.closing(connection.stream(sql, ())) as rows:  # type: ignore[type-var]
-        for row in rows:
-            data += _encode(row)
-            count += 1
-            if len(data) >= _STEP_BYTES:
-                digest.update(data)
-                progress(count * len(columns) + len(data) // _BYTES_PER_VALUE)
-                data, count = bytearray(), 0
-    progress(count * len(columns))
-    digest.update(data)
-    return digest.digest()

@@ -12,6 +12,7 @@ from txraft.parts.database import doubts, extending, hooks, indexes, schema, scr
 from txraft.parts.database.connection import VERSION, Connection, Interrupted, Statement
 from txraft.parts.database.counters import Counters
 from txraft.parts.database.engine import forking
+from txraft.parts.database.frozen import DatabaseImage
 from txraft.parts.database.pages import PAGE_BYTES, File, Pages, Receiver, descriptors, failure, new_file
 from txraft.parts.database.query_timer import QueryTimer
 from txraft.parts.database.revision_rules import rules_of
@@ -63,7 +64,7 @@ class Store:
         other = memo[id(self)] = Store(None)
         other._part, other._max_bytes = copy.deepcopy(self._part, memo), self.max_bytes
         if self._connection is not None:
-            other.install(self.freeze().copy_to(new_file(self._connection.pages.file.directory)))
+            other.install(self.freeze().pages.copy_to(new_file(self._connection.pages.file.directory)))
         return other
 
     # -- the connection
@@ -113,7 +114,8 @@ class Store:
                 extending.extend(connection, plan)
             self.install(pages)
 
-    def install(self, pages: Pages) -> None:
+    def install(self, content: Pages | DatabaseImage) -> None:
+        pages = content.pages if isinstance(content, DatabaseImage) else content
         self.installs += 1
         self._disconnect()
         with self._guarded():
@@ -369,7 +371,7 @@ class Store:
         """Return what to run. An entry runs as it is written; only a `Trial` adds steps."""
         return script.statements
 
-    # -- snapshots and digests. Their children use only a view, and never the server's connection
+    # -- forks, indexes and images
 
     def forking(self) -> contextlib.AbstractContextManager[Callable[[], None] | None]:
         return forking(self._connection.raws if self._connection else ())
@@ -379,7 +381,7 @@ class Store:
             tables = [*indexes.computing(self.connection)]
 
         def find(is_late: Callable[[], bool]) -> list[str]:
-            with self._guarded(), contextlib.closing(Connection(self.freeze(), self._part)) as connection:
+            with self._guarded(), contextlib.closing(Connection(self.freeze().pages, self._part)) as connection:
                 return indexes.stale(connection, tables, is_late)
 
         return find if tables else None
@@ -398,26 +400,21 @@ class Store:
             how(connection)
         self.install(pages)
 
-    def freeze(self) -> Pages:
-        return self._flushed().pages.freeze()
+    def freeze(self) -> DatabaseImage:
+        return DatabaseImage(self._flushed().pages.freeze(), rules_of(self._part._txraft_revision), self._guarded)
 
     def chunks(self) -> Iterator[bytes]:
-        return self._chunks(self.freeze(), is_sparse=rules_of(self._part._txraft_revision).has_sparse_snapshots)
-
-    def _chunks(self, view: Pages, is_sparse: bool) -> Iterator[bytes]:
-        with self._guarded():
-            yield from view.chunks(is_sparse)
+        return self.freeze().chunks()
 
     def digests(self, progress: Callable[[int], None]) -> dict[str, bytes]:
-        with self._guarded(), contextlib.closing(Connection(self.freeze())) as connection:
-            return schema.digests(connection, progress)
+        return self.freeze().digests(progress)
 
     # -- migrations
 
-    def begin_migration(self, old: Pages | None, file: File, text: str, alive: Callable[[], None]) -> None:
+    def begin_migration(self, old: DatabaseImage | None, file: File, text: str, alive: Callable[[], None]) -> None:
         self._disconnect()
         self.directory = file.directory
-        connection = self._connection = Connection(old.copy_to(file, alive) if old else Pages(file), self._part)
+        connection = self._connection = Connection(old.pages.copy_to(file, alive) if old else Pages(file), self._part)
         if old is None:
             schema.create(connection, text)
         # With foreign keys on, replacing a table would delete the rows that refer to it. They are checked at the end.

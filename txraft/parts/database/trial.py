@@ -60,7 +60,7 @@ class Trial(Store):
 
     def __init__(self, store: Store, limit_s: float, wall_s: float = math.inf) -> None:
         super().__init__(store._part)
-        self.directory, self._max_bytes, self._view = store.directory, store.max_bytes, store.freeze()
+        self.directory, self._max_bytes, self._view = store.directory, store.max_bytes, store.freeze().pages
         self._limit_s, self._wall_at = limit_s, time.monotonic() + wall_s
         self._started_s, self._was_late = time.thread_time(), False
         self._ran: list[Step] = []
