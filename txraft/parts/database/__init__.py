@@ -37,6 +37,8 @@ never synced, so no start can find it, let alone trust it.
   than a running one, and so other results.
 - txraft loads its own instance of SQLite. So the program's hooks and limits change no result, and no mutex of the
   program's threads stays locked in a child.
+- Each command is a savepoint in a shared transaction. ROLLBACK is refused and a write is never interrupted, since
+  either would end that transaction.
 - A committed entry must succeed. So without a migration, a higher version may only make additions that can't fail on
   any existing row. The tables follow the schema in the entry, and not the server's class. All triggers are made again,
   so that they fire in the same order as in a new cluster.

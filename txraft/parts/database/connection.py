@@ -38,8 +38,8 @@ READS = 128
 A running statement calls `Connection.is_late` after this many steps of SQLite, and after this many reads of the file.
 """
 
-_ROWS = {"select", "values", "with", "insert", "replace", "update", "delete"}
-_SCHEMA = {"create", "alter", "drop"}
+ROW_VERBS = {"select", "values", "with", "insert", "replace", "update", "delete"}
+SCHEMA_VERBS = {"create", "alter", "drop", "reindex"}
 _INSTEAD = {
     **dict.fromkeys(["begin", "commit", "end", "savepoint", "release"], "; each command is a transaction already"),
     "rollback": "; raise an exception to undo the command",
@@ -112,7 +112,7 @@ class Connection:
         self.error_offset = 0
         self._called: set[str] = set()  # The functions in the statement that was compiled last.
         self.rules = rules_of(1 if machine is None else machine._txraft_revision)
-        self._schema_verbs = _SCHEMA | {"reindex"} if self.rules.allows_reindex else _SCHEMA
+        self._schema_verbs = SCHEMA_VERBS if self.rules.allows_reindex else SCHEMA_VERBS - {"reindex"}
         self._is_now_constant = self._has_changed_schema = False
         self._modified: set[tuple[str, int]] = set()  # The replaced date functions, with their numbers of arguments.
         self._fixed: list[dates.Call] = []  # See `txraft.parts.database.dates`.
@@ -251,8 +251,8 @@ class Connection:
         """
         self.sql, self.hooked, tokens = sql, "", words(sql)
         verb = tokens[0] if tokens else ""
-        is_plan = may_explain and tokens[:3] == ["explain", "query", "plan"] and {*tokens[3:4]} <= _ROWS
-        if verb not in _ROWS | self._schema_verbs and not is_plan:
+        is_plan = may_explain and tokens[:3] == ["explain", "query", "plan"] and {*tokens[3:4]} <= ROW_VERBS
+        if verb not in ROW_VERBS | self._schema_verbs and not is_plan:
             raise self._invalid(f"a statement begins with SELECT, INSERT, UPDATE or DELETE{_INSTEAD.get(verb, '')}")
         if "rollback" in tokens:
             # It would also undo the commands before this one, which share SQLite's transaction.
@@ -275,7 +275,7 @@ class Connection:
             self._fixed += dates.fixed_calls(sql)
         elif statement.writes and self._fixed:
             self._respelled[sql] = dates.with_plain_now(sql, self._fixed)
-        if verb in _ROWS and not self.hooked:
+        if verb in ROW_VERBS and not self.hooked:
             self.checked[sql] = statement
         return statement
 
@@ -325,7 +325,7 @@ class Connection:
             why = "temporary objects are in no snapshot; leave TEMP out"
         elif action == apsw.SQLITE_READ and name.startswith("sqlite_temp_"):
             why = f"{first} can differ between servers; read sqlite_schema"
-        elif action in _WRITES and name == "sqlite_sequence" and self._verb in _ROWS:
+        elif action in _WRITES and name == "sqlite_sequence" and self._verb in ROW_VERBS:
             why = "only SQLite may change sqlite_sequence; insert a row with the id that you want"
         self._refusal = self._refusal or why
         return apsw.SQLITE_DENY if why else apsw.SQLITE_OK

@@ -22,8 +22,6 @@ from txraft.parts.database.tokens import canonical, listed, lower, quoted, words
 
 _RULES = {"check": "CHECK", "references": "REFERENCES", "as": "a generated value"}
 """What a new column can't have, by the word that shows it."""
-_VIRTUAL = 2
-"""How `PRAGMA table_xinfo` marks a column that is computed when it is read."""
 
 
 class Plan(NamedTuple):
@@ -168,7 +166,7 @@ def _require_plain(index: _Object, connection: Connection) -> None:
     """:raises _NeedsMigration: a row that exists could break this index."""
     table = quoted(index.table)
     [about] = [row for row in connection.own(f"PRAGMA index_list({table})") if row[1] == index.name]
-    stored = {row[0] for row in connection.own(f"PRAGMA table_xinfo({table})") if row[6] != _VIRTUAL}
+    stored = {row[0] for row in connection.own(f"PRAGMA table_xinfo({table})") if row[6] != schema.VIRTUAL}
     columns = [row[1] for row in connection.own(f"PRAGMA index_info({quoted(index.name)})")]
     for has_it, what in (
         (about[2], "UNIQUE"),

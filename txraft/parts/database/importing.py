@@ -21,8 +21,6 @@ from txraft.parts.database.tokens import lower, quoted, words
 STEP_ROWS = 2000
 """How many rows the import copies before it reports its progress, and checks the database's size."""
 
-_ROWID_NAMES = ("rowid", "_rowid_", "oid")
-
 
 class _Copy(NamedTuple):
     """
@@ -82,7 +80,7 @@ class Import:
         ]
         self.lacking += [f"the column {table.name}.{each}" for key, each in settable.items() if key not in theirs]
         copied = [quoted(each) for key, each in settable.items() if key in theirs]
-        rowid = [each for each in _ROWID_NAMES if each not in theirs][:1] if has_rowid else []
+        rowid = [each for each in schema.ROWID_NAMES if each not in theirs][:1] if has_rowid else []
         keeps_rowid = bool(rowid and table.rowid) and alias_of_rowid(self._target, table) not in theirs
         inserted = [table.rowid] * keeps_rowid + copied
         is_strict = bool(self._target.own(f"PRAGMA main.table_list({name})")[0][-1])

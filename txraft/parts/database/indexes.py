@@ -24,8 +24,6 @@ from txraft.parts.database.tokens import quoted
 
 _EXPRESSION = -2
 """The column number with which `PRAGMA index_xinfo` marks an expression."""
-_VIRTUAL = 2
-"""The value of `hidden` with which `PRAGMA table_xinfo` marks a virtual column."""
 
 
 def writer_of(pages: Pages) -> str:
@@ -40,7 +38,7 @@ def computing(connection: Connection, only_partial: bool = False) -> dict[str, l
     for table in schema.tables(connection):
         name = quoted(table.name)
         columns = connection.own(f"PRAGMA table_xinfo({name})")
-        computed = {_EXPRESSION, *(row[0] for row in columns if row[6] == _VIRTUAL)}
+        computed = {_EXPRESSION, *(row[0] for row in columns if row[6] == schema.VIRTUAL)}
         for _, index, _, _, is_partial in connection.own(f"PRAGMA index_list({name})"):
             keys = [] if only_partial else connection.own(f"PRAGMA index_xinfo({quoted(index)})")
             if is_partial or any(row[1] in computed for row in keys):

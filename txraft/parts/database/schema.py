@@ -13,6 +13,9 @@ from txraft.parts.database.engine import apsw
 from txraft.parts.database.pages import MemoryFile, Pages
 from txraft.parts.database.tokens import canonical, lower, quoted, semicolons, shown, spans, words
 
+VIRTUAL = 2
+"""How `PRAGMA table_xinfo` marks a column that is computed when it is read."""
+ROWID_NAMES = ("rowid", "_rowid_", "oid")
 LAST_ROWID = (1 << 63) - 1
 """After a row with this id, SQLite would choose ids at random. So it is refused."""
 _TOO_LARGE = f"the id {LAST_ROWID} is too large; use a smaller one"
@@ -110,13 +113,13 @@ def tables(connection: Connection) -> list[Table]:
         if kind != "table" or name == "sqlite_schema":
             continue
         columns = connection.own(f"PRAGMA table_xinfo({quoted(name)})")
-        stored = [row[1] for row in columns if row[6] != 2]
+        stored = [row[1] for row in columns if row[6] != VIRTUAL]
         if has_no_rowid:
             keys = [row for row in connection.own(f"PRAGMA index_xinfo({quoted(name)})") if row[5]]
             order = ", ".join(f"{quoted(row[2])} COLLATE {quoted(row[4])}{' DESC' * row[3]}" for row in keys)
             found.append(Table(name, "", stored, order))
             continue
-        free = [each for each in ("rowid", "_rowid_", "oid") if each not in [lower(row[1]) for row in columns]]
+        free = [each for each in ROWID_NAMES if each not in [lower(row[1]) for row in columns]]
         if not free:
             raise InvalidStatement(f"{name} has the columns rowid, _rowid_ and oid; rename one of them")
         found.append(Table(name, free[0], stored, free[0]))

@@ -9,7 +9,7 @@ from typing import Any
 
 from txraft.errors import ConstraintError, DatabaseError, InvalidStatement
 from txraft.parts.database import schema
-from txraft.parts.database.connection import Connection, Statement
+from txraft.parts.database.connection import ROW_VERBS, SCHEMA_VERBS, Connection, Statement
 from txraft.parts.database.counters import Counters
 from txraft.parts.database.tokens import lower, quoted, shown, spans, words
 from txraft.typed.versions.scripts import Keys, Script, Step
@@ -20,8 +20,6 @@ KEYS_ARE_OFF = "ON DELETE does nothing while foreign keys are off, so change tha
 """Ends an error that can be an entry's outcome, so replays need the same words."""
 
 _CLOCK_ROWS = 16
-_SCHEMA_VERBS = {"create", "alter", "drop", "reindex"}
-_ROW_VERBS = {"insert", "replace", "update", "delete", "with", "select", "values"}
 _BEGIN = re.compile(r"begin( deferred| immediate| exclusive)?( transaction)?|start transaction")
 _COMMIT = re.compile(r"(commit|end)( transaction)?")
 _CHECK = re.compile(r"pragma (main \. )?foreign_key_check( \( [^()]+ \)| = \S+)?")
@@ -85,7 +83,7 @@ def _numbered(text: str) -> Iterator[tuple[int, str]]:
 
 
 def _why_refused(tokens: list[str], is_alone: bool) -> str:
-    if tokens[0] not in _SCHEMA_VERBS | _ROW_VERBS:
+    if tokens[0] not in SCHEMA_VERBS | ROW_VERBS:
         instead = _INSTEAD.get(tokens[0], "use INSERT, UPDATE, DELETE, CREATE, ALTER or DROP, and end each with `;`")
         return f"a statement can't begin with {tokens[0][:40].upper()!r} here; {instead}"
     if named := [each for each in tokens if each[0] in ":@$" and each[1:]]:
@@ -96,7 +94,7 @@ def _why_refused(tokens: list[str], is_alone: bool) -> str:
 
 def changes_schema(statements: Iterable[Step]) -> bool:
     """Return whether a script has DDL."""
-    return any(words(str(sql))[0] in _SCHEMA_VERBS for _, sql in statements)
+    return any(words(str(sql))[0] in SCHEMA_VERBS for _, sql in statements)
 
 
 def _at(line: int) -> str:
@@ -146,7 +144,7 @@ def altering(connection: Connection, are_keys_on: bool) -> Iterator[Execute]:
     def execute(sql: str, row: Any) -> Statement:
         # The guards of the rowids name tables and columns, so they exist only while rows change.
         guards = connection.own("SELECT name FROM sqlite_temp_schema")
-        is_ddl = words(sql)[0] in _SCHEMA_VERBS
+        is_ddl = words(sql)[0] in SCHEMA_VERBS
         for (name,) in guards if is_ddl else ():
             connection.own(f"DROP TRIGGER temp.{quoted(name)}")
         if not (is_ddl or guards):

@@ -109,10 +109,14 @@ class Store:
 
     def extend(self, old: str, new: str) -> None:
         if (plan := extending.plan(old, new)).statements:
-            pages = self.detach()
-            with self._guarded(), contextlib.closing(Connection(pages)) as connection:
-                extending.extend(connection, plan)
-            self.install(pages)
+            self._rework(lambda connection: extending.extend(connection, plan), machine=None)
+
+    def _rework(self, how: Callable[[Connection], None], machine: Any) -> None:
+        """Change the pages on a connection of its own, and then connect again. See `Connection` for `machine`."""
+        pages = self.detach()
+        with self._guarded(), contextlib.closing(Connection(pages, machine)) as connection:
+            how(connection)
+        self.install(pages)
 
     def install(self, content: Pages | DatabaseImage) -> None:
         pages = content.pages if isinstance(content, DatabaseImage) else content
@@ -388,17 +392,11 @@ class Store:
 
     def mend_indexes(self) -> None:
         if indexes.writer_of(self.connection.pages) != VERSION:
-            self._reindex(indexes.mend)
+            self._rework(indexes.mend, self._part)
 
     def rebuild_indexes(self) -> None:
         if rules_of(self._part._txraft_revision).rebuilds_indexes:
-            self._reindex(indexes.rebuild)
-
-    def _reindex(self, how: Callable[[Connection], None]) -> None:
-        pages = self.detach()
-        with self._guarded(), contextlib.closing(Connection(pages, self._part)) as connection:
-            how(connection)
-        self.install(pages)
+            self._rework(indexes.rebuild, self._part)
 
     def freeze(self) -> DatabaseImage:
         return DatabaseImage(self._flushed().pages.freeze(), rules_of(self._part._txraft_revision), self._guarded)
