@@ -61,16 +61,6 @@ class SharedTransaction:
             if self._has_deferred_keys:
                 self._had_broken_keys[self.savepoints] = connection.has_broken_keys
 
-    def commit(self, connection: Connection) -> None:
-        """Keep the changes since the last savepoint. :raises DatabaseError: they break a deferred key or the limit."""
-        if self._has_deferred_keys and connection.has_broken_keys and not self._had_broken_keys[self.savepoints]:
-            raise ConstraintError("FOREIGN KEY constraint failed at the end of the command")
-        must_count = self._has_deferred_keys or len(connection.pages.places) >= self._safe_pages
-        used = self.require_space(connection) if must_count else 0
-        if self.savepoints == 1:
-            self._used_pages = used
-        self._release(connection)
-
     def rollback(self, connection: Connection) -> None:
         """Undo the changes since the last savepoint."""
         if self.savepoints == 1 and not self.has_commands:
@@ -78,9 +68,17 @@ class SharedTransaction:
             self.end(connection, "ROLLBACK")
         else:
             connection.own("ROLLBACK TO s")
-            self._release(connection)
+            self.release(connection, is_undone=True)
 
-    def _release(self, connection: Connection) -> None:
+    def release(self, connection: Connection, is_undone: bool = False) -> None:
+        """End the last savepoint, and keep its changes. :raises DatabaseError: they break a key or the size limit."""
+        if not is_undone:
+            if self._has_deferred_keys and connection.has_broken_keys and not self._had_broken_keys[self.savepoints]:
+                raise ConstraintError("FOREIGN KEY constraint failed at the end of the command")
+            must_count = self._has_deferred_keys or len(connection.pages.places) >= self._safe_pages
+            used = self.require_space(connection) if must_count else 0
+            if self.savepoints == 1:
+                self._used_pages = used
         connection.do("RELEASE s")
         self.savepoints -= 1
         if not self.savepoints:

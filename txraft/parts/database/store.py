@@ -227,7 +227,7 @@ class Store:
             raise self.trouble.with_traceback(None)
         if self._transaction.savepoints == depth:
             try:
-                self._transaction.commit(self._connection or self.connection)
+                self._transaction.release(self._connection or self.connection)
             except DatabaseFailed as error:
                 self.fail(error)
                 raise
