@@ -138,6 +138,11 @@ def outcome(digest, value, kind=Fields):
         return str(error), None
 
 
+@pytest.fixture(autouse=True)
+def columns_for_small_values(monkeypatch):
+    monkeypatch.setattr(module._ColumnWalk, "_pause", 0)
+
+
 @pytest.fixture
 def tags(monkeypatch):
     """Count the containers that are hashed by columns, by their tags."""
@@ -196,6 +201,13 @@ def test_a_cycle_leaves_only_its_batch_to_the_walk(tags):
     assert tags.total() == 512
 
 
+def test_columns_pause_after_a_cycle_and_then_resume(tags):
+    state = dict.fromkeys(range(7 * 512)) | {-number: Link(number, None) for number in range(1, 1025)}
+    state[0] = state
+    digest_of(state, int)
+    assert tags.total() == 512
+
+
 def test_the_error_is_about_the_first_unknown_value():
     state = [Link(number, None) for number in range(130)]
     state[9].name = [range(1)]
@@ -219,11 +231,19 @@ def test_a_shared_container_costs_once(make):
     assert sum(counts_of(digest_of, state)) == sum(counts_of(walk, state))
 
 
-def test_records_that_contain_each_other_cost_once():
+def test_records_that_contain_each_other_are_left_to_the_walk(tags):
     state = [None]
     for number in range(200):
-        state.append(Link(number, state[-1]))
+        state.append(Link([number], state[-1]))
     assert counts_of(digest_of, state) == counts_of(walk, state)
+    assert tags == {b"l": 200}
+
+
+def test_records_that_one_of_them_contains_are_left_to_the_walk(tags):
+    state = [Link([number], None) for number in range(200)]
+    state[0].next = state[1:120]
+    digest_of(state, int)
+    assert [*tags] == [b"l"]
 
 
 def test_a_step_has_a_limited_number_of_items():

@@ -60,7 +60,7 @@ _MAX_ITEMS = 8 * BATCH
 _MAX_DEPTH = 10
 """Columns are recursive, so they leave deeper values to the walk."""
 _PAUSE_BATCHES = 8
-"""If columns fail at a batch, the next ones are probably alike. So this many are walked without an attempt."""
+"""If columns fail at a batch, the next ones are probably alike. So the next attempt is this many batches later."""
 
 _HOLE = b"\xc1"
 """Stands for an item that leads to a cycle. No value of msgpack begins with this byte."""
@@ -361,13 +361,16 @@ class _ColumnWalk(_Walk):
 
     :ivar _open: the type and the ids of each column of containers that is being hashed. They can't be marked in
         `_known`, since a reference from one to another is no cycle.
-    :ivar _pause: how many batches to walk before the next attempt.
+    :ivar _pause: the number of items until the next attempt. In a small value, a failed one would cost too much.
+    :ivar _unreported: progress that is held back, because the walk counts a failed batch again. A server that can't
+        fork limits the total.
     """
 
     _open: tuple[tuple[type, Collection[int]], ...] = ()
     _depth = 0
-    _pause = 0
+    _pause = BATCH
     _errors = 0
+    _unreported = 0
 
     def _to_visit(self, tag: bytes, items: Iterable[Any], count: int, found: list[Any]) -> Iterable[Any]:
         if count <= BATCH:
@@ -377,8 +380,8 @@ class _ColumnWalk(_Walk):
 
     def _attempt(self, tag: bytes, found: list[Any], batch: list[Any]) -> list[Any]:
         """Try to append the digests of a batch to `found`. Return the items that are left to visit: none or all."""
-        if self._pause or self._depth >= _MAX_DEPTH:
-            self._pause = max(self._pause - 1, 0)
+        self._pause -= len(batch)
+        if self._pause > 0 or self._depth >= _MAX_DEPTH:
             return batch
         sizes = (self._known, len(self._known)), (self._nodes, len(self._nodes))
         digests = [b""] * len(batch)
@@ -388,7 +391,8 @@ class _ColumnWalk(_Walk):
             else:
                 digests = self._column(batch)
         except _Entangled:
-            self._pause = _PAUSE_BATCHES
+            self._unreported = 0
+            self._pause = len(batch) * _PAUSE_BATCHES
             return batch
         except Exception:
             if self._depth:
@@ -397,12 +401,17 @@ class _ColumnWalk(_Walk):
             for memo, size in sizes:
                 while len(memo) > size:
                     memo.popitem()
-            # Each large container on the way to the error would fail again.
+            # Each large container on the way to the error would fail again, so the pauses grow.
             self._errors += 1
-            self._pause = _PAUSE_BATCHES**self._errors
+            self._pause = len(batch) * _PAUSE_BATCHES**self._errors
             return batch
+        self._report()
         found += digests
         return []
+
+    def _report(self) -> None:
+        self._progress(self._unreported)
+        self._unreported = 0
 
     def _columns(self, columns: list[list[Any]]) -> list[list[bytes]]:
         """Return the digests of several columns. Those that may be `_Entangled` go first, so that little is wasted."""
@@ -413,7 +422,7 @@ class _ColumnWalk(_Walk):
         """Return the digest of each value."""
         kinds = {*map(type, values)}
         if len(kinds) > 1 and kinds <= form.ENCODERS.keys():
-            return self._visit(values)
+            return self._visit(values)  # Splitting them would cost more than it saves.
         self._depth += 1
         try:
             if len(values) < _MIN_COLUMN * len(kinds) or self._depth > _MAX_DEPTH:
@@ -453,8 +462,8 @@ class _ColumnWalk(_Walk):
             raise _Entangled
         values = [*by_id.values()]
         lengths = [*map(len, values)] if shape.names is None else [len(shape.names)] * len(values)
-        is_table = lengths.count(lengths[0]) == len(lengths)
-        longest = lengths[0] if is_table else max(lengths)
+        longest = max(lengths)
+        step = longest if longest <= _FEW_ITEMS and lengths.count(longest) == len(lengths) else 1
         width = 2 if shape.tag is DICT else 1
         count = width * sum(lengths)
         if count > _MAX_ITEMS or longest > BATCH:
@@ -462,13 +471,14 @@ class _ColumnWalk(_Walk):
             return self._of_kind(kind, values[:half]) + self._of_kind(kind, values[half:])
         self._open = (*outer, (kind, by_id.keys()))
         try:
-            columns = self._columns(
-                _columns_of(kind, shape, values, longest if is_table and longest <= _FEW_ITEMS else 1)
-            )
+            columns = self._columns(_columns_of(kind, shape, values, step))
         finally:
             self._open = outer
-        # Only now, or the walk might count these items again. A server that can't fork limits the total.
-        self._progress(count)
+        if len(by_id.keys() & self._known.keys()) > len(by_id) // 2:
+            raise _Entangled  # A few of them contain the others, which the walk has hashed meanwhile.
+        self._unreported += count
+        if self._unreported > _MAX_ITEMS // 2:
+            self._report()
         contents = form.contents_of(shape.tag, columns, lengths)
         digests = form.of_contents(shape.tag, contents)
         # Like the walk, remember all but the small, flat containers.
