@@ -663,7 +663,8 @@ class TypedStateMachine(MachineExtras):
         digests = {name: digest_of(value, progress, fields) for name, value in self.state().items()}
         self.txraft_additions.fills_fields = fields.are_filled
         if (stored := self.transactions) is not None:
-            digests |= {f"{stored.path} {table}": each for table, each in stored.store.digests(progress).items()}
+            tables = stored.store.freeze().digests(progress)
+            digests |= {f"{stored.path} {table}": each for table, each in tables.items()}
             if SCRIPTED in (schema := self._version.schemas[stored.path]).constants:
                 # A script may fail at the rows of a standby, which later become equal again.
                 digests[f"{stored.path} sqlite_schema"] = digest_of(digest_of_tables(schema), progress, fields)

@@ -401,12 +401,6 @@ class Store:
     def freeze(self) -> DatabaseImage:
         return DatabaseImage(self._flushed().pages.freeze(), rules_of(self._part._txraft_revision), self._guarded)
 
-    def chunks(self) -> Iterator[bytes]:
-        return self.freeze().chunks()
-
-    def digests(self, progress: Callable[[int], None]) -> dict[str, bytes]:
-        return self.freeze().digests(progress)
-
     # -- migrations
 
     def begin_migration(self, old: DatabaseImage | None, file: File, text: str, alive: Callable[[], None]) -> None:

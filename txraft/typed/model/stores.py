@@ -59,6 +59,16 @@ class Receiver(Protocol):
         """Return the content, for `Store.install`."""
 
 
+class DatabaseImage(Protocol):
+    """A database's content at one moment."""
+
+    def chunks(self) -> Iterator[bytes]:
+        """Return the content as chunks for a snapshot."""
+
+    def digests(self, progress: Callable[[int], None]) -> dict[str, bytes]:
+        """Return a digest of each table."""
+
+
 class Store(Nested, Protocol):
     """
     The SQL database of a machine. `txraft.typed` never looks into its content or files, and only passes them on.
@@ -123,7 +133,7 @@ class Store(Nested, Protocol):
     def detach(self) -> Any:
         """Take the content out of this store and return it, so that another store can `install` it."""
 
-    def freeze(self) -> Any:
+    def freeze(self) -> DatabaseImage:
         """
         Return a read-only copy of the content, cheaply. While the copy exists, a child that is forked now can read it.
         """
@@ -169,14 +179,8 @@ class Store(Nested, Protocol):
     def run_script(self, script: Any) -> int:
         """Run a `Script` as a transaction. Return how many rows it has changed. :raises DatabaseError:"""
 
-    def chunks(self) -> Iterator[bytes]:
-        """Return the database's current content as chunks for a snapshot."""
-
     def receiver(self, directory: str | None) -> Receiver:
-        """Return a receiver that turns the result of `chunks` into content again."""
-
-    def digests(self, progress: Callable[[int], None]) -> dict[str, bytes]:
-        """Return a digest of each table."""
+        """Return a receiver that turns an image's `chunks` into content again."""
 
     def new_file(self, directory: str | None) -> Any:
         """Return a file to which a migration can write the new rows. Call this before forking the migration's child."""

@@ -77,7 +77,7 @@ def chunks_of(version: RunningVersion, switches: Switches, floor: Floor) -> Iter
     while later and later[-1] in (Switches(), Floor()):
         later.pop()
     head = heads.encode((*running.machine._position, version.active, *later))
-    rows = version.transactions.store.chunks() if version.transactions is not None else ()
+    rows = version.transactions.store.freeze().chunks() if version.transactions is not None else ()
     return chain([head], rows, running.image.write(state) if version.is_current else _chunks_of_0_2(running, state))
 
 
