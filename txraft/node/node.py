@@ -291,11 +291,6 @@ class Node(Service):
         """
         return self._server.may_read_machine
 
-    @property
-    def is_reading_snapshot(self) -> bool:
-        """Whether this server is building a new state from a snapshot, and so has two states in memory."""
-        return self._state.pending_restores > 0
-
     def live_raft(self) -> Raft | None:
         """Return the core while this server may act, which is from the start until it closes or fails; else None."""
         return self._server.live

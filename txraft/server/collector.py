@@ -145,7 +145,7 @@ class Collector(Periodic):
             self._due_since = self._clock.seconds()
         # A restore doubles the memory only until the old state is freed. A child would copy both states, and compete
         # with the restore for the processor.
-        elif not has_children() and not self._node.is_reading_snapshot:
+        elif not has_children() and not self._node.snapshots.is_restoring:
             self._counting = self._forker.run(self._count_garbage)
             self._counting.addBoth(self._counted, usage)
 

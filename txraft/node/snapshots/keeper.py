@@ -182,6 +182,11 @@ class SnapshotKeeper:
         return self.taker.attempt is not None
 
     @property
+    def is_restoring(self) -> bool:
+        """Whether this server is building a new state from a snapshot, and so has two states in memory."""
+        return self._state.pending_restores > 0
+
+    @property
     def is_due(self) -> bool:
         """Whether the log after the newest snapshot is large enough for the next one."""
         return self.limit.bytes >= self.taker.due_bytes()
