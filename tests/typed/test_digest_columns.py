@@ -17,6 +17,7 @@ import attrs
 import msgspec
 import pytest
 
+from txraft.deploy.replicas.digests import INLINE_VALUES
 from txraft.typed.snapshots import digest as module
 from txraft.typed.snapshots.digest import Fields, digest_of
 
@@ -140,7 +141,7 @@ def outcome(digest, value, kind=Fields):
 
 @pytest.fixture(autouse=True)
 def columns_for_small_values(monkeypatch):
-    monkeypatch.setattr(module._ColumnWalk, "_pause", 0)
+    monkeypatch.setattr(module, "_SMALL_VALUE", 0)
 
 
 @pytest.fixture
@@ -235,8 +236,21 @@ def test_records_that_contain_each_other_are_left_to_the_walk(tags):
     state = [None]
     for number in range(200):
         state.append(Link([number], state[-1]))
-    assert counts_of(digest_of, state) == counts_of(walk, state)
+    assert outcome(digest_of, state) == outcome(walk, state)
     assert tags == {b"l": 200}
+
+
+def test_a_failed_attempt_does_not_use_up_the_progress_of_a_server_that_cannot_fork(monkeypatch):
+    monkeypatch.undo()
+    state = {number: Link([*range(9)], None) for number in range(512)}
+    state[3].next = state[3]
+    assert sum(counts_of(digest_of, state)) == sum(counts_of(walk, state)) <= INLINE_VALUES <= module._SMALL_VALUE
+
+
+def test_containers_of_long_texts_are_left_to_the_walk(tags):
+    state = [["x" * 900] * 8 for _ in range(200)]
+    assert outcome(digest_of, state) == outcome(walk, state)
+    assert not tags
 
 
 def test_records_that_one_of_them_contains_are_left_to_the_walk(tags):

@@ -18,7 +18,7 @@ SLOW_S = 0.1
 """A command that takes longer is logged, at most once in `LOG_PAUSE_S`."""
 LOG_PAUSE_S = 10.0
 
-_log = Logger("txraft.parts.database.store")
+_log = Logger("txraft.parts.database.store")  # Users may filter by this name of earlier releases.
 
 
 class QueryTimer:

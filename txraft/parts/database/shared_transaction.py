@@ -71,7 +71,7 @@ class SharedTransaction:
             self.release(connection, is_undone=True)
 
     def release(self, connection: Connection, is_undone: bool = False) -> None:
-        """End the last savepoint, and keep its changes. :raises DatabaseError: they break a key or the size limit."""
+        """End the last savepoint. :raises DatabaseError: its changes, unless undone, break a key or the size limit."""
         if not is_undone:
             if self._has_deferred_keys and connection.has_broken_keys and not self._had_broken_keys[self.savepoints]:
                 raise ConstraintError("FOREIGN KEY constraint failed at the end of the command")

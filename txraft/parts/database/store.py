@@ -62,6 +62,7 @@ class Store:
         if self._depth or self._is_migrating:
             raise DatabaseError("a Database can't be copied in a command or a migration; raise an exception to undo it")
         other = memo[id(self)] = Store(None)
+        # `install` needs the limit, and the part's copy may not have its attributes yet.
         other._part, other._max_bytes = copy.deepcopy(self._part, memo), self.max_bytes
         if self._connection is not None:
             other.install(self.freeze().pages.copy_to(new_file(self._connection.pages.file.directory)))

@@ -53,10 +53,17 @@ _FEW_ITEMS = 16
 
 _MANY_ITEMS = 128
 """The items of a container are hashed by columns if there are at least this many. A dict's keys count, too."""
+_SMALL_VALUE = 10_000
+"""
+Columns begin once such containers have more items than this in all. A failed attempt costs time and counts as progress,
+and a server that can't fork allows only this much progress.
+"""
 _MIN_COLUMN = 32
 """Fewer values are quicker to visit one by one."""
 _MAX_ITEMS = 8 * BATCH
 """Containers that are hashed together have at most this many items in all. This limits the memory."""
+_MAX_TEXT = 100
+"""Containers with more characters or bytes than this per item are walked, since columns would copy megabytes."""
 _MAX_DEPTH = 10
 """Columns are recursive, so they leave deeper values to the walk."""
 _PAUSE_BATCHES = 8
@@ -361,18 +368,20 @@ class _ColumnWalk(_Walk):
 
     :ivar _open: the type and the ids of each column of containers that is being hashed. They can't be marked in
         `_known`, since a reference from one to another is no cycle.
-    :ivar _pause: the number of items until the next attempt. In a small value, a failed one would cost too much.
-    :ivar _unreported: progress that is held back, because the walk counts a failed batch again. A server that can't
-        fork limits the total.
+    :ivar _pause: the number of items until the next attempt, after a failed one.
+    :ivar _seen: the number of items in the large containers so far.
     """
 
     _open: tuple[tuple[type, Collection[int]], ...] = ()
     _depth = 0
-    _pause = BATCH
+    _pause = 0
     _errors = 0
-    _unreported = 0
+    _seen = 0
 
     def _to_visit(self, tag: bytes, items: Iterable[Any], count: int, found: list[Any]) -> Iterable[Any]:
+        self._seen += count
+        if self._seen <= _SMALL_VALUE:
+            return super()._to_visit(tag, items, count, found)
         if count <= BATCH:
             return self._attempt(tag, found, [*items])
         attempt = functools.partial(self._attempt, tag, found)
@@ -391,7 +400,6 @@ class _ColumnWalk(_Walk):
             else:
                 digests = self._column(batch)
         except _Entangled:
-            self._unreported = 0
             self._pause = len(batch) * _PAUSE_BATCHES
             return batch
         except Exception:
@@ -405,13 +413,8 @@ class _ColumnWalk(_Walk):
             self._errors += 1
             self._pause = len(batch) * _PAUSE_BATCHES**self._errors
             return batch
-        self._report()
         found += digests
         return []
-
-    def _report(self) -> None:
-        self._progress(self._unreported)
-        self._unreported = 0
 
     def _columns(self, columns: list[list[Any]]) -> list[list[bytes]]:
         """Return the digests of several columns. Those that may be `_Entangled` go first, so that little is wasted."""
@@ -469,16 +472,17 @@ class _ColumnWalk(_Walk):
         if count > _MAX_ITEMS or longest > BATCH:
             half = len(values) // 2
             return self._of_kind(kind, values[:half]) + self._of_kind(kind, values[half:])
+        items = _columns_of(kind, shape, values, step)
+        if _are_long_texts(items):
+            return _acyclic(self._visit(values))
+        self._progress(count)
         self._open = (*outer, (kind, by_id.keys()))
         try:
-            columns = self._columns(_columns_of(kind, shape, values, step))
+            columns = self._columns(items)
         finally:
             self._open = outer
         if len(by_id.keys() & self._known.keys()) > len(by_id) // 2:
             raise _Entangled  # A few of them contain the others, which the walk has hashed meanwhile.
-        self._unreported += count
-        if self._unreported > _MAX_ITEMS // 2:
-            self._report()
         contents = form.contents_of(shape.tag, columns, lengths)
         digests = form.of_contents(shape.tag, contents)
         # Like the walk, remember all but the small, flat containers.
@@ -504,6 +508,12 @@ def _columns_of(kind: Any, shape: _Shape, values: list[Any], step: int) -> list[
     if shape.tag is DICT:
         sides.append([*chain.from_iterable(map(kind.values, values))])
     return [items[first::step] for items in sides for first in range(step)]
+
+
+def _are_long_texts(columns: list[list[Any]]) -> bool:
+    """Return whether a sample of the items exceeds `_MAX_TEXT` on average."""
+    sample = [item for column in columns for item in column[::31]]
+    return sum(len(item) for item in sample if type(item) in (str, bytes, bytearray)) > _MAX_TEXT * len(sample)
 
 
 def _is_standard(kind: Any) -> bool:
