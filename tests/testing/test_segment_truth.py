@@ -102,7 +102,7 @@ def test_a_log_that_is_compacted_only_in_memory_is_found(monkeypatch):
     """S10."""
     cluster, server_id = alone()
     monkeypatch.setattr(
-        cluster.node(server_id).snapshots,
+        cluster.node(server_id).snapshots.compaction,
         "_compact",
         lambda raft, index: raft.compact(index),
     )

@@ -118,7 +118,7 @@ def test_leftover_files_after_a_start_are_found(monkeypatch):
 def test_a_log_that_is_never_compacted_is_found(monkeypatch):
     """S10."""
     cluster, server_id = working(snapshot_hold_bytes=10)
-    monkeypatch.setattr(cluster.node(server_id).snapshots, "_compact", lambda raft, newest: None)
+    monkeypatch.setattr(cluster.node(server_id).snapshots.compaction, "_compact", lambda raft, newest: None)
     with pytest.raises(InvariantBroken, match="log entries were kept although a snapshot contains them"):
         take(cluster, server_id)
         cluster.run(5)
