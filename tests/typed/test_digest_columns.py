@@ -238,6 +238,8 @@ def test_records_that_contain_each_other_are_left_to_the_walk(tags):
         state.append(Link([number], state[-1]))
     assert outcome(digest_of, state) == outcome(walk, state)
     assert tags == {b"l": 200}
+    # The one failed attempt has counted each record's two fields, and the item of its list.
+    assert sum(counts_of(digest_of, state)) == sum(counts_of(walk, state)) + 200 * 3
 
 
 def test_a_failed_attempt_does_not_use_up_the_progress_of_a_server_that_cannot_fork(monkeypatch):
