@@ -1,5 +1,5 @@
 # Build it in the root of a checkout: docker build -f examples/deploy/Dockerfile -t txraft .
-# Run it with --stop-timeout 30. By default, Docker allows only 10 s for a clean stop.
+# Run it with --stop-timeout 90. By default, Docker allows only 10 s for a clean stop.
 # A Python for which lupa has no wheel also needs a C compiler.
 FROM python:3.11-slim
 

@@ -19,7 +19,7 @@ x-server: &server
   <<: *common
   restart: unless-stopped
   # The time for a clean stop. Raise it for a large state.
-  stop_grace_period: 30s
+  stop_grace_period: 90s
   depends_on:
     setup:
       condition: service_completed_successfully

@@ -29,7 +29,7 @@ spec:
       labels: {app: txraft}
     spec:
       # The time for a clean stop. Raise it for a large state.
-      terminationGracePeriodSeconds: 30
+      terminationGracePeriodSeconds: 90
       securityContext:
         runAsNonRoot: true
         runAsUser: 10001
@@ -103,9 +103,14 @@ spec:
             httpGet: {path: /livez, port: metrics}
             periodSeconds: 2
             failureThreshold: 300
+          # A server answers nothing while it applies a slow entry, which a start may replay after /livez has passed.
+          # A restart would only begin that entry again. So allow ten minutes here, too.
+          # Neither probe may use /readyz: without a quorum, Kubernetes would kill the remaining servers.
           livenessProbe:
             httpGet: {path: /livez, port: metrics}
             timeoutSeconds: 5
+            periodSeconds: 10
+            failureThreshold: 60
           readinessProbe:
             httpGet: {path: /readyz, port: metrics}
             periodSeconds: 2

@@ -102,11 +102,17 @@ def test_the_pods_list_each_other_and_join_by_themselves(tmp_path):
     assert env["TXRAFT_AUTO_JOIN"] == "yes"
 
 
-def test_each_platform_allows_30_seconds_for_a_stop():
-    assert STATEFUL_SET["template"]["spec"]["terminationGracePeriodSeconds"] >= 30
+@pytest.mark.parametrize("kind", ["startupProbe", "livenessProbe"])
+def test_a_probe_that_kills_outlasts_a_slow_replay_and_needs_no_quorum(kind):
+    assert POD[kind]["httpGet"]["path"] == "/livez"
+    assert POD[kind]["periodSeconds"] * POD[kind]["failureThreshold"] >= 600
+
+
+def test_each_platform_allows_90_seconds_for_a_stop():
+    assert STATEFUL_SET["template"]["spec"]["terminationGracePeriodSeconds"] >= 90
     services = yaml.safe_load((DEPLOY / "compose.yaml").read_text())["services"]
-    assert all(int(services[name]["stop_grace_period"].removesuffix("s")) >= 30 for name in ("n1", "n2", "n3"))
-    assert int(line_of("txraft.service", "TimeoutStopSec", "").removesuffix("s")) >= 30
+    assert all(int(services[name]["stop_grace_period"].removesuffix("s")) >= 90 for name in ("n1", "n2", "n3"))
+    assert int(line_of("txraft.service", "TimeoutStopSec", "").removesuffix("s")) >= 90
     assert line_of("txraft.service", "KillMode", "") == "mixed", "or the child that writes a snapshot gets SIGTERM"
 
 
