@@ -192,6 +192,27 @@ def test_a_raft_log_that_was_probably_meant_for_messages_gets_a_warning():
     assert report.warnings(parse("log_file=/fast/raft.log")) == []
 
 
+@pytest.mark.parametrize("override", ["data_dir:mine", "data_dir: mine", "data_dir:mine="])
+def test_set_with_a_colon_selects_the_default_and_warns_without_the_value(override):
+    config = parse("data_dir=other", override)
+    [warning] = report.warnings(config)
+    assert config.data_dir == parse("").data_dir
+    assert warning.startswith("--set data_dir: ") and "--set key=value" in warning and "mine" not in warning
+
+
+@pytest.mark.parametrize("override", ["data_dir=", "data_dir:", "data_dir=a:b", "data_dir:a=b"])
+def test_set_does_not_warn_if_it_ignores_nothing(override):
+    assert report.warnings(parse("", override)) == []
+
+
+@pytest.mark.parametrize("declared", [None, {"acme_greeting": None}])
+def test_the_error_for_a_key_of_a_plugin_names_its_missing_prefix(declared):
+    with pytest.raises(ExceptionGroup) as caught:
+        parse_config("state_machine=acme\ngreeting=hi\nrpc_prt=1", "raft.conf", machine_keys=lambda _: declared)
+    own, typo = map(str, caught.value.exceptions)
+    assert "acme_greeting" in own and "prefix" in own and "prefix" not in typo
+
+
 # -- the environment
 
 

@@ -241,7 +241,7 @@ def find_state_file(path: str | None, overrides: Iterable[str]) -> str | None:
     with suppress(OSError):
         reading.add(from_file(decode(_read(path), "replace"), path, []) if path else [])
     reading.add(from_environment(os.environ))
-    reading.add(from_overrides(overrides, []))
+    reading.add(from_overrides(overrides, [], []))
     found: str | None = reading.values()["core_map_file"]
     return found and os.path.realpath(found)
 
@@ -269,7 +269,7 @@ def parse_config(
     reading.add(from_file(text, path, problems))
     file_alone = _Reading(path, reading.found)
     reading.add(from_environment(environ or {}))
-    reading.add(from_overrides(overrides, problems))
+    reading.add(from_overrides(overrides, problems, reading.warnings))
     options = reading.machine_options(machine_name, machine_keys)
     values = reading.values()
     reading.judge_variables_like_servers(values["core_map_file"])
@@ -386,7 +386,7 @@ class _Reading:
         known = [*KEYS, *(self.machine_keys or ())]
         similar = difflib.get_close_matches(name, [*known, f"{machine}_port"], n=1, cutoff=0.75)
         if not self.found[name].is_variable:
-            self.refuse(_unknown_key(name, known, machine, machine_name), name)
+            self.refuse(_unknown_key(name, self.machine_keys, machine, machine_name), name)
         elif name.startswith(f"{KEYS['state_machine'].default}_"):
             # One image or manifest may serve every state machine. The user has chosen another one than the default.
             del self.found[name]
@@ -552,7 +552,9 @@ def _host(server_id: str) -> str:
     return parse_address(server_id, None)[0]
 
 
-def _unknown_key(key: str, known: Sequence[str], machine: str, machine_name: Callable[[str], str | None]) -> str:
+def _unknown_key(
+    key: str, declared: Mapping[str, Key] | None, machine: str, machine_name: Callable[[str], str | None]
+) -> str:
     """Return an error message for a key that `machine` doesn't have. Another state machine may have it."""
     if key == "service_keys":
         return "service_keys is an attribute of the plugin's class; see docs/plugin-keys.md#keys-of-the-service"
@@ -564,7 +566,13 @@ def _unknown_key(key: str, known: Sequence[str], machine: str, machine_name: Cal
                     f"{key} is a key of the state machine {owner}, but state_machine is {machine}; correct "
                     f"state_machine, or remove this line"
                 )
-    return unknown_key(key, ["max_clients"] if key == "max_connections" else known)
+    if f"{machine}_{key}" in (declared or ()):
+        return f"unknown key {key}; did you mean {machine}_{key}? The state machine's keys need its name as a prefix"
+    problem = unknown_key(key, ["max_clients"] if key == "max_connections" else [*KEYS, *(declared or ())])
+    # A user's plugin that declares no keys may have any key. But a very close match is more likely a typo.
+    if declared is not None or machine == "kv" or difflib.get_close_matches(key, KEYS, cutoff=0.85):
+        return problem
+    return f"{problem}{'' if problem.endswith('?') else '.'} If it is a plugin's key, add the prefix: {machine}_{key}"
 
 
 def _server_id(text: str, default_port: int) -> str:

@@ -87,13 +87,19 @@ def from_environment(environ: Mapping[str, str]) -> list[Setting]:
     ]
 
 
-def from_overrides(overrides: Iterable[str], problems: list[ConfigError]) -> list[Setting]:
-    """Return a setting for each `--set key=value`. `key=` removes the key."""
-    return [
-        setting if override.partition("=")[2] else attrs.evolve(setting, value=None)
-        for override in overrides
-        for setting in _setting(override.strip(), f"--set {key_in(override)}", problems)
-    ]
+def from_overrides(overrides: Iterable[str], problems: list[ConfigError], warnings: list[str]) -> list[Setting]:
+    """Return a setting for each `--set key=value`. `key=` removes the key. So does `key:value`, with a warning."""
+    settings = []
+    for override in overrides:
+        removes = not override.partition("=")[2]
+        for setting in _setting(override.strip(), f"--set {key_in(override)}", problems):
+            if removes and setting.value:
+                warnings.append(
+                    f"{setting.where}: the value after the colon is ignored, so {setting.name} has its default; "
+                    "write --set key=value"
+                )
+            settings.append(attrs.evolve(setting, value=None) if removes else setting)
+    return settings
 
 
 def key_in(line: str) -> str:
