@@ -261,7 +261,12 @@ class DevCluster:
             self._give_up(failure.getTraceback())
 
     def _start_advice(self) -> str:
-        return self._port_advice if self._logs.has_port_conflict else self._afresh
+        if self._logs.has_port_conflict:
+            return self._port_advice
+        if self._afresh and self._settings:
+            # A wrong path can look like damaged data, so don't advise deleting that.
+            return "check the values of --set. To start afresh, and keep this cluster's data, choose another --dir"
+        return self._afresh
 
     async def _pause(self, seconds: float = POLL_S) -> None:
         """:raises CancelledError: the cluster stops."""

@@ -119,3 +119,13 @@ def test_raftctl_dev_shows_a_line_and_a_traceback_once(tmp_path, stack):
     dev.ctrl_c()
     assert dev.wait() == 0
     assert [*map(dev.output.count, ("paying", "like a bug", "Traceback", "if {}[amount]:"))] == [1] * 4, dev.output
+
+
+@pytest.mark.parametrize("more", [(), ("--reload",)], ids=["plain", "reload"])
+def test_a_wrong_path_in_set_is_no_reason_to_delete_the_data(tmp_path, stack, more):
+    dev = Dev(tmp_path, stack, 1)
+    # The second run finds the directory of the first.
+    for _ in range(2):
+        dev.start(OLD, "--set", "admin_token_file=missing", *more)
+        assert dev.wait() == 1
+    assert "check the values of --set" in dev.output and "rm -r" not in dev.output
