@@ -495,6 +495,7 @@ def test_a_daemon_that_cannot_start_prints_why_and_leaves_no_pid_file(server: Se
     with occupied(server.rpc_port):
         result = run(server.command(daemon=True), server.directory)
     assert result.returncode == 1
-    assert "StartFailure: cannot start: " in result.stderr
+    [line] = result.stderr.splitlines()
+    assert line.startswith("cannot start: ") and line.endswith("Address already in use.")
     # The daemon first tells its parent, then removes the file.
     wait_until(lambda: not (server.directory / "pid").exists(), "the end of the pid file")

@@ -205,7 +205,8 @@ class ServerProcess(ServerService):
             start()
         except Exception as error:
             if self._daemon is not None:
-                self._daemon.tell("over", f"cannot start: {error}")
+                # After "over", twistd repeats the error and refers to the log. That only helps if it has a traceback.
+                self._daemon.tell("failed" if isinstance(error, CannotStart) else "over", f"cannot start: {error}")
             if not isinstance(error, CannotStart):
                 raise
             log.critical("cannot start: {problem}", problem=str(error))
