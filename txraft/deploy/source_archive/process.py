@@ -135,7 +135,7 @@ class Child:
                 self._child = subprocess.Popen(
                     child_command(self._program, arguments, self._search_path + ([home] if home else [])),
                     cwd=home,
-                    env={"PYTHONHASHSEED": "1", **os.environ} if self.has_fixed_seed else None,
+                    env=_with_fixed_seed() if self.has_fixed_seed else None,
                     stdin=subprocess.DEVNULL,
                     stdout=subprocess.DEVNULL,
                     stderr=subprocess.PIPE,
@@ -203,6 +203,12 @@ class Child:
                 if self._child.poll() is None:
                     os.killpg(self._child.pid, signal.SIGKILL)
         shutil.rmtree(self._scratch, ignore_errors=True)
+
+
+def _with_fixed_seed() -> dict[str, str]:
+    """Return the environment with a fixed hash seed. The server's number stays, since its state may depend on it."""
+    seed = os.environ.get("PYTHONHASHSEED", "")
+    return {**os.environ, "PYTHONHASHSEED": "1" if seed in ("", "random") else seed}
 
 
 def _new_home() -> str | None:
