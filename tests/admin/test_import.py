@@ -182,6 +182,10 @@ def test_a_file_in_utf_16_with_other_pages_and_an_odd_name_is_read():
         ("DROP TABLE users; DROP TABLE notes; DROP TABLE tags", "the file has no table"),
         ("UPDATE users SET name = '' WHERE id = 7", "users, rowid 7: CHECK constraint failed"),
         ("UPDATE users SET name = NULL WHERE id = 7", "users, rowid 7: NOT NULL constraint failed: users.name"),
+        (
+            "DROP TABLE users; CREATE TABLE users (id, name); INSERT INTO users VALUES ('u7', 'ann')",
+            "users, rowid 1: datatype mismatch: users.id is an INTEGER PRIMARY KEY",
+        ),
         ("UPDATE users SET name = 'ann'", "users, rowid 7: UNIQUE constraint failed: users.name"),
         ("DELETE FROM users", "notes, rowid -2: FOREIGN KEY constraint failed: it refers to a missing row of users"),
         ("UPDATE notes SET rowid = 9223372036854775807 WHERE rowid = 30", "is too large"),

@@ -29,6 +29,7 @@ class _Copy(NamedTuple):
     :ivar key: what a message calls a row's first value. That is its rowid, if the file's table has one.
     :ivar skipped: how many values at the start of a row aren't inserted.
     :ivar columns: those of the values at the end of a row.
+    :ivar integer_key: the table's INTEGER PRIMARY KEY, if it has one.
     """
 
     name: str
@@ -37,6 +38,7 @@ class _Copy(NamedTuple):
     key: str
     skipped: int
     columns: list[misfits.Column]
+    integer_key: str | None
 
 
 class Import:
@@ -81,7 +83,8 @@ class Import:
         self.lacking += [f"the column {table.name}.{each}" for key, each in settable.items() if key not in theirs]
         copied = [quoted(each) for key, each in settable.items() if key in theirs]
         rowid = [each for each in schema.ROWID_NAMES if each not in theirs][:1] if has_rowid else []
-        keeps_rowid = bool(rowid and table.rowid) and alias_of_rowid(self._target, table) not in theirs
+        alias = alias_of_rowid(self._target, table)
+        keeps_rowid = bool(rowid and table.rowid) and alias not in theirs
         inserted = [table.rowid] * keeps_rowid + copied
         is_strict = bool(self._target.own(f"PRAGMA main.table_list({name})")[0][-1])
         types = {each: ours[key][2] for key, each in settable.items() if key in theirs}
@@ -93,6 +96,7 @@ class Import:
             "".join([*rowid, *copied][:1]),
             len(rowid) - keeps_rowid,
             [misfits.Column(f"{table.name}.{each}", kind, is_strict) for each, kind in types.items()],
+            alias and settable[alias],
         )
 
     @property
@@ -134,6 +138,12 @@ class Import:
                         run(copy.insert, row[copy.skipped :])
                     except DatabaseError as error:
                         why = str(error).partition(", in `")[0]
+                        # SQLite names the column in its other errors about types.
+                        if why == "datatype mismatch" and copy.integer_key:
+                            why += (
+                                f": {copy.name}.{copy.integer_key} is an INTEGER PRIMARY KEY, but this row's value is "
+                                "no integer. Correct it in the file, or declare another type"
+                            )
                         raise DatabaseError(f"{copy.name}, {copy.key} {row[0]!r:.80}: {why}") from None
                     if not count % STEP_ROWS:
                         progress(STEP_ROWS)
