@@ -209,3 +209,7 @@ def test_each_command_of_the_key_value_store_is_spelled():
     assert ["|".join(spell(each)) for each in commands.values()] == [*commands]
     assert {each[0] for each in commands.values()} == {*kv.Op}
     assert describe(EntryKind.COMMAND, b"\xee\0", spell) == ["an entry of 2 bytes that can't be read"]
+
+
+def test_the_first_entry_is_shown_without_a_time(world):
+    assert world.lines()[0].startswith("1 - members: ")

@@ -204,7 +204,6 @@ class Search:
 
     def _print(self, line: Answer) -> None:
         self._has_found = True
-        is_json = self._options.json
-        self._screen.line(
-            json.dumps(line) if is_json else f"{line['index']} {show_local(line['time_ms'])} {line['call']}"
-        )
+        # No leader has appended a cluster's first entry, so it has no time.
+        when = show_local(line["time_ms"]) if line["time_ms"] else "-"
+        self._screen.line(json.dumps(line) if self._options.json else f"{line['index']} {when} {line['call']}")
