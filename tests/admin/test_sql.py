@@ -12,14 +12,17 @@ import msgspec
 import pytest
 from twisted.internet.defer import succeed
 
-from tests.support.admin_stub import SimulatedServers
+from tests.support.admin_stub import SimulatedServers, StubServers
 from tests.support.http import Admin
 from tests.support.stored import Shop
 from tests.support.typed_log import Log
 from txraft import migration
 from txraft.admin.cli import connection, raftctl, sql_writing
 from txraft.admin.cli.screen import Screen
+from txraft.admin.client.admin_client import AdminClient
+from txraft.admin.client.asking import Asker
 from txraft.admin.operations.sql import Sql
+from txraft.admin.problems import CallUnknown
 from txraft.core.levels import Level
 from txraft.errors import ProtocolError
 from txraft.parts import Coordinator
@@ -409,3 +412,34 @@ def test_the_schema_stays_while_a_migration_waits(site):
     site.admin.operations.sql._machine = Log(Next, Shop).replica
     answer = site.admin.post("/v1/sql/write", {"sql": "DROP INDEX by_customer"})
     assert (answer.code, "or a migration" in str(answer.json)) == (400, True)
+
+
+def test_a_dry_run_of_a_long_script_names_the_time_limit_that_it_needs(site, monkeypatch):
+    begin = trial.Trial.__init__
+
+    def begin_earlier(self, *arguments):
+        begin(self, *arguments)
+        self._started_s -= 30
+
+    monkeypatch.setattr(trial.Trial, "__init__", begin_earlier)
+    long = "(WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 2000) SELECT max(i) FROM n)"
+    words = "sql", "--write", f"UPDATE orders SET amount = {long}"
+    status, out, _ = site.raftctl(*words, "--dry-run")
+    assert status == 0 and "pause all servers for about 30." in out and "--time-limit 61." in out
+    assert "more than 1 s" in site.raftctl(*words)[2]
+    assert "more than 5 s" in site.raftctl(*words, "--dry-run", "--time-limit", "5")[2]
+    assert site.amounts() == [[20]] * 3
+    assert site.raftctl(*words, "--time-limit", "61")[0] == 0
+
+
+@pytest.mark.parametrize(
+    ("fields", "wait_s"), [({}, 10), ({"time_limit_ms": 20_000}, 80), ({"time_limit_ms": 20_000, "dry_run": True}, 10)]
+)
+def test_the_client_waits_for_the_pause_that_it_has_allowed(fields, wait_s):
+    servers, errors = StubServers(), []
+    servers.handlers["a:1"] = lambda path, body: None if "a:1 POST /v1/sql/write" in servers.seen else (200, {})
+    AdminClient(Asker(servers, servers.clock), ["a:1"]).repair("DELETE FROM t", **fields).addErrback(errors.append)
+    servers.pass_time(wait_s)
+    assert errors == []
+    servers.pass_time(11)
+    assert [each.type for each in errors] == [CallUnknown]

@@ -43,7 +43,7 @@ def add_sql_arguments(parser: argparse.ArgumentParser) -> None:
         type=connection.seconds_in,
         metavar="SECONDS",
         help="with --write: how much CPU time the statements may take; the servers answer nobody meanwhile (default: "
-        "1)",
+        f"1, or {sql_writing.DRY_RUN_S} for a dry run)",
     )
     add(
         "--from",

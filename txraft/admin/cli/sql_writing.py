@@ -29,6 +29,8 @@ MAX_BYTES = 64 << 10
 BATCH_ROWS = 1000
 BATCH_BYTES = 48 << 10
 """A longer row is a batch of its own."""
+DRY_RUN_S = 600
+"""The default time limit of a dry run. It pauses no server, and its purpose is to measure a long script."""
 
 _ENVELOPE_BYTES = 100
 """What an entry needs beside its statement and its rows, at most."""
@@ -58,8 +60,8 @@ def write(options: argparse.Namespace) -> int:
         )
     # A server of release 0.5 refuses each further field.
     fields: Answer = {"dry_run": True} if options.dry_run else {}
-    if options.time_limit is not None:
-        fields["time_limit_ms"] = max(1, round(options.time_limit * 1000))
+    if options.time_limit or options.dry_run:
+        fields["time_limit_ms"] = max(1, round((options.time_limit or DRY_RUN_S) * 1000))
     screen = Screen(sys.stdout, sys.stderr, options.json)
     screen.if_interrupted = "Interrupted." if options.dry_run else "Interrupted. The write may still happen."
     if options.source is None:
@@ -111,8 +113,15 @@ async def _run_script(client: AdminClient, screen: Screen, text: str, fields: An
     # The number of rows leaves out those of a dropped table, and a replaced table loses its indexes without a word.
     verb = "Would drop or rename" if is_dry else "Dropped or renamed"
     removed = (f"{verb} the {name}." for name in answer.get("removed", ()))
-    screen.answer(answer, [line, *_by_table(answer, is_dry), *removed, *_skipped(answer, is_dry)])
+    pause = _pause(answer["trial_ms"], "The script") if is_dry else ()
+    screen.answer(answer, [line, *_by_table(answer, is_dry), *removed, *_skipped(answer, is_dry), *pause])
     return 0
+
+
+def _pause(trial_ms: int, what: str) -> Iterator[str]:
+    """Yield the `--time-limit` to use, unless the default of 1 s is enough. The next trial may take twice as long."""
+    if (limit_s := math.ceil(2 * trial_ms / 1000)) > 1:
+        yield f"{what} would pause all servers for about {trial_ms / 1000:.1f} s. Run it with --time-limit {limit_s}."
 
 
 def _all_changed(answer: Answer) -> int:
@@ -217,6 +226,7 @@ async def _run_batches(client: AdminClient, screen: Screen, text: str, fields: A
     total, is_dry = batches.total, "dry_run" in fields
     bar, changed, first, last, pending = screen.bar(total, "rows"), 0, None, None, 0
     tables, is_counted = defaultdict[str, Counter[str]](Counter), True
+    longest_ms = 0
     try:
         await _require_fit(client, text, *batches.longest)
         for count, rows in map(bytes.split, batches.file):
@@ -224,6 +234,7 @@ async def _run_batches(client: AdminClient, screen: Screen, text: str, fields: A
             answer = await _send(client, text, fields | {"rows": rows.decode(), "first_row": bar.done + 1})
             changed, first, last = changed + answer["changed"], first or answer["index"], answer["index"]
             is_counted &= "tables" in answer
+            longest_ms = max(longest_ms, answer["trial_ms"])
             for table, counts in answer.get("tables", {}).items():
                 tables[table].update(counts)
             bar.add(pending)
@@ -242,7 +253,8 @@ async def _run_batches(client: AdminClient, screen: Screen, text: str, fields: A
     changed = _all_changed(answer)
     what = f"{_rows(changed)}{_entries(first, last)}{'' if changed == total > 0 else f', for {total:,} selected'}"
     line = f"Would change {what}. Nothing was changed." if is_dry else f"Changed {what}."
-    screen.answer(answer, [line, *_by_table(answer, is_dry)])
+    pause = _pause(longest_ms, "The slowest batch") if is_dry else ()
+    screen.answer(answer, [line, *_by_table(answer, is_dry), *pause])
     return 0
 
 

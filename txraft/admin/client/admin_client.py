@@ -27,6 +27,7 @@ from txraft.admin.client.failover import (
 )
 from txraft.admin.client.recipients import Recipient
 from txraft.admin.client.roll_call import LINKS_UP
+from txraft.admin.http import WALL_PER_CPU
 from txraft.admin.problems import BadRequest, NoAnswer, Unreachable
 from txraft.compat.moved import also_has_names_of
 from txraft.compat.renamed import also_takes
@@ -306,7 +307,10 @@ class AdminClient:
 
     def repair(self, sql: str, **fields: object) -> Deferred[Answer]:
         """Run a script, see `Sql.write`. One that may have run fails with "outcome_unknown"."""
-        return Deferred.fromCoroutine(self._ports.at_any("/v1/sql/write", {"sql": sql, **fields}, is_once=True))
+        body: Answer = {"sql": sql, **fields}
+        limit_ms = 0 if body.get("dry_run") else body.get("time_limit_ms")
+        pause_s = WALL_PER_CPU * limit_ms / 1000 if isinstance(limit_ms, int) else 0
+        return Deferred.fromCoroutine(self._ports.at_any("/v1/sql/write", body, is_once=True, pause_s=pause_s))
 
     # -- jobs and locks
 
@@ -320,7 +324,7 @@ class AdminClient:
 
     def list_jobs(self, state: str, **choice: str | int) -> Deferred[Answer]:
         """Fires with the "waiting", "running" or "failed" jobs, and their payloads. See `Coordination.listing`."""
-        query = urlencode({**choice, "payloads": "true"}, errors="surrogateescape")
+        query = urlencode({"payloads": "true", **choice}, errors="surrogateescape")
         return Deferred.fromCoroutine(self._ports.anywhere(f"/v1/jobs/{state}?{query}"))
 
     def put_job(self, body: Answer) -> Deferred[Answer]:

@@ -125,18 +125,21 @@ class AdminPorts:
         download: Download | None = None,
         show: Callable[[Answer], None] = lambda progress: None,
         is_once: bool = False,
+        pause_s: float = 0,
     ) -> Answer:
         """
         Send a request that every member can answer. Try the others for `timeout_s` if that fails.
 
         :param is_once: repeat the request only if it is certain that nothing was done.
+        :param pause_s: for how long the request itself may keep its server silent.
         """
         seconds, give_up_at = self._asker.clock.seconds, math.inf
 
         async def send(server: str) -> Answer:
             nonlocal give_up_at
+            post = functools.partial(self.held_open, server, body=body, download=download, show=show, pause_s=pause_s)
             try:
-                return await self.or_relayed(server, path, lambda to: self.held_open(server, to, body, download, show))
+                return await self.or_relayed(server, path, post)
             except TxraftError as error:
                 if is_once and isinstance(error, NoAnswer | BadAnswer):
                     raise (error if isinstance(error, NotSent) else CallUnknown(error)) from None
@@ -240,6 +243,7 @@ class AdminPorts:
         body: Answer,
         download: Download | None = None,
         show: Callable[[Answer], None] | None = None,
+        pause_s: float = 0,
     ) -> Answer:
         """Send a request that is answered when its outcome is decided. Give up when the server is silent."""
         to = self._recipient(to)
@@ -250,7 +254,7 @@ class AdminPorts:
         answer = Deferred.fromCoroutine(channel.ask("POST", path, body, None, download))
         # A download has its own progress bar.
         show = show or (self._show_progress if download is None else lambda progress: None)
-        watching = Deferred.fromCoroutine(self._watch(holder, path, show, download))
+        watching = Deferred.fromCoroutine(self._watch(holder, path, show, download, pause_s))
         is_silent = False
 
         def give_up(_: object) -> None:
@@ -274,7 +278,7 @@ class AdminPorts:
             channel.close()
 
     async def _watch(
-        self, server: Recipient, path: str, show: Callable[[Answer], None], download: Download | None
+        self, server: Recipient, path: str, show: Callable[[Answer], None], download: Download | None, pause_s: float
     ) -> None:
         """Show the progress of a change on `server`. Return when the server stops answering."""
         is_relayed = path.endswith(RELAY) and not download
@@ -294,9 +298,11 @@ class AdminPorts:
                 # A balancer may pass over a server that still works.
                 if download and download.received != received:
                     heard_at = self._asker.clock.seconds()
-                if self._asker.clock.seconds() >= heard_at + self._timeout_s:
+                if self._asker.clock.seconds() >= heard_at + max(self._timeout_s, pause_s):
                     return
             except TxraftError:
+                if self._asker.clock.seconds() < heard_at + pause_s:
+                    continue
                 # A download into a slow pipe may have kept this process from reading the answer in time.
                 if download is None or download.received == received:
                     return
