@@ -356,6 +356,8 @@ def test_the_command_gets_all_words_after_the_first_dashes():
         ("jobs drop x", "'x' is not the id of a job"),
         ("jobs drop --all --force", "--force has no meaning"),
         ("jobs cancel", "either ids or --key"),
+        ("jobs cancel 1 --all", "either ids or --key or --all"),
+        ("jobs cancel --key a --all", "either ids or --key or --all"),
         ("jobs cancel 1 --queue a", "--queue has no meaning"),
         ("jobs put", "needs one payload"),
         ("jobs put two words", "needs one payload"),

@@ -12,6 +12,7 @@ from typing import Any
 
 from txraft.admin import tables
 from txraft.admin.cli import client_port, connection
+from txraft.admin.cli.cancel_all import cancel_all
 from txraft.admin.cli.connection import duration
 from txraft.admin.cli.mistakes import WrongUsage
 from txraft.admin.cli.screen import Screen
@@ -30,7 +31,7 @@ _TAKES = {
     "running": _LISTING,
     "failed": _LISTING,
     "put": {"payload", "part", "queue", "key", "delay", "attempts", "backoff", "connect"},
-    "cancel": {"ids", "part", "key", "queue"},
+    "cancel": {"ids", "part", "key", "all", "queue"},
     "retry": {"ids", "part", "all", "queue"},
     "drop": {"ids", "part", "all", "queue", "force"},
 }
@@ -52,7 +53,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     add = parser.add_argument
     add("action", nargs="?", choices=[*_TAKES], default="list", help="(default: list)")
     add("words", nargs="*", metavar="ID | PAYLOAD", help="a payload is JSON or a plain text; - reads standard input")
-    add("--all", action="store_true", help="for retry and drop: all failed jobs")
+    add("--all", action="store_true", help="for retry and drop: all failed jobs. For cancel: all jobs that wait now")
     add("--force", action="store_true", help="for drop: also jobs that wait or run")
     add("--part", help="the machine's attribute with the jobs, such as schedule.jobs")
     add("--queue", help="the name of the queue; '' is the unnamed queue")
@@ -105,6 +106,8 @@ async def _do(client: Any, screen: Screen, action: str, given: Answer) -> int:
     elif action == "put":
         answer = await client.put_job(given)
         screen.answer(answer, [str(answer["id"])])
+    elif action == "cancel" and "all" in given:
+        return await cancel_all(client, screen, given.get("part"), given.get("queue"))
     elif action not in _DONE:
         answer = await client.list_jobs(action, **given)
         screen.answer(answer, [*_listing(action, answer)])
@@ -153,9 +156,9 @@ def _misuse(action: str, given: Answer) -> str:
     """Return what is wrong with these options for this action, or an empty text."""
     taken = _TAKES[action]
     if action in _DONE:
-        other, state = ("key", "waiting") if action == "cancel" else ("all", "failed")
-        if ("ids" in given) == (other in given):
-            return f"{action} needs either ids or --{other}; `raftctl jobs {state}` lists the ids"
+        other, state = ("--key or --all", "waiting") if action == "cancel" else ("--all", "failed")
+        if len({"ids", "key", "all"} & taken & given.keys()) != 1:
+            return f"{action} needs either ids or {other}; `raftctl jobs {state}` lists the ids"
         taken = taken - {"queue" if "ids" in given else "force"}
     extra = given.keys() - taken
     if "connect" in extra:

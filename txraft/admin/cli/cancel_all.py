@@ -1,0 +1,103 @@
+"""
+`raftctl jobs cancel --all`: list the waiting jobs, ask the operator, and cancel them by their ids.
+
+Each request handles one page of jobs, so the servers answer their clients in between.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import signal
+import sys
+
+from txraft.admin.cli.screen import Screen
+from txraft.admin.client.admin_client import AdminClient
+from txraft.admin.client.asking import Answer
+from txraft.admin.problems import choose_parts
+from txraft.errors import TxraftError
+
+PAGE_JOBS = 1000
+"""The most jobs that one request can list or cancel."""
+
+
+async def cancel_all(client: AdminClient, screen: Screen, part: str | None, queue: str | None) -> int:
+    """Cancel the jobs that wait now. None means all parts, or all queues. Return the exit status."""
+    screen.if_interrupted = "Interrupted. No job was cancelled."
+    paths = [path for path, kind in (await client.jobs(1))["parts"].items() if kind == "jobs"]
+    of_queue = {} if queue is None else {"queue": queue}
+    choices = [{"part": path, **of_queue} for path in choose_parts("Jobs", paths, part)]
+    # The ends are fixed first, since clients may put jobs faster than this lists them.
+    ends = [(choice, await _last_id(client, choice)) for choice in choices]
+    ids = {choice["part"]: await _ids_up_to(client, screen, choice, last) for choice, last in ends if last}
+    what = " and ".join(f"{_jobs(len(each))}{path and ' of '}{path}" for path, each in ids.items())
+    where = "all queues" if queue is None else f"the queue {queue!r}"
+    if ids and sys.stdin.isatty() and not _is_confirmed(screen, f"Cancel {what}, in {where}? [y/N]"):
+        screen.say("No job was cancelled.")
+        return 1
+    screen.if_interrupted = "Interrupted. Some jobs may be cancelled; `raftctl jobs` shows how many still wait."
+    answer = await _cancel(client, screen, ids)
+    screen.answer(answer, [f"Cancelled: {_jobs(answer['count'])}."])
+    if answer["skipped"]:
+        screen.say(f"{len(answer['skipped']):,} more had started or ended in the meantime.")
+    return 0
+
+
+async def _page(client: AdminClient, choice: Answer, after: int) -> list[int]:
+    answer = await client.list_jobs("waiting", **choice, after=after, count=PAGE_JOBS, payloads="false")
+    return [job["id"] for job in answer["jobs"]]
+
+
+async def _last_id(client: AdminClient, choice: Answer) -> int:
+    """Return the highest id of a waiting job, or 0. No request tells it, so this is an exponential search."""
+    low, high = 0, None
+    while high is None or low < high:
+        after = 2 * low if high is None else (low + high) // 2
+        page = await _page(client, choice, after)
+        if 0 < len(page) < PAGE_JOBS:
+            return page[-1]
+        low, high = (page[-1], high) if page else (low, after)
+    return high
+
+
+async def _ids_up_to(client: AdminClient, screen: Screen, choice: Answer, last: int) -> list[int]:
+    ids, after = list[int](), 0
+    while after < last and (page := await _page(client, choice, after)):
+        ids += [each for each in page if each <= last]
+        after = page[-1]
+        if screen.is_terminal:
+            screen.progress.show_text(f"Found {_jobs(len(ids))}.")
+    screen.progress.end()
+    return ids
+
+
+def _is_confirmed(screen: Screen, question: str) -> bool:
+    with contextlib.suppress(KeyboardInterrupt), contextlib.ExitStack() as handlers:
+        # The reactor's handlers wouldn't interrupt the read.
+        for number in (signal.SIGINT, signal.SIGTERM):
+            handlers.callback(signal.signal, number, signal.signal(number, signal.default_int_handler))
+        screen.say(question)
+        return sys.stdin.readline().strip().lower() in ("y", "yes")
+    return False
+
+
+async def _cancel(client: AdminClient, screen: Screen, ids: dict[str, list[int]]) -> Answer:
+    total = sum(map(len, ids.values()))
+    bar, skipped = screen.bar(total, "jobs"), []
+    try:
+        for path, of_part in ids.items():
+            for start in range(0, len(of_part), PAGE_JOBS):
+                page = of_part[start : start + PAGE_JOBS]
+                skipped += (await client.cancel_jobs({"part": path, "ids": page}))["skipped"]
+                bar.add(len(page))
+    except TxraftError:
+        bar.clear()
+        screen.say(f"Cancelled {bar.done - len(skipped):,} of {_jobs(total)}. Repeat the command for the rest.")
+        screen.say("The last batch has ended like this:")
+        raise
+    finally:
+        bar.clear()
+    return {"count": total - len(skipped), "skipped": skipped}
+
+
+def _jobs(count: int) -> str:
+    return f"{count:,} waiting job{'s' * (count != 1)}"
