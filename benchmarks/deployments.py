@@ -1,152 +1,241 @@
 """
-Measures a deployment of changed code with a large typed state: python benchmarks/deployments.py [--records N]
+Measures what clients notice of a rolling deployment: python benchmarks/deployments.py [ROW ...] [--orders N]
 
-The state is a dict of dataclasses with three fields. A single server stops cleanly, and starts with changed code. Then
-three servers get that code one after the other, while a client writes. The last one has the most to do at its stop: it
-lets another server confirm its state, transfers the leadership, and takes a snapshot.
+  edit     the orders of `shapes.py`, and an edit that changes no result
+  price    the same orders, and another price for each new order, so that a standby's state differs
+  plugin   a plugin with a digest of 20 s and a snapshot of 2 s, and an edit that changes no result
+  small    like `edit`, with 100 orders
 
-A stop ends with the process, and a start when `/readyz` answers 200. The pause is the client's longest call meanwhile.
+Three servers compare their states once, as a cluster in use has done. Then they restart with the new code, beginning
+with the leader. As docs/deploy.md says, each restart waits until the cluster is healthy. Meanwhile, one client orders
+ten times a second, another reads, and a third holds a lock. Their calls fail after 30 s, which is the default.
+
+A standby counts as confirmed when the cluster is healthy after its start, even if its state is then known to differ.
+The rollout lasts from the first SIGTERM until all three servers serve with the new code.
 """
 
 from __future__ import annotations
 
 import argparse
 import contextlib
-import importlib
+import http.client
+import json
 import os
 import pathlib
-import sys
+import shutil
 import tempfile
-import threading
 import time
-import urllib.request
+from collections import Counter
 from collections.abc import Callable, Iterator
+from functools import partial
 from typing import Any
 
-from servers import Server, cluster, launch
+import psutil
+import shapes
+from deployment_clients import Customers, PluginClient, holding_lock
+from deployment_plugin import DIGEST_BEGINS
+from deployment_shop import Shop
+from servers import ROOT, Server, checkout_in, cluster, launch, leader_of
 
 from txraft.client import connect
 
-SOURCE = """
-from dataclasses import dataclass
-
-from txraft import Machine, command, query
-
-
-@dataclass
-class Account:
-    name: str
-    balance: int
-    is_open: bool
-
-
-class Ledger(Machine):
-    accounts: dict[int, Account]
-
-    @command
-    def open(self, first: int, stop: int) -> None:
-        self.accounts.update({number: Account(f"account {number}", 0, True) for number in range(first, stop)})
-
-    @command
-    def deposit(self, number: int, amount: int) -> int:
-        if amount < 0:
-            raise ValueError("a deposit is not negative")
-        self.accounts[number].balance += amount
-        return self.accounts[number].balance
-
-    @query
-    def count(self) -> int:
-        return len(self.accounts)
-"""
-CHANGED = SOURCE.replace("amount < 0", "not 0 <= amount <= 1000")
+MODULES = "shapes.py", "deployment_shop.py", "deployment_plugin.py"
+EDITS = {
+    "edit": ("return first + count", "return first + count + 0"),
+    "price": (str(shapes.PRICE), str(shapes.PRICE + 1)),
+    "plugin": ("len(self.numbers))", "len(self.numbers) + 0)"),
+    "small": ("return first + count", "return first + count + 0"),
+}
+"""For each row, a text in `MODULES` and its replacement."""
+SMALL_ORDERS = 100
 BATCH = 2000
-LIMIT_S = 600.0
-
-_DIRECT = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+REPLAY_BEGINS = "with the source archive of code"
 
 
-def wait_until_ready(server: Server) -> None:
-    deadline = time.monotonic() + LIMIT_S
-    while server.process.poll() is None and time.monotonic() < deadline:
-        with contextlib.suppress(OSError), _DIRECT.open(f"http://127.0.0.1:{server.admin_port}/readyz", timeout=5):
-            return
-        time.sleep(0.05)
-    raise RuntimeError(f"the server isn't ready:\n{(server.directory / 'output').read_text()[-2000:]}")
-
-
-def stop(server: Server) -> None:
-    server.process.terminate()
-    server.process.wait(LIMIT_S)
-
-
-def start(server: Server, prelude: str) -> None:
-    server.process = launch(server.directory, prelude)
-    wait_until_ready(server)
+def show(name: str, value: object) -> None:
+    print(f"  {name:28} {value}", flush=True)
 
 
 @contextlib.contextmanager
-def writing(ledger: Any) -> Iterator[list[float]]:
-    """Deposit ten times a second. Yield a list that gets the seconds of each call."""
-    times: list[float] = []
-    is_over = threading.Event()
+def release(old_text: str = "", new_text: str = "") -> Iterator[str]:
+    """Copy the state machines with an edit, and yield the prelude that lets a server import the copies."""
+    with tempfile.TemporaryDirectory() as directory:
+        for name in MODULES:
+            source = (ROOT / "benchmarks" / name).read_text()
+            pathlib.Path(directory, name).write_text(source.replace(old_text, new_text))
+        yield f"import sys; sys.path.insert(0, {directory!r})"
 
-    def write() -> None:
-        while not is_over.wait(0.1):
-            began = time.monotonic()
-            ledger.deposit(0, 1)
-            times.append(time.monotonic() - began)
 
-    thread = threading.Thread(target=write, daemon=True)
-    thread.start()
+def log_of(server: Server) -> str:
+    return (server.directory / "output").read_text()
+
+
+def get(server: Server, path: str) -> bytes:
+    """Return the answer of the admin port; empty if the server is down or busy, or answers with an error."""
     try:
-        yield times
-    finally:
-        is_over.set()
-        thread.join(LIMIT_S)
+        return server.request(server.admin_port, path)
+    except (OSError, http.client.HTTPException):
+        return b""
 
 
-def measure(name: str, step: Callable[..., None], *arguments: Any, ledger: Any = None) -> None:
-    """Print how long a step takes. With `ledger`, that client writes meanwhile."""
-    with contextlib.nullcontext([]) if ledger is None else writing(ledger) as times:
+class Operator:
+    """Restarts the servers in turn, prints how long each step takes, and keeps a timeline."""
+
+    def __init__(self, servers: list[Server], checkout: pathlib.Path, limit_s: float) -> None:
+        self.servers = servers
+        self._checkout = checkout
+        self._limit_s = limit_s
+        self._timeline: list[str] = []
+        self._snapshots = 0
+        """How many snapshots the servers have received before their restarts."""
+
+    def note(self, text: str) -> None:
+        self._timeline.append(f"{time.strftime('%Y-%m-%dT%H:%M:%S%z')} {text}\n")
+
+    def keep_logs(self, directory: pathlib.Path) -> None:
+        directory.mkdir(parents=True, exist_ok=True)
+        (directory / "timeline.log").write_text("".join(self._timeline))
+        for number, server in enumerate(self.servers, 1):
+            shutil.copy(server.directory / "output", directory / f"n{number}.log")
+
+    def wait_until(self, goal: str, condition: Callable[[Server], bool]) -> float:
+        """Wait until all servers meet the condition, and return the seconds."""
         began = time.monotonic()
-        step(*arguments)
+        while not all(map(condition, self.servers)):
+            for server in self.servers:
+                if server.process.poll() is not None:
+                    raise RuntimeError(f"a server has exited. Its log ends with:\n{log_of(server)[-2000:]}")
+            waited_s = time.monotonic() - began
+            if waited_s > self._limit_s:
+                raise TimeoutError(f"not all servers are {goal} after {waited_s:.0f} s; use --logs to see why")
+            time.sleep(0.05 if waited_s < 5 else 0.25)
+        self.note(f"all servers are {goal}")
+        return time.monotonic() - began
+
+    def settle(self) -> None:
+        """Let the servers compare their states and finish their snapshots. Then put the leader first."""
+        leader = leader_of(self.servers, Server.reports_leading)
+        leader.request(leader.admin_port, "/v1/check", {}, self._limit_s)
+        self.wait_until("idle", lambda server: not psutil.Process(server.process.pid).children() and is_healthy(server))
+        self.servers.sort(key=lambda server: not server.reports_leading())
+
+    def roll_out(self, prelude: str) -> None:
+        old_code = self._status(self.servers[0])["machine"]["fingerprint"]
+        began = time.monotonic()
+        for number, server in enumerate(self.servers[:-1], 1):
+            show(f"stop {number}", f"{self._restart(server, prelude):.2f} s")
+            earlier_digests = log_of(server).count(DIGEST_BEGINS)
+            seconds = self.wait_until("healthy", is_healthy)
+            digests = log_of(server).count(DIGEST_BEGINS) - earlier_digests
+            show(f"standby {number} confirmed", f"{seconds:.2f} s" + (f", digests: {digests}" if digests else ""))
+        show("last stop", f"{self._restart(self.servers[-1], prelude):.2f} s")
+        seconds = self.wait_until("serving", lambda server: has_switched(server, old_code) and is_healthy(server))
+        show("then until all serve", f"{seconds:.2f} s")
+        show("whole rollout", f"{time.monotonic() - began:.2f} s")
+
+    def _restart(self, server: Server, prelude: str) -> float:
+        """Stop a server and start it again. Return the seconds of the stop."""
+        status = self._status(server)
+        self._snapshots += status["snapshots"]["received"]
+        name = f"n{self.servers.index(server) + 1} ({status['server_id']})"
+        self.note(f"{name} gets SIGTERM")
+        began = time.monotonic()
+        server.process.terminate()
+        server.process.wait(self._limit_s)
         seconds = time.monotonic() - began
-    pause = f"longest pause {max(times):5.2f} s, " if times else ""
-    print(f"{name:28} {seconds:6.2f} s   {pause}load average {os.getloadavg()[0]:.1f}", flush=True)
+        self.note(f"{name} has exited with status {server.process.returncode}, and starts with the new code")
+        server.process = launch(server.directory, prelude, self._checkout)
+        return seconds
+
+    def snapshots_sent(self) -> int:
+        """Count the complete transfers at their receivers, because a sender may exit right afterwards."""
+        return self._snapshots + sum(self._status(server)["snapshots"]["received"] for server in self.servers)
+
+    def _status(self, server: Server) -> Any:
+        return json.loads(server.request(server.admin_port, "/v1/status", timeout_s=self._limit_s))
 
 
-def deploy(size: int, records: int, machine: Any, old: str, new: str) -> None:
-    """:param old: lets a server import the old code; `new` likewise."""
-    with cluster(size, "state_machine=ledger:Ledger", "client_port", prelude=old, has_admin=True) as servers:
-        for server in servers:
-            wait_until_ready(server)
-        with connect(machine, ",".join(f"127.0.0.1:{each.port}" for each in servers), timeout=LIMIT_S) as ledger:
-            for first in range(0, records, BATCH):
-                ledger.open(first, min(first + BATCH, records))
-            for number, server in enumerate(servers, 1):
-                # So that each stop has something to save.
-                ledger.deposit(1, 1)
-                name, client = ("alone", None) if size == 1 else (f"server {number} of {size}", ledger)
-                measure(f"stop, {name}", stop, server, ledger=client)
-                measure(f"start, {name}", start, server, new, ledger=client)
-            assert (ledger.count(), ledger.deposit(1, 0)) == (records, size)
-            with contextlib.suppress(ValueError):
-                ledger.deposit(1, 5000)
-                raise RuntimeError("the changed code isn't active")
+def is_healthy(server: Server) -> bool:
+    health = get(server, "/readyz") and get(server, "/v1/health")
+    return bool(health) and json.loads(health)["verdict"]["state"] == "healthy"
+
+
+def has_switched(server: Server, old_code: str) -> bool:
+    status = get(server, "/v1/status")
+    return bool(status) and json.loads(status)["machine"]["fingerprint"] not in (old_code, "", None)
+
+
+def report(operator: Operator, customers: Customers) -> None:
+    for caller in (customers.queries, customers.commands):
+        show(f"longest wait of a {caller.name}", f"{caller.longest_s:.2f} s")
+    failures = Counter(customers.queries.failures + customers.commands.failures)
+    show("failed calls", ", ".join(f"{count} {name}" for name, count in failures.items()) or 0)
+    show("replays with the old code", sum(log_of(server).count(REPLAY_BEGINS) for server in operator.servers))
+    show("snapshots sent", operator.snapshots_sent())
+    show("load average", f"{os.getloadavg()[0]:.1f}")
+    customers.verify()
+    show("acknowledged orders", f"{len(customers.acknowledged)}, none is missing")
+
+
+def measure(row: str, checkout: pathlib.Path, options: argparse.Namespace, logs: pathlib.Path | None) -> bool:
+    """Print the figures of one row. Return whether the rollout has finished."""
+    orders = {"plugin": 0, "small": SMALL_ORDERS}.get(row, options.orders)
+    print(f"{row}: {orders:,} orders with {checkout}", flush=True)
+    settings, port_key = "state_machine=deployment_shop:Shop", "client_port"
+    if row == "plugin":
+        settings, port_key = f"state_machine=deployment_plugin:plugin\nslow_digest_s={options.digest}", "slow_port"
+    with contextlib.ExitStack() as stack:
+        old = stack.enter_context(release())
+        new = stack.enter_context(release(*EDITS[row]))
+        servers = stack.enter_context(cluster(3, settings, port_key, prelude=old, has_admin=True, checkout=checkout))
+        operator = Operator(servers, checkout, options.limit)
+        if logs:
+            stack.callback(operator.keep_logs, logs)
+        operator.wait_until("healthy", is_healthy)
+
+        def client() -> Any:
+            addresses = ",".join(f"{server.host}:{server.port}" for server in servers)
+            return PluginClient(servers) if row == "plugin" else stack.enter_context(connect(Shop, addresses))
+
+        buyer = client()
+        for first in range(0, orders, BATCH):
+            buyer.place(min(BATCH, orders - first))
+        operator.note("the orders are loaded")
+        operator.settle()
+        customers = Customers(buyer, client(), operator.note)
+        lock = contextlib.nullcontext() if row == "plugin" else holding_lock(client(), partial(show, "lock"))
+        has_finished = True
+        with lock, customers.calling():
+            try:
+                operator.roll_out(new)
+            except TimeoutError as error:
+                show("whole rollout", f"unfinished: {error}")
+                has_finished = False
+        report(operator, customers)
+        return has_finished
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--records", type=int, default=1_000_000, help="number of records (default: 1000000)")
-    records = max(2, parser.parse_args().records)
-    with tempfile.TemporaryDirectory() as old, tempfile.TemporaryDirectory() as new:
-        pathlib.Path(old, "ledger.py").write_text(SOURCE)
-        pathlib.Path(new, "ledger.py").write_text(CHANGED)
-        sys.path.insert(0, old)
-        machine = importlib.import_module("ledger").Ledger
-        print(f"{records:,} records")
-        for size in (1, 3):
-            deploy(size, records, machine, *(f"import sys; sys.path.insert(0, {each!r})" for each in (old, new)))
+    add = parser.add_argument
+    add("rows", nargs="*", metavar="ROW", help="default: all")
+    add("--orders", type=int, default=300_000, help="for the rows edit and price (default: 300000)")
+    add("--digest", type=float, default=20, metavar="SECONDS", help="for the plugin, whose snapshot takes a tenth")
+    add("--limit", type=float, default=900, metavar="SECONDS", help="the timeout of each step (default: 900)")
+    add("--logs", type=pathlib.Path, metavar="DIR", help="keep the servers' logs and a timeline here")
+    others = parser.add_mutually_exclusive_group()
+    others.add_argument("--against", type=checkout_in, metavar="DIR", help="also measure this checkout's servers")
+    others.add_argument("--checkout", type=checkout_in, metavar="DIR", help="measure only this checkout's servers")
+    options = parser.parse_args()
+    if unknown := [row for row in options.rows if row not in EDITS]:
+        parser.error(f"{unknown[0]} is not a row; choose from {', '.join(EDITS)}")
+    checkouts = {"": options.checkout or ROOT} | ({"-against": options.against} if options.against else {})
+    finished = [
+        measure(row, checkout, options, options.logs and options.logs / f"{row}{suffix}")
+        for row in options.rows or EDITS
+        for suffix, checkout in checkouts.items()
+    ]
+    raise SystemExit(0 if all(finished) else 1)
 
 
 if __name__ == "__main__":

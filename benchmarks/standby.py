@@ -19,7 +19,7 @@ from itertools import repeat
 
 import psutil
 import shapes
-from deployments import BATCH, LIMIT_S, stop, wait_until_ready
+from deployment_steps import BATCH, LIMIT_S, stop, wait_until_ready
 from servers import ROOT, Server, checkout_in, cluster, launch, leader_of
 
 from txraft.client import connect

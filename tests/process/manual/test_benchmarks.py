@@ -144,3 +144,23 @@ def test_a_recovery_event_verifies_the_state_and_leaves_only_the_logs(tmp_path):
     assert re.search(r"answered +[\d.]+ s", output)
     assert "the replicas are equal" in output
     assert sorted(path.name for path in tmp_path.glob("*/*/*")) == ["n1.log", "n2.log", "n3.log"]
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    "row", ["price", *(pytest.param(each, marks=pytest.mark.soak) for each in ("edit", "plugin", "small"))]
+)
+def test_a_deployment_row_finishes_its_rollout_and_leaves_only_the_logs(row, tmp_path):
+    arguments = row, "--orders=200", "--digest=0.2", "--logs=logs", f"--checkout={ROOT}"
+    command = [sys.executable, ROOT / "benchmarks" / "deployments.py", *arguments]
+    output = subprocess.check_output(command, cwd=tmp_path, text=True)
+    figures = dict(re.findall(r"^ +(\S.*?)  +(\S.*)$", output, re.MULTILINE))
+    assert re.fullmatch(r"[1-9]\d*, none is missing", figures["acknowledged orders"])
+    assert figures["failed calls"] == "0"
+    if row == "plugin":
+        assert "digests: " in figures["standby 1 confirmed"]
+    else:
+        assert figures["lock"] == "held throughout"
+    if row == "price":
+        assert int(figures["snapshots sent"]) >= 1
+    assert sorted(path.name for path in tmp_path.glob("*/*/*")) == ["n1.log", "n2.log", "n3.log", "timeline.log"]
