@@ -14,12 +14,17 @@ from txraft.core.log import EntryKind, EntryRun
 from txraft.core.membership import Contact
 from txraft.core.messages import ClientMessage, HardState, Message
 from txraft.core.snapshot import SnapshotMeta
+from txraft.errors import StorageError
 
 __all__ = [
     "CONNECTING", "REFUSED", "Addresses", "ClientMessage", "Contact", "EntryKind", "EntryRun", "HardState", "ILogStore",
     "IPartialSnapshot", "ISnapshotArchive", "ISnapshotReader", "ISnapshotStore", "ISnapshotTransfer", "ISnapshotWriter",
     "ITransport", "Identity", "Level", "Message", "Recovered", "Snapshot", "SnapshotMeta", "StorageStatus", "Timing",
 ]  # fmt: skip
+
+
+class SnapshotTooLarge(StorageError):
+    """A store has abandoned a snapshot that would take the log's space. Such a store has a method `free_bytes`."""
 
 
 @attrs.frozen

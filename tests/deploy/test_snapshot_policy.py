@@ -85,7 +85,7 @@ def test_a_failure_raises_the_obstacle_of_its_row(world, keeper, on_failure):
     world.cluster.servers["s1"].disk.fail("create", error=errno.ENOSPC, under="/data/snapshots")
     run(world, keeper, Cause(Kind.TIMED, on_failure=on_failure))
     raft = world.node("s1").raft
-    assert [each for each in RAISED.values() if keeper.first_of([each], raft)] == [RAISED[on_failure]]
+    assert {row for row, each in RAISED.items() if keeper.first_of([each], raft)} == {on_failure} - {OnFailure.IGNORE}
     assert bool(keeper.status().taking.failure) == (on_failure is OnFailure.REPORT)
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any
+from unittest import mock
 
 from twisted.logger import formatEvent, globalLogPublisher
 from twisted.trial.unittest import SynchronousTestCase
@@ -16,6 +17,7 @@ from txraft.errors import OutcomeUnknown, SnapshotRefused
 from txraft.interfaces import SnapshotWay
 from txraft.node import RaftNode
 from txraft.node.snapshots.transfer import SAID_AGAIN_S
+from txraft.testing.checks.snapshot_truth import TrueSnapshots
 from txraft.testing.workloads.recording import RecordingMachine
 from txraft.testing.world.cluster import Cluster
 
@@ -306,6 +308,42 @@ class SendingTests(SynchronousTestCase):
         cluster.network.faults.drop = 0.5
         cluster.network.heal()
         self.assertTrue(cluster.run_until(lambda: everybody_has(cluster, 10), 60))
+
+    def test_a_partial_snapshot_goes_once_a_new_leader_has_sent_its_entries(self) -> None:
+        self.enterContext(
+            mock.patch.object(TrueSnapshots, "drop_partial", property(lambda it: it._store.drop_partial), create=True)
+        )
+        cluster = Cluster()
+        leader, away = behind(cluster)
+
+        def has_partial() -> bool:
+            return any(name.endswith(".part") for name in cluster.servers[away].disk.file_names())
+
+        cluster.network.heal()
+        self.assertTrue(cluster.run_until(has_partial))
+        cluster.network.partition(*([each] for each in cluster.ids))
+        cluster.run(60)
+        self.assertTrue(has_partial(), "the transfer could still be resumed")
+        old_id = leader.settings.server_id
+        cluster.network.heal()
+        cluster.network.partition([old_id], [each for each in cluster.ids if each != old_id])
+        self.assertTrue(cluster.run_until(lambda: everybody_has(cluster, 10) and not has_partial(), 60))
+        self.assertEqual(cluster.node(away).status().snapshots.index, 0)
+
+    def test_a_full_disk_causes_one_quiet_attempt_at_a_snapshot(self) -> None:
+        cluster = Cluster(1)
+        cluster.start()
+        leader = cluster.elect()
+        take(cluster, "s1")
+        write(cluster, leader, 1)
+        begin = self.enterContext(
+            mock.patch.object(leader.snapshots.taker, "begin", wraps=leader.snapshots.taker.begin)
+        )
+        cluster.servers["s1"].disk.fill()
+        for _ in range(100):
+            leader.propose(bytes(200)).addErrback(lambda _: None)
+            cluster.run(0.1)
+        self.assertEqual((begin.call_count, leader.status().snapshots.taking.failure), (1, ""))
 
     def test_a_receiver_with_a_full_disk_says_so_and_gets_the_snapshot_later(self) -> None:
         """S10, D08."""

@@ -17,7 +17,7 @@ from txraft.node.forking import IForker
 from txraft.node.machine.state import State
 from txraft.node.settings import NodeSettings
 from txraft.node.snapshots.policy import LOG_SIZE
-from txraft.node.snapshots.taking import RETRY_S, SLICE_BYTES, URGENT_RETRY_S, SnapshotTaker
+from txraft.node.snapshots.taking import RETRY_S, SLICE_BYTES, TOO_LARGE_RETRY_S, URGENT_RETRY_S, SnapshotTaker
 from txraft.sessions.table import SessionTable
 
 
@@ -109,7 +109,7 @@ class TakerTests(SynchronousTestCase):
 
     def make(self):
         settings = NodeSettings(server_id="", snapshot_log_bytes=1000, snapshot_ratio=4, snapshot_slice_ms=5)
-        state = State(self.machine, self.sessions)
+        state = self.state = State(self.machine, self.sessions)
         self.taker = SnapshotTaker(
             state, self.server.store, lambda: meta(self.machine.index), self.clock, self.forker, settings
         )
@@ -131,6 +131,43 @@ class TakerTests(SynchronousTestCase):
 
     def errors(self):
         return [event["log_format"] for event in self.logged if event["log_level"] is LogLevel.error]
+
+    # -- a snapshot that doesn't fit
+
+    def fail_for_size(self):
+        self.server.disk.free = 50_000
+        self.forker.run = lambda job: fail(ChildFailed("too large", "SnapshotTooLarge"))
+        taken = self.taker.take()
+        self.is_due_after(0.25)
+        self.failureResultOf(taken, StorageError)
+
+    def is_due_after(self, seconds):
+        self.clock.pump([0.125] * int(8 * seconds))
+        return self.is_due(1 << 20)
+
+    def test_a_snapshot_that_did_not_fit_is_rarely_repeated_while_nothing_changes(self):
+        self.fail_for_size()
+        self.assertFalse(self.is_due_after(TOO_LARGE_RETRY_S - 1))
+        self.assertTrue(self.is_due_after(TOO_LARGE_RETRY_S / 2))
+
+    def test_a_snapshot_that_did_not_fit_is_repeated_as_soon_as_there_is_more_space(self):
+        self.fail_for_size()
+        self.assertFalse(self.is_due_after(3))
+        self.server.disk.free *= 2
+        self.assertTrue(self.is_due_after(2))
+
+    def test_a_snapshot_that_did_not_fit_is_repeated_after_a_pause_if_the_state_changes(self):
+        self.fail_for_size()
+        self.state.changed_index += 1
+        self.assertFalse(self.is_due_after(RETRY_S - 1))
+        self.assertTrue(self.is_due_after(RETRY_S / 2))
+
+    def test_a_stop_ends_the_wait_for_space(self):
+        self.fail_for_size()
+        self.is_due_after(3)
+        self.taker.stop()
+        self.is_due_after(0.5)
+        self.assertEqual(self.clock.getDelayedCalls(), [])
 
     # -- how
 

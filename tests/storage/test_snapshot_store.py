@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import errno
 
 import pytest
@@ -10,6 +11,7 @@ from twisted.logger import LogLevel
 from zope.interface.verify import verifyObject
 
 from tests.support.snapshot_cases import CHUNKS, DIRECTORY, Server, encoded, meta
+from txraft.core.snapshot import Extra
 from txraft.errors import DamagedSnapshot, ProtocolError, StorageError
 from txraft.interfaces import IPartialSnapshot, ISnapshotReader, ISnapshotStore, ISnapshotWriter, Snapshot
 from txraft.node.machine.state import State, prepare
@@ -398,16 +400,55 @@ def test_a_failed_call_costs_one_snapshot_and_no_other(error, written):
 
 
 def test_a_snapshot_is_refused_if_the_disk_has_no_room(server):
-    """S10, D08: the log on the same disk needs the rest. The state may have grown by a quarter."""
-    size = server.take(meta(3)).size
-    server.disk.free = size * 5 // 4 - 1
-    with pytest.raises(StorageError, match=f"needs about {size * 5 // 4} bytes, but only {server.disk.free} are free"):
-        server.take(meta(5))
+    """S10, D08: the log on the same disk needs the rest, which is a quarter of the snapshot's size."""
+    chunks = [bytes(400_000)]
+    server.take(meta(3), chunks)
+    server.disk.free = 499_999
+    with pytest.raises(StorageError, match="the log needs the 499999 bytes"):
+        server.take(meta(5), chunks)
     assert server.indexes() == [3]
     assert len(server.disk.file_names()) == 1
-    server.disk.free += 1
-    server.take(meta(5))
+    server.disk.free += 200
+    server.take(meta(5), chunks)
     assert server.indexes() == [5, 3]
+
+
+@pytest.mark.parametrize("extra", [None, Extra(3, 100)])
+def test_a_snapshot_that_fits_is_written_however_large_the_last_one_was(server, extra):
+    server.take(meta(3), [bytes(1 << 20)])
+    server.disk.free = 500_000
+    server.take(dataclasses.replace(meta(5), extra=extra), [bytes(100_000)])
+    assert server.indexes() == [5, 3]
+
+
+@pytest.mark.parametrize("since", ["snapshot", "start", "failure"])
+def test_a_small_disk_keeps_space_for_a_small_snapshot(server, since):
+    server.take(meta(3))
+    server.disk.free = 60 << 20
+    if since == "start":
+        server.start()
+    elif since == "snapshot":
+        server.take(meta(4))
+    else:
+        server.wait(server.store.begin(meta(4)).abort())
+    server.disk.fill()
+    assert server.take(meta(5), [bytes(500_000)]).meta.last_index == 5
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+def test_a_partial_snapshot_is_dropped_only_when_it_is_closed_and_passed(server, restarts):
+    def is_left_after(index):
+        server.store.drop_partial(index)
+        server.wait(server.store.free_bytes())
+        return bool(server.disk.file_names())
+
+    partial = server.wait(server.store.receive(encoded(meta(9))[1]))
+    assert is_left_after(9)
+    server.wait(partial.close())
+    if restarts:
+        server.start()
+    assert is_left_after(8)
+    assert not is_left_after(9)
 
 
 def test_the_first_snapshot_begins_however_full_the_disk_is(server):
@@ -423,7 +464,7 @@ def test_a_snapshot_stops_before_it_takes_the_room_of_the_log(server):
     with pytest.raises(StorageError, match=f"the log needs the {3 << 20} bytes"):
         server.take(meta(3), mebibytes)
     assert (server.indexes(), server.disk.file_names()) == ([], [])
-    assert server.take(meta(3), mebibytes[:10]).meta.last_index == 3
+    assert server.take(meta(3), mebibytes[:7]).meta.last_index == 3
 
 
 def test_a_continued_transfer_needs_room_for_the_rest_only(server):

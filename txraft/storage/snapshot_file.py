@@ -332,6 +332,7 @@ def outline(start: bytes, end: bytes, size: int) -> tuple[SnapshotMeta, int, byt
 
 
 READ_BYTES = 1 << 20
+_CHECK_BYTES = 1 << 16
 _SYNC_BYTES = 1 << 23
 
 
@@ -341,8 +342,8 @@ class SnapshotFileWriter:
 
     The file is synced every 8 MiB. One sync for a large file at the end would delay the log on the same disk.
 
-    :param need_room: called at each of these syncs with the number of bytes written. It raises `StorageError` if the
-        disk is too full to continue.
+    :param need_room: called before a write, about once in 64 KiB, with the file's size after the write and the length
+        of the write. It raises `StorageError` if the disk is too full to continue.
     """
 
     def __init__(
@@ -351,7 +352,7 @@ class SnapshotFileWriter:
         syncs: Syncs,
         path: str,
         meta: SnapshotMeta,
-        need_room: Callable[[int], None] = lambda size: None,
+        need_room: Callable[[int, int], None] = lambda size, unwritten: None,
     ) -> None:
         self._need_room = need_room
         self._files = files
@@ -390,12 +391,13 @@ class SnapshotFileWriter:
             self._files.close(handle)
 
     def _write(self, data: bytes) -> None:
+        if self._offset % _CHECK_BYTES + len(data) >= _CHECK_BYTES:
+            self._need_room(self._offset + len(data), len(data))
         self._files.pwrite(self._handle, self._offset, data)
         self._offset += len(data)
         if self._offset - self._synced >= _SYNC_BYTES:
             self._syncs.data(self._handle)
             self._synced = self._offset
-            self._need_room(self._offset)
 
 
 class SnapshotFileReader:

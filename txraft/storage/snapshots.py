@@ -5,6 +5,7 @@ A server's snapshots on disk: their directory, and the `ISnapshotStore` that use
     <index>-<term>.tmp                   a snapshot that this server is writing
     <index>-<term>-<size>-<digest>.part  a snapshot that another server is sending
     .<index>-<previous>-<bytes>.timed    an empty file that marks the snapshot at this index as a timed one
+    .reserve                             on a small disk, space for a snapshot after the log has taken all the rest
     before-...-<index>/                  snapshots of a state that differed, or that can't be restored; never deleted
     .history/                            older snapshots; see `txraft.storage.history`
 
@@ -40,7 +41,15 @@ from zope.interface import implementer
 
 from txraft.core.snapshot import Extra, SnapshotMeta
 from txraft.errors import DamagedSnapshot, ProtocolError, StorageError
-from txraft.seams import IPartialSnapshot, ISnapshotArchive, ISnapshotReader, ISnapshotStore, ISnapshotWriter, Snapshot
+from txraft.seams import (
+    IPartialSnapshot,
+    ISnapshotArchive,
+    ISnapshotReader,
+    ISnapshotStore,
+    ISnapshotWriter,
+    Snapshot,
+    SnapshotTooLarge,
+)
 from txraft.storage.files import IFileSystem, Syncs, make_directory, unlink_if_there
 from txraft.storage.snapshot_file import SnapshotFileReader, SnapshotFileWriter, damaged, verify
 from txraft.storage.writer import IWriter
@@ -55,7 +64,11 @@ _NAME = re.compile(r"(\d{20})-(\d{20})\.snapshot")
 _TEMPORARY = re.compile(r"\d{20}-\d{20}\.tmp")
 _ASIDE = re.compile(r"before-\w+-\d+")
 _MARKER = re.compile(r"\.(\d+)-(\d+)-(\d+)\.timed")
+_PARTIAL = re.compile(r"(\d{20})-.*\.part")
 _PARTIAL_SYNC_BYTES = 1 << 23
+_RESERVE = ".reserve"
+_RESERVE_BYTES = 1 << 20
+_AMPLE_BYTES = 1 << 30
 
 SPARE_SNAPSHOTS = 3
 """A marked snapshot must leave room for so many of its size, so that the log and the next regular one still fit."""
@@ -108,6 +121,7 @@ class SnapshotDirectory:
     :ivar kept: the usable snapshots, newest first; at most `keep` regular ones. Only the first can be a marked one.
     :ivar problem: why a newer snapshot can't be used, or an empty string.
     :ivar skipped: path of the newest snapshot if `open` found it damaged, otherwise an empty string.
+    :ivar partial_index: the last entry of the snapshot that may have a `.part` file; 0 if there is none.
     """
 
     def __init__(self, files: IFileSystem, syncs: Syncs, path: str, keep: int, history: History | None = None) -> None:
@@ -119,6 +133,8 @@ class SnapshotDirectory:
         self.kept: tuple[Snapshot, ...] = ()
         self.problem = ""
         self.skipped = ""
+        self.partial_index = 0
+        self._partial: PartialFile | None = None
         self._distrusted: set[str] = set()
         """Names of partial snapshots for which a sync failed, so that their content is unknown."""
         self._aside = "", 0
@@ -149,12 +165,21 @@ class SnapshotDirectory:
             if snapshot not in self.kept:
                 self._retire(self.path_of(snapshot.meta), is_replaced=bool(snapshot.meta.extra))
         self._remove_markers(names)
-        newest = found[0] if found else None
+        self._remove_temporary(names)
+        self._remove_partial(names, found[0].meta.last_index if found else 0)
+        return found[0] if found else None
+
+    def _remove_temporary(self, names: Iterable[str]) -> None:
         for name in names:
-            is_outdated = newest and name.endswith(".part") and name <= _prefix(newest.meta) + "-~"
-            if is_outdated or _TEMPORARY.fullmatch(name):
+            if _TEMPORARY.fullmatch(name) or name == _RESERVE:
                 self._files.unlink(self._join(name))
-        return newest
+
+    def _remove_partial(self, names: Iterable[str], last_index: int) -> None:
+        for match in filter(None, map(_PARTIAL.fullmatch, names)):
+            if int(match[1]) <= last_index:
+                self._files.unlink(self._join(match[0]))
+            else:
+                self.partial_index = int(match[1])
 
     def _worth_keeping(self, newest_first: Sequence[Snapshot]) -> tuple[Snapshot, ...]:
         extra = [each for each in newest_first[:1] if each.meta.extra]
@@ -223,21 +248,25 @@ class SnapshotDirectory:
 
     def create(self, meta: SnapshotMeta) -> SnapshotFileWriter:
         """
-        Begin a new snapshot. Remove what earlier, failed ones left.
+        Begin a new snapshot. Remove what earlier, failed ones left, and release the reserve.
 
-        :raises StorageError: the disk fails, or has no room for a snapshot that is 25 % larger than the newest one.
+        The state may have grown or shrunk since the last snapshot, so the writer checks the free space as it goes.
         """
-        path = self.temporary_path(meta)
-        for name in self._files.list_directory(self.path):
-            if _TEMPORARY.fullmatch(name):
-                self._files.unlink(self._join(name))
-        if meta.extra:
-            size = self.kept[0].size if self.kept else 0
-            self._leave_spare_room(size, unwritten=size)
-            return SnapshotFileWriter(self._files, self._syncs, path, meta, self._leave_spare_room)
-        if self.kept:
-            self._need_room("the snapshot", self.kept[0].size * 5 // 4)
-        return SnapshotFileWriter(self._files, self._syncs, path, meta, self._leave_room)
+        self._remove_temporary(self._files.list_directory(self.path))
+        if self.kept and not meta.extra:
+            self._free_bytes(self.kept[0].size * 5 // 4)
+        check = self._leave_spare_room if meta.extra else self._leave_room
+        return SnapshotFileWriter(self._files, self._syncs, self.temporary_path(meta), meta, check)
+
+    def reserve(self) -> None:
+        """If the log may fill this disk, set aside space for a small snapshot, which can then replace large files."""
+        with suppress(StorageError, FileExistsError, FileNotFoundError):
+            if self.kept and _RESERVE_BYTES <= self._files.free_bytes(self.path) < _AMPLE_BYTES + self.kept[0].size:
+                handle = self._files.create(self._join(_RESERVE))
+                try:
+                    self._files.allocate(handle, 0, _RESERVE_BYTES)
+                finally:
+                    self._files.close(handle)
 
     def _free_bytes(self, wanted: int) -> int:
         """Return the free space, after the history has given way for `wanted` bytes."""
@@ -245,16 +274,16 @@ class SnapshotDirectory:
             pass
         return self._files.free_bytes(self.path)
 
-    def _leave_room(self, written: int) -> None:
-        """Stop a snapshot that is much larger than expected before it takes the log's room on this disk."""
-        free = self._free_bytes(written // 4)
-        if free < written // 4:
-            raise StorageError(
-                f"{self.path}: this snapshot has {written} bytes so far, and the log needs the {free} bytes that are "
-                f"still free. Free some space on this disk"
+    def _leave_room(self, size: int, unwritten: int) -> None:
+        """Stop a snapshot unless a quarter of its size stays free for the log."""
+        needed = unwritten + size // 4
+        if (free := self._free_bytes(needed)) < needed:
+            raise SnapshotTooLarge(
+                f"{self.path}: this snapshot has at least {size} bytes, and the log needs the {free} bytes that are "
+                f"still free. Free some space on this disk, or delete data"
             )
 
-    def _leave_spare_room(self, size: int, unwritten: int = 0) -> None:
+    def _leave_spare_room(self, size: int, unwritten: int) -> None:
         """Refuse a marked snapshot unless the disk can spare its room. The history doesn't give way for it."""
         needed = SPARE_SNAPSHOTS * size + unwritten
         if self._files.free_bytes(self.path) < needed:
@@ -282,6 +311,7 @@ class SnapshotDirectory:
             raise damaged(path, f"it is for {snapshot.meta}, not for {meta}")
         snapshot = _marked(snapshot, meta.extra)
         if meta.extra:
+            self._leave_spare_room(snapshot.size, 0)
             self._files.close(self._files.create(self._join(_marker_of(meta))))
             self._syncs.directory_of(path)
         self._make_newest(path, snapshot, meta.replaced_index)
@@ -290,6 +320,7 @@ class SnapshotDirectory:
     def discard(self, meta: SnapshotMeta) -> None:
         """Remove the file at `temporary_path`."""
         unlink_if_there(self._files, self._syncs, self.temporary_path(meta))
+        self.reserve()
 
     def _make_newest(self, path: str, snapshot: Snapshot, replaced_index: int = 0) -> None:
         self._files.rename(path, self.path_of(snapshot.meta))
@@ -300,6 +331,7 @@ class SnapshotDirectory:
         self._move_aside()
         self.problem = ""
         self._remove_others(replaced_index)
+        self.reserve()
 
     def promote_extra(self) -> None:
         """If the newest snapshot is a marked one, make it a regular one."""
@@ -407,7 +439,8 @@ class SnapshotDirectory:
         if self._history is not None:
             with suppress(StorageError):
                 self._history.prune(coming_bytes=offer.size)
-        partial = PartialFile(
+        self.partial_index = offer.meta.last_index
+        partial = self._partial = PartialFile(
             self._files, self._syncs, self._join(name), offer, self._make_newest, lambda: self._distrusted.add(name)
         )
         try:
@@ -416,6 +449,13 @@ class SnapshotDirectory:
             partial.close()
             raise
         return partial
+
+    def drop_partial(self, last_index: int) -> None:
+        """Delete a partly received snapshot that ends at or before this entry, unless its transfer is still running."""
+        if self._partial is None or not self._partial.is_open:
+            self.partial_index = 0
+            with suppress(StorageError, FileNotFoundError):
+                self._remove_partial(self._files.list_directory(self.path), last_index)
 
 
 @attrs.define(eq=False, slots=False)
@@ -448,6 +488,10 @@ class PartialFile:
             self._give_up()
             self._handle, self.offset = files.create(path), 0
         self._synced = self.offset
+
+    @property
+    def is_open(self) -> bool:
+        return self._handle is not None
 
     def append(self, data: bytes) -> None:
         """Write the next bytes."""
@@ -534,7 +578,9 @@ class SnapshotStore:
 
     def recover(self) -> Snapshot | None:
         """Open the directory, and return the newest intact snapshot or None. Blocks."""
-        return self._directory.open()
+        newest = self._directory.open()
+        self._directory.reserve()
+        return newest
 
     def kept(self) -> Sequence[Snapshot]:
         return self._directory.kept
@@ -567,6 +613,15 @@ class SnapshotStore:
         """See `SnapshotDirectory.promote_extra`."""
         return self._writer.run(self._directory.promote_extra)
 
+    def drop_partial(self, last_index: int) -> None:
+        """See `SnapshotDirectory.drop_partial`. This needs no disk access if there is no such snapshot."""
+        if 0 < self._directory.partial_index <= last_index:
+            self._writer.run(self._directory.drop_partial, last_index)
+
+    def free_bytes(self) -> Deferred[int]:
+        """Fire with the free space on the disk of the snapshots."""
+        return self._writer.run(self._files.free_bytes, self.path)
+
     def clear_history(self) -> Deferred[None]:
         """See `History.clear`."""
         if self.history is None:
@@ -580,7 +635,7 @@ class SnapshotStore:
         store = SnapshotStore(
             self._files, self._directory.set_aside(name, index), sys.maxsize, self._fsync, self._writer
         )
-        store.recover()
+        store._directory.open()
         return store
 
     def restore_directory(self) -> Deferred[None]:

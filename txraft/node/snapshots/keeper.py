@@ -136,6 +136,8 @@ class SnapshotKeeper:
         self._due_for = -1, -1
         self._due_at_bytes = 0
         self._bytes_before = 0
+        self._has_tried_full_disk = False
+        self._drop_partial: Callable[[int], None] = getattr(store, "drop_partial", lambda last_index: None)
         self._waiters: list[_Waiter] = []
 
     # -- start, flush and stop
@@ -210,6 +212,14 @@ class SnapshotKeeper:
         is_missing = newest_index < raft.log.base_index
         if raft.is_restored and (self.taker.is_due(log_bytes) or is_missing):
             self.begin(policy.LOG_SIZE)
+        if not self._log_store.full:
+            self._has_tried_full_disk = False
+        elif not self._has_tried_full_disk and 0 < self.timed.regular_index < raft.commit_index <= raft.applied_index:
+            self._has_tried_full_disk = True
+            self.begin(policy.DISK_FULL)
+        # A server that may not serve can need the leader's snapshot although it has all of its entries.
+        passed_index = min(raft.applied_index, raft.log.durable_index) if self._server.may_answer else 0
+        self._drop_partial(max(newest_index, passed_index))
         self.limit.update(raft, newest_index, self.taker.limit_bytes())
         if self._waiters:
             self._end_waiters(lambda waiter: waiter.index <= raft.applied_index, None)

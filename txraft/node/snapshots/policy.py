@@ -24,7 +24,7 @@ class Kind(Enum):
 
 
 class OnFailure(Enum):
-    """What a failed attempt does. Each member sets an obstacle, which holds back all rows that list it."""
+    """What a failed attempt does. An obstacle that it sets holds back all rows that list it."""
 
     REPORT = auto()
     """Log an error, and show it in the server's health. Sets `FAILED_LATELY` and `FAILED_JUST_NOW`."""
@@ -32,6 +32,8 @@ class OnFailure(Enum):
     """Set `BACKING_OFF` for as long as a replay would take, so that a lasting failure costs few attempts."""
     GIVE_UP = auto()
     """Set `GIVEN_UP` until the restart, unless the snapshot was only empty."""
+    IGNORE = auto()
+    """Do nothing. The caller limits its attempts."""
 
 
 @attrs.frozen(eq=False)
@@ -85,6 +87,9 @@ class Cause:
 
 LOG_SIZE = Cause(delays=(WRITING, ABORTING, FAILED_LATELY))
 """The log has grown enough, or no longer reaches back to an intact snapshot."""
+
+DISK_FULL = Cause(on_failure=OnFailure.IGNORE)
+"""The log has just filled the disk. If the state has shrunk since the last snapshot, a new one frees space."""
 
 REQUEST = Cause()
 """An operator or a program asks for a snapshot, a backup or a purge."""

@@ -17,6 +17,7 @@ from typing import Any, Protocol
 import attrs
 from twisted.internet.defer import CancelledError, Deferred, fail, succeed
 from twisted.internet.interfaces import IReactorTime
+from twisted.internet.task import deferLater
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 
@@ -29,7 +30,7 @@ from txraft.node.reason import private_in_failure
 from txraft.node.settings import NodeSettings
 from txraft.node.snapshots import policy
 from txraft.node.snapshots.policy import Cause, Kind, Obstacle, OnFailure
-from txraft.seams import ISnapshotStore, ISnapshotWriter, Snapshot
+from txraft.seams import ISnapshotStore, ISnapshotWriter, Snapshot, SnapshotTooLarge
 
 _Write = tuple[Callable[[bytes], Deferred[None]], bytes]
 """A method of the writer, and the chunk for it."""
@@ -55,6 +56,9 @@ URGENT_RETRY_S = 1.0
 Like `RETRY_S`, while the log is at its limit and commands are refused. If the failed attempt took longer than this, the
 pause is as long as that attempt, up to `RETRY_S`.
 """
+
+TOO_LARGE_RETRY_S = 600
+"""A snapshot that didn't fit on the disk is tried again after this time, even if nothing seems to have changed."""
 
 REPAIR_SHARE = 64
 """
@@ -118,6 +122,7 @@ class Attempt:
     :ivar unchecked_index: the snapshot's last entry while it awaits a check; else 0.
     :ivar has_bytes: whether the machine has returned any bytes.
     :ivar saved_s: the part of `SnapshotTaker.replay_s` that this snapshot saves.
+    :ivar changed_index: `State.changed_index` when it began.
     """
 
     cause: Cause
@@ -130,6 +135,7 @@ class Attempt:
     started: float = 0.0
     stall_s: float = 0.0
     saved_s: float = 0.0
+    changed_index: int = 0
     running: Deferred[Any] = attrs.field(init=False, repr=False)
     released: Deferred[None] = attrs.Factory(Deferred)
     waiters: list[Deferred[Snapshot]] = attrs.Factory(list)
@@ -198,6 +204,7 @@ class SnapshotTaker:
         self.cost_s = 0.0
         self._log_bytes = 0
         self._repair_bytes = 0
+        self._state = state
         self._sessions = state.sessions
         self._store = store
         self._describe = describe
@@ -210,6 +217,7 @@ class SnapshotTaker:
         self._has_given_up = False
         self._retry_at: float | None = None
         self._urgent_retry_at = 0.0
+        self._space_wait: Deferred[None] = succeed(None)
         self._last = TakingStatus("", 0, None, None, 0, "")
         self.private_failure = ""
 
@@ -241,7 +249,18 @@ class SnapshotTaker:
         """Whether the next snapshot must wait, because the last one failed. `is_urgent` shortens the pause."""
         if self._retry_at is None:
             return False
-        return self._clock.seconds() < (self._urgent_retry_at if is_urgent else self._retry_at)
+        retry_at = self._urgent_retry_at if is_urgent else self._retry_at
+        return self._clock.seconds() < retry_at or not self._space_wait.called
+
+    async def _wait_for_space(self, store: Any, attempt: Attempt) -> None:
+        """Wait until a snapshot that was too large may fit, since each attempt fills most of the disk's free space."""
+        pause_s = max(RETRY_S, COST_FACTOR * (self._clock.seconds() - attempt.started))
+        free = await store.free_bytes()
+        for waited_s in range(1, TOO_LARGE_RETRY_S + 1):
+            await deferLater(self._clock, 1)
+            may_have_shrunk = waited_s >= pause_s and self._state.changed_index != attempt.changed_index
+            if may_have_shrunk or await store.free_bytes() > free + free // 16:
+                return
 
     def limit_bytes(self) -> int:
         """Return how large the log after the newest snapshot may become. At that size commands are refused."""
@@ -313,6 +332,7 @@ class SnapshotTaker:
     def stop(self) -> Deferred[None]:
         """Abort the current snapshot, and take no more. Fires with None when that is done. Never fails."""
         self._is_stopped = True
+        self._space_wait.cancel()
         if self.attempt is None:
             return succeed(None)
         stopped: Deferred[None] = self.attempt.outcome().addBoth(lambda _: None)
@@ -338,6 +358,8 @@ class SnapshotTaker:
             try:
                 return await self._take(attempt, way)
             except ChildFailed as error:
+                if error.raised == SnapshotTooLarge.__name__:
+                    raise SnapshotTooLarge(str(error)) from error
                 if error.raised in (StorageError.__name__, NoSpace.__name__):
                     # For example, the disk is full. Another way would fail, too, and the log needs the space that is
                     # left.
@@ -353,6 +375,7 @@ class SnapshotTaker:
         """Write the snapshot in one way. Its metadata is new, since entries may be applied while another way fails."""
         attempt.way = way
         attempt.saved_s = self.replay_s
+        attempt.changed_index = self._state.changed_index
         meta = self._describe()
         attempt.unchecked_index = meta.last_index if attempt.cause.awaits_check else 0
         writer = self._store.begin(dataclasses.replace(meta, extra=attempt.marker))
@@ -474,7 +497,7 @@ class SnapshotTaker:
             self._report(attempt, failure)
         elif attempt.cause.on_failure is OnFailure.BACK_OFF:
             self._backs_off_until = self._clock.seconds() + max(self.due_s(), self.replay_s)
-        elif not failure.check(EmptySnapshot):
+        elif attempt.cause.on_failure is OnFailure.GIVE_UP and not failure.check(EmptySnapshot):
             self._has_given_up = True
 
     def _report(self, attempt: Attempt, failure: Failure) -> None:
@@ -486,5 +509,9 @@ class SnapshotTaker:
         now = self._clock.seconds()
         self._retry_at = now + RETRY_S
         self._urgent_retry_at = now + min(max(URGENT_RETRY_S, now - attempt.started), RETRY_S)
+        self._space_wait.cancel()
+        if failure.check(SnapshotTooLarge) and hasattr(self._store, "free_bytes") and not self._is_stopped:
+            self._space_wait = Deferred.fromCoroutine(self._wait_for_space(self._store, attempt))
+            self._space_wait.addErrback(lambda _: None)
         self._last = attrs.evolve(self._last, failure=why)
         self.private_failure = private_in_failure(failure.value)

@@ -100,7 +100,7 @@ class _RestoreWorker:
                 )
 
     def _create(self, path: str, meta: SnapshotMeta) -> SnapshotFileWriter:
-        return SnapshotFileWriter(self._archive.files, self._syncs, path, meta, lambda written: self._require_space())
+        return SnapshotFileWriter(self._archive.files, self._syncs, path, meta, lambda *_: self._require_space())
 
     def _source_archives(self) -> list[Archive]:
         found = ArchiveFolder(self._task.paths.data_dir, self._syncs).load()[0]
