@@ -32,6 +32,8 @@ from txraft.frontend.logins import Logins
 from txraft.node import Session
 from txraft.node.meters import Meters
 from txraft.sessions.table import SessionCommand, SessionTable, decode_entry
+from txraft.testing.workloads.recording import RecordingMachine
+from txraft.testing.world.cluster import Cluster
 from txraft.typed import port
 from txraft.typed.calls.wire import (
     MAX_PENDING,
@@ -49,6 +51,7 @@ from txraft.typed.calls.wire import (
     Reply,
     Request,
     Result,
+    StaleQuery,
     Unchanged,
     Watch,
     Welcome,
@@ -302,6 +305,61 @@ def test_a_client_that_reads_again_in_time_stays_connected(monkeypatch: Any) -> 
     client.clock.advance(1000)
     assert not client.transport.disconnecting
     assert client.transport.producerState == "producing"
+
+
+def connect_to(node: Any) -> Client:
+    """Return a client of a simulated server."""
+    client = Client()
+    host = Host(node, node._server.clock, ("127.0.0.1", 1, ""))
+    host.logins.is_ready = True
+    client.protocol = listen(host, None).buildProtocol(None)
+    client.transport = StringTransport()
+    client.protocol.makeConnection(client.transport)
+    client.send(Hello(VERSION, withdraws=True))
+    return client
+
+
+@pytest.mark.parametrize("way", ["together", "single", "stale"])
+def test_queries_wait_while_their_client_has_much_to_read_and_delay_no_other(monkeypatch: Any, way: str) -> None:
+    asked: list[bytes] = []
+    monkeypatch.setattr(port, "POSTPONE_BYTES", 1)
+    monkeypatch.setattr(RecordingMachine, "query", lambda self, request: asked.append(request) or request)
+    cluster = Cluster()
+    cluster.start()
+    leader = cluster.elect()
+    cluster.run(1)
+    slow, other = connect_to(leader), connect_to(leader)
+    queries = [StaleQuery(number, b"slow", 9000) if way == "stale" else Query(number, b"slow") for number in range(5)]
+    for group in [queries] if way == "together" else zip(queries):
+        slow.send(*group)
+    slow.protocol.pauseProducing()
+    slow.send(Hello(VERSION, withdraws=True))
+    other.send(Query(1, b"other"))
+    cluster.run(10)
+    assert (asked, slow.replies(), other.replies()) == ([b"other"], [], [Result(1, b"other")])
+    assert [type(reply) for reply in slow.send(Forget(4))] == [Refused]
+    slow.protocol.resumeProducing()
+    cluster.run(1)
+    assert slow.replies() == [Result(number, b"slow") for number in range(4)]
+    assert (slow.protocol.pending, slow.protocol.pending_bytes, leader.admission.counts) == (0, 0, [0, 0])
+
+
+@pytest.mark.parametrize("count", [1, 2])
+def test_late_results_of_queries_are_dropped_at_a_limit_and_computed_again(monkeypatch: Any, count: int) -> None:
+    monkeypatch.setattr(port, "DISCARD_BYTES", 1)
+    client = Client()
+    client.send(*[Query(number, b"get") for number in range(count)])
+    client.send(Command(9, SESSION, 1, 1, b"set"))
+    client.protocol.pauseProducing()
+    client.send(Hello(VERSION))
+    for _, deferred in client.node.asked:
+        deferred.callback(b"first")
+    assert client.replies() == [Result(9, b"first")]
+    client.node.asked.clear()
+    client.protocol.resumeProducing()
+    for _, deferred in client.node.asked:
+        deferred.callback(b"second")
+    assert client.replies() == [Result(number, b"second") for number in range(count)]
 
 
 def test_answers_after_the_connection_is_lost_are_dropped() -> None:

@@ -232,6 +232,19 @@ def test_calls_are_repeated_if_either_end_of_the_tunnel_is_full(monkeypatch):
     assert (sorted(site.told.values()), texts) == ([*range(1, 9)], {"too many request", "too many results"})
 
 
+def test_the_leader_postpones_queries_until_the_tunnel_has_sent_earlier_replies(monkeypatch):
+    monkeypatch.setattr(port, "POSTPONE_BYTES", 1)
+    site, outcomes, unsent = Site(), [], []
+    client = site.client(["balancer"])
+    site.call(RECEIPTS, client=client)
+    tunnel, send = site.tunnel, site.tunnel.send
+    tunnel.send = lambda data: unsent.append(tunnel.outgoing_bytes) or send(data)
+    for _ in range(2):
+        client.call(RECEIPTS, (), {}, outcomes.append)
+    site.wait(lambda: len(outcomes) == 2)
+    assert unsent == [0, 0]
+
+
 def test_a_leader_of_release_0_5_gets_no_frame():
     site = Site()
     transport = site.node("s1")._server.transport

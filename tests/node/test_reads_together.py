@@ -4,15 +4,18 @@ from types import SimpleNamespace
 
 from txraft.machine_extras import Unfinished
 from txraft.node.requests.reads import READS_TOGETHER, Reads
+from txraft.typed.calls.wire import Query
 from txraft.typed.port import _Lone
+from txraft.util.presence import Presence
 
 
 def waiting(count):
     """Return confirmed reads of the typed port, and a list that gets each reply's request id and outcome."""
     reads, replies = Reads(), []
-    connection = SimpleNamespace(answer=lambda outcome, request_id, size: replies.append((request_id, outcome)))
+    connection = SimpleNamespace(answer=lambda outcome, request, size: replies.append((request.id, outcome)))
+    connection.presence = lambda request_id: Presence.WAITING
     for number in range(count):
-        reads.add([b"%d" % number], False, _Lone(connection, number, 1))
+        reads.add([b"%d" % number], False, _Lone(connection, Query(number, b""), 1))
     reads.confirm(reads.take_new(), 1)
     return reads, replies
 
@@ -32,7 +35,7 @@ def test_a_group_ends_with_the_slice_of_time():
 
 def test_a_slow_or_failing_query_in_a_group_concerns_only_its_caller():
     (reads, replies), slow = waiting(3), []
-    reads.finish = lambda answer, requests, is_many, waiter: slow.append((requests, waiter.request_id))
+    reads.finish = lambda answer, requests, is_many, waiter: slow.append((requests, waiter.request.id))
     reads.answer(1, {b"0": Unfinished(), b"2": b"="}.__getitem__, lambda: False)
     assert slow == [([b"0"], 0)]
     assert [(number, type(outcome)) for number, outcome in replies] == [(1, KeyError), (2, bytes)]

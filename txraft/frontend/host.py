@@ -20,6 +20,7 @@ from txraft.frontend.port import Port
 from txraft.net.addresses import format_address, is_wildcard, parse_address
 from txraft.node.diagnosis.memory import peak_bytes, resident_bytes
 from txraft.node.reason import Check, Reason
+from txraft.node.requests.reads import POSTPONED as POSTPONED
 from txraft.node.requests.waiters import PortWaiter as PortWaiter
 from txraft.node.requests.waiters import SharedRead, Waiter
 from txraft.util.exiting import refuses_threads

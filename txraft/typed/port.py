@@ -35,7 +35,7 @@ from txraft.errors import (
 )
 from txraft.frontend import ANYBODY, Connection, ConnectionFactory, ConnectionLimits, Host, Session
 from txraft.frontend.admission import COMMANDS, QUERIES, Busy, Charge, Line, admission_of
-from txraft.frontend.host import PortWaiter
+from txraft.frontend.host import POSTPONED, PortWaiter
 from txraft.frontend.tunnels import Tunnel
 from txraft.sessions.table import SessionCommand, SessionPack
 from txraft.typed.calls.packs import MAX_PACK_CALLS, calls_in
@@ -89,6 +89,14 @@ A client that is disconnected may lose that long on each server that it can't re
 """
 
 MAX_UNREAD_BYTES = 256 << 20
+POSTPONE_BYTES = 8 << 20
+DISCARD_BYTES = 64 << 20
+"""
+With `POSTPONE_BYTES` of unsent replies, a client's queries wait until it has read them.
+
+Some may already run in a child, or at a standby's leader. From `DISCARD_BYTES` on, their results are dropped, and
+these queries wait, too.
+"""
 
 GROUP_BYTES = 64 << 10
 GROUP_REQUESTS = 1024
@@ -156,6 +164,7 @@ class ClientConnection(Connection):
         # The queries that a standby has passed on, and the last ones that the client has given up.
         self._passed: dict[int, Deferred[object]] = {}
         self._forgotten: dict[int, None] = {}
+        self._postponed: dict[int, Query | StaleQuery] = {}
         # A `Hello` that must wait until this server knows the users.
         self._early: Hello | None = None
         self._admission = admission_of(self.host)
@@ -183,6 +192,8 @@ class ClientConnection(Connection):
 
     def presence(self, request_id: int) -> Presence:
         """Return whether the client still waits for the answer to a query."""
+        if self.is_connected and self.unread_bytes >= POSTPONE_BYTES:
+            return Presence.BEHIND
         return Presence.WAITING if self.is_connected and request_id not in self._forgotten else Presence.GONE
 
     def idle(self) -> None:
@@ -276,7 +287,10 @@ class ClientConnection(Connection):
             return
         if refusal := self._refusal_for(request):
             self._send(refusal)
-            return
+        else:
+            self._dispatch(request)
+
+    def _dispatch(self, request: Request) -> None:
         match request:
             case StaleQuery() | Open() if not self._serves and (upstream := self._upstream()):
                 self._pass_on(upstream, request)
@@ -285,12 +299,12 @@ class ClientConnection(Connection):
                 size = len(request.body)
                 self.pending += 1
                 self.pending_bytes += size
-                self.host.submit_stale_read(request.body, request.max_age_ms, _Lone(self, request.id, size))
+                self.host.submit_stale_read(request.body, request.max_age_ms, _Lone(self, request, size))
             case Watch():
                 self._begin_watch(request)
             case Open():
                 self.pending += 1
-                self.host.open_session().addBoth(self.answer, request.id)
+                self.host.open_session().addBoth(self.answer, request)
 
     def _forget(self, forgets: list[Forget]) -> None:
         if (line := self._line) is not None and line.tickets:
@@ -303,6 +317,8 @@ class ClientConnection(Connection):
             if outcome := self._watches.get(forget.id) or self._passed.get(forget.id):
                 outcome.cancel()
                 continue
+            if self._postponed.pop(forget.id, None):
+                self._send(self._reply(Busy(0), forget.id))
             self._forgotten[forget.id] = None
             if len(self._forgotten) > self.pending + GROUP_REQUESTS:
                 del self._forgotten[next(iter(self._forgotten))]
@@ -323,12 +339,31 @@ class ClientConnection(Connection):
             self._submit(group, charge)
 
     def _refuse(self, requests: list[Any], refusal: Refusal) -> None:
+        if refusal is POSTPONED:
+            for query in requests:
+                self.answer(refusal, query, len(query.body))
+            return
         size = sum([len(request.body) for request in requests])
         self._answer_all(Failure(refusal), [request.id for request in requests], len(requests), size)
 
     def _refuse_queue(self, why: str) -> None:
         if (line := self._line) is not None:
             self._admission.refuse(line, [*line.tickets], Stopped(why))
+
+    def caught_up(self) -> None:
+        """Submit the postponed queries again, ahead of later ones, since the client has read its replies."""
+        self.unread_bytes = 0
+        if self._postponed and self.is_connected:
+            if (line := self._line) is not None:
+                later = [key for key, each in line.tickets.items() if each.kind == QUERIES]
+                self._admission.refuse(line, later, POSTPONED)
+            queries = [self._postponed.pop(key) for key in sorted(self._postponed)]
+            for group in self._groups([each for each in queries if isinstance(each, Query)]):
+                self._ask(group)
+            for query in queries:
+                if isinstance(query, StaleQuery):
+                    self._dispatch(query)
+        self.regulate()
 
     # -- on standby
 
@@ -344,7 +379,7 @@ class ClientConnection(Connection):
         self.pending += 1
         self.pending_bytes += size
         outcome = self._passed[request.id] = upstream.ask(self._user_name, request)
-        outcome.addBoth(self.answer, request.id, size).addCallback(self._end_passed, request.id)
+        outcome.addBoth(self.answer, request, size).addCallback(self._end_passed, request.id)
 
     def _end_passed(self, _: None, request_id: int) -> None:
         self._passed.pop(request_id, None)
@@ -462,7 +497,7 @@ class ClientConnection(Connection):
             self._queue([request], kind)
             return
         size = len(request.body)
-        waiter = _Lone(self, request.id, size, charge)
+        waiter = _Lone(self, request, size, charge)
         self.pending += 1
         self.pending_bytes += size
         try:
@@ -534,6 +569,9 @@ class ClientConnection(Connection):
 
     def _answer_queries(self, group: list[Query], some: slice, outcomes: list[object]) -> None:
         queries = group[some]
+        if outcomes[0] is POSTPONED or self.unread_bytes >= DISCARD_BYTES:
+            self._refuse(queries, POSTPONED)
+            return
         size = sum([len(query.body) for query in queries])
         try:
             self._answer_all(outcomes, [query.id for query in queries], len(queries), size)
@@ -555,13 +593,15 @@ class ClientConnection(Connection):
             self.send(b"".join(map(encode, replies)))
         self.regulate()
 
-    def answer(self, outcome: object, request_id: int, size: int = 0) -> None:
+    def answer(self, outcome: object, request: Any, size: int = 0) -> None:
         """Send the reply to one pending request. `size` is the length of its command or query, in bytes."""
         self.pending -= 1
         self.pending_bytes -= size
         try:
-            if self.is_connected:
-                self._send(self._reply(outcome, request_id))
+            if outcome is POSTPONED or (self.unread_bytes >= DISCARD_BYTES and isinstance(request, Query | StaleQuery)):
+                self._postponed[request.id] = request
+            elif self.is_connected:
+                self._send(self._reply(outcome, request.id))
         except Exception:
             self.abort(Failure())
 
@@ -635,6 +675,7 @@ class RelayedConnection(ClientConnection):
         super().__init__(factory, f"a client of {tunnel.peer_id}", machine)
         self._tunnel, self.transport, self.is_connected = tunnel, self, True
         tunnel.on_message, tunnel.on_closed = self._receive, self.connectionLost
+        tunnel.on_drained = self.caught_up
 
     def _receive(self, data: bytes) -> None:
         if self.is_connected:
@@ -652,6 +693,7 @@ class RelayedConnection(ClientConnection):
     def send(self, data: bytes) -> None:
         """Send replies to the standby."""
         self._tunnel.send(data)
+        self.unread_bytes = self._tunnel.outgoing_bytes
 
     def regulate(self) -> None:
         """Apply no back-pressure, since a tunnel can't pause. The node refuses requests that exceed its limits."""
@@ -665,7 +707,7 @@ class _Lone(msgspec.Struct, PortWaiter):
     """A cheaper substitute for a Deferred: receives the outcome of a single request, and replies to the client."""
 
     connection: ClientConnection
-    request_id: int
+    request: Command | Query | StaleQuery
     size: int
     charge: Charge | None = None
 
@@ -676,7 +718,7 @@ class _Lone(msgspec.Struct, PortWaiter):
     def callback(self, outcome: object) -> None:
         if self.charge is not None:
             self.charge.release()
-        self.connection.answer(outcome, self.request_id, self.size)
+        self.connection.answer(outcome, self.request, self.size)
 
     errback = callback
     txraft_only_replies = True
@@ -686,7 +728,7 @@ class _Lone(msgspec.Struct, PortWaiter):
         return not self.connection.txraft_others_ready
 
     def txraft_presence(self) -> Presence:
-        return self.connection.presence(self.request_id)
+        return self.connection.presence(self.request.id)
 
 
 def _entries(commands: Sequence[Command]) -> list[SessionCommand]:

@@ -15,6 +15,8 @@ T = TypeVar("T")
 
 class Presence(Enum):
     WAITING = "waiting"
+    BEHIND = "behind"
+    """The caller waits, but must first read earlier replies. Its query gets `POSTPONED`, and its port repeats it."""
     HALF_CLOSED = "half closed"
     """An HTTP client has closed its side. Most have left then, but some do that right after their request."""
     GONE = "gone"

@@ -18,6 +18,7 @@ from typing import Any
 
 import msgspec
 
+from txraft.errors import Refusal
 from txraft.machine_extras import Unfinished
 from txraft.node.meters import Meters
 from txraft.node.requests.waiters import OnlyHere, PortWaiter, Waiter, tell
@@ -26,6 +27,7 @@ from txraft.util.presence import Presence
 READS_TOGETHER = 16
 """So many queries of different connections run before their replies are sent."""
 
+POSTPONED = Refusal("the client must first read its earlier replies")
 _PLAIN = PortWaiter()
 
 
@@ -285,6 +287,11 @@ class Reads:
             while reads and not is_late and reads[0].queued_s == queued_s:
                 read = reads[0]
                 port = read.waiter if isinstance(read.waiter, PortWaiter) else _PLAIN
+                # A single query skips the question, since its port reads no more from a client that is behind.
+                if (read.is_many or self.count > 1) and port.txraft_presence() is Presence.BEHIND:
+                    self.count -= len(reads.popleft().requests)
+                    tell(read.waiter.errback, POSTPONED)
+                    continue
                 if len(reads) > 1 and port.txraft_only_replies:
                     answered += self._answer_together(reads, query, is_over)
                     is_late = is_over()

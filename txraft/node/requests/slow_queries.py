@@ -208,7 +208,7 @@ class SlowQueries:
 
     def _has_left(self, run: Run, waiter: Deferred[bytes]) -> bool:
         presence = presence_of(waiter)
-        if presence is Presence.WAITING:
+        if presence in (Presence.WAITING, Presence.BEHIND):
             run.stayed[waiter] += 1
             return False
         # A client that has closed its side from the beginning may still read. It only must not delay others.

@@ -27,10 +27,11 @@ from txraft.errors import REMOVED, Overloaded, Refusal, Stopped
 from txraft.machine_extras import Unfinished
 from txraft.node.lag import Lag, Target
 from txraft.node.local_server import LocalServer
-from txraft.node.requests.reads import answer_of
+from txraft.node.requests.reads import POSTPONED, answer_of
 from txraft.node.requests.slow_queries import SlowQueries
 from txraft.node.requests.waiters import Waiter
 from txraft.node.snapshots.transfer import SnapshotReceiver
+from txraft.util.presence import Presence, presence_of
 
 _NEVER = -(1 << 62)
 
@@ -185,7 +186,9 @@ class StaleReads:
         # client would try them in turn until its timeout, and delay all its other calls.
         is_too_strict = raft is not None and max_age_ms < self._age_ms <= 1000 * raft.liveness.longest_timeout_s()
         is_passed_on = not self._server.may_answer and self._server.may_take_requests
-        if is_too_strict or is_passed_on:
+        if presence_of(waiter) is Presence.BEHIND:
+            waiter.errback(POSTPONED)
+        elif is_too_strict or is_passed_on:
             # An ordinary read meets any bound.
             try:
                 self._submit_read(request, waiter)

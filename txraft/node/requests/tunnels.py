@@ -68,11 +68,12 @@ _frames = msgspec.msgpack.Decoder(_Frame)
 
 class Tunnel:
     """
-    One end of an ordered channel to another member, inside of Raft's link. Its user sets the three callbacks.
+    One end of an ordered channel to another member, inside of Raft's link. Its user sets the callbacks.
 
     :ivar outgoing_bytes: how much waits to be sent.
     :ivar on_message: gets each message of the other end. If it raises an exception, the tunnel closes.
     :ivar on_tick: called every `TICK_S`.
+    :ivar on_drained: called when the last message that waited has been sent.
     :ivar on_closed: called once. Any message that was sent may or may not have arrived.
     """
 
@@ -83,6 +84,7 @@ class Tunnel:
         self.is_closed = False
         self.on_message: Callable[[bytes], None] = lambda message: None
         self.on_tick: Callable[[], None] = lambda: None
+        self.on_drained: Callable[[], None] = lambda: None
         self.on_closed: Callable[[], None] = lambda: None
         self._server = server
         self._send = send
@@ -145,6 +147,8 @@ class Tunnel:
         while self._outgoing and self.target and self._sent < self._confirmed + WINDOW:
             self._sent += 1
             self._send_frame(*self._next_pieces())
+            if not self._outgoing:
+                self.on_drained()
         if self._owes_frame and not self.is_closed:
             self._send_frame([], False)
 
