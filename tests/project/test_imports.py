@@ -30,7 +30,7 @@ RULES = {
     "compat": "core seams",
     "reference": "config.reference",
     "interfaces": "seams",
-    "seams": "core.levels core.log core.membership core.messages core.snapshot",
+    "seams": "core.levels core.log core.membership core.messages core.snapshot errors",
     "formats": "_proto core.log core.machine_id core.messages core.snapshot errors seams",
     "formats.framing": "",
     "sessions": "compat.moved core.levels core.quorum errors",
