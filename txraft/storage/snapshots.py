@@ -566,6 +566,7 @@ class SnapshotStore:
         self._fsync = fsync
         self._directory = SnapshotDirectory(files, Syncs(files, fsync), path, keep, history)
         self._writer = writer
+        self._dropping: Deferred[None] = succeed(None)
 
     @property
     def problem(self) -> str:
@@ -615,8 +616,8 @@ class SnapshotStore:
 
     def drop_partial(self, last_index: int) -> None:
         """See `SnapshotDirectory.drop_partial`. This needs no disk access if there is no such snapshot."""
-        if 0 < self._directory.partial_index <= last_index:
-            self._writer.run(self._directory.drop_partial, last_index)
+        if 0 < self._directory.partial_index <= last_index and self._dropping.called:
+            self._dropping = self._writer.run(self._directory.drop_partial, last_index)
 
     def free_bytes(self) -> Deferred[int]:
         """Fire with the free space on the disk of the snapshots."""
