@@ -187,6 +187,9 @@ class NewAttributes(Protocol):
 class StateFiles(Protocol):
     """What a node needs of `txraft.typed.model.stores.Files`."""
 
+    @property
+    def used_bytes(self) -> float: ...
+
     def on_switch(self, before: Mapping[str, str], now: Mapping[str, str]) -> None: ...
 
 

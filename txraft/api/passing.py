@@ -119,7 +119,8 @@ class Passer:
         host = self._host
         if not isinstance(error, Quarantined | OutcomeUnknown | Stopped):
             return False
-        refusal = host.why_not_serving()
+        # During a switch, the last server with the old code refuses only commands.
+        refusal = host.why_not_serving() or (error if isinstance(error, Quarantined) else None)
         if isinstance(refusal, Quarantined):
             leader_id = refusal.leader_id
         elif refusal is not None and exchange.is_passed and host.tunnels.are_usable:
@@ -172,7 +173,7 @@ class Passer:
         waits as long as at a follower. A server that stops must respond before it cuts its connections.
         """
         settings, now = self._host.settings, float(self._host.reactor.seconds())
-        since, hopeful_at = exchange.waiting or (now, now)
+        since, hopeful_at = exchange.waiting or (exchange.queued_in[1] if exchange.queued_in else now, now)
         is_stopping = exchange.connection.factory.is_finishing
         if not is_stopping and self._host.without_leader() is None:
             hopeful_at = now

@@ -67,6 +67,7 @@ class Deployments:
         upgrades: Upgrades,
         replays: Replays,
         verifier: ReplayVerifier,
+        shutdown: Shutdown,
         end_reads: Callable[[Refusal], None],
     ) -> None:
         self.is_busy = False
@@ -87,7 +88,7 @@ class Deployments:
         self._override = Override(server, state)
         self.comparison = StandbyComparison(server, state, replicas, self._override)
         self.snapshot_requests = SnapshotRequests(state, snapshots)
-        self.shutdown = Shutdown(state, replicas)
+        self.shutdown = shutdown
         self._served_index = 0
         self._due_at = 0.0
         self._served_under: Activate | None = None
@@ -209,6 +210,7 @@ class Deployments:
             is_paused=self._replicas.holds_state,
             is_leaving=self.shutdown.is_leaving,
             is_handing_over=self.shutdown.is_handing_over,
+            is_copying=self.shutdown.is_copying,
             may_accept=self._override.may_accept,
             accepted_entry=self._override.accepted_entry,
             has_waited=waited_s >= recovery.wait_s(self._replays.progress, state.unconfirmed, self._table.code),
@@ -297,6 +299,7 @@ class Deployments:
             dispute=facts.dispute if recovery.is_disputed(facts) else None,
             has_failed=facts.has_failed,
             is_on_probation=self.probation.is_on,
+            is_hashing=self._replicas.own.is_hashing,
         )
 
     def ask_for_snapshot(self, index: int) -> None:
@@ -342,6 +345,7 @@ class Deployments:
         server = self._server
         self.is_busy = False
         server.refuses_clients = False
+        server.refuses_commands = False
         server.must_not_lead = False
         server.must_not_append = False
         server.hold_time(raft, self, False)
@@ -372,9 +376,10 @@ class Deployments:
         was_on_standby = server.refuses_clients
         server.must_not_append = not (may.append and leader is not None and facts.is_current)
         server.hold_time(raft, self, server.must_not_append or not may.count_time)
-        server.refuses_clients = not may.serve
+        server.refuses_commands = not (may.serve or server.must_not_append) and self.shutdown.answers_queries
+        server.refuses_clients = not (may.serve or server.refuses_commands)
         server.must_not_lead = not may.lead
-        self.is_busy = server.refuses_clients or (server.must_not_append and leader is not None)
+        self.is_busy = not may.serve or (server.must_not_append and leader is not None)
         # After a replay that differs only in results, take no snapshot: the old environment can bring them back.
         self._needs_snapshot |= state.has_inactive_code or state.unconfirmed > Unconfirmed.DIGEST or bool(state.dispute)
         if server.refuses_clients and not was_on_standby:
@@ -513,10 +518,14 @@ class Deployments:
         facts = self.facts(raft)
         self.statuses.tell(raft, self.status(raft, facts))
         leaving = switch.leaving_of(facts)
+        is_peer_silent = any(each not in facts.others for each in self.statuses.connected())
+        if leaving is Leaving.NOW and facts.is_copying and facts.is_trusted and is_peer_silent:
+            # A restore can block the standbys for seconds.
+            return False
         if leaving is not Leaving.HAND_OVER:
             return self.shutdown.may_leave(leaving, now)
         if not self.shutdown.is_handing_over:
-            self.shutdown.begin_hand_over()
+            self.shutdown.begin_hand_over(facts)
             self.evaluate(raft)
         return self.shutdown.advance_hand_over(raft, facts)
 
@@ -592,7 +601,9 @@ class Deployments:
         self.verifier.tell(raft, [*self.statuses.connected(), *facts.others], self.is_rolling(raft), facts.is_current)
         self.statuses.tell(raft, status)
         self.snapshot_requests.update(facts, status.wants)
-        given = switch.help_of(facts, self._state.changed_index)
+        if any(each.is_hashing for each in facts.others.values()):
+            self._replicas.own.hashed_at = self._clock.seconds()
+        given = switch.help_of(facts, self._state.changed_index, self._snapshots.newest_index)
         self._replicas.share(given.snapshots)
         if given.checks:
             self._replicas.hurry()

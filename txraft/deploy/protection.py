@@ -24,6 +24,7 @@ from txraft.deploy.reporter import Reporter
 from txraft.deploy.rules import peer_codes
 from txraft.deploy.rules import snapshots as rows
 from txraft.deploy.rules.own_code import id_of
+from txraft.deploy.shutdown import Shutdown
 from txraft.deploy.stopping import Stopping
 from txraft.deploy.tracked_state import TrackedState
 from txraft.deploy.verifier import ReplayVerifier
@@ -61,12 +62,14 @@ class Protection(Extension):
         forker: IForker | None,
         propose: Callable[..., Deferred[Any]],
         end_reads: Callable[[Refusal], None],
+        has_unappended: Callable[[], bool],
     ) -> None:
         """
         Create and connect the components that compare replicas and run deployments.
 
         :param propose: replicates a log entry about the comparison of replicas (`Node.propose_check_entry`).
         :param end_reads: fails all pending reads and watches with the given error (`Node.end_reads`).
+        :param has_unappended: returns `Intake.has_unappended`.
         """
         self._server = server
         self._state = state
@@ -75,14 +78,15 @@ class Protection(Extension):
         self.timed_start = TimedStart(server, state, store.snapshots, snapshots)
         self.verifier = verifier = ReplayVerifier(server, state)
         self.replays = replays = Replays(server, state, store.snapshots, snapshots, verifier, replicas.digester)
+        shutdown = Shutdown(state, replicas, snapshots, has_unappended)
         self.deployments = deployments = Deployments(
-            server, state, replicas, snapshots, upgrades, replays, verifier, end_reads
+            server, state, replicas, snapshots, upgrades, replays, verifier, shutdown, end_reads
         )
         self.vouching = Vouching(server, state, replicas, deployments)
         self.reporter = Reporter(server, state, deployments, replicas, replays)
         self.migrations = Migrations(server, state, snapshots, forker)
         self.may_convert_state = self.migrations.switching is not None
-        self.stopping = Stopping(server, state, store, snapshots, deployments)
+        self.stopping = Stopping(server, state, store, snapshots, replicas, deployments)
         self.preferred_leaders = deployments.serving, deployments.confirmed, deployments.with_majority, replicas.sources
         self.checks = self.reporter.reasons, self.migrations.reasons
         self._wire()

@@ -37,6 +37,11 @@ class DeploymentInspector(Inspector):
         # On standby, each write after a check leaves the state unconfirmed again. Clients go to the leader anyway.
         return self._server.may_lead or (self._protection.reporter.is_proven and not self._server.restrictions)
 
+    @property
+    def pauses_to_compare(self) -> bool:
+        """See `LocalServer.pauses_to_compare`."""
+        return self._server.pauses_to_compare
+
     def is_rolling(self) -> bool:
         """Return whether a deployment of new code is under way."""
         raft = self._server.raft
@@ -73,7 +78,7 @@ class RaftNode(Node):
     def _make_extension(self, forker: IForker | None) -> Protection:
         self._protection = made = Protection(
             self._server, self._state, self._store, self.snapshots, self.upgrades, self._proposals, forker,
-            self.propose_check_entry, self._stop_answering,
+            self.propose_check_entry, self._stop_answering, lambda: self._intake.has_unappended,
         )  # fmt: skip
         # These attributes keep the names that earlier releases gave them.
         self.replicas = made.replicas

@@ -1,13 +1,17 @@
 """
 What a server with a user's state machine does at a clean stop, so that changed code has nothing to replay.
 
-Before the server transfers the leadership, another server must be able to take over (`Deployments.hand_over`). After
-its last answer to a client, the server records how far it has served, applies the entries that it has, and takes a
-snapshot. If these steps fail or are cut short, the stop counts as a crash.
+Before the server transfers the leadership, another server must be able to take over (`Deployments.hand_over`). The last
+server with the active code has two ways to confirm a standby: it compares their states, or it copies its own. It begins
+with the one that `switch.prefers_copy` chooses, and tries the other if that fails.
+
+After its last answer to a client, the server records how far it has served, applies the entries that it has, and takes
+a snapshot. If these steps fail or are cut short, the stop counts as a crash.
 """
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 
 from twisted.internet.defer import Deferred
@@ -16,15 +20,21 @@ from twisted.logger import Logger
 
 from txraft.core.raft import Raft
 from txraft.deploy.deployments import Deployments
+from txraft.deploy.replicas.comparison import Replicas
+from txraft.deploy.rules.peer_status import DeploymentStatus
 from txraft.deploy.rules.snapshots import CLEAN_STOP
+from txraft.deploy.rules.switch import HAND_OVER_S
 from txraft.deploy.tracked_state import TrackedState
 from txraft.errors import Refusal, StorageError
 from txraft.node.local_server import LocalServer
 from txraft.node.snapshots.keeper import SnapshotKeeper
 from txraft.seams import ILogStore
 
-HAND_OVER_S = 15.0
-"""How long the last server with the active code waits for a successor. Supervisors allow 30 s for the whole stop."""
+LONGEST_WAIT_S = 75.0
+"""A server waits for no peer beyond this time after the signal. The shipped manifests allow 90 s for the whole stop."""
+
+OFFER_S = 1.0
+"""How long the transfer of the final snapshot may take to begin."""
 
 _log = Logger("txraft.node.deployments.stopping")
 
@@ -38,18 +48,101 @@ class Stopping:
         state: TrackedState,
         store: ILogStore,
         snapshots: SnapshotKeeper,
+        replicas: Replicas,
         deployments: Deployments,
     ) -> None:
         self._server = server
         self._state = state
         self._store = store
         self._snapshots = snapshots
+        self._replicas = replicas
         self._deployments = deployments
+        self._shutdown = deployments.shutdown
         self._has_recorded = False
+        self._may_leave = False
+        self._signalled_at = 0.0
+
+    # -- passing the state on
 
     def hand_over(self) -> Deferred[None]:
-        """Fire when another server can take over the clients, or after `HAND_OVER_S`."""
-        return Deferred.fromCoroutine(self._until(self._deployments.hand_over, HAND_OVER_S))
+        """Fire when another server can take over the clients, or when it is no use to wait for that."""
+        return Deferred.fromCoroutine(self._hand_over())
+
+    async def _hand_over(self) -> None:
+        shutdown = self._shutdown
+        self._signalled_at = self._server.clock.seconds()
+        await self._wait(lambda: shutdown.is_copying, HAND_OVER_S)
+        if (raft := self._server.live) is None or not shutdown.is_handing_over:
+            return
+        has_compared = not shutdown.is_copying
+        if not (self._may_leave or await self._copy(raft) or has_compared):
+            _log.warn("no standby has got a snapshot, so this server compares the states instead")
+            shutdown.is_copying = False
+            await self._wait(lambda: False, HAND_OVER_S)
+        if not self._may_leave:
+            _log.warn("stopping although no other server is ready to take over; `raftctl health` shows how they go on")
+        await self._append_last_check(raft)
+        shutdown.readable_index = -math.inf
+        if self._server.live is not None:
+            self._deployments.evaluate(raft)
+
+    async def _copy(self, raft: Raft) -> bool:
+        """Take the final snapshot, and wait while the standbys get it. Return False if comparing may still help."""
+        shutdown = self._shutdown
+        clock = self._server.clock
+        if self._snapshots.first_of(CLEAN_STOP.obstacles_to_begin, raft):
+            return False
+        _log.info("this server sends its snapshot to the standbys; commands wait until one has restored it")
+        shutdown.is_copying = True
+        self._server.has_final_state = True
+        if not await self._wait(lambda: shutdown.is_idle(raft), HAND_OVER_S):
+            return self._may_leave
+        self._replicas.own.end_digest()
+        shutdown.readable_index = raft.applied_index
+        saved: list[object] = []
+        Deferred.fromCoroutine(self._take_final_snapshot(raft)).addBoth(saved.append)
+        if not await self._wait(lambda: bool(saved)) or saved != [True]:
+            return self._may_leave
+        offered_until = clock.seconds() + OFFER_S
+        await self._wait(lambda: clock.seconds() >= max(offered_until, self._progress_at(raft) + HAND_OVER_S))
+        return self._may_leave or self._progress_at(raft) >= self._signalled_at
+
+    def _progress_at(self, raft: Raft) -> float:
+        """Return when a voter last came closer to having this server's state."""
+        if self._shutdown.answers_queries and any(each.may_replay for each in self._voters_with_snapshot(raft)):
+            # That voter is restoring the snapshot. Until it has, only this server can answer queries.
+            return float(self._server.clock.seconds())
+        reached = self._replicas.quarantine.sender.reached.items()
+        return max((each.at for name, each in reached if raft.membership.is_voter(name)), default=-math.inf)
+
+    def _voters_with_snapshot(self, raft: Raft) -> list[DeploymentStatus]:
+        staying = self._deployments.facts(raft).staying.values()
+        return [each for each in staying if each.served_index >= self._state.changed_index]
+
+    async def _append_last_check(self, raft: Raft) -> None:
+        """
+        Have the successors hash the state that the old code leaves, unless the log has such a digest.
+
+        Nobody waits for their reports. But `backup --before` verifies by them, and so does a server that returns late.
+        """
+        replicas = self._replicas
+        lacks_digest = replicas.digester.machine is not None and not replicas.digests_after(self._state.changed_index)
+        if lacks_digest and self._voters_with_snapshot(raft):
+            applied = replicas.append_check(raft).addErrback(lambda _: None)
+            await self._until(lambda: applied.called, raft.liveness.longest_timeout_s())
+
+    async def _wait(self, is_done: Callable[[], bool], limit_s: float = math.inf) -> bool:
+        """Advance the hand-over until `is_done`. Return False if the time is up first, or if this server may leave."""
+
+        def is_over() -> bool:
+            self._may_leave = self._deployments.hand_over()
+            return self._may_leave or is_done()
+
+        left_s = self._signalled_at + LONGEST_WAIT_S - self._server.clock.seconds()
+        await self._until(is_over, min(limit_s, left_s))
+        return self._server.live is not None and not self._may_leave and is_done()
+
+    # -- saving the state
 
     def save_state(self) -> Deferred[None]:
         """
@@ -89,22 +182,27 @@ class Stopping:
         await self._until(
             lambda: raft.applied_index >= last_index or not state.is_trusted, raft.liveness.longest_timeout_s()
         )
+        try:
+            await self._take_final_snapshot(raft)
+        except Exception as error:
+            # The machine may raise anything.
+            if not isinstance(error, Refusal) or self._server.live is not None:
+                _log.error("stopping without a snapshot, so the next start replays the log: {why}", why=error)
+
+    async def _take_final_snapshot(self, raft: Raft) -> bool:
+        """Have the present state in a regular snapshot, and return whether it is. Fails like `SnapshotKeeper.take`."""
+        await self.record_served()
         # Try twice: the first call may join a snapshot that had begun earlier, and lacks the last entries.
         for _ in range(2):
-            changed_index = state.changed_index
+            changed_index = self._state.changed_index
             if self._snapshots.first_of(CLEAN_STOP.obstacles_to_begin, raft):
-                return
-            try:
-                if changed_index <= self._snapshots.newest_index:
-                    await self._promote_timed_snapshot(raft)
-                    return
-                if (await self._snapshots.take(CLEAN_STOP)).meta.last_index >= changed_index:
-                    return
-            except Exception as error:
-                # The machine may raise anything.
-                if not isinstance(error, Refusal) or self._server.live is not None:
-                    _log.error("stopping without a snapshot, so the next start replays the log: {why}", why=error)
-                return
+                break
+            if changed_index <= self._snapshots.newest_index:
+                await self._promote_timed_snapshot(raft)
+                return True
+            if (await self._snapshots.take(CLEAN_STOP)).meta.last_index >= changed_index:
+                return True
+        return False
 
     async def _promote_timed_snapshot(self, raft: Raft) -> None:
         """

@@ -10,6 +10,8 @@ Raft commits much faster than Python applies, and a committed entry can't be dro
 3. A request that its caller gives up is dropped from the queue.
 4. For each request that is given up, one turn goes to the caller's newest request instead of its oldest. Otherwise,
    each request would be admitted just before its caller leaves.
+5. While the last server with the old code passes its state on, commands wait here and queries pass them. When it gives
+   up the leadership, the commands are refused, and their callers take them to its successor.
 
 Times with `_us` are whole microseconds, so that their sums don't drift.
 """
@@ -75,6 +77,13 @@ class Busy(Overloaded):
     def __init__(self, waited_s: float) -> None:
         why = f"the server has too much work, and this call has waited in its queue for {waited_s:.1f} s"
         Refusal.__init__(self, f"{why}; make fewer calls, or allow more time. `raftctl status` shows the load")
+
+
+class Switching(Overloaded):
+    """A command came while the cluster switched to changed code. Nothing was done."""
+
+    def __init__(self) -> None:
+        Refusal.__init__(self, "the cluster takes no commands while it switches to changed code; try again soon")
 
 
 class CallTimes(Protocol):
@@ -234,6 +243,11 @@ class Admission:
         """For how long the oldest admitted request has waited for the state machine."""
         return self._pace.backlog_s()
 
+    @property
+    def is_switching(self) -> bool:
+        """See `Pace.is_switching`."""
+        return self._pace.is_switching()
+
     def busiest(self) -> str:
         """See `CallTimes`."""
         return self.times.busiest()
@@ -255,6 +269,8 @@ class Admission:
         cost_us = count * each_us
         is_full = load_us[QUERIES] + load_us[COMMANDS] + cost_us > self._budget_us
         if self.lines or (is_full and sum(counts) + count > MIN_ADMITTED):
+            return None
+        if kind == COMMANDS and self._pace.is_switching():
             return None
         load_us[kind] += cost_us
         counts[kind] += count
@@ -290,7 +306,7 @@ class Admission:
             line.newest_turns += line.may_reorder
         self._plan(line)
         if dropped:
-            line.refuse(dropped, Busy(longest_s))
+            line.refuse(dropped, Switching() if self.is_switching else Busy(longest_s))
 
     def admit_now(self, line: Line, keys: Iterable[Hashable]) -> None:
         """Admit these commands in this order, whatever the load. Their callers have left, and expect them to run."""
@@ -454,7 +470,11 @@ class Admission:
             self.refuse(line, late, Stopped("this server is stopping"))
 
     def _expire(self) -> None:
-        """Refuse the requests that have waited too long for a leader."""
+        """Refuse the requests that have waited too long for a leader, and all if this server takes no more."""
+        if (refusal := self._pace.standby_refusal()) is not None:
+            # All at once. A client leaves at the first refusal, and can't know what became of its other commands.
+            for line in [*self.lines]:
+                self.refuse(line, [*line.tickets], refusal)
         if (refusal := self._pace.refusal()) is None:
             self._hopeless_since = inf
             return

@@ -124,6 +124,8 @@ class Health:
         self._elections: deque[tuple[int, float]] = deque(maxlen=MANY_LEADERS)
         """The last terms with a leader, and when this server noticed each."""
         self._lag = Lag()
+        self._paused_at = 0.0
+        """When this server was last seen pausing for a comparison. Its lag counts from then."""
         self._has_caught_up = False
         self._calm: object = None
         """The node's glance at the last look, if all was well then, and no peer has reported anything else since."""
@@ -204,6 +206,8 @@ class Health:
             return
         if not self._elections or self._elections[-1][0] != status.term:
             self._elections.append((status.term, now))
+        if self.node.inspector.pauses_to_compare:
+            self._paused_at = now
         lag = self._lag
         if leaders is not None and leaders.leader_id == status.leader_id:
             is_news = not lag or lag[-1].index < leaders.applied_index
@@ -284,7 +288,7 @@ class Health:
             elif member.role == "learner" and status.role == "leader":
                 sentence = f"The learner {server_id} is down ({why})."
                 yield Reason(reason_codes.LEARNER_DOWN, sentence, server_id, is_out=True, grace_s=1.0, private=private)
-        if self._lag and (lag_s := now - self._lag[0].since) >= USUAL_WAIT_S:
+        if self._lag and (lag_s := now - max(self._lag[0].since, self._paused_at)) >= USUAL_WAIT_S:
             yield Reason(reason_codes.LAGGING, f"This server is {rough(lag_s)} behind the leader.")
         if len(self._elections) == MANY_LEADERS and now - self._elections[0][1] < 60:
             yield Reason(

@@ -66,6 +66,8 @@ class Backlog:
                 self._began_at = now
         elif not self._round:
             self._round.append(Target(known_commit_index(raft), self._began_at))
+        if server.pauses_to_compare:
+            self._began_at = now
         round_s = now - self._began_at
         self.is_behind |= round_s >= self._limit_s
         server.is_replaying |= self.is_behind and not self._has_caught_up
@@ -101,7 +103,7 @@ class Backlog:
         """Report a state machine whose entries wait too long. A busy one always has some entries that wait briefly."""
         # A replay and a slow disk have reasons of their own, and are no sign of slow commands.
         count = min(raft.commit_index, raft.log.durable_index) - raft.applied_index
-        if self.is_behind and count > 0 and not self._server.is_replaying:
+        if self.is_behind and count > 0 and not (self._server.is_replaying or self._server.pauses_to_compare):
             sentence = (
                 f"The state machine is behind: committed entries wait over {self._limit_s:g} s to be applied. "
                 f"It has applied {raft.applied_index} of {raft.commit_index}."

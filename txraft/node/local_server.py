@@ -90,6 +90,8 @@ class LocalServer:
     | restrictions     | from `restrict` until `lift`                              | any component          |
     | is_quarantined   | with a restriction, while the state differs from others'  | `deploy.replicas`      |
     | refuses_clients  | while the code isn't active, or the state isn't confirmed | `deploy.deployments`   |
+    | refuses_commands | while it passes its state on, and still answers queries   | the same               |
+    | has_final_state  | once it copies that state: peers' commands are refused    | the same               |
     | must_not_lead    | while the state isn't confirmed, and may be wrong         | the same               |
     | must_not_append  | while a deployment lets it append no commands             | the same               |
     | diversion        | while a queue takes the requests of a plugin's clients    | `deploy.plugin_relay`  |
@@ -114,6 +116,7 @@ class LocalServer:
     | are_commands_held  | a conversion of the state; on a leader also a transfer, planned_transfer,             |
     |                    | must_not_append, or is_recovering                                                     |
     | are_commands_stuck | both must_not_append and must_not_lead                                                |
+    | pauses_to_compare  | must_not_lead, while the extension lets it apply nothing                              |
 
     `MAY` in `txraft.deploy.rules.switch` says which causes each stage of a deployment sets. None of them takes away
     the server's vote. They are no restrictions, because such a server may still lead, or pass requests on.
@@ -159,6 +162,8 @@ class LocalServer:
         self.restrictions: list[Restriction] = []
         self.is_quarantined = False
         self.refuses_clients = False
+        self.refuses_commands = False
+        self.has_final_state = False
         self.must_not_lead = False
         self.must_not_append = False
         self.diversion: Diversion | None = None
@@ -194,7 +199,7 @@ class LocalServer:
             self.restrictions.remove(restriction)
 
     def refusal(self, raft: Raft) -> Refusal:
-        """Return the error for clients while `may_answer` is false."""
+        """Return the error for clients while `may_answer` is false, or for their commands with `refuses_commands`."""
         return self.restrictions[0].refusal(raft) if self.restrictions else self.extension.refusal(raft)
 
     @property
@@ -280,6 +285,11 @@ class LocalServer:
     def are_commands_stuck(self) -> bool:
         """Whether this leader may be unable to append commands until an operator acts, so that they need a deadline."""
         return self.must_not_append and self.must_not_lead
+
+    @property
+    def pauses_to_compare(self) -> bool:
+        """Whether this server applies nothing until its unconfirmed state is compared. That is no sign of slowness."""
+        return self.must_not_lead and self.extension.holds_state()
 
     def running_raft(self, longest: int, needs_state: bool = False) -> Raft:
         """

@@ -34,7 +34,7 @@ from txraft.errors import (
     Stopped,
 )
 from txraft.frontend import ANYBODY, Connection, ConnectionFactory, ConnectionLimits, Host, Session
-from txraft.frontend.admission import COMMANDS, QUERIES, Busy, Charge, Line, admission_of
+from txraft.frontend.admission import COMMANDS, QUERIES, Busy, Charge, Line, Switching, admission_of
 from txraft.frontend.host import POSTPONED, PortWaiter
 from txraft.frontend.tunnels import Tunnel
 from txraft.sessions.table import SessionCommand, SessionPack
@@ -302,6 +302,9 @@ class ClientConnection(Connection):
                 self.host.submit_stale_read(request.body, request.max_age_ms, _Lone(self, request, size))
             case Watch():
                 self._begin_watch(request)
+            case Open() if self._admission.is_switching:
+                # After the node's refusal, the client would leave and take its queries along.
+                self._send(self._reply(Switching(), request.id))
             case Open():
                 self.pending += 1
                 self.host.open_session().addBoth(self.answer, request)

@@ -52,6 +52,7 @@ class Checks:
     all members hash their states, and this server's *report* of its hash.
 
     :ivar stale_since: since when a new check is needed, in seconds of the clock; None if none is.
+    :ivar are_suspended: whether no check becomes due, since this server is copying its state to the others.
     """
 
     def __init__(
@@ -67,6 +68,7 @@ class Checks:
     ) -> None:
         """`propose` replicates a log entry about a comparison."""
         self.stale_since: float | None = None
+        self.are_suspended = False
         self._server = server
         self._clock = server.clock
         self._state = state
@@ -95,7 +97,9 @@ class Checks:
     def report_if_due(self, raft: Raft, findings: Findings) -> None:
         """Propose an entry with this server's state hash for the last comparison, unless one was already applied."""
         current = findings.current
-        is_busy = self._own.digesting or self._own.confirming or self._quarantine.rebuild_index
+        is_busy = (
+            self._own.digesting or self._own.confirming or self._own.awaits_restore or self._quarantine.rebuild_index
+        )
         if is_busy or raft.server_id not in current.check.members:
             return
         known = current.reports.get(raft.server_id)
@@ -122,7 +126,9 @@ class Checks:
     def awaited(self, raft: Raft, findings: Findings) -> list[str]:
         """Return the running members that have yet to report the hash of their state for the last comparison."""
         own = self._own
-        if own.digesting is None and self._clock.seconds() >= own.checked_at + REPORT_TIMEOUT_S + 2 * _cost_s(findings):
+        # Not every peer says that it is still hashing: earlier releases and built-in machines don't.
+        patience_s = REPORT_TIMEOUT_S + 2 * max(own.digest_s, _cost_s(findings))
+        if own.digesting is None and self._clock.seconds() >= own.hashed_at + patience_s:
             return []
         down = getattr(raft.role, "silent_voters", ())
         if isinstance(raft.role, Leader):
@@ -134,6 +140,8 @@ class Checks:
 
     def append_if_due(self, raft: Raft, findings: Findings | None, now: float) -> None:
         """As the leader, start a comparison of the replicas if one is due, by state hashes or by timed snapshots."""
+        if self.are_suspended:
+            return
         if isinstance(raft.role, Leader) and self._is_check_due(raft.role, findings, now):
             self.propose_quietly(self.entry(raft))
         elif self._timed.is_on:

@@ -32,7 +32,7 @@ from txraft.node.reason import Reason
 from txraft.node.snapshots.keeper import SnapshotKeeper
 from txraft.node.upgrades import Upgrades
 from txraft.seams import ISnapshotStore
-from txraft.sessions.comparisons import Findings, Rebuild, encode
+from txraft.sessions.comparisons import Findings, Rebuild, Report, encode
 
 _UNCONFIRMED_LEADER = "the code has changed, and the leader's state is unconfirmed; see `raftctl health`"
 _ONLY_ASKED = f"{NO_DIGEST}, so only `raftctl check` compares"
@@ -221,6 +221,20 @@ class Replicas:
         self._poll_soon()
         return self.checks.at_once(raft, self._findings)
 
+    def digests_after(self, index: int) -> list[Report]:
+        """Return the reports with a digest from the last two checks, as far as these came after entry `index`."""
+        rounds = (findings.current, findings.previous) if (findings := self._findings) is not None else ()
+        return [report for each in rounds if each and each.at.index > index for report in each.compared]
+
+    @property
+    def check_s(self) -> float:
+        """How long the next check will take, judging by the last ones; 0 if that is unknown."""
+        return max([self.own.digest_s, *(each.cost_ms / 1000 for each in self.digests_after(0))])
+
+    def append_check(self, raft: Raft) -> Deferred[Any]:
+        """As the leader, make all members hash their states. Fires when the entry is applied, before any report."""
+        return self._propose(encode(self.checks.entry(raft)), forward=False)
+
     def send_state(self, raft: Raft, server_ids: Collection[str]) -> None:
         """
         As the leader, send a snapshot to followers on txraft 0.4, whose state may be wrong after a code change.
@@ -253,9 +267,14 @@ class Replicas:
             _UNCONFIRMED_LEADER if self._state.unconfirmed_index else ""
         ):
             return fail(CheckRefused(f"the replicas can't be compared: {why}"))
-        return self._propose(encode(self.checks.entry(raft)), forward=False).addCallback(self._wait)
+        findings, active = self._findings, self._table.code
+        is_before_switch = findings and active and findings.current.at.index < active.first_index
+        if findings and is_before_switch and raft.server_id in self.checks.awaited(raft, findings):
+            # A new check would end this one, and no digest would tell what the old code has left.
+            return self._wait().addCallback(lambda _: self.check())
+        return self.append_check(raft).addCallback(lambda _: self._wait())
 
-    def _wait(self, _: int) -> Deferred[ComparisonStatus]:
+    def _wait(self) -> Deferred[ComparisonStatus]:
         self._waiters.append(Deferred())
         return self._waiters[-1]
 

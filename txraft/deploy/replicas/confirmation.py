@@ -12,6 +12,7 @@ reports have a second, *exact* digest, which must be equal, too.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Collection, Iterator
 from enum import Enum
 
@@ -22,6 +23,9 @@ from txraft.core.log import EntryKind
 from txraft.core.raft import Raft
 from txraft.sessions.active_code import Activate
 from txraft.sessions.comparisons import Check, Entry, Findings, Report, decode, differing_parts
+
+SLOW_CHECK_S = 2.0
+"""If a digest takes longer than this, servers avoid the comparisons that they can do without."""
 
 
 class Result(Enum):
@@ -64,15 +68,25 @@ def is_worth_a_digest(raft: Raft, findings: Findings) -> bool:
     index = findings.current.at.index
     has_digest = bool(findings.current.compared)
     is_last = True
-    for _, entry in unapplied(raft):
-        if isinstance(entry, Activate) and has_digest:
-            return True
+    switch_index = math.inf
+    for at, entry in unapplied(raft):
+        if isinstance(entry, Activate):
+            # The reports on the last check before a switch may come after it.
+            switch_index = min(switch_index, at)
         is_last &= not isinstance(entry, Check)
         if isinstance(entry, Report) and not entry.problem:
             if entry.index > index:
-                return False
+                return has_digest and entry.index > switch_index
             has_digest |= entry.index == index
     return has_digest or is_last
+
+
+def is_abandoned(raft: Raft, findings: Findings) -> bool:
+    """Return whether the last applied check will never get a digest, since a later check has replaced it."""
+    later = [entry for _, entry in unapplied(raft)]
+    index = findings.current.at.index
+    has_digest = any(isinstance(each, Report) and each.index == index and not each.problem for each in later)
+    return any(isinstance(each, Check) for each in later) and not (has_digest or findings.current.compared)
 
 
 def confirm(

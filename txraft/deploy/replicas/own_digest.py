@@ -25,9 +25,11 @@ from txraft.core.leader import Leader
 from txraft.core.raft import Raft
 from txraft.deploy.checksums import Mismatch
 from txraft.deploy.replicas.confirmation import (
+    SLOW_CHECK_S,
     Confirmation,
     Result,
     confirm,
+    is_abandoned,
     is_worth_a_digest,
     last_own_digest,
     unapplied,
@@ -41,10 +43,11 @@ from txraft.deploy.tracked_state import TrackedState
 from txraft.node.local_server import LocalServer
 from txraft.node.snapshots.keeper import SnapshotKeeper
 from txraft.seams import ISnapshotStore
+from txraft.sessions.active_code import Activate
 from txraft.sessions.comparisons import Check, Findings, Report, differing_parts
 
 REPORT_TIMEOUT_S = 30.0
-"""How long the next check waits for the report of a member that is up, beyond what the last digest took."""
+"""How long a server waits for the report of a member that is up, after the last digest that it knows of has ended."""
 
 _UNCONFIRMED = "its code has changed, and nothing has confirmed its state"
 _MAX_PROBLEM_CHARACTERS = 300
@@ -59,6 +62,8 @@ class OwnDigest:
     :ivar digesting: fires when the hash is computed; None if none is being computed.
     :ivar confirming: the comparison for which applying has paused; None if it hasn't.
     :ivar checked_at: when the last check was applied here, in seconds of the clock.
+    :ivar hashed_at: when this server or a peer was last known to be hashing; at least `checked_at`.
+    :ivar digest_s: how many seconds the last complete digest took here; 0 if there was none.
     :ivar confirmation: the result of the last check at which this server's state was unconfirmed, as with new code.
     :ivar verified_replicas: returns the running peers whose state is known to be right.
     :ivar is_rolling: returns whether a rollout is under way. Checks then also hash details such as the order of dicts.
@@ -85,6 +90,8 @@ class OwnDigest:
         self.digesting: Deferred[Any] | None = None
         self.confirming: Confirmation | None = None
         self.checked_at = 0.0
+        self.hashed_at = 0.0
+        self.digest_s = 0.0
         self.confirmation = Confirmation()
         self.verified_replicas: Callable[[Raft], Collection[str]] = lambda raft: ()
         self.is_rolling: Callable[[Raft], bool] = lambda raft: False
@@ -107,13 +114,28 @@ class OwnDigest:
         self._earlier: list[Report] = []
         """This server's last digest from before its start, if there is one."""
 
+    @property
+    def is_slow(self) -> bool:
+        """Whether the last digest took so long that the next one is worth avoiding."""
+        return self.digest_s > SLOW_CHECK_S
+
+    @property
+    def is_hashing(self) -> bool:
+        """Whether a digest is running, and has already taken long."""
+        return self.digesting is not None and self._clock.seconds() > self.checked_at + SLOW_CHECK_S
+
+    @property
+    def awaits_restore(self) -> bool:
+        """Whether checks must wait, since this state is slow to hash, and a snapshot is about to replace it."""
+        return self.is_slow and self._state.is_confirmed_by(self._snapshots.newest_index)
+
     def at_check(self, raft: Raft, findings: Findings) -> None:
         """
         Hash the state if this server needs to, since the entry just applied starts a comparison of the replicas. Call
         this before the next entry is applied.
         """
         index = findings.current.at.index
-        self.checked_at = self._clock.seconds()
+        self.checked_at = self.hashed_at = self._clock.seconds()
         self.forget()
         if self._has_missed(raft, findings):
             self._state.unchecked_index = index
@@ -121,7 +143,12 @@ class OwnDigest:
         if findings.current.check.attempt:
             self.digesting = self._timed.hash_at(raft, findings.current)
             self.digesting.addCallbacks(partial(self._hashed, index), lambda failure: failure.trap(CancelledError))
-        elif not self._quarantine.rebuild_index and (is_replayed or self._needs_digest(raft, findings)):
+        elif self._quarantine.rebuild_index or self.awaits_restore:
+            return
+        elif self.is_slow and self._state.unconfirmed and self.confirmation.result is Result.DIFFERS:
+            # This state needs a snapshot. Another comparison would only pause the server, and interrupt the transfer.
+            self.report = self.new_report(index, problem=_UNCONFIRMED, changed_parts=self.confirmation.parts)
+        elif is_replayed or self._needs_digest(raft, findings):
             if is_replayed or self._state.unconfirmed_index:
                 self.confirming = Confirmation(index, is_live=not self._server.is_replaying)
             self._digest(raft, index)
@@ -164,8 +191,10 @@ class OwnDigest:
 
     def _digested(self, outcome: Digest | Failure, report: Report) -> None:
         self.digesting = None
+        self.hashed_at = self._clock.seconds()
         self._on_done()
         if isinstance(outcome, Digest):
+            self.digest_s = self.hashed_at - self.checked_at
             self.report = msgspec.structs.replace(
                 report,
                 digests=outcome.parts,
@@ -199,6 +228,11 @@ class OwnDigest:
         self.report = None
         self.confirming = None
 
+    def end_digest(self) -> None:
+        """Kill the child process that hashes the state, unless this server needs the result to verify that state."""
+        if self.digesting is not None and self.confirming is None:
+            self.forget()
+
     def forget_confirmation(self) -> None:
         """Discard the result of the last comparison with the peers' states, so that only a new comparison counts."""
         self.confirmation = Confirmation()
@@ -207,7 +241,7 @@ class OwnDigest:
         """Discard the state hash and the result of its comparison, since a snapshot has replaced the state."""
         self.forget()
         self._digested_index = 0
-        self.checked_at = self._clock.seconds()
+        self.checked_at = self.hashed_at = self._clock.seconds()
         self.confirmation = Confirmation()
 
     # -- confirming this server's state
@@ -221,16 +255,21 @@ class OwnDigest:
     def confirm(self, raft: Raft) -> None:
         """
         Decide whether this server's state is right, once trusted peers have put their state hashes into the log. Then
-        resume applying entries, which was paused for this comparison.
+        resume applying entries, which was paused for this comparison. Give up a slow digest that has become useless.
         """
         findings = self._table.last
         own = self.report
         begun = self.confirming
-        if begun is None or own is None or findings is None:
+        if begun is None or findings is None:
+            return
+        if own is None:
+            if self.is_hashing and (self.awaits_restore or is_abandoned(raft, findings)):
+                self.forget()
+                self._server.arm_flush()
             return
         # A leader doesn't wait. It holds commands back while it is unconfirmed, and so also the reports that it would
         # wait for.
-        is_waiting = self._clock.seconds() < self.checked_at + REPORT_TIMEOUT_S and not isinstance(raft.role, Leader)
+        is_waiting = self._clock.seconds() < self.hashed_at + REPORT_TIMEOUT_S and not isinstance(raft.role, Leader)
         state = self._state
         found = confirm(raft, findings, own, self.verified_replicas(raft), is_waiting and bool(state.unconfirmed))
         if found is None:
@@ -250,7 +289,9 @@ class OwnDigest:
             self.on_compared(raft)
         if not state.unconfirmed:
             return
-        self.confirmation = attrs.evolve(found, is_live=begun.is_live)
+        # A replay compares at the newest check, unless a switch follows. If that was slow, it isn't worth repeating.
+        is_recent = self.is_slow and not any(isinstance(entry, Activate) for _, entry in unapplied(raft))
+        self.confirmation = attrs.evolve(found, is_live=begun.is_live or is_recent)
         if found.is_equal:
             state.mark_equal(raft.applied_index)
         if found.result is Result.EQUAL:

@@ -55,7 +55,7 @@ class Quarantine:
         # No reason here, because each server reports all differences from the table of comparisons.
         self._restriction = Restriction(self.refusal, "the state of this server differs from the others'", reason=None)
         self.rebuilder = Rebuilder(server, state, store, snapshots, forker)
-        self._sender = RebuildSender(server, store, snapshots)
+        self.sender = RebuildSender(server, store, snapshots)
         self._outlier_origin: int | None = None
         """`State.origin` when this server's snapshots were last known to differ. None: a check has agreed since."""
 
@@ -155,19 +155,19 @@ class Quarantine:
     def advance(self, raft: Raft, findings: Findings | None, leader: Leader | None) -> None:
         """Continue to replace this server's diverged state. As the leader, send snapshots to servers that need one."""
         if findings is None:
-            self._sender.advance(leader, self.shared)
+            self.sender.advance(leader, self.shared)
             return
         if (index := self.rebuild_index) and is_up_to_date(raft):
             self.rebuilder.advance(raft, index, lambda: True)
         # Only a leader whose state is known to be right may send it. Any other could spread a wrong state.
         is_right = raft.server_id in findings.sources or not findings.has_difference
         is_source = is_right and self._server.may_share_state
-        self._sender.advance(leader if is_source else None, {**self.shared, **rebuilds_in(findings)})
+        self.sender.advance(leader if is_source else None, {**self.shared, **rebuilds_in(findings)})
 
     def stop(self) -> None:
         """End the child that saves the old state, and the transfers of snapshots."""
         self.rebuilder.stop()
-        self._sender.advance(None, {})
+        self.sender.advance(None, {})
 
 
 def directories_of(raft: Raft) -> dict[str, int]:

@@ -19,7 +19,7 @@ client has seen.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from typing import Any
+from typing import Any, NamedTuple
 
 import attrs
 from twisted.internet.defer import Deferred, DeferredLock
@@ -188,13 +188,23 @@ class _Sending:
             held.advanced(self.server_id)
 
 
+class Reached(NamedTuple):
+    """The highest offset that a follower has stored of the newest snapshot sent to it, and when it got there."""
+
+    index_and_offset: tuple[int, int]
+    at: float
+
+
 class RebuildSender:
     """
     Sends the leader's snapshot to followers whose state must be replaced although their log is complete. The Raft core
     doesn't run these transfers; it only retains the entries after the snapshot.
+
+    :ivar reached: how far each follower's transfer has come. One that has failed before its first byte is left out.
     """
 
     def __init__(self, server: LocalServer, store: ISnapshotStore, keeper: SnapshotKeeper) -> None:
+        self.reached: dict[str, Reached] = {}
         self._store = store
         self._keeper = keeper
         self._transport = server.transport
@@ -214,11 +224,20 @@ class RebuildSender:
         }
         for server_id in sorted(self._sending.keys() - wanted.keys()):
             self._end(None, self._sending[server_id])
-        for sending in self._sending.values():
-            sending.report_progress()
         for server_id, index in sorted(wanted.items()):
             if leader and server_id not in self._sending and self._clock.seconds() >= self._next_at.get(server_id, 0):
                 self._begin(leader, server_id, index)
+        for sending in self._sending.values():
+            sending.report_progress()
+            self._record_offset(sending)
+
+    def _record_offset(self, sending: _Sending, has_failed: bool = False) -> None:
+        server_id = sending.server_id
+        position = sending.snapshot.meta.last_index, sending.transfer.offset if sending.transfer else 0
+        if server_id not in self.reached or position > self.reached[server_id].index_and_offset:
+            self.reached[server_id] = Reached(position, self._clock.seconds())
+        if has_failed and not self.reached[server_id].index_and_offset[1]:
+            del self.reached[server_id]
 
     def _begin(self, leader: Leader, server_id: str, index: int) -> None:
         newest = next(iter(self._store.kept()), None)
@@ -242,6 +261,7 @@ class RebuildSender:
         if self._sending.get(server_id) is not sending:
             return
         del self._sending[server_id]
+        self._record_offset(sending, has_failed=failure is not None)
         sending.leader.snapshots.release(server_id)
         self._next_at[server_id] = self._clock.seconds() + RESEND_S
         if sending.transfer is not None:

@@ -88,6 +88,7 @@ class Facts(Struct, frozen=True, kw_only=True):
     :ivar lacks_snapshot: a snapshot is due, or an operator has asked for one, but this server may write none.
     :ivar is_log_full: this follower stores no entries until it has a newer snapshot.
     :ivar is_handing_over: this server is stopping, and is the last voter with the active code.
+    :ivar is_copying: it passes its state on by a snapshot, and not by a comparison.
     :ivar may_accept: the operator has approved this code with `accept_changed_code`, and no command has come since the
         server started.
     :ivar accepted_entry: the entry that `accept_changed_code` names after the fingerprint; else 0.
@@ -130,6 +131,7 @@ class Facts(Struct, frozen=True, kw_only=True):
     is_log_full: bool = False
     is_leaving: bool = False
     is_handing_over: bool = False
+    is_copying: bool = False
     may_accept: bool = False
     accepted_entry: int = 0
     has_waited: bool = False

@@ -41,6 +41,7 @@ class DeploymentStatus(Struct, frozen=True):
     :ivar dispute: how the sender's replay went wrong, while `is_disputed` holds.
     :ivar has_failed: the sender's code has raised an exception while it wasn't active, so it counts for no majority.
     :ivar is_on_probation: see `txraft.deploy.probation`. None: the sender runs a release before 0.10.
+    :ivar is_hashing: the sender is computing a slow digest, so its peers keep waiting for its report.
     """
 
     code: CodeId
@@ -61,6 +62,7 @@ class DeploymentStatus(Struct, frozen=True):
     dispute: Mismatch | None = None
     has_failed: bool = False
     is_on_probation: bool | None = None
+    is_hashing: bool = False
 
     @property
     def is_of_0_4(self) -> bool:
@@ -94,6 +96,7 @@ class _Sent(Struct, omit_defaults=True):
     has_failed: bool = False
     keys: Hashes | None = None
     is_on_probation: bool | None = None
+    is_hashing: bool = False
 
 
 _decoder = msgpack.Decoder(_Sent)

@@ -47,7 +47,7 @@ class May(NamedTuple):
     """
     What a server is allowed to do in one stage of a deployment.
 
-    :ivar serve: give results to its clients.
+    :ivar serve: give results to its clients. For queries during a hand-over, see `Shutdown.answers_queries`.
     :ivar append: as the leader, append commands, and entries that compare the replicas.
     :ivar count_time: as the leader, advance the replicated clock, so that the state machine's timers fire.
     :ivar lead: receive a leadership transfer, and stay the leader.
@@ -164,22 +164,26 @@ class Help(NamedTuple):
     rebuilds: list[str]
 
 
-def help_of(facts: Facts, changed_index: int) -> Help:
+def help_of(facts: Facts, changed_index: int, snapshot_index: int = 0) -> Help:
     """
     Return which snapshots and comparisons this leader must provide, to repair or verify followers with changed code.
 
-    `changed_index` is the last entry that has changed the leader's state.
+    `changed_index` is the last entry that has changed the leader's state, and `snapshot_index` the last one of its
+    newest snapshot.
     """
+    if facts.is_copying and snapshot_index < changed_index:
+        # The final snapshot is yet to come. Any other would only delay it.
+        return Help({}, False, [])
     is_sharing = next_step(facts) is Step.SHARE_STATE
     is_serving = facts.is_trusted
     others = facts.others if facts.leader_id == facts.server_id and (is_sharing or is_serving) else {}
-    needy = {name: each for name, each in others.items() if is_sharing or each.wants == SNAPSHOT}
+    needy = {name: each for name, each in others.items() if is_sharing or facts.is_copying or each.wants == SNAPSHOT}
     # If the last server with the active code is stopping, the snapshot must have the last command.
     least_index = changed_index if facts.is_handing_over else 0
     return Help(
         {name: max(each.wanted_index, least_index) for name, each in needy.items() if each.wanted_index},
-        is_serving and any(each.wants == CHECK for each in others.values()),
-        [name for name, each in needy.items() if is_serving and each.is_of_0_4],
+        is_serving and not facts.is_copying and any(each.wants == CHECK for each in others.values()),
+        [name for name, each in needy.items() if is_serving and each.is_of_0_4 and each.wants == SNAPSHOT],
     )
 
 
@@ -225,6 +229,9 @@ def takes_snapshot(facts: Facts, request: str) -> bool:
 
 # -- a server that stops or is removed
 
+HAND_OVER_S = 15.0
+"""How long the last server with the active code waits for a comparison, or for a transfer that doesn't advance."""
+
 
 class Leaving(Enum):
     """When a server that is asked to stop may give up the leadership."""
@@ -248,6 +255,21 @@ def leaving_of(facts: Facts) -> Leaving:
         facts.membership, [facts.server_id, *facts.staying]
     )
     return Leaving.NOT_YET if can_lead and not facts.has_verified_replica else Leaving.SOON
+
+
+def prefers_copy(facts: Facts, check_s: float, differing: Collection[str], is_mostly_attributes: bool) -> bool:
+    """
+    Return whether the last server with the old code sends its snapshot at once, instead of beginning a slow check.
+
+    :param check_s: how long that check would take.
+    :param differing: the servers whose last report has said that their code computes another state.
+    :param is_mostly_attributes: whether a typed class's attributes are most of the state. A rollout's check hashes them
+        twice, which costs about as much as a copy, and may be in vain. But a supervisor may cut a copy short, so a
+        standby must be able to replay instead.
+    """
+    all_differ = all(each.differs or name in differing for name, each in facts.staying.items())
+    can_replay = any(each.has_copy for each in facts.staying.values())
+    return all_differ or check_s > HAND_OVER_S or (is_mostly_attributes and can_replay)
 
 
 def has_successor(facts: Facts, caught_up: Collection[str], snapshot_index: int = 0) -> bool:

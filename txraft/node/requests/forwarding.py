@@ -31,7 +31,7 @@ from math import inf
 import attrs
 
 from txraft.core.leader import Leader
-from txraft.core.log import ENTRY_OVERHEAD_BYTES
+from txraft.core.log import ENTRY_OVERHEAD_BYTES, EntryKind
 from txraft.core.messages import ClientMessage, Propose, Proposed, ProposeOutcome, ReadIndex, ReadIndexResponse
 from txraft.core.raft import Raft
 from txraft.errors import CommandTooLarge, DiskFull, NotLeader, OutcomeUnknown, Overloaded, Refusal, Stopped
@@ -496,7 +496,8 @@ class Forwarder:
             may_only_listen = sender in leader.reconfiguration.uninformed and raft.is_outsider(sender)
             if raft.term != message.term or sender not in leader.progress or may_only_listen:
                 raise server.not_leader(raft)
-            if self.is_too_early(message):
+            is_too_late = server.has_final_state and any(kind is not EntryKind.CHECK for kind, _ in message.runs)
+            if is_too_late or self.is_too_early(message):
                 raise server.not_leader(raft)
             self._reserve(sum(sizes), 0, len(sizes), forward=False, needs_state=False)
         except Refusal as refusal:

@@ -134,6 +134,8 @@ class Intake:
         :raises Refusal: the commands can't be taken; nothing was done.
         """
         raft = self._server.running_raft(longest, needs_state)
+        if needs_state and self._server.refuses_commands:
+            raise self._server.refusal(raft)
         leader = raft.role
         if not isinstance(leader, Leader):
             if not forward or raft.is_outside:

@@ -103,11 +103,20 @@ class Pace:
         raft = self._server.live
         if raft is None:
             return False
-        if server.are_commands_held:
+        if server.are_commands_held or server.refuses_commands:
             return True
         now = server.clock.seconds()
         began = min(self._outbox.began, self._proposals.oldest_uncommitted(raft.commit_index))
         return now >= max(server.peers_busy_until, began + LATE_S + 2 * self.commit_s())
+
+    def is_switching(self) -> bool:
+        """Return whether the node would refuse commands, since it passes its state to servers with changed code."""
+        return self._server.refuses_commands
+
+    def standby_refusal(self) -> Refusal | None:
+        """Return the error for all requests if this server has stopped taking any; else None."""
+        raft = self._server.live
+        return None if raft is None or self._server.may_take_requests else self._server.refusal(raft)
 
     def lacks_leader(self) -> bool:
         """Return whether all requests would have to wait for a leader."""

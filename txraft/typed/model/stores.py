@@ -124,6 +124,9 @@ class Store(Nested, Protocol):
         Change the tables from the old schema to the new one, ignoring the size limit. There must be no `obstacles`.
         """
 
+    def sizes(self) -> dict[str, float]:
+        """Return figures for monitoring, such as "bytes"; none while the store is unusable."""
+
     def limit(self, max_bytes: int) -> None:
         """Set the database's size limit, and switch to the SQL rules of the active revision of txraft's `Database`."""
 
@@ -406,6 +409,11 @@ class Files:
         self.directory: str | None = None
         self.on_trouble: Callable[[DatabaseFailed], None] = lambda error: None
         self.store: Store | None = None
+
+    @property
+    def used_bytes(self) -> float:
+        """The size of the database, which is about its part of a snapshot."""
+        return self.store.sizes().get("bytes", 0) if self.store is not None else 0
 
     def keep_in(self, directory: str) -> None:
         """Keep the database's files in this directory, instead of in memory. Call this before the first entry."""
