@@ -11,6 +11,7 @@ from types import SimpleNamespace
 import msgspec
 import pytest
 from twisted.internet.defer import succeed
+from twisted.internet.task import deferLater
 
 from tests.support.admin_stub import SimulatedServers, StubServers
 from tests.support.http import Admin
@@ -443,3 +444,14 @@ def test_the_client_waits_for_the_pause_that_it_has_allowed(fields, wait_s):
     assert errors == []
     servers.pass_time(11)
     assert [each.type for each in errors] == [CallUnknown]
+
+
+def test_the_time_limit_lets_a_trial_outlast_query_timeout(site, monkeypatch):
+    monkeypatch.setattr(query_timer, "QUERY_S", -1)
+    site.node.slow_queries._limit_s = 4
+    site.node.slow_queries._forker = SimpleNamespace(run=lambda job: deferLater(site.cluster.clock, 5, job, None))
+    long = "(WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 2000) SELECT max(i) FROM n)"
+    words = "sql", "--write", f"UPDATE orders SET amount = {long}"
+    assert "after 4 s (query_timeout)" in site.raftctl(*words)[2]
+    assert site.raftctl(*words, "--time-limit", "600")[0] == 0
+    assert site.amounts() == [[2000]] * 3

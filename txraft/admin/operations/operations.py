@@ -92,7 +92,7 @@ def sql_of(host: Host, node: RaftNode) -> Sql:
     return Sql(
         host,
         node.machine,
-        in_child=lambda *work: for_caller(node.slow_queries.run(*work)),
+        in_child=lambda work, sql, limit_s: for_caller(node.slow_queries.run(work, sql, min_limit_s=limit_s)),
         old_members=node.inspector.old_members,
         is_rolling=node.inspector.is_rolling,
     )

@@ -15,6 +15,7 @@ import msgspec
 from twisted.internet.defer import Deferred
 
 from txraft.admin.answers import SkippedCascade, SqlRows, SqlTable, SqlTables, SqlWritten
+from txraft.admin.http import WALL_PER_CPU
 from txraft.admin.problems import BadRequest, CallUnknown
 from txraft.core.levels import Level
 from txraft.errors import DatabaseError, OutcomeUnknown, Refusal
@@ -40,12 +41,12 @@ class Sql:
         self,
         host: Host,
         machine: object,
-        in_child: Callable[[Callable[[float], bytes], str], Deferred[bytes]],
+        in_child: Callable[[Callable[[float], bytes], str, float], Deferred[bytes]],
         old_members: Callable[[Level], list[str]],
         is_rolling: Callable[[], bool],
     ) -> None:
         """
-        :param in_child: see `SlowQueries.run`.
+        :param in_child: takes `work`, `statement` and `min_limit_s` of `SlowQueries.run`.
         :param old_members: returns the members that may have a lower level.
         :param is_rolling: see `Deployments.is_rolling`.
         """
@@ -94,7 +95,7 @@ class Sql:
             except DatabaseError:
                 if not store.interrupted:
                     raise
-            answer: SqlRows | str = msgspec.msgpack.decode(await self._in_child(patiently, store.interrupted))
+            answer: SqlRows | str = msgspec.msgpack.decode(await self._in_child(patiently, store.interrupted, 0))
         if isinstance(answer, str):
             raise BadRequest(answer)
         return answer
@@ -129,8 +130,8 @@ class Sql:
                     f"all members, and {', '.join(behind)} may have an earlier release. Until the upgrade, change rows "
                     "and schema in separate scripts, without these pragmas"
                 )
-            tried = await self._try(script, time_limit_ms / 1000)
-            counted = tried if tried.is_count_complete and not dry_run else await self._count(script)
+            tried = await self._try(script, time_limit_ms / 1000, WALL_PER_CPU * time_limit_ms / 1000)
+            counted = tried if tried.is_count_complete and not dry_run else await self._count(script, tried.seconds)
             if script.before:
                 self._require_calm(machine)
             is_ddl, trial_ms = bool(script.before), round(tried.seconds * 1000)
@@ -148,15 +149,15 @@ class Sql:
                 answer["tables"] = counted.tables
         return answer
 
-    async def _count(self, script: Script) -> Tried | None:
+    async def _count(self, script: Script, trial_s: float) -> Tried | None:
         """Return a `CountingTrial`, or None if it fails. It is slow, and must not stop a script that could run."""
         try:
-            return await self._try(script, math.inf, counts=True)
+            return await self._try(script, math.inf, WALL_PER_CPU * trial_s, counts=True)
         except (BadRequest, DatabaseError, Refusal):
             return None
 
-    async def _try(self, script: Script, limit_s: float, counts: bool = False) -> Tried:
-        """Return a trial that has succeeded. A slow one runs again in a child."""
+    async def _try(self, script: Script, limit_s: float, wall_s: float, counts: bool = False) -> Tried:
+        """Return a trial that has succeeded. A slow one runs again in a child, which gets at least `wall_s`."""
         from txraft.parts.database import operators, tokens
 
         def patiently(_: float) -> bytes:
@@ -164,7 +165,7 @@ class Sql:
 
         tried = operators.tried(self._machine, script, limit_s, counts=counts)
         if tried.is_late:
-            answer = await self._in_child(patiently, tokens.shown(str(script)))
+            answer = await self._in_child(patiently, tokens.shown(str(script)), wall_s)
             tried = msgspec.msgpack.decode(answer, type=type(tried))
         if tried.is_late:
             raise BadRequest(

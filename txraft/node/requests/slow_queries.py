@@ -63,6 +63,7 @@ class Run:
     key: Hashable
     work: Work
     statement: str
+    limit_s: float
     timer: IDelayedCall | None = None
     child: Deferred[Any] | None = None
     waiters: list[Deferred[bytes]] = attrs.Factory(list)
@@ -131,13 +132,14 @@ class SlowQueries:
             done = with_presence(self.run(work, first.statement, tuple(requests)), partial(presence_of, waiter))
             done.addCallback(msgspec.msgpack.decode).addCallbacks(deliver, failed)
 
-    def run(self, work: Work, statement: str, key: Hashable = None) -> Deferred[bytes]:
+    def run(self, work: Work, statement: str, key: Hashable = None, min_limit_s: float = 0) -> Deferred[bytes]:
         """
         Run a slow query's `work` in a forked child, and fire with its result.
 
         Fails with `DatabaseError` at a limit, or with a `Refusal`. The Deferred can be cancelled.
 
         :param key: calls with the same key share a child, unless that has an older state. None: share none.
+        :param min_limit_s: allow this much time, even if `query_timeout` is lower.
         """
         if self._forker is None:
             return fail(_error("was interrupted, and this host can't fork for it; add an index or a LIMIT", statement))
@@ -148,8 +150,8 @@ class SlowQueries:
             if len(self._waiting) >= MAX_WAITING:
                 why = f"is slow, and {MAX_WAITING} others already wait for one of {MAX_CHILDREN} child processes"
                 return fail(_error(f"{why}; try again later, or add an index", statement))
-            run = Run(key, work, statement)
-            run.timer = self._clock.callLater(self._limit_s, self._expire, run)
+            run = Run(key, work, statement, max(self._limit_s, min_limit_s))
+            run.timer = self._clock.callLater(run.limit_s, self._expire, run)
             self._waiting.append(run)
         waiter: Deferred[bytes] = Deferred(partial(self._cancel, run))
         run.waiters.append(waiter)
@@ -176,7 +178,7 @@ class SlowQueries:
             self._running.append(run)
             run.index = raft.applied_index
             run.began = self._clock.seconds()
-            run.child = self._forker.run(Bounded(partial(self._in_context, run.work, self._limit_s), MAX_BYTES))
+            run.child = self._forker.run(Bounded(partial(self._in_context, run.work, run.limit_s), MAX_BYTES))
             run.child.addBoth(self._child_ended, run)
 
     def _child_ended(self, result: bytes | Failure | None, run: Run) -> None:
@@ -186,8 +188,8 @@ class SlowQueries:
         self._end(run, _problem_of(result.value, run.statement) if isinstance(result, Failure) else result or b"")
 
     def _expire(self, run: Run) -> None:
-        limit = f"{self._limit_s:g} s (query_timeout)"
-        waited_s = self._limit_s - (self._clock.seconds() - run.began)
+        limit = f"{run.limit_s:g} s ({'more than ' * (run.limit_s > self._limit_s)}query_timeout)"
+        waited_s = run.limit_s - (self._clock.seconds() - run.began)
         busy = f"while other slow queries had all {MAX_CHILDREN} child processes"
         if run.child is None:
             why = f"is slow, and has waited for {limit} {busy}; try again later, or add an index"
