@@ -448,7 +448,9 @@ class Deployments:
         elif facts.active is None:
             self._activate(leader, facts, self._table.no_code.first_index if self._table.no_code else 1)
         else:
-            self._activate(leader, facts, next_index)
+            if step is Step.ACTIVATE and not facts.has_migrated:
+                self._replicas.make_up_last_check(leader)
+            self._activate(leader, facts, leader.raft.log.last_index + 1)
         self._appended = leader, leader.raft.log.last_index
         self._server.arm_flush()
 

@@ -13,7 +13,7 @@ from twisted.logger import Logger
 
 from txraft.compat.sentences import NO_DIGEST
 from txraft.core.leader import Leader
-from txraft.core.log import EntryRun
+from txraft.core.log import EntryKind, EntryRun
 from txraft.core.raft import Raft
 from txraft.deploy.replicas.checks import DELAY_S, POLL_S, Checks
 from txraft.deploy.replicas.confirmation import is_up_to_date
@@ -234,6 +234,15 @@ class Replicas:
     def append_check(self, raft: Raft) -> Deferred[Any]:
         """As the leader, make all members hash their states. Fires when the entry is applied, before any report."""
         return self._propose(encode(self.checks.entry(raft)), forward=False)
+
+    def make_up_last_check(self, leader: Leader) -> None:
+        """
+        Before a switch, append the check that follows a copy, if the last server with the old code couldn't.
+
+        That server may have been killed, or may have lost the leadership while a restore blocked the standbys.
+        """
+        if self.own.is_slow and self._table.is_stale:
+            leader.append_unreserved(EntryKind.CHECK, encode(self.checks.entry(leader.raft)))
 
     def send_state(self, raft: Raft, server_ids: Collection[str]) -> None:
         """
