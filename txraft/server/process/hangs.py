@@ -42,7 +42,7 @@ WARN_S = 5.0
 REPEAT_S = 60.0
 """The time between two warnings about one call."""
 STOP_S = 10.0
-"""How long a stop waits for one call. Supervisors allow 30 s for the whole stop."""
+"""How long a stop waits for one call. Many supervisors allow only 30 s for the whole stop."""
 
 _WITHOUT_ENTRY = ("query", "next_timer_ms", "next_time_ms", "next_command")
 """The methods of a state machine that a node calls outside of any entry."""
