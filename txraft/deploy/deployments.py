@@ -447,9 +447,15 @@ class Deployments:
             self._activate(leader, facts, facts.unconfirmed_index)
         elif facts.active is None:
             self._activate(leader, facts, self._table.no_code.first_index if self._table.no_code else 1)
+        elif step is Step.PROTECT or facts.has_migrated:
+            self._activate(leader, facts, next_index)
+        elif self._state.has_inactive_plugin:
+            # A plugin's new `restore` or `digest` may differ from the old one, so its check must count as new code's.
+            self._activate(leader, facts, next_index)
+            self._replicas.check_copied_state(leader)
         else:
-            if step is Step.ACTIVATE and not facts.has_migrated:
-                self._replicas.make_up_last_check(leader)
+            # The last server with the old code may have been killed, or have lost the leadership, before this check.
+            self._replicas.check_copied_state(leader)
             self._activate(leader, facts, leader.raft.log.last_index + 1)
         self._appended = leader, leader.raft.log.last_index
         self._server.arm_flush()

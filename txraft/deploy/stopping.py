@@ -18,6 +18,7 @@ from twisted.internet.defer import Deferred
 from twisted.internet.task import deferLater
 from twisted.logger import Logger
 
+from txraft.core.leader import Leader
 from txraft.core.raft import Raft
 from txraft.deploy.deployments import Deployments
 from txraft.deploy.replicas.comparison import Replicas
@@ -35,6 +36,9 @@ LONGEST_WAIT_S = 75.0
 
 OFFER_S = 1.0
 """How long the transfer of the final snapshot may take to begin."""
+
+SLOW_LINK_S = 5.0
+"""If no voter has that snapshot after this time, a comparison may be quicker after all."""
 
 _log = Logger("txraft.node.deployments.stopping")
 
@@ -70,26 +74,28 @@ class Stopping:
 
     async def _hand_over(self) -> None:
         shutdown = self._shutdown
+        self._may_leave = False
         self._signalled_at = self._server.clock.seconds()
         await self._wait(lambda: shutdown.is_copying, HAND_OVER_S)
         if (raft := self._server.live) is None or not shutdown.is_handing_over:
             return
         has_compared = not shutdown.is_copying
-        if not (self._may_leave or await self._copy(raft) or has_compared):
+        if not (self._may_leave or await self._copy(raft, has_compared) or has_compared):
             _log.warn("no standby has got a snapshot, so this server compares the states instead")
             shutdown.is_copying = False
             await self._wait(lambda: False, HAND_OVER_S)
         if not self._may_leave:
             _log.warn("stopping although no other server is ready to take over; `raftctl health` shows how they go on")
-        await self._append_last_check(raft)
+        elif self._server.refuses_commands and isinstance(raft.role, Leader) and raft.role.may_append:
+            # A successor on txraft 0.10 wouldn't append this check. That of a plugin must follow the switch.
+            self._replicas.check_copied_state(raft.role)
         shutdown.readable_index = -math.inf
         if self._server.live is not None:
             self._deployments.evaluate(raft)
 
-    async def _copy(self, raft: Raft) -> bool:
+    async def _copy(self, raft: Raft, has_compared: bool) -> bool:
         """Take the final snapshot, and wait while the standbys get it. Return False if comparing may still help."""
         shutdown = self._shutdown
-        clock = self._server.clock
         if self._snapshots.first_of(CLEAN_STOP.obstacles_to_begin, raft):
             return False
         _log.info("this server sends its snapshot to the standbys; commands wait until one has restored it")
@@ -103,9 +109,20 @@ class Stopping:
         Deferred.fromCoroutine(self._take_final_snapshot(raft)).addBoth(saved.append)
         if not await self._wait(lambda: bool(saved)) or saved != [True]:
             return self._may_leave
-        offered_until = clock.seconds() + OFFER_S
-        await self._wait(lambda: clock.seconds() >= max(offered_until, self._progress_at(raft) + HAND_OVER_S))
+        until = self._server.clock.seconds() + OFFER_S
+        if not has_compared and self._replicas.check_s <= HAND_OVER_S:
+            has_ended = await self._wait_for_transfers(raft, until, SLOW_LINK_S)
+            if not (has_ended or self._may_leave or self._voters_with_snapshot(raft)):
+                _log.info("the snapshot travels slowly, so this server also compares the states")
+                self._replicas.append_check(raft).addErrback(lambda _: None)
+                until = self._server.clock.seconds() + HAND_OVER_S
+        await self._wait_for_transfers(raft, until)
         return self._may_leave or self._progress_at(raft) >= self._signalled_at
+
+    async def _wait_for_transfers(self, raft: Raft, until: float, limit_s: float = math.inf) -> bool:
+        """Like `_wait`, up to the time `until`, and then until no voter has made progress for `HAND_OVER_S`."""
+        seconds = self._server.clock.seconds
+        return await self._wait(lambda: seconds() >= max(until, self._progress_at(raft) + HAND_OVER_S), limit_s)
 
     def _progress_at(self, raft: Raft) -> float:
         """Return when a voter last came closer to having this server's state."""
@@ -116,26 +133,15 @@ class Stopping:
         return max((each.at for name, each in reached if raft.membership.is_voter(name)), default=-math.inf)
 
     def _voters_with_snapshot(self, raft: Raft) -> list[DeploymentStatus]:
-        staying = self._deployments.facts(raft).staying.values()
-        return [each for each in staying if each.served_index >= self._state.changed_index]
-
-    async def _append_last_check(self, raft: Raft) -> None:
-        """
-        Have the successors hash the state that the old code leaves, unless the log has such a digest.
-
-        Nobody waits for their reports. But `backup --before` verifies by them, and so does a server that returns late.
-        """
-        replicas = self._replicas
-        lacks_digest = replicas.digester.machine is not None and not replicas.digests_after(self._state.changed_index)
-        if lacks_digest and self._voters_with_snapshot(raft):
-            applied = replicas.append_check(raft).addErrback(lambda _: None)
-            await self._until(lambda: applied.called, raft.liveness.longest_timeout_s())
+        reached = self._replicas.quarantine.sender.reached
+        staying = self._deployments.facts(raft).staying.items()
+        return [each for name, each in staying if name in reached and reached[name].includes(self._state.changed_index)]
 
     async def _wait(self, is_done: Callable[[], bool], limit_s: float = math.inf) -> bool:
         """Advance the hand-over until `is_done`. Return False if the time is up first, or if this server may leave."""
 
         def is_over() -> bool:
-            self._may_leave = self._deployments.hand_over()
+            self._may_leave = self._may_leave or self._deployments.hand_over()
             return self._may_leave or is_done()
 
         left_s = self._signalled_at + LONGEST_WAIT_S - self._server.clock.seconds()

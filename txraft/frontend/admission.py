@@ -261,6 +261,11 @@ class Admission:
         self._on_drained = then
         self.go_on()
 
+    def refuse_all(self, refusal: Refusal) -> None:
+        """The server has stopped answering. Drop and refuse all requests that wait."""
+        for line in [*self.lines]:
+            self.refuse(line, [*line.tickets], refusal)
+
     # -- what the ports do
 
     def enter(self, kind: int, each_us: int, count: int = 1) -> Charge | None:
@@ -470,11 +475,7 @@ class Admission:
             self.refuse(line, late, Stopped("this server is stopping"))
 
     def _expire(self) -> None:
-        """Refuse the requests that have waited too long for a leader, and all if this server takes no more."""
-        if (refusal := self._pace.standby_refusal()) is not None:
-            # All at once. A client leaves at the first refusal, and can't know what became of its other commands.
-            for line in [*self.lines]:
-                self.refuse(line, [*line.tickets], refusal)
+        """Refuse the requests that have waited too long for a leader."""
         if (refusal := self._pace.refusal()) is None:
             self._hopeless_since = inf
             return

@@ -7,6 +7,7 @@ from typing import Any, Protocol
 
 from twisted.internet.defer import Deferred
 
+from txraft.errors import Refusal
 from txraft.sessions.users import User, UserChange
 
 
@@ -26,6 +27,8 @@ class RequestQueue(Protocol):
     def busiest(self) -> str: ...
 
     def drain(self, timeout_s: float, then: Callable[[], None]) -> None: ...
+
+    def refuse_all(self, refusal: Refusal) -> None: ...
 
 
 class Authenticator(Protocol):

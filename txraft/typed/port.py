@@ -313,7 +313,8 @@ class ClientConnection(Connection):
         if (line := self._line) is not None and line.tickets:
             calls = [each for each in forgets if each.id not in self._watches]
             ids = {cause: [each.id for each in calls if each.cause is cause] for cause in Cause}
-            self._admission.admit_now(line, ids[Cause.MUST_RUN])
+            if not self._admission.is_switching:
+                self._admission.admit_now(line, ids[Cause.MUST_RUN])
             self._admission.refuse(line, ids[Cause.MOVES], Busy(0))
             self._admission.give_up(line, ids[Cause.GIVEN_UP])
         for forget in forgets:

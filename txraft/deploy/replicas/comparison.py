@@ -16,7 +16,7 @@ from txraft.core.leader import Leader
 from txraft.core.log import EntryKind, EntryRun
 from txraft.core.raft import Raft
 from txraft.deploy.replicas.checks import DELAY_S, POLL_S, Checks
-from txraft.deploy.replicas.confirmation import is_up_to_date
+from txraft.deploy.replicas.confirmation import SLOW_CHECK_S, is_up_to_date
 from txraft.deploy.replicas.digests import Digester
 from txraft.deploy.replicas.own_digest import REPORT_TIMEOUT_S, OwnDigest
 from txraft.deploy.replicas.quarantine import Quarantine, directories_of, rebuilds_in
@@ -235,14 +235,15 @@ class Replicas:
         """As the leader, make all members hash their states. Fires when the entry is applied, before any report."""
         return self._propose(encode(self.checks.entry(raft)), forward=False)
 
-    def make_up_last_check(self, leader: Leader) -> None:
+    def check_copied_state(self, leader: Leader) -> None:
         """
-        Before a switch, append the check that follows a copy, if the last server with the old code couldn't.
+        At a switch, append a check if the state that the old code leaves has had none, since that would have been slow.
 
-        That server may have been killed, or may have lost the leadership while a restore blocked the standbys.
+        Nobody waits for the reports. But `backup --before` verifies by them, and so does a server that returns late.
         """
-        if self.own.is_slow and self._table.is_stale:
+        if self.digester.machine is not None and self.check_s > SLOW_CHECK_S and self._table.is_stale:
             leader.append_unreserved(EntryKind.CHECK, encode(self.checks.entry(leader.raft)))
+            self._server.arm_flush()
 
     def send_state(self, raft: Raft, server_ids: Collection[str]) -> None:
         """
@@ -277,8 +278,8 @@ class Replicas:
         ):
             return fail(CheckRefused(f"the replicas can't be compared: {why}"))
         findings, active = self._findings, self._table.code
-        is_before_switch = findings and active and findings.current.at.index < active.first_index
-        if findings and is_before_switch and raft.server_id in self.checks.awaited(raft, findings):
+        is_of_switch = findings and active and findings.current.at.index <= active.first_index + 1
+        if findings and is_of_switch and raft.server_id in self.checks.awaited(raft, findings):
             # A new check would end this one, and no digest would tell what the old code has left.
             return self._wait().addCallback(lambda _: self.check())
         return self.append_check(raft).addCallback(lambda _: self._wait())

@@ -63,7 +63,7 @@ class OwnDigest:
     :ivar confirming: the comparison for which applying has paused; None if it hasn't.
     :ivar checked_at: when the last check was applied here, in seconds of the clock.
     :ivar hashed_at: when this server or a peer was last known to be hashing; at least `checked_at`.
-    :ivar digest_s: how many seconds the last complete digest took here; 0 if there was none.
+    :ivar digest_s: how many seconds the last digest took here, at least; 0 if there was none.
     :ivar confirmation: the result of the last check at which this server's state was unconfirmed, as with new code.
     :ivar verified_replicas: returns the running peers whose state is known to be right.
     :ivar is_rolling: returns whether a rollout is under way. Checks then also hash details such as the order of dicts.
@@ -127,7 +127,7 @@ class OwnDigest:
     @property
     def awaits_restore(self) -> bool:
         """Whether checks must wait, since this state is slow to hash, and a snapshot is about to replace it."""
-        return self.is_slow and self._state.is_confirmed_by(self._snapshots.newest_index)
+        return (self.is_slow or self.is_hashing) and self._state.is_confirmed_by(self._snapshots.newest_index)
 
     def at_check(self, raft: Raft, findings: Findings) -> None:
         """
@@ -140,12 +140,13 @@ class OwnDigest:
         if self._has_missed(raft, findings):
             self._state.unchecked_index = index
         is_replayed = index == self._state.unchecked_index and self._table.code is not None
+        has_differed = self._state.unconfirmed > Unconfirmed.DIGEST and self.confirmation.result is Result.DIFFERS
         if findings.current.check.attempt:
             self.digesting = self._timed.hash_at(raft, findings.current)
             self.digesting.addCallbacks(partial(self._hashed, index), lambda failure: failure.trap(CancelledError))
         elif self._quarantine.rebuild_index or self.awaits_restore:
             return
-        elif self.is_slow and self._state.unconfirmed and self.confirmation.result is Result.DIFFERS:
+        elif self.is_slow and has_differed:
             # This state needs a snapshot. Another comparison would only pause the server, and interrupt the transfer.
             self.report = self.new_report(index, problem=_UNCONFIRMED, changed_parts=self.confirmation.parts)
         elif is_replayed or self._needs_digest(raft, findings):
@@ -231,6 +232,7 @@ class OwnDigest:
     def end_digest(self) -> None:
         """Kill the child process that hashes the state, unless this server needs the result to verify that state."""
         if self.digesting is not None and self.confirming is None:
+            self.digest_s = max(self.digest_s, self._clock.seconds() - self.checked_at)
             self.forget()
 
     def forget_confirmation(self) -> None:

@@ -191,8 +191,13 @@ class _Sending:
 class Reached(NamedTuple):
     """The highest offset that a follower has stored of the newest snapshot sent to it, and when it got there."""
 
-    index_and_offset: tuple[int, int]
+    snapshot: Snapshot
+    offset: int
     at: float
+
+    def includes(self, index: int) -> bool:
+        """Return whether the follower has all of a snapshot with the entry at `index`."""
+        return self.offset == self.snapshot.size and self.snapshot.meta.last_index >= index
 
 
 class RebuildSender:
@@ -233,10 +238,11 @@ class RebuildSender:
 
     def _record_offset(self, sending: _Sending, has_failed: bool = False) -> None:
         server_id = sending.server_id
-        position = sending.snapshot.meta.last_index, sending.transfer.offset if sending.transfer else 0
-        if server_id not in self.reached or position > self.reached[server_id].index_and_offset:
-            self.reached[server_id] = Reached(position, self._clock.seconds())
-        if has_failed and not self.reached[server_id].index_and_offset[1]:
+        offset = sending.transfer.offset if sending.transfer else 0
+        before = self.reached.get(server_id)
+        if before is None or before.snapshot != sending.snapshot or offset > before.offset:
+            self.reached[server_id] = Reached(sending.snapshot, offset, self._clock.seconds())
+        if has_failed and not self.reached[server_id].offset:
             del self.reached[server_id]
 
     def _begin(self, leader: Leader, server_id: str, index: int) -> None:

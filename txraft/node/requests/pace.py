@@ -113,11 +113,6 @@ class Pace:
         """Return whether the node would refuse commands, since it passes its state to servers with changed code."""
         return self._server.refuses_commands
 
-    def standby_refusal(self) -> Refusal | None:
-        """Return the error for all requests if this server has stopped taking any; else None."""
-        raft = self._server.live
-        return None if raft is None or self._server.may_take_requests else self._server.refusal(raft)
-
     def lacks_leader(self) -> bool:
         """Return whether all requests would have to wait for a leader."""
         raft = self._server.live
