@@ -3,6 +3,9 @@ Searches the orders of stop, crash, start with either code, cut link and command
 
     python -m tests.rig.deployments --size 3 --depth 6 --change fix
 
+With `--slow`, the state is slow to hash, so the last server with the old code copies it. A stop then lasts for several
+steps, and the other events happen while it is in progress.
+
 No acknowledged result may change. A connected majority must answer a command without an operator, unless none of its
 servers has the active code and they have no majority for another one. A plugin without digests must answer
 then, too. A server whose inactive code has raised counts for no code.
@@ -24,6 +27,8 @@ import pytest
 
 from tests.support.simulated_deployments import World, show_code
 from tests.support.simulated_plugins import HashedPluginWorld, PluginWorld
+from tests.support.slow_rollouts import FEW_TICKS
+from tests.support.slow_worlds import SlowHashedPluginWorld, SlowPluginWorld, SlowWorld, wrap
 from tests.support.tills import (
     capped,
     first,
@@ -50,18 +55,27 @@ CHANGES = {
     "format": (HashedPluginWorld, plain_hashed, plain_reformatted),
 }
 SETTLE_S, COMPARED_S, ANSWER_S = 0.9, 2.5, 5.0
+SLOW_WORLDS = {World: SlowWorld, PluginWorld: SlowPluginWorld, HashedPluginWorld: SlowHashedPluginWorld}
 
 
 class Trial:
     """A cluster, and what its operator knows."""
 
+    answer_s = ANSWER_S
+
     def __init__(self, size, change):
         kind, old, new = CHANGES[change]
-        self.codes, self.world = {"old": old, "new": new}, kind(size=size, code=old)
+        self.codes, self.world = {"old": old, "new": new}, self._new_world(kind, size, old)
         self.has_switched = False
         self.cut, self.when_down, self.sales = "", {}, {}
         self.answered = []
         """An entry at or after each acknowledged sale, and the code that has answered it."""
+
+    def _new_world(self, kind, size, code):
+        return kind(size=size, code=code)
+
+    def _staying(self):
+        return self.world.up()
 
     def steps(self):
         world, up = self.world, self.world.up()
@@ -104,8 +118,9 @@ class Trial:
         world = self.world
         # The client is on the majority's side of a cut.
         world.network.unreachable = {self.cut}
-        number = world.begin_sale(world.client(timeout_s=ANSWER_S), 5000)
-        world.cluster.run_until(lambda: number in world.told, ANSWER_S if self._must_serve() else 1.0)
+        timeout_s = self.answer_s if self._must_serve() else ANSWER_S
+        number = world.begin_sale(world.client(timeout_s=timeout_s), 5000)
+        world.cluster.run_until(lambda: number in world.told, timeout_s if self._must_serve() else 1.0)
         self._end_refused()
         if number not in world.told:
             waiting = {name: world.node(name).status().waiting_for for name in world.up()}
@@ -121,7 +136,7 @@ class Trial:
 
     def _must_serve(self):
         world = self.world
-        connected = [name for name in world.up() if name != self.cut]
+        connected = [name for name in self._staying() if name != self.cut]
         own = {name: code_of(world.codes[name].Till).fingerprint for name in connected}
         newest = max(connected, key=lambda name: world.node(name).raft.applied_index, default=None)
         if 2 * len(connected) <= len(world.ids):
@@ -174,6 +189,57 @@ class Trial:
         ]
 
 
+class SlowTrial(Trial):
+    """A snapshot, a transfer and a restore each outlast a step. "signal" begins a stop, and doesn't wait for it."""
+
+    answer_s = 45.0
+
+    def _new_world(self, kind, size, code):
+        world = SLOW_WORLDS[kind](size=size, code=code, **FEW_TICKS)
+        world.set_times(digest_s=2.2, snapshot_s=1.0, transfer_s=1.0, restore_s=1.0)
+        wrap(world, "kill", self._record_end)
+        return world
+
+    def _record_end(self, kill, *names):
+        """Record how far a stop has come, when it ends or is cut short."""
+        for name in names:
+            if stop := self.world.stopping.get(name):
+                verb = "stop" if stop.has_ended else "kill"
+                self.when_down[name] = verb, self._outline_of(name), len(self.world.told)
+        kill(*names)
+
+    def _staying(self):
+        return [name for name in self.world.up() if name not in self.world.stopping]
+
+    def steps(self):
+        staying = self._staying()
+        steps = [step for step in super().steps() if step[0] != "stop"]
+        steps += [["signal", name] for name in staying]
+        steps += [["signal", *staying]] if len(staying) > 1 else []
+        return steps + ([["pass"]] if self.world.stopping else [])
+
+    def take(self, verb, *names):
+        if verb == "signal":
+            for name in names:
+                self.world.begin_stop(name)
+        super().take(verb, *names)
+
+    def _outline_of(self, name):
+        node = self.world.node(name)
+        shutdown = node.deployments.shutdown
+        return [
+            *super()._outline_of(name),
+            shutdown.is_leaving,
+            shutdown.is_handing_over,
+            shutdown.is_copying,
+            node.replicas.own.digesting is not None,
+            node.replicas.own.is_slow,
+            node.snapshots.is_taking,
+            node.snapshots.is_restoring,
+            any(transfer.receiver_id == name for transfer in self.world.cluster.network.transfers),
+        ]
+
+
 def _fields(sale):
     return getattr(sale, "amount", 0), getattr(sale, "place", 0)
 
@@ -212,7 +278,7 @@ def _outlines_after(trial, path):
     return [(step, _in_child(lambda step=step: take(step))) for step in trial.steps()]
 
 
-def search(size, change, depth, begin=(), say=lambda line: None):
+def search(size, change, depth, begin=(), say=lambda line: None, is_slow=False):
     """
     Take each order of up to `depth` steps after `begin`. Return the number of outlines, and whether that is all of
     them.
@@ -222,7 +288,7 @@ def search(size, change, depth, begin=(), say=lambda line: None):
     with pytest.MonkeyPatch.context() as patch:
         show_code(patch)
         patch.setattr(simulated, "DEATHS", 0)
-        trial = Trial(size, change)
+        trial = (SlowTrial if is_slow else Trial)(size, change)
         for step in begin:
             trial.take(*step.split())
         seen, paths = {trial.outline()}, [[]]
@@ -244,10 +310,11 @@ def main():
     parser.add_argument("--depth", type=int, default=4)
     parser.add_argument("--change", choices=CHANGES, default="fix")
     parser.add_argument("--begin", default="", help='first steps, such as "sell,stop s1,start s1 new"')
+    parser.add_argument("--slow", action="store_true", help="a large state, and stops in progress")
     options = parser.parse_args()
     begin = [step for step in options.begin.split(",") if step]
     count, is_complete = search(
-        options.size, options.change, options.depth, begin, lambda line: print(line, flush=True)
+        options.size, options.change, options.depth, begin, lambda line: print(line, flush=True), options.slow
     )
     print(f"{count} outlines break no rule; {'there are no others' if is_complete else 'there are more'}")
 

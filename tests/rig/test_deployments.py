@@ -2,12 +2,14 @@
 
 import pytest
 
-from tests.rig.deployments import CHANGES, search
+from tests.rig.deployments import CHANGES, SlowTrial, search
+from tests.support.simulated_deployments import show_code
 from txraft.deploy.rules import recovery
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
 
 LAST_RESTART = ["sell", "stop s1", "start s1 new", "stop s2", "start s2 new", "sell"]
+COPYING = ["sell", "wait", "wait", *LAST_RESTART[1:], "wait", "wait", "sell", "signal s3"]
 
 
 def test_each_short_order_on_a_single_server_keeps_its_results():
@@ -41,3 +43,28 @@ def test_longer_orders_keep_the_results(size, depth, begin, change):
 @pytest.mark.long
 def test_longer_orders_after_a_release_has_raised_keep_the_results():
     assert search(3, "exception", 3, LAST_RESTART)[0] > 30
+
+
+def test_a_slow_trial_passes_each_stage_of_a_copy(monkeypatch):
+    show_code(monkeypatch)
+    trial = SlowTrial(3, "fix")
+    for step in COPYING:
+        trial.take(*step.split())
+    world = trial.world
+    assert world.node("s3").deployments.shutdown.is_copying
+    for kind in ("snapshot", "transfer", "restore"):
+        assert (world.jobs[-1].kind, world.jobs[-1].has_ended) == (kind, False)
+        trial.take("pass")
+
+
+def test_the_search_finds_a_result_that_a_kill_during_a_copy_changes(monkeypatch):
+    monkeypatch.setattr(recovery, "_is_unserved", lambda facts: True)
+    with pytest.raises(AssertionError, match=r"s\d has \{.*clients were told"):
+        search(3, "fix", depth=1, begin=[*COPYING, "kill s3"], is_slow=True)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("change", ["fix", "addition", "plugin"])
+@pytest.mark.parametrize("passes", range(3))
+def test_orders_at_each_stage_of_a_copy_keep_the_results(passes, change):
+    assert search(3, change, 3, COPYING + ["pass"] * passes, is_slow=True)[0] > 30

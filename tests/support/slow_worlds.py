@@ -78,11 +78,11 @@ class _Process:
         self._digester = node.replicas.digester
         self._digester.digest = self._digest
         self._restoring = None
-        _wrap(node.snapshots.taker, "begin", self._begin_snapshot)
-        _wrap(node.snapshots.taker, "_before_keeping", self._write_snapshot)
-        _wrap(node._store.snapshots, "open", self._open)
-        _wrap(self._server.witness, "restored", self._finish_restore)
-        _wrap(self._server.transport, "send_snapshot", self._send)
+        wrap(node.snapshots.taker, "begin", self._begin_snapshot)
+        wrap(node.snapshots.taker, "_before_keeping", self._write_snapshot)
+        wrap(node._store.snapshots, "open", self._open)
+        wrap(self._server.witness, "restored", self._finish_restore)
+        wrap(self._server.transport, "send_snapshot", self._send)
 
     @property
     def _times(self):
@@ -137,7 +137,7 @@ class _Process:
             await self._spend(seconds * len(data) / snapshot.size)
             return data
 
-        _wrap(reader, "read", lambda *arguments: Deferred.fromCoroutine(read_slowly(*arguments)))
+        wrap(reader, "read", lambda *arguments: Deferred.fromCoroutine(read_slowly(*arguments)))
         transfer = send_snapshot(receiver, snapshot, reader)
         transfer.done.addCallback(self._end, self._world.begin_job("transfer", receiver))
         return transfer
@@ -158,7 +158,7 @@ class _Reader:
         return Deferred.fromCoroutine(self._before_chunks()).addCallback(lambda _: self.next_chunk())
 
 
-def _wrap(owner, name, wrapper):
+def wrap(owner, name, wrapper):
     """Replace a method of one object. The wrapper gets the original as its first argument."""
     setattr(owner, name, partial(wrapper, getattr(owner, name)))
 
@@ -206,7 +206,7 @@ class Slow:
         with mock.patch.object(RaftNode, "startService", start_slow):
             super().start(name, code, **settings)
         if factory := getattr(self.network, "factories", {}).get(name):
-            _wrap(factory, "buildProtocol", partial(_read_when_awake, self.cluster.servers[name].clock))
+            wrap(factory, "buildProtocol", partial(_read_when_awake, self.cluster.servers[name].clock))
 
     def kill(self, *names):
         for name in names:
@@ -250,8 +250,8 @@ def _read_when_awake(clock, build_protocol, address):
         unread.append(partial(handle, event))
         clock.when_awake(read)
 
-    _wrap(protocol, "dataReceived", arrive)
-    _wrap(protocol, "connectionLost", arrive)
+    wrap(protocol, "dataReceived", arrive)
+    wrap(protocol, "connectionLost", arrive)
     return protocol
 
 
