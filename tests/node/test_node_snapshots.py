@@ -17,7 +17,6 @@ from txraft.errors import OutcomeUnknown, SnapshotRefused
 from txraft.interfaces import SnapshotWay
 from txraft.node import RaftNode
 from txraft.node.snapshots.transfer import SAID_AGAIN_S
-from txraft.testing.checks.snapshot_truth import TrueSnapshots
 from txraft.testing.workloads.recording import RecordingMachine
 from txraft.testing.world.cluster import Cluster
 
@@ -310,9 +309,6 @@ class SendingTests(SynchronousTestCase):
         self.assertTrue(cluster.run_until(lambda: everybody_has(cluster, 10), 60))
 
     def test_a_partial_snapshot_goes_once_a_new_leader_has_sent_its_entries(self) -> None:
-        self.enterContext(
-            mock.patch.object(TrueSnapshots, "drop_partial", property(lambda it: it._store.drop_partial), create=True)
-        )
         cluster = Cluster()
         leader, away = behind(cluster)
 
@@ -329,6 +325,17 @@ class SendingTests(SynchronousTestCase):
         cluster.network.partition([old_id], [each for each in cluster.ids if each != old_id])
         self.assertTrue(cluster.run_until(lambda: everybody_has(cluster, 10) and not has_partial(), 60))
         self.assertEqual(cluster.node(away).status().snapshots.index, 0)
+
+    def test_the_log_is_compacted_as_soon_as_entries_overtake_a_received_snapshot(self) -> None:
+        cluster = Cluster()
+        leader, away = behind(cluster)
+        node, old_id = cluster.node(away), leader.settings.server_id
+        cluster.network.heal()
+        self.assertTrue(cluster.run_until(lambda: bool(node.snapshots.newest_index)))
+        cluster.servers[away].snapshot_seconds = lambda: 100
+        cluster.network.partition([old_id], [each for each in cluster.ids if each != old_id])
+        self.assertTrue(cluster.run_until(lambda: everybody_has(cluster, 10)))
+        self.assertGreater(node.status().first_index, 10)
 
     def test_a_full_disk_causes_one_quiet_attempt_at_a_snapshot(self) -> None:
         cluster = Cluster(1)

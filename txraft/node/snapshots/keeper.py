@@ -227,7 +227,8 @@ class SnapshotKeeper:
     def _measure(self, raft: Raft, newest_index: int) -> int:
         """Return the size of the applied log after the newest regular snapshot, and set `look_at_bytes`."""
         counted_index, counted_bytes = self.timed.counted()
-        is_busy = self._waiters or self._sender.is_sending
+        # Entries may overtake a received snapshot. The log can be compacted as soon as they do.
+        is_busy = self._waiters or self._sender.is_sending or newest_index > raft.applied_index
         self.look_at_bytes = 0 if is_busy else self._due_at(raft.log, newest_index, counted_index) - counted_bytes
         return counted_bytes + self._applied.measure(raft.log, counted_index, raft.applied_index)
 

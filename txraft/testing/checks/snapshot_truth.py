@@ -163,6 +163,12 @@ class TrueSnapshots(proxyForInterface(ISnapshotStore, "_store")):  # type: ignor
     def withdraw(self, snapshot: Snapshot, name: str = "") -> Deferred[str]:
         return cast(SnapshotStore, self._store).withdraw(snapshot, name)
 
+    def drop_partial(self, last_index: int) -> None:
+        cast(SnapshotStore, self._store).drop_partial(last_index)
+
+    def free_bytes(self) -> Deferred[int]:
+        return cast(SnapshotStore, self._store).free_bytes()
+
     def receive(self, offer: Snapshot) -> Deferred[IPartialSnapshot]:
         def received(partial: IPartialSnapshot) -> IPartialSnapshot:
             parts = self._names(".part")
