@@ -336,9 +336,12 @@ class Endings:
     def _leader_within_s(self) -> float:
         """How soon there must be a leader. A list of one first waits for servers of an earlier cluster."""
         are_founding = any(not node.identity.cluster_id for node in self._cluster.running())
-        # A leader that gets no answers keeps the timeout of the distance that it has measured last.
-        known = [node.raft.liveness for node in self._cluster.running() if node.raft is not None]
-        distant_s = max((each.longest_timeout_s() for each in known if not each.are_all_near), default=0)
+        # A server that gets no answers keeps the timeout of the distance that it has measured last.
+        rafts = [node.raft for node in self._cluster.running() if node.raft is not None]
+        far = {each.server_id: each.liveness.longest_timeout_s() for each in rafts if not each.liveness.are_all_near}
+        # A follower may still hear such a leader. Its own timeout then only begins when the leader steps down.
+        leader = self._leading()
+        distant_s = far.pop(leader.server_id if leader else "", 0) + max(far.values(), default=0)
         return LEADER_WITHIN * self._election_s + distant_s + (REDIAL_S if are_founding else 0)
 
     def liveness(self) -> None:
