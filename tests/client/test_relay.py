@@ -245,6 +245,18 @@ def test_the_leader_postpones_queries_until_the_tunnel_has_sent_earlier_replies(
     assert unsent == [0, 0]
 
 
+def test_new_queries_do_not_overtake_postponed_ones_while_the_tunnel_is_busy(monkeypatch):
+    monkeypatch.setattr(port, "POSTPONE_BYTES", 1_000_000)
+    site = Site()
+    site.call(RECEIPTS)
+    connection = site.tunnel.on_message.__self__
+    connection.send(port.encode(port.Result(99, bytes(1_000_000))))
+    assert site.cluster.run_until(lambda: 0 < site.tunnel.outgoing_bytes < 900_000)
+    connection.send(port.encode(port.Result(100, b"")))
+    assert connection.presence(101) is Presence.BEHIND
+    site.wait(lambda: connection.presence(101) is Presence.WAITING)
+
+
 def test_a_leader_of_release_0_5_gets_no_frame():
     site = Site()
     transport = site.node("s1")._server.transport

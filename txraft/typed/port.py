@@ -697,7 +697,8 @@ class RelayedConnection(ClientConnection):
     def send(self, data: bytes) -> None:
         """Send replies to the standby."""
         self._tunnel.send(data)
-        self.unread_bytes = self._tunnel.outgoing_bytes
+        # Only `caught_up` lowers this. Otherwise, new queries could keep the tunnel busy, and starve postponed ones.
+        self.unread_bytes = max(self.unread_bytes, self._tunnel.outgoing_bytes)
 
     def regulate(self) -> None:
         """Apply no back-pressure, since a tunnel can't pause. The node refuses requests that exceed its limits."""
