@@ -90,7 +90,7 @@ def test_on_a_terminal_only_yes_cancels(site, monkeypatch, typed):
 
     monkeypatch.setattr("sys.stdin", SimpleNamespace(isatty=lambda: True, readline=readline))
     status, text = site.raftctl(monkeypatch, "cancel", "--all")
-    assert "14 waiting jobs of mails" in text and "1 waiting job of bills" in text
+    assert "14 waiting jobs of --part mails" in text and "1 waiting job of --part bills" in text
     assert (status, left(site)) == ((0, [0, 0]) if typed == "y\n" else (1, [14, 1]))
 
 

@@ -29,7 +29,7 @@ async def cancel_all(client: AdminClient, screen: Screen, part: str | None, queu
     # The ends are fixed first, since clients may put jobs faster than this lists them.
     ends = [(choice, await _last_id(client, choice)) for choice in choices]
     ids = {choice["part"]: await _ids_up_to(client, screen, choice, last) for choice, last in ends if last}
-    what = " and ".join(f"{_jobs(len(each))}{path and ' of '}{path}" for path, each in ids.items())
+    what = " and ".join(f"{_jobs(len(each))}{path and ' of --part '}{path}" for path, each in ids.items())
     where = "all queues" if queue is None else f"the queue {queue!r}"
     if ids and sys.stdin.isatty() and not _is_confirmed(screen, f"Cancel {what}, in {where}? [y/N]"):
         screen.say("No job was cancelled.")
