@@ -337,6 +337,18 @@ class SendingTests(SynchronousTestCase):
         self.assertTrue(cluster.run_until(lambda: everybody_has(cluster, 10)))
         self.assertGreater(node.status().first_index, 10)
 
+    def test_the_reserve_is_renewed_when_the_compaction_has_freed_space(self) -> None:
+        cluster = Cluster(1)
+        cluster.start()
+        leader, disk = cluster.elect(), cluster.servers["s1"].disk
+        write(cluster, leader, 10)
+        disk.free = 500_000
+        leader.take_snapshot()
+        self.assertTrue(cluster.run_until(lambda: bool(leader.snapshots.newest_index)))
+        self.assertNotIn("/data/snapshots/.reserve", disk.file_names())
+        disk.free = 8 << 20
+        self.assertTrue(cluster.run_until(lambda: "/data/snapshots/.reserve" in disk.file_names()))
+
     def test_a_full_disk_causes_one_quiet_attempt_at_a_snapshot(self) -> None:
         cluster = Cluster(1)
         cluster.start()

@@ -122,6 +122,7 @@ class SnapshotDirectory:
     :ivar problem: why a newer snapshot can't be used, or an empty string.
     :ivar skipped: path of the newest snapshot if `open` found it damaged, otherwise an empty string.
     :ivar partial_index: the last entry of the snapshot that may have a `.part` file; 0 if there is none.
+    :ivar is_scarce: whether free space is so scarce that this disk needs the reserve.
     """
 
     def __init__(self, files: IFileSystem, syncs: Syncs, path: str, keep: int, history: History | None = None) -> None:
@@ -134,6 +135,7 @@ class SnapshotDirectory:
         self.problem = ""
         self.skipped = ""
         self.partial_index = 0
+        self.is_scarce = False
         self._partial: PartialFile | None = None
         self._distrusted: set[str] = set()
         """Names of partial snapshots for which a sync failed, so that their content is unknown."""
@@ -261,7 +263,8 @@ class SnapshotDirectory:
     def reserve(self) -> None:
         """If the log may fill this disk, set aside space for a small snapshot, which can then replace large files."""
         with suppress(StorageError, FileExistsError, FileNotFoundError):
-            if self.kept and _RESERVE_BYTES <= self._files.free_bytes(self.path) < _AMPLE_BYTES + self.kept[0].size:
+            self.is_scarce = bool(self.kept) and self._files.free_bytes(self.path) < _AMPLE_BYTES + self.kept[0].size
+            if self.is_scarce and self._files.free_bytes(self.path) >= _RESERVE_BYTES:
                 handle = self._files.create(self._join(_RESERVE))
                 try:
                     self._files.allocate(handle, 0, _RESERVE_BYTES)
@@ -618,6 +621,11 @@ class SnapshotStore:
         """See `SnapshotDirectory.drop_partial`. This needs no disk access if there is no such snapshot."""
         if 0 < self._directory.partial_index <= last_index and self._dropping.called:
             self._dropping = self._writer.run(self._directory.drop_partial, last_index)
+
+    def renew_reserve(self) -> None:
+        """Call this after deleting log files. The reserve may not have fitted before."""
+        if self._directory.is_scarce:
+            self._writer.run(self._directory.reserve)
 
     def free_bytes(self) -> Deferred[int]:
         """Fire with the free space on the disk of the snapshots."""

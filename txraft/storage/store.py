@@ -310,6 +310,8 @@ class LogStore:
         kept = self.snapshots.kept()
         covered = kept[-1].meta.last_index + 1 if kept else 1
         yield self._release(min(first_index, covered))
+        if not self._is_closing:
+            self.snapshots.renew_reserve()
 
     @inlineCallbacks
     def reset(self, meta: SnapshotMeta) -> Generator[Deferred[Any], Any, None]:
