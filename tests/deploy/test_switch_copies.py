@@ -1,0 +1,193 @@
+"""The last server with the old code compares or copies its state, falls back on the other way, and leaves in time."""
+
+import errno
+
+import pytest
+
+from tests.support.switches import LARGE_SALE, STANDBYS, PluginRollout, TypedRollout, visible_code  # noqa: F401
+from tests.support.tills import capped, first, tabled
+from txraft.testing.checks.machine_truth import Witness
+
+COPIES = ("snapshot", 0)
+COMPARES = ("digest", 0)
+
+
+def first_step(world):
+    world.signal().finish_switch()
+    return world.steps()[0]
+
+
+def fail_snapshots(world, *names):
+    for name in names:
+        for number in range(1, 100):
+            world.cluster.servers[name].disk.fail("create", number, errno.ENOSPC, under="/data/snapshots")
+
+
+# -- the choice
+
+
+def test_a_small_states_rollout_sends_no_snapshot():
+    world = TypedRollout().before_switch(digest_s=0)
+    assert first_step(world) == COMPARES
+    assert world.last_stop.seconds < 2
+    world.start_changed("s3")
+    world.check(capped)
+    assert world.jobs_of("transfer") == []
+
+
+@pytest.mark.parametrize(("digest_s", "step"), [(1.9, COMPARES), (2.1, COPIES)], ids=["quick", "slow"])
+def test_attributes_are_copied_if_a_check_takes_over_2_seconds(digest_s, step):
+    world = TypedRollout().before_switch(digest_s)
+    assert first_step(world) == step
+    assert len(world.jobs_of("transfer")) == (2 if step == COPIES else 0)
+
+
+@pytest.mark.parametrize(("amount", "step"), [(1, COMPARES), (LARGE_SALE, COPIES)], ids=["equal", "different"])
+def test_without_a_source_archive_only_standbys_that_have_differed_get_a_copy(amount, step):
+    assert first_step(TypedRollout(has_copies=False).before_switch(amount=amount)) == step
+
+
+@pytest.mark.parametrize(("digest_s", "step"), [(14, COMPARES), (16, COPIES)], ids=["14", "16"])
+def test_a_plugin_is_copied_if_a_check_takes_over_15_seconds(digest_s, step):
+    assert first_step(PluginRollout().before_switch(digest_s)) == step
+
+
+def test_a_state_that_is_mostly_a_database_is_compared(monkeypatch):
+    monkeypatch.setattr(Witness, "txraft_files", property(lambda witness: witness._machine.txraft_files))
+    world = TypedRollout(code=tabled).with_other_hosts()
+    world.node("s3").take_snapshot()
+    assert first_step(world.before_switch()) == COMPARES
+    assert world.jobs_of("transfer") == []
+
+
+def test_with_an_alarm_the_server_compares():
+    world = TypedRollout().with_other_hosts()
+    world.cluster.servers["s1"].machine.machine.total += 1
+    assert world.compare().quarantined == ("s1",)
+    world.kill("s1")
+    world.put_on_standby("s2")
+    world.set_times(digest_s=3)
+    world.compare()
+    world.sell(1)
+    world.signal().wait_for_exit()
+    assert world.steps()[0] == COMPARES
+
+
+@pytest.mark.parametrize("kind", [TypedRollout, PluginRollout])
+def test_a_standby_that_was_confirmed_after_the_last_command_succeeds_at_once(kind):
+    world = kind().before_switch(is_idle=True, snapshot_s=5).signal()
+    world.wait(lambda: all(map(world.serves, STANDBYS)), 1)
+    assert world.since_signal("transfer") + world.since_signal("digest") == []
+
+
+# -- the copy
+
+
+def test_a_copy_ends_a_running_digest_and_needs_one_snapshot_for_both_standbys():
+    world = TypedRollout().before_switch(snapshot_s=4)
+    world.node("s3").replicas.check().addErrback(lambda _: None)
+    world.sell(LARGE_SALE)
+    running = world.jobs_of("digest", "s3")[-1]
+    world.signal().finish_switch()
+    assert not running.has_ended
+    assert world.steps() == [COPIES, ("digest", 4)]
+    assert sorted(job.name for job in world.jobs_of("transfer")) == [*STANDBYS]
+
+
+def test_no_periodic_check_begins_during_a_copy():
+    world = TypedRollout(check_percent=100).before_switch(snapshot_s=6)
+    world.signal().finish_switch()
+    assert world.steps() == [COPIES, ("digest", 6)]
+
+
+def test_a_restore_that_blocks_the_standbys_does_not_end_the_hand_over():
+    world = TypedRollout().before_switch(restore_s=6, restore_blocks=True).signal()
+    assert world.wait_for_exit() > 6
+    world.finish_switch()
+
+
+# -- fallbacks and limits
+
+
+def test_after_15_seconds_of_comparing_the_server_copies():
+    world = TypedRollout().before_switch(digest_s=0)
+    world.set_times(digest_s=60)
+    world.signal().finish_switch()
+    assert world.steps() == [COMPARES, ("snapshot", 15), ("digest", 15)]
+    assert world.last_stop.seconds < 18
+
+
+@pytest.mark.parametrize("names", [["s3"], STANDBYS], ids=["sender", "receivers"])
+def test_without_space_for_the_snapshot_the_server_compares(names):
+    world = TypedRollout().before_switch()
+    fail_snapshots(world, *names)
+    world.signal().finish_switch()
+    assert [kind for kind, _ in world.steps()[:2]] == ["snapshot", "digest"]
+    assert world.last_stop.seconds < 7
+    assert world.since_signal("restore") == []
+
+
+@pytest.mark.parametrize("names", [["s3"], ["s1"], STANDBYS], ids=["sender", "receiver", "receivers"])
+def test_a_disk_that_fills_at_the_signal_neither_prolongs_the_stop_nor_loses_a_sale(names):
+    world = TypedRollout().before_switch(amount=LARGE_SALE)
+    for name in names:
+        world.cluster.servers[name].disk.fill()
+    assert world.signal().wait_for_exit() < 20
+    for name in names:
+        world.cluster.servers[name].disk.fill(False)
+    world.check(capped)
+
+
+def test_an_obstacle_to_the_final_snapshot_also_prevents_the_copy():
+    world = TypedRollout().before_switch()
+    world.node("s3")._protection.timed_start.cannot_restore = True
+    world.signal().finish_switch()
+    assert world.steps() == [COMPARES]
+
+
+def test_without_a_standby_that_takes_the_state_the_stop_ends_after_15_seconds():
+    world = TypedRollout().before_switch(digest_s=0, amount=LARGE_SALE)
+    fail_snapshots(world, *STANDBYS)
+    assert 15 < world.signal().wait_for_exit() < 19
+
+
+def test_over_a_slow_link_the_server_also_compares_after_5_seconds():
+    world = TypedRollout().before_switch(transfer_s=60)
+    world.signal().finish_switch()
+    assert world.steps() == [COPIES, ("digest", 5)]
+    assert world.last_stop.seconds < 11
+
+
+def test_the_server_stays_for_a_slow_transfer():
+    world = TypedRollout().before_switch(amount=LARGE_SALE, transfer_s=25)
+    world.signal().finish_switch()
+    assert 25 < world.last_stop.seconds < 29
+
+
+def test_the_server_leaves_15_seconds_after_a_transfer_has_stalled():
+    world = TypedRollout().before_switch(amount=LARGE_SALE, transfer_s=20).signal()
+    world.run(10)
+    world.set_times(transfer_s=10**6)
+    assert 25 < world.wait_for_exit() < 29
+
+
+def test_the_server_waits_for_no_transfer_beyond_75_seconds():
+    world = TypedRollout().before_switch(amount=LARGE_SALE, transfer_s=200).signal()
+    assert 75 < world.wait_for_exit() < 79
+    world.set_times(digest_s=0, transfer_s=0)
+    world.check(capped)
+
+
+def test_a_typed_class_answers_queries_throughout_a_long_restore():
+    world = TypedRollout().before_switch(restore_s=25).signal()
+    world.run(24)
+    assert world.ask(world.client(["s3"]), first.Till.all_receipts) == world.told
+    assert world.steps() == [COPIES]
+    world.finish_switch()
+
+
+def test_a_plugins_server_does_not_stay_for_a_long_restore():
+    world = PluginRollout().before_switch(digest_s=16, restore_s=22).signal()
+    assert world.wait_for_exit() < 19
+    world.wait(lambda: world.serves("s1"), 10)
+    world.finish_switch()
