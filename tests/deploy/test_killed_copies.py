@@ -3,7 +3,7 @@
 import pytest
 
 from tests.support.simulated_deployments import show_code
-from tests.support.slow_rollouts import FEW_TICKS, KINDS, Rollout
+from tests.support.slow_rollouts import FEW_TICKS, KINDS, LEARNER, Rollout
 from txraft.testing.world import server as simulated
 
 SUCCESSOR = "s1"
@@ -18,9 +18,9 @@ def visible_code(monkeypatch):
     monkeypatch.setattr(simulated, "DEATHS", 0)
 
 
-def before_the_last_stop(kind):
+def before_the_last_stop(kind, has_learner=False):
     """Return a rollout whose standbys have differed. The successor has the quicker link."""
-    rollout = Rollout(kind, **FEW_TICKS)
+    rollout = Rollout(kind, has_learner=has_learner, **FEW_TICKS)
     world = rollout.world
     world.set_times(digest_s=2.5)
     rollout.amounts[:] = [5000]
@@ -84,4 +84,17 @@ def test_no_server_replays_if_the_successor_is_killed_and_restarted(kind, step):
     world.wait(lambda: not world.stopping and world.all_serve(rollout.new), 30)
     assert not rollout.replays
     world.start(LAST, rollout.new)
+    rollout.check()
+
+
+@pytest.mark.parametrize("kind", ["typed", "hashed"])
+def test_the_clients_of_a_learner_with_the_old_code_do_not_outdate_the_copy(kind):
+    rollout = before_the_last_stop(kind, has_learner=True)
+    world = rollout.world
+    copy_until(world, "restored")
+    world.kill(LAST)
+    world.wait(lambda: world.serves(SUCCESSOR), 5)
+    assert not rollout.replays
+    world.start(LAST, rollout.new)
+    world.deploy(LEARNER, rollout.new)
     rollout.check()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from functools import partial
+from unittest import mock
 
 from tests.support.slow_worlds import SlowHashedPluginWorld, SlowPluginWorld, SlowWorld, wrap
 from tests.support.tills import capped, first, plain, plain_capped, plain_hashed, plain_hashed_tight
@@ -85,11 +86,26 @@ class Rollout:
     def start_clients(self, pause_s):
         """Give each server a client that sells, and one that reads."""
         for name in self.world.cluster.ids:
-            self._repeat(partial(self._sell, self.world.client([name], timeout_s=5)), pause_s)
+            self._repeat(partial(self._sell, self._client_of(name)), pause_s)
             if self.is_typed:
-                self._repeat(partial(self._read_receipts, self.world.client([name], timeout_s=5)), pause_s)
+                self._repeat(partial(self._read_receipts, self._client_of(name)), pause_s)
             else:
                 self._repeat(partial(self._read_total, name), pause_s)
+
+    def _client_of(self, name):
+        """Return a new client. The learner's can't move to the leader, so the learner forwards its calls."""
+        world = self.world
+        if name != LEARNER or not self.is_typed:
+            return world.client([name], timeout_s=5)
+
+        def connect(link, host, port):
+            if host == LEARNER:
+                world.network.connect(link, host, port)
+            else:
+                world.cluster.clock.callLater(0.001, link.lost, "Connection refused")
+
+        with mock.patch.object(world.network, "connect", connect):
+            return world.client([name], timeout_s=5)
 
     def _repeat(self, call, pause_s):
         world = self.world
