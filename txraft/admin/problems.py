@@ -15,6 +15,9 @@ import attrs
 from txraft import errors
 from txraft.errors import TxraftError
 
+WALL_PER_CPU = 4
+"""The time limit of an SQL script counts CPU time. On a busy host, the script may take so many times as long."""
+
 
 class BadRequest(TxraftError):
     """The request is wrong on any server. Nothing was done. The message says which part is wrong, and why."""

@@ -27,8 +27,7 @@ from txraft.admin.client.failover import (
 )
 from txraft.admin.client.recipients import Recipient
 from txraft.admin.client.roll_call import LINKS_UP
-from txraft.admin.http import WALL_PER_CPU
-from txraft.admin.problems import BadRequest, NoAnswer, Unreachable
+from txraft.admin.problems import WALL_PER_CPU, BadRequest, NoAnswer, Unreachable
 from txraft.compat.moved import also_has_names_of
 from txraft.compat.renamed import also_takes
 from txraft.compat.sentences import TRY_ANOTHER

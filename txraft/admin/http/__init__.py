@@ -22,6 +22,3 @@ RELAYED = RELAYED_READS | {
     *("/v1/locks/acquire", "/v1/locks/renew", "/v1/locks/release", "/v1/locks/once", "/v1/locks/finish"),
 }
 """All that a leader runs for another member. Only a server that gives no results needs it for the machine's data."""
-
-WALL_PER_CPU = 4
-"""The time limit of an SQL script counts CPU time. On a busy host, the script may take so many times as long."""

@@ -15,8 +15,7 @@ import msgspec
 from twisted.internet.defer import Deferred
 
 from txraft.admin.answers import SkippedCascade, SqlRows, SqlTable, SqlTables, SqlWritten
-from txraft.admin.http import WALL_PER_CPU
-from txraft.admin.problems import BadRequest, CallUnknown
+from txraft.admin.problems import WALL_PER_CPU, BadRequest, CallUnknown
 from txraft.core.levels import Level
 from txraft.errors import DatabaseError, OutcomeUnknown, Refusal
 from txraft.frontend import Host
