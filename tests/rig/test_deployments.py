@@ -67,4 +67,4 @@ def test_the_search_finds_a_result_that_a_kill_during_a_copy_changes(monkeypatch
 @pytest.mark.parametrize("change", ["fix", "addition", "plugin"])
 @pytest.mark.parametrize("passes", range(3))
 def test_orders_at_each_stage_of_a_copy_keep_the_results(passes, change):
-    assert search(3, change, 3, COPYING + ["pass"] * passes, is_slow=True)[0] > 30
+    assert search(3, change, 2, COPYING + ["pass"] * passes, is_slow=True)[0] > 30
