@@ -255,7 +255,11 @@ class Cluster:
             lines += [f"{self.port_key}={host.client_port}", f"http_server_port={host.http_port}", *settings, ""]
             host.directory.mkdir()
             (host.directory / "raft.conf").write_text("\n".join(lines))
-            host.start(release)
+            self.start(host, release)
+
+    def start(self, host, release):
+        """Start a host for the first time. A subclass can give each host its own environment."""
+        host.start(release)
 
     # Clients
 
