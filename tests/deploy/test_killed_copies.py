@@ -1,9 +1,11 @@
 """The last server with the old code copies its state. It, or its successor, is killed at each step."""
 
 import pytest
+from twisted.internet.defer import Deferred
 
 from tests.support.simulated_deployments import show_code
 from tests.support.slow_rollouts import FEW_TICKS, KINDS, LEARNER, Rollout
+from txraft.deploy.rules.facts import Replay
 from txraft.testing.world import server as simulated
 
 SUCCESSOR = "s1"
@@ -97,4 +99,19 @@ def test_the_clients_of_a_learner_with_the_old_code_do_not_outdate_the_copy(kind
     assert not rollout.replays
     world.start(LAST, rollout.new)
     world.deploy(LEARNER, rollout.new)
+    rollout.check()
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_the_standbys_give_up_a_long_replay_if_the_last_server_has_only_stalled(kind):
+    rollout = before_the_last_stop(kind)
+    world = rollout.world
+    for kept in world.kept.values():
+        kept.replay = lambda *request: Deferred()
+    copy_until(world, "writing")
+    world.cluster.servers[LAST].be_busy(3)
+    world.wait(lambda: all(world.node(name).replays.progress is Replay.RUNNING for name in (SUCCESSOR, OTHER)), 3)
+    world.wait(lambda: world.serves(SUCCESSOR), 10)
+    world.wait(lambda: not world.stopping)
+    world.start(LAST, rollout.new)
     rollout.check()

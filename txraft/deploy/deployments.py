@@ -527,8 +527,8 @@ class Deployments:
         self.statuses.tell(raft, self.status(raft, facts))
         leaving = switch.leaving_of(facts)
         is_peer_silent = any(each not in facts.others for each in self.statuses.connected())
-        if leaving is Leaving.NOW and facts.is_copying and facts.is_trusted and is_peer_silent:
-            # A restore can block the standbys for seconds.
+        if leaving is Leaving.NOW and facts.is_handing_over and facts.is_trusted and is_peer_silent:
+            # A restore can block the standbys for seconds. After a stall of this server, their statuses have expired.
             return False
         if leaving is not Leaving.HAND_OVER:
             return self.shutdown.may_leave(leaving, now)
@@ -574,6 +574,8 @@ class Deployments:
             self._replays.forget_problem()
         if recovery.is_replay_due(facts):
             self._replays.begin(raft)
+        elif recovery.is_replay_needless(facts):
+            self._replays.forget()
         self._exchange(raft, facts)
         self.has_minority_code = self.has_minority_code and peer_codes.is_in_minority(facts)
         if active is not None:

@@ -161,7 +161,7 @@ class Replays:
             self._prune(raft, self.archive, active)
 
     def forget(self) -> None:
-        """Cancel the running replay and forget earlier failures, since this server has got the right state by now."""
+        """Cancel the running replay and forget earlier failures, since the right state comes in another way."""
         if self._child is not None:
             self._child.cancel()
         self.problem = ""

@@ -48,6 +48,17 @@ def is_replay_due(facts: Facts) -> bool:
     )
 
 
+def is_replay_needless(facts: Facts) -> bool:
+    """
+    Return whether to give up a running replay, since the last server with the old code is back to pass its state on.
+
+    That server may only have stalled. It doesn't wait long, and a server that replays takes no snapshot from it.
+    """
+    leader = facts.voters.get(facts.leader_id or "")
+    is_offered = leader is not None and leader.serves and leader.is_leaving and not leader.lacks_room
+    return is_offered and facts.replay is Replay.RUNNING and facts.dispute is None
+
+
 def settles_for_equal(facts: Facts) -> bool:
     """
     Return whether to trust a state that is `==` to a verified replica's, although its dicts may have another order.
