@@ -69,7 +69,7 @@ def test_the_standbys_go_on_if_the_last_server_is_killed(kind, step):
     copy_until(world, step)
     world.kill(LAST)
     world.wait(lambda: world.all_serve(rollout.new), 30)
-    assert rollout.replays if STEPS.index(step) < STEPS.index("stored") else not world.kept[SUCCESSOR].replays
+    assert bool(rollout.replays) == (STEPS.index(step) < STEPS.index("stored"))
     world.start(LAST, rollout.new)
     rollout.check()
 

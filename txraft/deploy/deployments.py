@@ -279,6 +279,7 @@ class Deployments:
         is_confirmed = not (facts.unconfirmed or facts.is_quarantined)
         serves = is_confirmed and not facts.has_inactive_code
         has_copy = self._replays.why_no_copy == "" and not (active and self._replays.lacks_libraries_of(active))
+        newest_index = self._snapshots.newest_index
         return DeploymentStatus(
             code=facts.code,
             serves=serves,
@@ -300,6 +301,7 @@ class Deployments:
             has_failed=facts.has_failed,
             is_on_probation=self.probation.is_on,
             is_hashing=self._replicas.own.is_hashing,
+            is_restoring=self._state.is_confirmed_by(newest_index) and newest_index >= facts.changed_index,
         )
 
     def ask_for_snapshot(self, index: int) -> None:

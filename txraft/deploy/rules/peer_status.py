@@ -42,6 +42,7 @@ class DeploymentStatus(Struct, frozen=True):
     :ivar has_failed: the sender's code has raised an exception while it wasn't active, so it counts for no majority.
     :ivar is_on_probation: see `txraft.deploy.probation`. None: the sender runs a release before 0.10.
     :ivar is_hashing: the sender is computing a slow digest, so its peers keep waiting for its report.
+    :ivar is_restoring: the sender has stored a snapshot with the last command, and is confirmed once it has read it.
     """
 
     code: CodeId
@@ -63,6 +64,7 @@ class DeploymentStatus(Struct, frozen=True):
     has_failed: bool = False
     is_on_probation: bool | None = None
     is_hashing: bool = False
+    is_restoring: bool = False
 
     @property
     def is_of_0_4(self) -> bool:
@@ -97,6 +99,7 @@ class _Sent(Struct, omit_defaults=True):
     keys: Hashes | None = None
     is_on_probation: bool | None = None
     is_hashing: bool = False
+    is_restoring: bool = False
 
 
 _decoder = msgpack.Decoder(_Sent)

@@ -41,8 +41,9 @@ def is_replay_due(facts: Facts) -> bool:
     """
     if facts.replay is Replay.RUNNING or not may_replay(facts) or not facts.knows_voters or facts.is_leaving:
         return False
+    is_coming = any(each.is_restoring and not each.lacks_room for each in facts.staying.values())
     return (
-        (not facts.has_verified_replica or is_disputed(facts))
+        (not (facts.has_verified_replica or is_coming) or is_disputed(facts))
         and override_reason(facts) is None
         and facts.membership.is_voter(facts.server_id)
     )
