@@ -280,6 +280,7 @@ class Deployments:
         serves = is_confirmed and not facts.has_inactive_code
         has_copy = self._replays.why_no_copy == "" and not (active and self._replays.lacks_libraries_of(active))
         newest_index = self._snapshots.newest_index
+        has_right_snapshot = self._state.is_confirmed_by(newest_index) and newest_index >= facts.changed_index
         return DeploymentStatus(
             code=facts.code,
             serves=serves,
@@ -301,7 +302,7 @@ class Deployments:
             has_failed=facts.has_failed,
             is_on_probation=self.probation.is_on,
             is_hashing=self._replicas.own.is_hashing,
-            is_restoring=self._state.is_confirmed_by(newest_index) and newest_index >= facts.changed_index,
+            is_restoring=has_right_snapshot and not self._replicas.quarantine.rebuilder.problem,
         )
 
     def ask_for_snapshot(self, index: int) -> None:
@@ -528,9 +529,10 @@ class Deployments:
         facts = self.facts(raft)
         self.statuses.tell(raft, self.status(raft, facts))
         leaving = switch.leaving_of(facts)
-        is_peer_silent = any(each not in facts.others for each in self.statuses.connected())
+        expected = [*self.statuses.connected(), *self.shutdown.voters_with_snapshot(raft)]
+        is_peer_silent = any(each not in facts.others for each in expected)
         if leaving is Leaving.NOW and facts.is_handing_over and facts.is_trusted and is_peer_silent:
-            # A restore can block the standbys for seconds. After a stall of this server, their statuses have expired.
+            # A restore can block the standbys until their links drop. And statuses expire while this server stalls.
             return False
         if leaving is not Leaving.HAND_OVER:
             return self.shutdown.may_leave(leaving, now)

@@ -150,6 +150,8 @@ class Reporter:
         if raft is None or not self._deployments.is_enabled or self._server.is_replaying or raft.leader_id is None:
             return
         facts = self._deployments.facts(raft)
+        if facts.is_handing_over and facts.is_trusted:
+            yield Reason(reason_codes.CHANGED_CODE, texts.HANDING_OVER, grace_s=texts.USUAL_ROLLOUT_S)
         if self._minority_keys:
             yield Reason(reason_codes.NO_COMMON_CODE, texts.minority_keys(self._minority_keys))
         if active is None:

@@ -60,6 +60,12 @@ class Shutdown:
         """Return whether this server has applied all entries that it has accepted."""
         return raft.applied_index == raft.log.last_index and not self._has_unappended()
 
+    def voters_with_snapshot(self, raft: Raft) -> list[str]:
+        """During a copy, return the voters that have stored all of the final snapshot."""
+        reached = self._replicas.quarantine.sender.reached if self.is_copying else {}
+        voters = filter(raft.membership.is_voter, reached)
+        return [name for name in voters if reached[name].includes(self._state.changed_index)]
+
     def begin(self, leaves_at: float = 0.0) -> None:
         """
         Record that this server is stopping; further calls do nothing. It may wait until the time `leaves_at`, to learn

@@ -22,7 +22,6 @@ from txraft.core.leader import Leader
 from txraft.core.raft import Raft
 from txraft.deploy.deployments import Deployments
 from txraft.deploy.replicas.comparison import Replicas
-from txraft.deploy.rules.peer_status import DeploymentStatus
 from txraft.deploy.rules.snapshots import CLEAN_STOP
 from txraft.deploy.rules.switch import HAND_OVER_S
 from txraft.deploy.tracked_state import TrackedState
@@ -65,6 +64,7 @@ class Stopping:
         self._has_recorded = False
         self._may_leave = False
         self._signalled_at = 0.0
+        self._restoring_at = -math.inf
 
     # -- passing the state on
 
@@ -112,7 +112,7 @@ class Stopping:
         until = self._server.clock.seconds() + OFFER_S
         if not has_compared and self._replicas.check_s <= HAND_OVER_S:
             has_ended = await self._wait_for_transfers(raft, until, SLOW_LINK_S)
-            if not (has_ended or self._may_leave or self._voters_with_snapshot(raft)):
+            if not (has_ended or self._may_leave or shutdown.voters_with_snapshot(raft)):
                 _log.info("the snapshot travels slowly, so this server also compares the states")
                 self._replicas.append_check(raft).addErrback(lambda _: None)
                 until = self._server.clock.seconds() + HAND_OVER_S
@@ -126,16 +126,12 @@ class Stopping:
 
     def _progress_at(self, raft: Raft) -> float:
         """Return when a voter last came closer to having this server's state."""
-        if self._shutdown.answers_queries and any(each.may_replay for each in self._voters_with_snapshot(raft)):
-            # That voter is restoring the snapshot. Until it has, only this server can answer queries.
-            return float(self._server.clock.seconds())
+        staying = self._deployments.facts(raft).staying.values()
+        if self._shutdown.answers_queries and any(each.is_restoring for each in staying):
+            # Until that restore has ended, only this server can answer queries.
+            self._restoring_at = self._server.clock.seconds()
         reached = self._replicas.quarantine.sender.reached.items()
-        return max((each.at for name, each in reached if raft.membership.is_voter(name)), default=-math.inf)
-
-    def _voters_with_snapshot(self, raft: Raft) -> list[DeploymentStatus]:
-        reached = self._replicas.quarantine.sender.reached
-        staying = self._deployments.facts(raft).staying.items()
-        return [each for name, each in staying if name in reached and reached[name].includes(self._state.changed_index)]
+        return max([self._restoring_at, *(each.at for name, each in reached if raft.membership.is_voter(name))])
 
     async def _wait(self, is_done: Callable[[], bool], limit_s: float = math.inf) -> bool:
         """Advance the hand-over until `is_done`. Return False if the time is up first, or if this server may leave."""

@@ -35,6 +35,7 @@ STANDBY_AS_LEADER = (
     "change there, or deploy it on all servers"
 )
 
+HANDING_OVER = "This is the last server with the old code, and it stops. Commands wait until a standby has its state."
 LAST_CONFIRMED_STATE = (
     "the changed code of the other servers gives another state, so the cluster serves nothing until this server is "
     "back. Keep its data, and start it with the old code or the new one"

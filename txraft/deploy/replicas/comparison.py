@@ -145,6 +145,7 @@ class Replicas:
         """Report this server's state hash and repair diverged replicas. As the leader, start a comparison if due."""
         now = self._clock.seconds()
         if self.own.confirming is not None:
+            self.own.drop_useless_digest(raft)
             self.own.confirm(raft)
         if now < self._due_at or not raft.is_restored:
             return

@@ -254,20 +254,22 @@ class OwnDigest:
         self._state.unchecked_index = own.index if own is not None else 0
         self._earlier = [own] if own is not None else []
 
+    def drop_useless_digest(self, raft: Raft) -> None:
+        """End the pause for a slow comparison, if a snapshot has come meanwhile, or no peer will report a digest."""
+        findings = self._table.last
+        if self.is_hashing and findings is not None and (self.awaits_restore or is_abandoned(raft, findings)):
+            self.forget()
+            self._server.arm_flush()
+
     def confirm(self, raft: Raft) -> None:
         """
         Decide whether this server's state is right, once trusted peers have put their state hashes into the log. Then
-        resume applying entries, which was paused for this comparison. Give up a slow digest that has become useless.
+        resume applying entries, which was paused for this comparison.
         """
         findings = self._table.last
         own = self.report
         begun = self.confirming
-        if begun is None or findings is None:
-            return
-        if own is None:
-            if self.is_hashing and (self.awaits_restore or is_abandoned(raft, findings)):
-                self.forget()
-                self._server.arm_flush()
+        if begun is None or own is None or findings is None:
             return
         # A leader doesn't wait. It holds commands back while it is unconfirmed, and so also the reports that it would
         # wait for.
