@@ -1,11 +1,13 @@
 """The last server with the old code compares or copies its state, falls back on the other way, and leaves in time."""
 
 import errno
+from unittest import mock
 
 import pytest
 
 from tests.support.switches import LARGE_SALE, STANDBYS, PluginRollout, TypedRollout, visible_code  # noqa: F401
 from tests.support.tills import capped, first, tabled
+from txraft.errors import Quarantined
 from txraft.testing.checks.machine_truth import Witness
 
 COPIES = ("snapshot", 0)
@@ -104,6 +106,42 @@ def test_a_restore_that_blocks_the_standbys_does_not_end_the_hand_over():
     world = TypedRollout().before_switch(restore_s=6, restore_blocks=True).signal()
     assert world.wait_for_exit() > 6
     world.finish_switch()
+
+
+def test_the_server_stays_if_the_links_drop_while_the_standbys_restore():
+    world = TypedRollout().before_switch(restore_s=6).signal()
+    world.wait(lambda: len(world.since_signal("restore")) == 2)
+    world.cluster.network.partition(["s3"], ["s1"], ["s2"])
+    with mock.patch.object(world.cluster.servers["s3"].transport, "link_status", lambda name: "no answer"):
+        world.run(3)
+    assert not world.last_stop.has_ended
+    world.cluster.network.heal()
+    world.finish_switch()
+
+
+def test_the_server_says_why_commands_wait():
+    world = TypedRollout().before_switch(snapshot_s=4)
+    assert world.reasons("s3") == {}
+    world.signal().wait(lambda: world.since_signal("snapshot"))
+    assert "Commands wait until a standby has its state" in world.reasons("s3")["changed_code"].sentence
+
+
+def test_a_kill_during_the_final_snapshot_finds_the_record_of_a_clean_stop():
+    world = TypedRollout().before_switch(snapshot_s=4).signal()
+    world.wait(lambda: world.since_signal("snapshot"))
+    world.kill("s3")
+    assert "/data/stopped" in world.cluster.servers["s3"].disk.file_names("/data/")
+
+
+def test_queries_end_if_the_state_changes_after_that_record():
+    world = TypedRollout().before_switch(snapshot_s=4).signal()
+    world.wait(lambda: world.since_signal("snapshot"))
+    node = world.node("s3")
+    assert node.why_not_serving() is None
+    before = node._state.changed_index
+    node.upgrades.append_versions(node.raft.leader())
+    world.wait(lambda: node._state.changed_index > before, 1)
+    assert isinstance(node.why_not_serving(), Quarantined)
 
 
 # -- fallbacks and limits
