@@ -126,6 +126,15 @@ def test_the_server_says_why_commands_wait():
     assert "Commands wait until a standby has its state" in world.reasons("s3")["changed_code"].sentence
 
 
+def test_a_standby_does_not_count_as_out_while_it_receives_the_copy():
+    world = TypedRollout().before_switch(transfer_s=4).signal()
+    node = world.node("s1")
+    world.wait(lambda: any(each.bytes for each in node.snapshots.receiver.status()))
+    reasons = node.inspector.inspect()[1]
+    assert any(each.sentence.startswith("This server receives a snapshot from s3") for each in reasons)
+    assert [each for each in reasons if each.is_out] == []
+
+
 def test_a_kill_during_the_final_snapshot_finds_the_record_of_a_clean_stop():
     world = TypedRollout().before_switch(snapshot_s=4).signal()
     world.wait(lambda: world.since_signal("snapshot"))

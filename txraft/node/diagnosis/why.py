@@ -156,11 +156,12 @@ def _waits(code: str, sentence: str, server_id: str = "") -> Reason:
 def _snapshot_problems(raft: Raft, snapshots: SnapshotsStatus, private: str) -> Iterator[Reason]:
     for transfer in snapshots.transfers:
         if transfer.direction == "from":
-            sentence = (
-                f"This server is far behind and receives a snapshot from {transfer.server_id}: {transfer.bytes} of "
-                f"{transfer.size} bytes so far."
-            )
-            yield Reason(reason_codes.FAR_BEHIND, sentence, is_out=True)
+            what = f"receives a snapshot from {transfer.server_id}: {transfer.bytes} of {transfer.size} bytes so far."
+            if transfer.index > min(raft.commit_index, raft.log.durable_index):
+                yield Reason(reason_codes.FAR_BEHIND, f"This server is far behind and {what}", is_out=True)
+            else:
+                # Only its state is replaced. It still counts for the majority, and passes calls to the leader.
+                yield _waits(reason_codes.FAR_BEHIND, f"This server {what}")
     if snapshots.taking.failure:
         sentence = f"The log grows until a snapshot succeeds. The last one failed: {snapshots.taking.failure}."
         yield Reason(reason_codes.SNAPSHOT_FAILED, sentence, private=private)
