@@ -48,7 +48,7 @@ class Api:
         self.seen = {kind: {} for kind in WATCHED}
         self.changed = threading.Event()
 
-    def ask(self, method, kind, namespace=SimpleNamespace(is_switching=bool), rest="", body=None):
+    def ask(self, method, kind, namespace=None, rest="", body=None):
         link = http.client.HTTPSConnection(NODE_IP, 6443, context=ssl.create_default_context(cafile="node.crt"))
         scope = f"/namespaces/{namespace}" if namespace else ""
         path = f"/{GROUPS.get(kind, 'api/v1')}{scope}/{kind}{rest}"
@@ -60,7 +60,7 @@ class Api:
             print(f"{method} {path}: {answer.read()}", file=sys.stderr)
         return answer
 
-    def create(self, kind, name, namespace=SimpleNamespace(is_switching=bool), labels=None, **fields):
+    def create(self, kind, name, namespace=None, labels=None, **fields):
         self.ask("POST", kind, namespace, body={"metadata": {"name": name, "labels": labels}, **fields})
 
     def watch(self, kind):
