@@ -67,7 +67,8 @@ SESSION = "7-0000abcd"
 class Node:
     """Has what the port needs of a RaftNode. `asked` has each request with its Deferred."""
 
-    submit = propose = propose_many = propose_in_session = query = tunnels = admission = pace = None
+    submit = propose = propose_many = propose_in_session = query = tunnels = admission = None
+    pace = SimpleNamespace(is_switching=bool)
 
     def __init__(self) -> None:
         self.meters = Meters()
