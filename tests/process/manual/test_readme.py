@@ -108,6 +108,7 @@ def test_one_server_answers_by_hand_and_to_redis_clients(shell: Shell, tmp_path:
         assert converse(kv_port, typed) == answered
         for start in ("redis-cli -p 8877 set", "redis-cli -p 8877 get"):
             assert [redis_cli(command(start), kv_port)] == transcript(start)
+            assert f"`{command(start)}`, which prints `{transcript(start)[0]}`" in PAGES["README.md"]
         status = run(shell(command("raftctl status --config") + f" --server 127.0.0.1:{http_port}"), tmp_path)
         assert re.search(r"(?m)^role +leader$", status.stdout), status
         for start, key in {

@@ -8,11 +8,8 @@ from txraft.interfaces import IStateMachine, IStateMachinePlugin
 
 
 class Dispenser(Protocol):
-    def __init__(self, node):
-        self.node = node
-
     def connectionMade(self):
-        ticket = self.node.propose(b"next")
+        ticket = self.factory.node.propose(b"next")
         ticket.addErrback(lambda failure: f"ERROR {failure.value}")
         ticket.addCallback(self.answer)
 
@@ -26,8 +23,11 @@ class Tickets:
     last = 0
 
     def apply(self, first_index, commands, time_ms):
-        first, self.last = self.last + 1, self.last + len(commands)
-        return list(range(first, self.last + 1))
+        results = []
+        for _ in commands:
+            self.last += 1
+            results.append(self.last)
+        return results
 
     def query(self, request):
         return self.last
@@ -47,7 +47,8 @@ class TicketsPlugin:
         return Tickets()
 
     def service(self, node, machine, options):
-        factory = Factory.forProtocol(lambda: Dispenser(node))
+        factory = Factory.forProtocol(Dispenser)
+        factory.node = node
         return TCPServer(int(options.get("tickets_port", 8901)), factory, interface="127.0.0.1")
 
 
