@@ -164,3 +164,12 @@ def test_a_deployment_row_finishes_its_rollout_and_leaves_only_the_logs(row, tmp
     if row == "price":
         assert int(figures["snapshots sent"]) >= 1
     assert sorted(path.name for path in tmp_path.glob("*/*/*")) == ["n1.log", "n2.log", "n3.log", "timeline.log"]
+
+
+@pytest.mark.soak
+def test_the_sizing_benchmark_finds_the_difference_and_leaves_no_files(tmp_path):
+    command = [sys.executable, ROOT / "benchmarks" / "sizing.py", "--orders=200", "--deploy", "--limit=60"]
+    output = subprocess.check_output(command, cwd=tmp_path, text=True)
+    assert re.search(r"memory with a deployment +[1-9]\d* MiB", output)
+    assert re.search(r"difference found +[\d.]+ s", output)
+    assert list(tmp_path.iterdir()) == []
