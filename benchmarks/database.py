@@ -1,10 +1,24 @@
 """
-Measures a `Database` in a real cluster of three servers: python benchmarks/database.py [--mib 1024] [--only PART]
+Measures a `Database` in a real cluster of three servers: python benchmarks/database.py [--mib 1024] [--only PART ...]
 
 `rates` compares writes with those of the same machine on a dict, in alternating rounds. `size` fills the database and
 measures memory, elections, a snapshot, a new member's catch-up and restarts. It needs disk space for about 20 times the
 size, in the current directory. With a smaller `--row-bytes`, the load and the replay of a log take longer.
 `report` compares a slow query over a million rows with the same in plain SQLite, in pairs, while a client writes.
+
+The other parts run only if you name them, and only they obey `--against` and `--checkout`:
+
+  writes      the CPU time of small and of bulk statements, without a cluster
+  events      all of the following, in one cluster with narrow rows and two indexes
+  scan        the CPU time of `raftctl check`
+  comparison  the same for the next regular comparison. With 0.10, that comes after 50 times a scan's time
+  snapshot    the CPU time of a snapshot
+  starts      a follower's start after kill -9, and after a clean stop
+  edit        the clients' longest wait in a deployment that changes no result; see deployments.py
+  price       the same if the new code stores another price
+  replay      how long the replay of slow commands gets until a timed snapshot shortens it
+  member      the CPU time of a new member
+  alarm       from a command that makes one replica differ, soon after a scan, until its quarantine
 """
 
 from __future__ import annotations
@@ -26,7 +40,9 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 import apsw
-from servers import Server, cluster, free_ports, launch
+from database_events import EVENTS, measure_events
+from database_writes import measure_writes
+from servers import ROOT, Server, checkout_in, cluster, free_ports, launch
 
 from txraft import Machine, command, query
 from txraft.client import AsyncClient, connect
@@ -276,17 +292,33 @@ def measure_report(rounds: int, rows: int) -> None:
 
 
 if __name__ == "__main__":
-    parser = argparse.ArgumentParser(description=__doc__)
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--mib", type=int, default=1024, help="size of the database (default: 1024)")
     parser.add_argument("--row-bytes", type=int, default=900, help="length of each row's text (default: 900)")
-    parser.add_argument("--rounds", type=int, default=5, help="pairs of runs for each rate and report (default: 5)")
+    parser.add_argument("--rounds", type=int, default=5, help="pairs of runs for rates, report and writes (default: 5)")
     parser.add_argument("--rows", type=int, default=1_000_000, help="rows of the report (default: 1000000)")
-    parser.add_argument("--only", choices=["rates", "size", "report"])
+    usual = ["rates", "size", "report"]
+    parser.add_argument(
+        "--only", nargs="+", choices=[*usual, "writes", "events", *EVENTS], default=usual, metavar="PART"
+    )
+    parser.add_argument("--limit", type=float, default=3600, help="seconds for each step of an event (default: 3600)")
+    parser.add_argument("--logs", type=pathlib.Path, metavar="DIR", help="keep the events' logs and a timeline here")
+    others = parser.add_mutually_exclusive_group()
+    others.add_argument("--against", type=checkout_in, metavar="DIR", help="also measure this checkout")
+    others.add_argument("--checkout", type=checkout_in, metavar="DIR", help="measure only this checkout")
     options = parser.parse_args()
+    if (options.against or options.checkout) and {*usual} & {*options.only}:
+        parser.error("rates, size and report measure only this checkout; name other parts with --only")
     sys.stdout.reconfigure(line_buffering=True)
-    if options.only in (None, "rates"):
+    if "rates" in options.only:
         measure_rates(options.rounds)
-    if options.only in (None, "report"):
+    if "report" in options.only:
         measure_report(options.rounds, options.rows)
-    if options.only in (None, "size"):
+    if "size" in options.only:
         measure_size(options.mib, options.row_bytes)
+    checkouts = {"events": options.checkout or ROOT} | ({"events-against": options.against} if options.against else {})
+    if "writes" in options.only:
+        measure_writes([*checkouts.values()], options.rounds)
+    if events := [name for name in EVENTS if {name, "events"} & {*options.only}]:
+        for label, checkout in checkouts.items():
+            measure_events(events, checkout, options.mib, options.limit, options.logs and options.logs / label)

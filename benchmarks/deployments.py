@@ -39,7 +39,7 @@ from servers import ROOT, Server, checkout_in, cluster, launch, leader_of
 
 from txraft.client import connect
 
-MODULES = "shapes.py", "deployment_shop.py", "deployment_plugin.py"
+MODULES = "shapes.py", "deployment_shop.py", "deployment_plugin.py", "database_shop.py"
 EDITS = {
     "edit": ("return first + count", "return first + count + 0"),
     "price": (str(shapes.PRICE), str(shapes.PRICE + 1)),
@@ -88,6 +88,7 @@ class Operator:
         self._timeline: list[str] = []
         self._snapshots = 0
         """How many snapshots the servers have received before their restarts."""
+        self._earlier_replays = 0
 
     def note(self, text: str) -> None:
         self._timeline.append(f"{time.strftime('%Y-%m-%dT%H:%M:%S%z')} {text}\n")
@@ -151,6 +152,14 @@ class Operator:
         """Count the complete transfers at their receivers, because a sender may exit right afterwards."""
         return self._snapshots + sum(self._status(server)["snapshots"]["received"] for server in self.servers)
 
+    def replays(self) -> int:
+        return sum(log_of(server).count(REPLAY_BEGINS) for server in self.servers) - self._earlier_replays
+
+    def reset_counts(self) -> None:
+        """Count snapshots and replays from 0 again, for another rollout."""
+        self._snapshots -= self.snapshots_sent()
+        self._earlier_replays += self.replays()
+
     def _status(self, server: Server) -> Any:
         return json.loads(server.request(server.admin_port, "/v1/status", timeout_s=self._limit_s))
 
@@ -170,7 +179,7 @@ def report(operator: Operator, customers: Customers) -> None:
         show(f"longest wait of a {caller.name}", f"{caller.longest_s:.2f} s")
     failures = Counter(customers.queries.failures + customers.commands.failures)
     show("failed calls", ", ".join(f"{count} {name}" for name, count in failures.items()) or 0)
-    show("replays with the old code", sum(log_of(server).count(REPLAY_BEGINS) for server in operator.servers))
+    show("replays with the old code", operator.replays())
     show("snapshots sent", operator.snapshots_sent())
     show("load average", f"{os.getloadavg()[0]:.1f}")
     customers.verify()
