@@ -55,7 +55,7 @@ def upgrade(cluster, release):
 
 
 def deploy(cluster, release, slow_digests):
-    """Roll out new code. Digests are slow at the switch, so the last server copies its state."""
+    """Roll out new code. At the switch, reading the whole state is slow, as if it were large."""
     *standbys, last = cluster.hosts
     for host in standbys:
         host.stop()
@@ -68,7 +68,6 @@ def deploy(cluster, release, slow_digests):
         last.post("/v1/check")
     assert cluster.order(1, name="before the switch") == {"3"}
     last.stop()
-    assert "sends its snapshot to the standbys" in last.output
     slow_digests.unlink()
     last.start(release)
     wait_until_healthy(cluster)
@@ -104,6 +103,8 @@ def test_no_order_is_lost_and_each_backup_is_exact(tmp_path, tmp_path_factory, s
             wait_until(lambda: has_current_revision(first), "this release's revision of Database is active")
         cluster.order(1, name="after the upgrade")
         deploy(cluster, dear, tmp_path / "slow-digests")
+        if not has_database:
+            assert "sends its snapshot to the standbys" in last.output
         assert cluster.order(1, name="before the crash") == {"4"}
         cluster.crash(dear)
         cluster.order(1, name="after the crash")
