@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, KeysView, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, Protocol
+from contextlib import AbstractContextManager
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
 from txraft.core.levels import Level
 
@@ -55,6 +56,11 @@ class MachineExtras:
         return None
 
     @property
+    def txraft_sums(self) -> TableSums | None:
+        """The running sums of the machine's SQL tables; None if each digest reads the whole state."""
+        return None
+
+    @property
     def has_counters(self) -> bool:
         """Whether the machine issues tokens or ids, which a restore must not repeat. See `floor_entry`."""
         return False
@@ -101,11 +107,11 @@ class MachineExtras:
         """A text for each SQL object that the class declares otherwise than the database has it."""
         return ()
 
-    def versions_entry(self, with_revision: bool) -> bytes:
+    def versions_entry(self, level: int) -> bytes:
         """
         Return the entry that activates `class_versions`. Only a machine that has some is asked.
 
-        :param with_revision: also activate this release's revision of txraft's parts, which earlier releases lack.
+        :param level: what all members know. It limits the revision of txraft's parts that the entry activates.
         """
         raise NotImplementedError
 
@@ -191,6 +197,34 @@ class StateFiles(Protocol):
     def used_bytes(self) -> float: ...
 
     def on_switch(self, before: Mapping[str, str], now: Mapping[str, str]) -> None: ...
+
+
+class Scanned(NamedTuple):
+    """What a scan has found out about one table's running sum, and how much processor time it took."""
+
+    epoch: int
+    base: bytes
+    cost_s: float
+
+
+class TableSums(Protocol):
+    """
+    What a node needs of `txraft.parts.database.sums.Sums`.
+
+    :ivar corrected: the tables whose sums didn't fit their rows. Snapshots leave these sums out.
+    """
+
+    corrected: set[str]
+
+    @property
+    def unknown(self) -> list[str]:
+        """The tables that the next digest must scan to learn their sums."""
+
+    def reading(self, scans: bool, cpu_s: Callable[[], float]) -> AbstractContextManager[dict[str, Scanned]]:
+        """In the block, let the machine's `digest` use the known sums, unless it `scans`. It fills the yielded dict."""
+
+    def learn(self, scanned: Mapping[str, Scanned]) -> list[str]:
+        """Take over what `reading` has found, even in a child. Return the tables whose sums were wrong."""
 
 
 class Attempt(Protocol):

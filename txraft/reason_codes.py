@@ -66,6 +66,7 @@ LATE_HEARTBEATS = _code("late_heartbeats")
 # -- the state and its code
 
 DIVERGED = _code("diverged", still_votes=True)
+DAMAGED_TABLE = _code("damaged_table")
 CHANGED_CODE = _code("changed_code")
 STANDBY_DIFFERS = _code("standby_differs")
 CONFIRMING = _code("confirming", still_votes=True, holds_commands=True, is_passing=True)

@@ -17,6 +17,7 @@ import pytest
 
 from tests.support.typed_log import Log
 from txraft import Machine, command, migration, query
+from txraft.core.levels import Level
 from txraft.errors import DatabaseFailed
 from txraft.parts import Database, DatabaseError, InvalidStatement
 from txraft.parts.database import engine, operators
@@ -328,8 +329,8 @@ def test_a_migration_and_a_version_do_not_wait_for_a_revision_that_0_5_lacks(mon
     assert (log.replica.switching.offer, log.migrate()) == (offer, "")
     later = TypedStateMachine(type("Made", (machine(COUNTED),), {"version": 3}))
     later.restore(log.replica.snapshot())
-    for with_revision, revision in [(False, 3), (True, 4)]:
-        later.apply(9, [later.versions_entry(with_revision)], 1000)
+    for level, revision in [(Level.V0_5, 3), (Level.V0_8, 4), (Level.V0_11, 9)]:
+        later.apply(9, [later.versions_entry(level)], 1000)
         assert (later.version_in_force, later.parts_in_force[REVISION]) == (3, revision)
 
 

@@ -223,7 +223,7 @@ def test_a_dropped_trigger_stays_away_until_it_is_corrected(by_script):
 def test_an_upgrade_of_txraft_touches_nothing():
     log = Log(Hotel)
     log.replica, log.entries = TypedStateMachine(Hotel), []
-    log.append(log.replica.versions_entry(with_revision=False))
+    log.append(log.replica.versions_entry(Level.V0_5))
     run(log, UNIQUE)
     run(log, "DROP INDEX by_guest")
     before = definitions(log)

@@ -98,9 +98,9 @@ class _Process:
                 self._server.be_busy(seconds)
             await deferLater(self._clock, seconds)
 
-    def _digest(self, new_bytes, is_exact=False):
+    def _digest(self, new_bytes, is_exact=False, scans=False):
         async def hash_state(times):
-            digest = self._digester.compute(lambda: None, is_exact)
+            digest = self._digester.compute(lambda: None, is_exact, scans)
             await self._spend(times.digest_s, times.digest_blocks)
             return msgspec.structs.replace(digest, cost_ms=int(1000 * times.digest_s))
 

@@ -22,6 +22,7 @@ class Level(IntEnum):
     V0_6 = 6
     V0_7 = 7
     V0_8 = 8
+    V0_11 = 9
 
     @property
     def release(self) -> str:

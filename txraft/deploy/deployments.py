@@ -177,7 +177,9 @@ class Deployments:
         others = self.statuses.others(raft)
         level = 0
         if isinstance(raft.role, Leader):
-            level = next((each for each in reversed(Level) if each >= Level.V0_4 and self._upgrades.all_know(each)), 0)
+            # Later levels change nothing here. Recording one would keep earlier releases out for no reason.
+            levels = (each for each in reversed(Level) if Level.V0_4 <= each <= Level.V0_8)
+            level = next(filter(self._upgrades.all_know, levels), 0)
         waited_s = self._override.waited_s
         return Facts(
             server_id=raft.server_id,

@@ -21,7 +21,7 @@ from txraft.deploy.replicas.confirmation import unapplied
 from txraft.deploy.replicas.status import differences
 from txraft.deploy.replicas.timed_start import TimedStart
 from txraft.deploy.reporter import Reporter
-from txraft.deploy.rules import peer_codes
+from txraft.deploy.rules import peer_codes, switch
 from txraft.deploy.rules import snapshots as rows
 from txraft.deploy.rules.own_code import id_of
 from txraft.deploy.shutdown import Shutdown
@@ -100,6 +100,7 @@ class Protection(Extension):
         replicas.own.on_other_replay = self.verifier.record_own_mismatch
         replicas.own.is_rolling = deployments.is_rolling
         replicas.timed.has_standby = deployments.has_standby
+        replicas.own.is_switch_near = lambda raft: switch.is_near(deployments.facts(raft))
         replicas.own.is_starting = lambda: self.verifier.is_starting
         replicas.own.on_same_replay = self.verifier.record_verified
         replicas.own.is_disputed = deployments.is_disputed

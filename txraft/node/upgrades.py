@@ -158,7 +158,8 @@ class Upgrades:
 
     def append_versions(self, leader: Leader) -> None:
         """Append the entry that activates this server's state machine versions. Members that lack them then stop."""
-        self._append(leader, self._extras.versions_entry(self.all_know(Level.V0_6)), with_version=True)
+        level = next(filter(self.all_know, reversed(Level)))
+        self._append(leader, self._extras.versions_entry(level), with_version=True)
 
     def _append(self, leader: Leader, upgrade: bytes, with_version: bool) -> None:
         # Skip the reservation, which could fail. The upgrade must come before the commands that have reserved space.

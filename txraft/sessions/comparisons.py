@@ -50,12 +50,15 @@ class Check(Struct, frozen=True, tag="check"):
     :ivar halves: the voters. While they change, both the old and the new ones need a majority.
     :ivar members: the data directory id of each member; 0 if it isn't known.
     :ivar attempt: 1 for a timed check, and up to `ATTEMPTS` for its repetitions. All members must run release 0.8.
+    :ivar scans: whether the members read all rows of their `Database`, or use its running sums. It is unset before
+        revision 9 of `Database`, and without one. See `txraft.deploy.replicas.scans`.
     """
 
     cluster_id: str
     halves: tuple[tuple[str, ...], ...]
     members: dict[str, int]
     attempt: int | UnsetType = UNSET
+    scans: bool | UnsetType = UNSET
 
 
 class Report(Struct, frozen=True, tag="report"):
@@ -67,7 +70,7 @@ class Report(Struct, frozen=True, tag="report"):
     :ivar method: only digests with the same method are compared. See `IComparedMachine.digest_method`.
     :ivar digests: a hash of each part of the state, by name. Beside a `problem`, it is a hash of the snapshot, which
         raises no alarm.
-    :ivar cost_ms: the processor time that the digest took.
+    :ivar cost_ms: the processor time that the digest took. At a check of sums, reading unknown ones doesn't count.
     :ivar problem: why there is no digest; empty if there is one.
     :ivar asks_again: the server's present state wasn't there at this check, so it asks for another one.
     :ivar changed_parts: with a `problem`: the parts in which this server's changed code has given another state.
@@ -145,12 +148,29 @@ class Suspicion(Struct, frozen=True):
     count: int
 
 
+class LastScan(Struct, frozen=True):
+    """The time of the last check at which a server has read all rows, and the highest `Report.cost_ms` there."""
+
+    time_ms: int
+    cost_ms: int
+
+
 class Round(Struct):
     """A check, and the reports on it so far, by server id."""
 
     check: Check
     at: Point
     reports: dict[str, Report] = {}
+
+    @property
+    def is_scan(self) -> bool:
+        """Whether the digests come from the whole state, and not from running sums. Only then do alarms follow."""
+        return self.check.scans is not False
+
+    @property
+    def cost_ms(self) -> int:
+        """The most processor time that a member has needed."""
+        return max((report.cost_ms for report in self.reports.values()), default=0)
 
     @property
     def missing(self) -> list[str]:
@@ -189,6 +209,7 @@ class Findings(Struct):
     :ivar agreed: by server id, the last check at which that server had the majority's state.
     :ivar sources: the servers from which others may be rebuilt: the last majority, or the operator's choice.
     :ivar suspicions: by server id. It is unset until the first timed check, so that earlier releases have equal tables.
+    :ivar last_scan: likewise unset until a check with `scans` has had a report.
     """
 
     current: Round
@@ -198,6 +219,7 @@ class Findings(Struct):
     alarms: dict[str, Alarm] = {}
     sources: list[str] = []
     suspicions: dict[str, Suspicion] | UnsetType = UNSET
+    last_scan: LastScan | UnsetType = UNSET
 
     @property
     def has_difference(self) -> bool:
@@ -226,6 +248,15 @@ class Findings(Struct):
             for server_id, report in sorted(reports.items())
             if report.changed_parts is not UNSET and server_id not in self.alarms
         }
+
+    def surprises(self, round_: Round) -> set[str]:
+        """Return the servers that differ in this round without an alarm, or agree with the others despite one."""
+        majority = round_.majority()
+        others = (
+            [majority] if majority else [each for each in round_.compared if not self.is_quarantined(each.server_id)]
+        )
+        differing = {each.server_id for each in round_.compared if differing_parts(each, others)}
+        return differing ^ ({each.server_id for each in round_.compared} & self.alarms.keys())
 
     def begin(self, round_: Round) -> None:
         """Begin the next round, and forget servers that have left."""
@@ -257,8 +288,21 @@ class Findings(Struct):
             del self.alarms[report.server_id]
         if not (report.asks_again and report.server_id in current.reports):
             current.reports[report.server_id] = report
-            self._judge()
-            self._judge_snapshots()
+            if current.check.scans and (report.cost_ms or not report.problem):
+                self.last_scan = LastScan(current.at.time_ms, current.cost_ms)
+            if current.is_scan:
+                self._judge()
+                self._judge_snapshots()
+            else:
+                self._judge_sums()
+
+    def _judge_sums(self) -> None:
+        current = self.current
+        if (majority := current.majority()) is not None:
+            agreeing = [server_id for server_id in current.like(majority) if server_id not in self.alarms]
+            self.agreed |= dict.fromkeys(agreeing, current.at)
+            if len(agreeing) == len(current.check.members):
+                self.all_agreed = current.at
 
     def _judge_snapshots(self) -> None:
         if self.suspicions is UNSET:

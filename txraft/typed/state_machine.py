@@ -25,7 +25,7 @@ from txraft.interfaces import (
     IStreamedSnapshot,
     ITimeOfDayMachine,
 )
-from txraft.machine_extras import Front, MachineExtras, Unfinished
+from txraft.machine_extras import Front, MachineExtras, TableSums, Unfinished
 from txraft.typed.bugs import BugLog
 from txraft.typed.calls.methods import (
     STOPPING,
@@ -49,7 +49,7 @@ from txraft.typed.lint.new_fields import incomplete_calls
 from txraft.typed.model.hooks import REPLICAS
 from txraft.typed.model.machine import IN_PACK, OF_ENTRY, Machine, has_store, make
 from txraft.typed.model.parts import LEADER, full_name, layout_of, set_state
-from txraft.typed.model.revisions import REVISION
+from txraft.typed.model.revisions import REVISION, revision_at
 from txraft.typed.model.stores import (
     Files,
     Transactions,
@@ -563,8 +563,8 @@ class TypedStateMachine(MachineExtras):
             return None
         return self._version.upgrade_to(level, is_version_due)
 
-    def versions_entry(self, with_revision: bool) -> bytes:
-        return self._version.make_upgrade(Level.V0_3, True, with_revision)
+    def versions_entry(self, level: int) -> bytes:
+        return self._version.make_upgrade(Level.V0_3, True, revision_at(level))
 
     def _start(self, kind: type[Machine], machine: Machine) -> RunningClass:
         """Prepare `machine` to apply the entries. `kind` is its class: the newest, or one from before a migration."""
@@ -656,14 +656,18 @@ class TypedStateMachine(MachineExtras):
         The name has only the active versions, so that a server with a later class is compared, too.
         """
         parts = "".join(f", {path} {version}" for path, version in sorted(self.versions().items()) if path)
-        return f"{METHOD}, version {self.version_in_force}{parts}"
+        return f"{METHOD}, version {self.version_in_force}{parts}{', sums' if self.txraft_sums else ''}"
+
+    @property
+    def txraft_sums(self) -> TableSums | None:
+        return self.transactions.store.sums if self.transactions is not None else None
 
     def digest(self, progress: Callable[[int], None]) -> dict[str, bytes]:
         fields = Fields(self._version.schemas, self._version.running.schemas)
         digests = {name: digest_of(value, progress, fields) for name, value in self.state().items()}
         self.txraft_additions.fills_fields = fields.are_filled
         if (stored := self.transactions) is not None:
-            tables = stored.store.freeze().digests(progress)
+            tables = stored.store.digests(progress)
             digests |= {f"{stored.path} {table}": each for table, each in tables.items()}
             if SCRIPTED in (schema := self._version.schemas[stored.path]).constants:
                 # A script may fail at the rows of a standby, which later become equal again.

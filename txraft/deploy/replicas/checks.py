@@ -23,6 +23,7 @@ from txraft.deploy.replicas.confirmation import is_up_to_date
 from txraft.deploy.replicas.digests import Digester
 from txraft.deploy.replicas.own_digest import REPORT_TIMEOUT_S, OwnDigest
 from txraft.deploy.replicas.quarantine import Quarantine, directories_of, rebuilds_in
+from txraft.deploy.replicas.scans import SHARE, Scans
 from txraft.deploy.replicas.timed_checks import TimedChecks
 from txraft.deploy.tracked_state import TrackedState
 from txraft.node.local_server import LocalServer
@@ -62,6 +63,7 @@ class Checks:
         upgrades: Upgrades,
         digester: Digester,
         timed: TimedChecks,
+        scans: Scans,
         own: OwnDigest,
         quarantine: Quarantine,
         propose: Callable[..., Deferred[Any]],
@@ -76,6 +78,7 @@ class Checks:
         self._upgrades = upgrades
         self._digester = digester
         self._timed = timed
+        self._scans = scans
         self._own = own
         self._quarantine = quarantine
         self._propose = propose
@@ -107,6 +110,9 @@ class Checks:
         if own is not None and not own.problem and 0 < self._state.unequal_index <= own.index:
             # An entry after the check has shown that this code wasn't the active one.
             own = None
+        if own is not None and not own.problem and self._own.uses_sums and current.is_scan:
+            # Sums have confirmed this state, but must not raise or clear an alarm.
+            own = None
         # After a restore, ask for a new check. The restored state was never compared, whatever this server has reported
         # before.
         if own is None and (known is None or self._reported != (current.at.index, self._state.origin)):
@@ -127,7 +133,7 @@ class Checks:
         """Return the running members that have yet to report the hash of their state for the last comparison."""
         own = self._own
         # Not every peer says that it is still hashing: earlier releases and built-in machines don't.
-        patience_s = REPORT_TIMEOUT_S + 2 * max(own.digest_s, _cost_s(findings))
+        patience_s = REPORT_TIMEOUT_S + 2 * max(own.digest_s, findings.current.cost_ms / 1000, self._cost_s(findings))
         if own.digesting is None and self._clock.seconds() >= own.hashed_at + patience_s:
             return []
         down = getattr(raft.role, "silent_voters", ())
@@ -142,23 +148,40 @@ class Checks:
         """As the leader, start a comparison of the replicas if one is due, by state hashes or by timed snapshots."""
         if self.are_suspended:
             return
-        if isinstance(raft.role, Leader) and self._is_check_due(raft.role, findings, now):
-            self.propose_quietly(self.entry(raft))
+        leader = raft.role if isinstance(raft.role, Leader) else None
+        scans = leader is not None and self._is_scan_due(raft, findings, now)
+        if leader and (scans or self._is_check_due(findings, now)) and self._may_check(leader, findings, now):
+            self.propose_quietly(self.entry(raft, scans))
         elif self._timed.is_on:
             self._advance_timed(raft, findings)
 
-    def _is_check_due(self, leader: Leader, findings: Findings | None, now: float) -> bool:
-        raft = leader.raft
-        pause_s: float | None = max(HURRIED_S, 2 * _cost_s(findings))
+    def _is_stale(self, now: float) -> bool:
+        return self.stale_since is not None and now >= self.stale_since + DELAY_S
+
+    def _is_check_due(self, findings: Findings | None, now: float) -> bool:
+        pause_s: float | None = max(HURRIED_S, 2 * self._cost_s(findings))
         if now >= self._hurried_until:
-            if self._digester.machine is None or self.stale_since is None or now < self.stale_since + DELAY_S:
+            if self._digester.machine is None or not self._is_stale(now):
                 return False
             pause_s = self.pause_s(findings)
+        return pause_s is not None and now >= self._own.checked_at + pause_s
+
+    def _is_scan_due(self, raft: Raft, findings: Findings | None, now: float) -> bool:
+        """Return whether to read all rows of a `Database`. That stays due until a scan follows the last change."""
+        if findings is not None and not findings.current.is_scan:
+            is_urgent, is_owed = self._scans.is_urgent(findings), now >= self._own.checked_at + DELAY_S
+        else:
+            is_urgent, is_owed = False, self._scans.are_on and self._is_stale(now)
+        is_regular = is_owed and now >= self._hurried_until and self._scans.is_affordable(raft, findings)
+        return (is_urgent or is_regular) and not self._own.is_switch_near(raft)
+
+    def _may_check(self, leader: Leader, findings: Findings | None, now: float) -> bool:
+        raft = leader.raft
         # With active code, check even a cluster of one server. Its digests confirm its replay if it restarts with
         # changed code after a crash.
         if not self._server.may_append_own_entries or (self._table.code is None and self.why_not(raft, findings)):
             return False
-        if pause_s is None or now < self._own.checked_at + pause_s or not self.may_propose(raft):
+        if not self.may_propose(raft):
             return False
         # Only the last check takes reports. Without this wait, a slow server would never be compared.
         awaited = {*self.awaited(raft, findings)} if findings else set()
@@ -209,7 +232,17 @@ class Checks:
         slowest server's time. None: periodic comparisons are off.
         """
         percent = self._server.settings.check_percent
-        return max(_cost_s(findings), self._timed.disk_s) * 100 / percent if percent else None
+        if percent and self._scans.are_on:
+            factor = 100 / percent / (1 - SHARE)
+            return max(self._cost_s(findings) * factor, self._scans.may_learn_at(factor) - self._own.checked_at)
+        return max(self._cost_s(findings), self._timed.disk_s) * 100 / percent if percent else None
+
+    def _cost_s(self, findings: Findings | None) -> float:
+        """Return the most seconds that a server took for a digest in the last two comparisons, apart from scans."""
+        rounds = [*filter(None, (findings.current, findings.previous))] if findings is not None else []
+        if self._scans.are_on:
+            return max([self._digester.cost_ms, *(each.cost_ms for each in rounds if not each.is_scan)]) / 1000
+        return max((each.cost_ms for each in rounds), default=0) / 1000
 
     def why_not(self, raft: Raft, findings: Findings | None) -> str:
         """Return why the replicas can't be compared, as a text for operators; empty if they can."""
@@ -222,9 +255,10 @@ class Checks:
             return f"{', '.join(behind)} must run txraft {Level.V0_3.release} or later first"
         return ""
 
-    def entry(self, raft: Raft) -> Check:
+    def entry(self, raft: Raft, scans: bool = False) -> Check:
         """Return a log entry that makes all present members hash their states for a comparison."""
-        return Check(self._server.identity.cluster_id, tuple(raft.membership.halves), directories_of(raft))
+        check = Check(self._server.identity.cluster_id, tuple(raft.membership.halves), directories_of(raft))
+        return msgspec.structs.replace(check, scans=scans) if self._scans.are_on else check
 
     # -- proposing
 
@@ -247,9 +281,3 @@ class Checks:
 
         self._is_proposing = True
         self._propose(encode(entry), forward=isinstance(entry, Report)).addBoth(ended)
-
-
-def _cost_s(findings: Findings | None) -> float:
-    """Return the longest time, in seconds, that any server took to hash its state in the last two comparisons."""
-    rounds = (findings.current, findings.previous) if findings is not None else ()
-    return max((report.cost_ms for each in rounds if each for report in each.reports.values()), default=0) / 1000

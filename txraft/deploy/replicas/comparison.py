@@ -21,6 +21,7 @@ from txraft.deploy.replicas.digests import Digester
 from txraft.deploy.replicas.own_digest import REPORT_TIMEOUT_S, OwnDigest
 from txraft.deploy.replicas.quarantine import Quarantine, directories_of, rebuilds_in
 from txraft.deploy.replicas.rebuilding import can_take
+from txraft.deploy.replicas.scans import Scans
 from txraft.deploy.replicas.status import alarm_of, describe_findings, with_outliers
 from txraft.deploy.replicas.timed_checks import TimedChecks
 from txraft.deploy.tracked_state import TrackedState
@@ -58,11 +59,14 @@ class Replicas:
         """`propose` replicates a log entry about a comparison."""
         self.digester = Digester(state, forker)
         self.timed = TimedChecks(server, state, snapshots, self.digester, lambda raft: self.own.is_rolling(raft))
+        self.scans = Scans(server, state, snapshots)
         self.quarantine = Quarantine(server, state, store, snapshots, forker)
         self.own: OwnDigest = OwnDigest(
-            server, state, store, snapshots, self.digester, self.timed, self.quarantine, self._poll_soon
+            server, state, store, snapshots, self.digester, self.timed, self.scans, self.quarantine, self._poll_soon
         )
-        self.checks = Checks(server, state, upgrades, self.digester, self.timed, self.own, self.quarantine, propose)
+        self.checks = Checks(
+            server, state, upgrades, self.digester, self.timed, self.scans, self.own, self.quarantine, propose
+        )
         self._server = server
         self._clock = server.clock
         self._state = state
@@ -122,6 +126,7 @@ class Replicas:
         findings = self._table.last if self._state.unconfirmed or self._state.unchecked_index else self._findings
         if findings is not None and findings.current.at.index >= run.first_index:
             self.checks.stale_since = None
+            self.scans.at_check(findings)
             self.own.at_check(raft, findings)
         if self.own.confirming is None and run.last_index >= self._state.unchecked_index:
             self._state.unchecked_index = 0
@@ -159,6 +164,7 @@ class Replicas:
         if findings is not None:
             self.checks.report_if_due(raft, findings)
             self._log_alarms(raft, findings)
+            self.scans.save_corrections(raft, findings, self.own.report)
         self.quarantine.advance(raft, findings, leader)
         while findings is not None and self._waiters and not self.checks.awaited(raft, findings):
             self._waiters.pop(0).callback(self._last_result(is_fresh=True))
@@ -230,11 +236,13 @@ class Replicas:
     @property
     def check_s(self) -> float:
         """How long the next check will take, judging by the last ones; 0 if that is unknown."""
+        if self.scans.are_on:
+            return self.own.quick_s + self.scans.learning_s
         return max([self.own.digest_s, *(each.cost_ms / 1000 for each in self.digests_after(0))])
 
-    def append_check(self, raft: Raft) -> Deferred[Any]:
+    def append_check(self, raft: Raft, scans: bool = False) -> Deferred[Any]:
         """As the leader, make all members hash their states. Fires when the entry is applied, before any report."""
-        return self._propose(encode(self.checks.entry(raft)), forward=False)
+        return self._propose(encode(self.checks.entry(raft, scans)), forward=False)
 
     def check_copied_state(self, leader: Leader) -> None:
         """
@@ -283,7 +291,7 @@ class Replicas:
         if findings and is_of_switch and raft.server_id in self.checks.awaited(raft, findings):
             # A new check would end this one, and no digest would tell what the old code has left.
             return self._wait().addCallback(lambda _: self.check())
-        return self.append_check(raft).addCallback(lambda _: self._wait())
+        return self.append_check(raft, scans=True).addCallback(lambda _: self._wait())
 
     def _wait(self) -> Deferred[ComparisonStatus]:
         self._waiters.append(Deferred())
@@ -368,9 +376,11 @@ class Replicas:
             why = only_asked or why or ("check_percent is 0" if pause_s is None else "no check has been made yet")
             return ComparisonStatus(unchecked=tuple(raft.membership.members), why_unchecked=why)
         stale_s = self._clock.seconds() - self.checks.stale_since if self.checks.stale_since is not None else 0.0
+        is_pending = bool(self.checks.awaited(raft, findings))
+        # With running sums, the pause is short, and a check that reads the rows may outlast it.
+        is_fresh |= is_pending and self.scans.are_on
         if not why and not is_fresh and stale_s > (0.0 if pause_s is None else DELAY_S + pause_s + REPORT_TIMEOUT_S):
             why = only_asked or "the state has changed since the last check"
-        is_pending = bool(self.checks.awaited(raft, findings))
         return describe_findings(findings, directories_of(raft), raft.time_ms, is_pending, why)
 
     def reasons(self) -> Iterator[Reason]:
@@ -379,6 +389,8 @@ class Replicas:
         findings = self._findings
         if raft is not None and findings is not None and self.timed.is_on:
             yield from self.timed.reasons(findings, bool(self.checks.awaited(raft, findings)))
+        if raft is not None:
+            yield from self.scans.reasons(raft)
         yield from self.quarantine.reasons()
 
     def _log_alarms(self, raft: Raft, findings: Findings) -> None:

@@ -7,6 +7,7 @@ the fork, while the server goes on.
 
 from __future__ import annotations
 
+import contextlib
 import hashlib
 import time
 from collections import Counter
@@ -19,6 +20,7 @@ from twisted.internet.defer import Deferred, fail, succeed
 
 from txraft.errors import ChildFailed
 from txraft.interfaces import IComparedMachine, ISnapshotImage, IStreamedSnapshot
+from txraft.machine_extras import Scanned
 from txraft.node.forking import IForker
 from txraft.node.machine.state import State
 from txraft.sessions.idempotency import PART
@@ -44,12 +46,19 @@ class Digest(msgspec.Struct, frozen=True):
 
     :ivar is_partial: whether the hashes leave out data, in new fields that the cluster's version of the class lacks.
     :ivar exact: a hash of what `==` ignores, such as the order of dicts; empty if it wasn't computed.
+    :ivar scanned: the SQL tables that were read although they can have running sums.
     """
 
     parts: dict[str, bytes]
     cost_ms: int
     is_partial: bool = False
     exact: bytes = b""
+    scanned: dict[str, Scanned] = {}
+
+    @property
+    def quick_ms(self) -> int:
+        """What this digest would have cost if it had used a running sum for each of those tables."""
+        return max(0, self.cost_ms - round(1000 * sum(each.cost_s for each in self.scanned.values())))
 
 
 class _TooLarge(BaseException):
@@ -62,6 +71,7 @@ class Digester:
 
     :ivar machine: the state machine; None if it doesn't provide `IComparedMachine`. Then its snapshot is hashed.
     :ivar cpu_s: the clock that measures the cost of hashing: this thread's CPU time, so that pauses don't count.
+    :ivar cost_ms: the `Digest.quick_ms` of the last digest.
     """
 
     def __init__(self, state: State, forker: IForker | None) -> None:
@@ -69,7 +79,7 @@ class Digester:
         self.cpu_s: Callable[[], float] = time.thread_time
         self._state = state
         self._forker = forker
-        self._cost_ms = 0
+        self.cost_ms = 0
 
     @property
     def method(self) -> str:
@@ -79,7 +89,7 @@ class Digester:
         """
         return str(getattr(self.machine, "digest_method", "1"))
 
-    def digest(self, new_bytes: int, is_exact: bool = False) -> Deferred[Digest]:
+    def digest(self, new_bytes: int, is_exact: bool = False, scans: bool = False) -> Deferred[Digest]:
         """
         Hash the present state, in a forked child if it is large. Cancel the Deferred if the result is no longer needed.
 
@@ -87,10 +97,11 @@ class Digester:
 
         :param new_bytes: the growth of log and snapshots since the last hash. Above `INLINE_BYTES`, a child is used.
         :param is_exact: whether to also hash what `==` ignores, such as the order of dicts.
+        :param scans: whether to read all rows of a `Database`, even if their running sums are known.
         """
-        if self._forker is None or (self._cost_ms <= INLINE_MS and new_bytes <= INLINE_BYTES):
+        if self._forker is None or (self.cost_ms <= INLINE_MS and new_bytes <= INLINE_BYTES):
             try:
-                return succeed(self._record_cost(self._compute(self._limit(), is_exact)))
+                return succeed(self._record_cost(self._compute(self._limit(), is_exact, scans)))
             except _TooLarge:
                 pass
             except Exception as error:
@@ -98,20 +109,20 @@ class Digester:
         if self._forker is None:
             return fail(ChildFailed("the state is large, and this server can't fork"))
         began = self.cpu_s()
-        done = self._forker.run(lambda alive: msgspec.msgpack.encode(self.compute(alive, is_exact)))
+        done = self._forker.run(lambda alive: msgspec.msgpack.encode(self.compute(alive, is_exact, scans)))
         fork_ms = int((self.cpu_s() - began) * 1000)
         return done.addCallback(self._from_child, fork_ms)
 
-    def compute(self, alive: Callable[[], None], is_exact: bool = False) -> Digest:
+    def compute(self, alive: Callable[[], None], is_exact: bool = False, scans: bool = False) -> Digest:
         """Hash the whole state, calling `alive` as a heartbeat. This blocks, so run it in a child process."""
-        return self._compute(_every(INLINE_VALUES, alive), is_exact)
+        return self._compute(_every(INLINE_VALUES, alive), is_exact, scans)
 
     def _from_child(self, data: bytes | None, fork_ms: int) -> Digest:
         digest = self._record_cost(msgspec.msgpack.decode(data or b"", type=Digest))
-        return Digest(digest.parts, digest.cost_ms + fork_ms, digest.is_partial, digest.exact)
+        return msgspec.structs.replace(digest, cost_ms=digest.cost_ms + fork_ms)
 
     def _record_cost(self, digest: Digest) -> Digest:
-        self._cost_ms = digest.cost_ms
+        self.cost_ms = digest.quick_ms
         return digest
 
     def _limit(self) -> Callable[[int], None]:
@@ -120,10 +131,12 @@ class Digester:
 
         return _every(INLINE_VALUES, give_up)
 
-    def _compute(self, progress: Callable[[int], None], is_exact: bool) -> Digest:
+    def _compute(self, progress: Callable[[int], None], is_exact: bool, scans: bool) -> Digest:
         began = self.cpu_s()
         digest = partial(self._hash_snapshot, is_exact) if self.machine is None else self.machine.digest
-        parts = sorted(self._state.run(digest, progress).items())
+        sums = self._state.extras.txraft_sums
+        with sums.reading(scans, self.cpu_s) if sums else contextlib.nullcontext({}) as scanned:
+            parts = sorted(self._state.run(digest, progress).items())
         if (keys := self._state.sessions.idempotency).is_used:
             parts.insert(0, (PART, keys.digest(progress)))
         hashes: dict[str, Any] = {}
@@ -134,7 +147,7 @@ class Digester:
         additions = self._state.extras.txraft_additions
         exact = self._state.run(self._state.extras.exact_digest, progress) if is_exact else b""
         is_partial = additions is not None and additions.fills_fields
-        return Digest(digests, int((self.cpu_s() - began) * 1000), is_partial, exact)
+        return Digest(digests, int((self.cpu_s() - began) * 1000), is_partial, exact, scanned)
 
     def _hash_snapshot(self, is_exact: bool, progress: Callable[[int], None]) -> dict[str, bytes]:
         """

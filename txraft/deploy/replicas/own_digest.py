@@ -36,6 +36,7 @@ from txraft.deploy.replicas.confirmation import (
 )
 from txraft.deploy.replicas.digests import Digest, Digester
 from txraft.deploy.replicas.quarantine import Quarantine
+from txraft.deploy.replicas.scans import Scans
 from txraft.deploy.replicas.timed_checks import TimedChecks
 from txraft.deploy.rules.facts import Unconfirmed
 from txraft.deploy.rules.snapshots import CONFIRMATION
@@ -44,7 +45,7 @@ from txraft.node.local_server import LocalServer
 from txraft.node.snapshots.keeper import SnapshotKeeper
 from txraft.seams import ISnapshotStore
 from txraft.sessions.active_code import Activate
-from txraft.sessions.comparisons import Check, Findings, Report, differing_parts
+from txraft.sessions.comparisons import Check, Findings, Report, Round, differing_parts
 
 REPORT_TIMEOUT_S = 30.0
 """How long a server waits for the report of a member that is up, after the last digest that it knows of has ended."""
@@ -64,9 +65,12 @@ class OwnDigest:
     :ivar checked_at: when the last check was applied here, in seconds of the clock.
     :ivar hashed_at: when this server or a peer was last known to be hashing; at least `checked_at`.
     :ivar digest_s: how many seconds the last digest took here, at least; 0 if there was none.
+    :ivar quick_s: the same without the time for SQL tables that can have running sums.
+    :ivar uses_sums: whether the last digest has trusted those sums.
     :ivar confirmation: the result of the last check at which this server's state was unconfirmed, as with new code.
     :ivar verified_replicas: returns the running peers whose state is known to be right.
     :ivar is_rolling: returns whether a rollout is under way. Checks then also hash details such as the order of dicts.
+    :ivar is_switch_near: returns whether clients wait, or are about to, since the last serving server is stopping.
     :ivar is_disputed: returns whether the peers' states may be as wrong as this server's. See `recovery.is_disputed`.
     :ivar is_starting: returns `ReplayVerifier.is_starting`.
     :ivar on_same_replay: called with the index of a digest from before the restart that the replay has reached.
@@ -82,6 +86,7 @@ class OwnDigest:
         snapshots: SnapshotKeeper,
         digester: Digester,
         timed: TimedChecks,
+        scans: Scans,
         quarantine: Quarantine,
         on_done: Callable[[], None],
     ) -> None:
@@ -92,9 +97,12 @@ class OwnDigest:
         self.checked_at = 0.0
         self.hashed_at = 0.0
         self.digest_s = 0.0
+        self.quick_s = 0.0
+        self.uses_sums = False
         self.confirmation = Confirmation()
         self.verified_replicas: Callable[[Raft], Collection[str]] = lambda raft: ()
         self.is_rolling: Callable[[Raft], bool] = lambda raft: False
+        self.is_switch_near: Callable[[Raft], bool] = lambda raft: False
         self.is_disputed: Callable[[Raft], bool] = lambda raft: False
         self.is_starting: Callable[[], bool] = lambda: False
         self.on_same_replay: Callable[[int], None] = lambda index: None
@@ -108,6 +116,8 @@ class OwnDigest:
         self._snapshots = snapshots
         self._digester = digester
         self._timed = timed
+        self._scans = scans
+        self._has_scanned = False
         self._quarantine = quarantine
         self._on_done = on_done
         self._digested_index = 0
@@ -152,8 +162,20 @@ class OwnDigest:
         elif is_replayed or self._needs_digest(raft, findings):
             if is_replayed or self._state.unconfirmed_index:
                 self.confirming = Confirmation(index, is_live=not self._server.is_replaying)
-            self._digest(raft, index)
+            self._digest(raft, findings.current, self._must_scan(raft, findings.current))
             self.confirm(raft)
+
+    def _must_scan(self, raft: Raft, round_: Round) -> bool:
+        """
+        Return whether to read all rows of a `Database`. A server that pauses for its digest prefers the running sums.
+
+        But a standby's first comparison reads them, so that a wrong sum doesn't confirm the new code.
+        """
+        if self.confirming is None or not self._scans.are_on:
+            return round_.is_scan
+        is_first = self._state.has_inactive_code and not self._has_scanned
+        is_live = self.confirming.is_live and round_.at.index != self._state.unchecked_index
+        return (is_first or (round_.is_scan and is_live)) and not self.is_switch_near(raft)
 
     def _has_missed(self, raft: Raft, findings: Findings) -> bool:
         """
@@ -173,8 +195,9 @@ class OwnDigest:
         is_over = any(isinstance(entry, Check) for _, entry in unapplied(raft))
         return not is_over and raft.server_id in findings.current.check.members
 
-    def _digest(self, raft: Raft, index: int) -> None:
-        machine = self._digester.machine
+    def _digest(self, raft: Raft, round_: Round, scans: bool) -> None:
+        machine, index = self._digester.machine, round_.at.index
+        self.uses_sums = self._scans.are_on and not scans
         if machine is None and not self._state.is_trusted:
             self.report = self.new_report(index, problem=NO_DIGEST)
             return
@@ -187,19 +210,22 @@ class OwnDigest:
             report = self.new_report(index, problem=NO_DIGEST)
         else:
             report = self.new_report(index, method=self._digester.method)
-        self.digesting = self._digester.digest(new_bytes, machine is None or self.is_rolling(raft))
-        self.digesting.addBoth(self._digested, report)
+        self.digesting = self._digester.digest(new_bytes, machine is None or self.is_rolling(raft), scans)
+        self.digesting.addBoth(self._digested, report, round_)
 
-    def _digested(self, outcome: Digest | Failure, report: Report) -> None:
+    def _digested(self, outcome: Digest | Failure, report: Report, round_: Round) -> None:
         self.digesting = None
         self.hashed_at = self._clock.seconds()
         self._on_done()
         if isinstance(outcome, Digest):
             self.digest_s = self.hashed_at - self.checked_at
+            self.quick_s = outcome.quick_ms / 1000 if outcome.scanned else self.digest_s
+            self._has_scanned |= not self.uses_sums
+            self._scans.learn(outcome.scanned, is_scan=not self.uses_sums)
             self.report = msgspec.structs.replace(
                 report,
                 digests=outcome.parts,
-                cost_ms=outcome.cost_ms,
+                cost_ms=outcome.cost_ms if round_.is_scan else outcome.quick_ms,
                 is_partial=outcome.is_partial or msgspec.UNSET,
                 exact=outcome.exact or msgspec.UNSET,
             )
@@ -255,11 +281,19 @@ class OwnDigest:
         self._earlier = [own] if own is not None else []
 
     def drop_useless_digest(self, raft: Raft) -> None:
-        """End the pause for a slow comparison, if a snapshot has come meanwhile, or no peer will report a digest."""
+        """
+        End the pause for a slow comparison, if a snapshot has come meanwhile, or no peer will report a digest.
+
+        At a switch, compare a database's running sums instead of finishing its scan.
+        """
         findings = self._table.last
         if self.is_hashing and findings is not None and (self.awaits_restore or is_abandoned(raft, findings)):
             self.forget()
             self._server.arm_flush()
+        elif findings and self.digesting and self._scans.are_on and not self.uses_sums and self.is_switch_near(raft):
+            self.digesting.cancel()
+            self.checked_at = self._clock.seconds()
+            self._digest(raft, findings.current, scans=False)
 
     def confirm(self, raft: Raft) -> None:
         """

@@ -121,6 +121,8 @@ def _cause(server_id: str, shown: Round, model: Report | None) -> str:
         return "it hasn't reported"
     if not report.problem and model is not None and report.method != model.method:
         return f"it has another version of txraft or of the state machine than {model.server_id}"
+    if not (shown.is_scan or report.problem or model is None or report.says_same(model)):
+        return "its checksums differ, and a comparison of all rows has yet to show why"
     return "" if report.digests else report.problem
 
 

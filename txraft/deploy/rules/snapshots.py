@@ -66,6 +66,9 @@ CONFIRMATION = Cause()
 MIGRATION = Cause(delays=policy.LOG_SIZE.delays)
 """The state was converted. Without the earlier log, the server can do without the old class."""
 
+CORRECTED_SUM = Cause(delays=policy.LOG_SIZE.delays)
+"""A scan has corrected a table's running sum, and a majority has the same rows. The last snapshot's may be wrong."""
+
 PEER_NEEDS_STATE = Cause(delays=(policy.WRITING, policy.FAILED_JUST_NOW))
 """This leader must confirm a standby or rebuild a server, and its newest snapshot is too old for that."""
 

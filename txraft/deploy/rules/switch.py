@@ -190,6 +190,12 @@ def help_of(facts: Facts, changed_index: int, snapshot_index: int = 0) -> Help:
 # -- a follower with other code
 
 
+def is_near(facts: Facts) -> bool:
+    """Return whether the leader is stopping, and leaves no server with the active code behind."""
+    leader = facts.others.get(facts.leader_id or "")
+    return facts.is_handing_over or (leader is not None and leader.is_leaving and not is_served(facts))
+
+
 def request_of(facts: Facts, last: Result, was_compared: bool, needs_snapshot: bool) -> str:
     """
     Return what a follower asks of the leader if its state may be wrong, or if it may write no snapshot.
@@ -207,9 +213,7 @@ def request_of(facts: Facts, last: Result, was_compared: bool, needs_snapshot: b
         return SNAPSHOT
     if facts.is_paused:
         return ""
-    leader = facts.others.get(facts.leader_id or "")
-    is_switch_near = leader is not None and leader.is_leaving and not is_served(facts)
-    is_urgent = not facts.has_inactive_code or needs_snapshot or is_switch_near
+    is_urgent = not facts.has_inactive_code or needs_snapshot or is_near(facts)
     if last is Result.DIFFERS or not facts.can_compare:
         return SNAPSHOT if is_urgent else ""
     if is_urgent and last in (Result.INCOMPARABLE, Result.FAILED):

@@ -11,8 +11,8 @@ from txraft.errors import DatabaseError
 from txraft.parts.database import schema
 from txraft.parts.database.connection import Connection
 from txraft.parts.database.engine import apsw
+from txraft.parts.database.frozen import ImageReceiver
 from txraft.parts.database.importing import alias_of_rowid, copy_counters, users_tables
-from txraft.parts.database.pages import Receiver
 from txraft.parts.database.store import Store
 from txraft.parts.database.tokens import lower, quoted
 from txraft.util.text import counted
@@ -26,10 +26,10 @@ def carry_rows(
 
     Return the `losses` and `filled` of `CarriedState`. Afterwards, the store is only good for a snapshot.
     """
-    receiver = Receiver(directory)
+    receiver = ImageReceiver(directory)
     while not receiver.is_done:
         receiver.add(next(chunks))
-    with contextlib.closing(Connection(pages := receiver.finish())) as source:
+    with contextlib.closing(Connection(pages := receiver.finish().pages)) as source:
         if store is None or schema.text_of(source) != schema.text_of(store.connection):
             copy = _Copy(source, store.connection if store else None)
             return copy.losses, copy.filled

@@ -72,6 +72,9 @@ SMALL_BYTES = 256 << 10
 DISK_BYTES_PER_S = 5_000_000
 """A timed snapshot costs at least its size divided by this, so that a quick disk isn't worn out."""
 
+DATABASE_BYTES_PER_S = 100_000_000
+"""The same for a `Database`, whose size would otherwise allow replays of many minutes."""
+
 COST_FACTOR = 10
 """A timed snapshot must save this many times its cost, so that a large state isn't written again and again."""
 
@@ -277,7 +280,7 @@ class SnapshotTaker:
     def due_s(self) -> float:
         """Return how long a replay may become until a timed snapshot is worth its cost."""
         size = next((each.size for each in self._store.kept()), 0)
-        cost_s = max(self.cost_s, size / DISK_BYTES_PER_S)
+        cost_s = max(self.cost_s, size / (DATABASE_BYTES_PER_S if self._is_state_on_disk else DISK_BYTES_PER_S))
         return max(self.limit_s, COST_FACTOR * cost_s)
 
     def take(self, cause: Cause = policy.REQUEST, anew: bool = False) -> Deferred[Snapshot]:

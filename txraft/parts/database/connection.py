@@ -15,7 +15,7 @@ import datetime as dt
 import functools
 import itertools
 import weakref
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Generator, Iterable
 from typing import Any, NamedTuple
 
 from txraft.errors import ConstraintError, DatabaseError, DatabaseFailed, InvalidStatement
@@ -83,6 +83,8 @@ class Statement(NamedTuple):
     writes: bool
     changes_schema: bool
     columns: tuple[str, ...]
+    tables: frozenset[str] = frozenset()  # Those that it may write, also by triggers and foreign keys.
+    empties_table: bool = False  # It is a DELETE without WHERE, and writes no other table.
 
 
 class Interrupted(DatabaseError):
@@ -111,6 +113,7 @@ class Connection:
         self.hooked = self._verb = self._refusal = ""
         self.error_offset = 0
         self._called: set[str] = set()  # The functions in the statement that was compiled last.
+        self._written: set[str] = set()  # The tables that it may write.
         self.rules = rules_of(1 if machine is None else machine._txraft_revision)
         self._schema_verbs = SCHEMA_VERBS if self.rules.allows_reindex else SCHEMA_VERBS - {"reindex"}
         self._is_now_constant = self._has_changed_schema = False
@@ -233,11 +236,16 @@ class Connection:
         self._cursor = self.raw.cursor()
         raise problem
 
-    def stream(self, sql: str, parameters: Any) -> Iterator[Any]:
+    def stream(self, sql: str, parameters: Any) -> Generator[Any]:
         """Like `run`, but yield the rows one by one. Close the iterator."""
+        return self.stream_many(sql, [parameters])
+
+    def stream_many(self, sql: str, parameters: Iterable[Any]) -> Generator[Any]:
+        """Like `stream`, but run the statement with each of several tuples of parameters."""
         self.sql, cursor = sql, self.raw.cursor()
         try:
-            yield from iter(cursor.execute(sql, parameters).fetchone, None)
+            # `yield from` would call the cursor's own `close`, which refuses while parameters are left.
+            yield from itertools.chain(cursor.executemany(sql, parameters))
         except Exception as error:
             raise self._error(error) from None
         finally:
@@ -270,7 +278,9 @@ class Connection:
         is_readonly, columns, length = self._compile(sql, parameters, verb)
         if {*words(sql[length:])} - {";"}:
             raise self._invalid("this is more than one statement; pass one at a time")
-        statement = Statement(not (is_readonly or is_plan) or changes_schema, changes_schema, columns)
+        writes = not (is_readonly or is_plan) or changes_schema
+        empties_table = verb == "delete" and "where" not in tokens and len(self._written) == 1
+        statement = Statement(writes, changes_schema, columns, frozenset(self._written), empties_table)
         if changes_schema and self.rules.allows_now:
             self._fixed += dates.fixed_calls(sql)
         elif statement.writes and self._fixed:
@@ -289,7 +299,7 @@ class Connection:
 
         cursor = self.raw.cursor()
         cursor.exec_trace = stop
-        self._verb, self._refusal, self._called = verb, "", set()
+        self._verb, self._refusal, self._called, self._written = verb, "", set(), set()
         try:
             cursor.execute(sql, parameters, can_cache=False)
         except apsw.ExecTraceAbort:
@@ -317,6 +327,8 @@ class Connection:
         why, name = "", lower(first or "")
         if action == apsw.SQLITE_FUNCTION:
             self._called.add(lower(second or ""))
+        elif action in _WRITES:
+            self._written.add(name)
         if action == apsw.SQLITE_FUNCTION and lower(second or "") in _REFUSED:
             why = _why_refused(lower(second or ""))
         elif action == apsw.SQLITE_CREATE_VTABLE:

@@ -7,7 +7,8 @@ import os
 import tempfile
 
 from txraft.errors import WrongVersion
-from txraft.parts.database.pages import Pages, Receiver
+from txraft.parts.database.frozen import ImageReceiver
+from txraft.parts.database.pages import Pages
 from txraft.storage.backup_file import open_backup
 from txraft.storage.files import sync
 from txraft.typed.replica.chunks import has_database
@@ -67,10 +68,10 @@ def _pages_in(backup: str, directory: str) -> Pages:
             raise WrongVersion(
                 f"{backup} is the backup of a state machine without a Database, or from before it had one"
             )
-        receiver = Receiver(directory)
+        receiver = ImageReceiver(directory)
         while not receiver.is_done and (chunk := reader.next_chunk()) is not None:
             receiver.add(chunk)
-    return receiver.finish()
+    return receiver.finish().pages
 
 
 def _write(pages: Pages, path: str) -> bool:

@@ -2,20 +2,31 @@
 
 import contextlib
 import hashlib
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
+from typing import Any, NamedTuple
 
 import msgspec
+import xxhash
 
 from txraft.errors import DatabaseError
 from txraft.parts.database.connection import Connection
-from txraft.parts.database.pages import Pages
+from txraft.parts.database.pages import MemoryFile, Pages, Receiver
 from txraft.parts.database.revision_rules import Rules
 from txraft.parts.database.schema import Table, tables
 from txraft.parts.database.tokens import lower, quoted
 
 _BYTES_PER_VALUE = 200
 _STEP_BYTES = 64 << 10
-_encode = msgspec.msgpack.Encoder().encode
+_HEAD_BYTES = 9
+"""The length of the first of `Pages.chunks`. In a snapshot, the known sums follow in the same chunk."""
+
+encode_row = msgspec.msgpack.Encoder().encode
+hash_of = xxhash.xxh3_128_intdigest
+
+
+def sum_as_bytes(total: int) -> bytes:
+    """Return the digest of a table whose rows' hashes have this sum. See docs/formats.md."""
+    return (total % (1 << 128)).to_bytes(16)
 
 
 class DatabaseImage(msgspec.Struct, frozen=True):
@@ -24,38 +35,87 @@ class DatabaseImage(msgspec.Struct, frozen=True):
     pages: Pages
     rules: Rules
     guarded: Callable[[], contextlib.AbstractContextManager[None]]  # Stops the server if a page is damaged.
+    sums: dict[str, bytes]  # The digests that are known without a scan, by table.
 
     def chunks(self) -> Iterator[bytes]:
         """Yield the chunks for a snapshot."""
         with self.guarded():
-            yield from self.pages.chunks(self.rules.has_sparse_snapshots)
+            chunks = self.pages.chunks(self.rules.has_sparse_snapshots)
+            # In memory, equal histories must give equal bytes, and servers may know different sums.
+            if self.sums and not isinstance(self.pages.file, MemoryFile):
+                yield next(chunks) + msgspec.msgpack.encode(self.sums)
+            yield from chunks
 
     def digests(self, progress: Callable[[int], None]) -> dict[str, bytes]:
         """Return a digest of each table. It depends on the rows and their ids, and not on how SQLite stores them."""
-        found = {}
+        return {name: digest for name, digest, _ in self.scan(progress)}
+
+    def scan(self, progress: Callable[[int], None], skipped: Collection[str] = ()) -> Iterator[tuple[str, bytes, bool]]:
+        """Read the tables. Yield each one's name, its digest, and whether all its texts are UTF-8."""
         with self.guarded(), contextlib.closing(Connection(self.pages)) as connection:
             for table in tables(connection):
-                columns = [*filter(None, [table.rowid]), *map(quoted, table.stored)]
+                if (name := lower(table.name)) in skipped:
+                    continue
                 try:
-                    found[lower(table.name)] = _digest(connection, table, columns, progress)
+                    yield name, self._digest(connection, table, table.hashed, progress), True
                 except DatabaseError:
                     # A text isn't UTF-8, as after CAST(x'ff' AS TEXT).
-                    columns = [f"iif(typeof({each}) = 'text', 't' || hex({each}), {each})" for each in columns]
-                    found[lower(table.name)] = _digest(connection, table, columns, progress)
-        return found
+                    columns = [f"iif(typeof({each}) = 'text', 't' || hex({each}), {each})" for each in table.hashed]
+                    yield name, self._digest(connection, table, columns, progress), False
+
+    def _digest(
+        self, connection: Connection, table: Table, columns: list[str], progress: Callable[[int], None]
+    ) -> bytes:
+        sql = f"SELECT {', '.join(columns)} FROM {quoted(table.name)} ORDER BY {table.order}"
+        with contextlib.closing(connection.stream(sql, ())) as rows:
+            batches = _batches(rows, len(columns), progress)
+            if self.rules.has_sums:
+                return sum_as_bytes(sum(sum(map(hash_of, batch)) for batch in batches))
+            digest = hashlib.blake2b(digest_size=16)
+            for batch in batches:
+                digest.update(b"".join(batch))
+            return digest.digest()
 
 
-def _digest(connection: Connection, table: Table, columns: list[str], progress: Callable[[int], None]) -> bytes:
-    digest, data, count = hashlib.blake2b(digest_size=16), bytearray(), 0
-    sql = f"SELECT {', '.join(columns)} FROM {quoted(table.name)} ORDER BY {table.order}"
-    with contextlib.closing(connection.stream(sql, ())) as rows:  # type: ignore[type-var]
-        for row in rows:
-            data += _encode(row)
-            count += 1
-            if len(data) >= _STEP_BYTES:
-                digest.update(data)
-                progress(count * len(columns) + len(data) // _BYTES_PER_VALUE)
-                data, count = bytearray(), 0
-    progress(count * len(columns))
-    digest.update(data)
-    return digest.digest()
+def _batches(rows: Iterable[Any], width: int, progress: Callable[[int], None]) -> Iterator[list[bytes]]:
+    """Yield the encoded rows, a few at a time."""
+    batch, size = [], 0
+    for data in map(encode_row, rows):
+        batch.append(data)
+        size += len(data)
+        if size >= _STEP_BYTES:
+            progress(len(batch) * width + size // _BYTES_PER_VALUE)
+            yield batch
+            batch, size = [], 0
+    progress(len(batch) * width)
+    yield batch
+
+
+class Content(NamedTuple):
+    """A database as a snapshot has it."""
+
+    pages: Pages
+    sums: dict[str, bytes]
+
+
+class ImageReceiver:
+    """Reads `DatabaseImage.chunks`. See `txraft.typed.model.stores.Receiver`."""
+
+    def __init__(self, directory: str | None) -> None:
+        self._pages = Receiver(directory)
+        self._sums: dict[str, bytes] | None = None
+
+    @property
+    def is_done(self) -> bool:
+        return self._pages.is_done
+
+    def add(self, chunk: bytes) -> None:
+        if self._sums is not None:
+            self._pages.add(chunk)
+            return
+        self._pages.add(chunk[:_HEAD_BYTES])
+        sums = chunk[_HEAD_BYTES:]
+        self._sums = msgspec.msgpack.decode(sums, type=dict[str, bytes]) if sums else {}
+
+    def finish(self) -> Content:
+        return Content(self._pages.finish(), self._sums or {})

@@ -76,7 +76,7 @@ def select(machine: object, sql: str, parameters: Any = (), max_rows: int = MAX_
             raise InvalidStatement(f"`{shown(sql)}` changes rows; use `raftctl sql --write` for that")
         rows: list[Any] = []
         size = 0
-        with contextlib.closing(connection.stream(sql, parameters)) as stream:  # type: ignore[type-var]
+        with contextlib.closing(connection.stream(sql, parameters)) as stream:
             for row in stream:
                 size += sum(len(each) if isinstance(each, str | bytes) else 8 for each in row)
                 if len(rows) >= max_rows or size > MAX_BYTES:

@@ -20,5 +20,7 @@ class Rules:
         self.converts_all_attrs = revision >= 4  # For `into`, msgspec alone makes only simple classes of attrs.
         self.rebuilds_indexes = revision >= 4  # Another SQLite rebuilds all computed indexes; see `indexes`.
 
+        self.has_sums = revision >= 9  # A table's digest is the sum of its rows' hashes; see `sums`.
+
 
 rules_of = functools.cache(Rules)

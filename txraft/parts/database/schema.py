@@ -28,12 +28,19 @@ class Table(NamedTuple):
     :ivar rowid: a name of its rowid; empty if it has none.
     :ivar stored: the columns that aren't computed when they are read.
     :ivar order: the terms of an ORDER BY for the order in which it is stored.
+    :ivar key: without a rowid, the columns of its primary key, and their collations.
     """
 
     name: str
     rowid: str
     stored: list[str]
     order: str
+    key: dict[str, str]
+
+    @property
+    def hashed(self) -> list[str]:
+        """The terms of a SELECT for what a digest covers."""
+        return [*filter(None, [self.rowid]), *map(quoted, self.stored)]
 
 
 def create(connection: Connection, schema: str) -> None:
@@ -117,12 +124,12 @@ def tables(connection: Connection) -> list[Table]:
         if has_no_rowid:
             keys = [row for row in connection.own(f"PRAGMA index_xinfo({quoted(name)})") if row[5]]
             order = ", ".join(f"{quoted(row[2])} COLLATE {quoted(row[4])}{' DESC' * row[3]}" for row in keys)
-            found.append(Table(name, "", stored, order))
+            found.append(Table(name, "", stored, order, {row[2]: row[4] for row in keys}))
             continue
         free = [each for each in ROWID_NAMES if each not in [lower(row[1]) for row in columns]]
         if not free:
             raise InvalidStatement(f"{name} has the columns rowid, _rowid_ and oid; rename one of them")
-        found.append(Table(name, free[0], stored, free[0]))
+        found.append(Table(name, free[0], stored, free[0], {}))
     return found
 
 

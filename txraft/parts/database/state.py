@@ -35,7 +35,7 @@ class Database(Machine):
         machine.
     """
 
-    _txraft_revision = 4
+    _txraft_revision = 9
 
     def __init__(self, schema: str = "", *, max_bytes: int = MAX_BYTES) -> None:
         if not isinstance(schema, str) or not schema.strip():

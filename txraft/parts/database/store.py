@@ -12,11 +12,12 @@ from txraft.parts.database import doubts, extending, hooks, indexes, schema, scr
 from txraft.parts.database.connection import VERSION, Connection, Interrupted, Statement
 from txraft.parts.database.counters import Counters
 from txraft.parts.database.engine import forking
-from txraft.parts.database.frozen import DatabaseImage
-from txraft.parts.database.pages import PAGE_BYTES, File, Pages, Receiver, descriptors, failure, new_file
+from txraft.parts.database.frozen import Content, DatabaseImage, ImageReceiver
+from txraft.parts.database.pages import PAGE_BYTES, File, Pages, descriptors, failure, new_file
 from txraft.parts.database.query_timer import QueryTimer
 from txraft.parts.database.revision_rules import rules_of
 from txraft.parts.database.shared_transaction import SharedTransaction
+from txraft.parts.database.sums import Sums
 from txraft.parts.database.tokens import shown
 from txraft.parts.database.values import checked
 from txraft.typed.versions.scripts import Script, Step
@@ -37,7 +38,7 @@ class Store:
     """
 
     libraries = (("SQLite", VERSION),)
-    receiver = Receiver
+    receiver = ImageReceiver
     new_file = staticmethod(new_file)
     elements = staticmethod(extending.elements)
     descriptors = descriptors
@@ -55,6 +56,7 @@ class Store:
         self._depth = 0  # How many savepoints the running command has. 0: no command runs.
         self._is_migrating = False
         self._transaction = SharedTransaction()
+        self._sums = Sums()
         self._timer = QueryTimer()
         self._counters = Counters()
 
@@ -119,14 +121,15 @@ class Store:
             how(connection)
         self.install(pages)
 
-    def install(self, content: Pages | DatabaseImage) -> None:
-        pages = content.pages if isinstance(content, DatabaseImage) else content
+    def install(self, content: Pages | Content | DatabaseImage) -> None:
+        pages, sums = (content, {}) if isinstance(content, Pages) else (content.pages, content.sums)
         self.installs += 1
         self._disconnect()
         with self._guarded():
             connection = self._connection = Connection(pages, self._part)
             schema.guard_rowids(connection)
             self._transaction.attach(connection, self.max_bytes)
+            self._sums.attach(connection, sums)
         connection.is_late = self._is_late
 
     def detach(self) -> Pages:
@@ -141,6 +144,7 @@ class Store:
     def _disconnect(self) -> None:
         connection, self._connection = self._connection, None
         self._transaction.forget()
+        self._sums.detach()
         if connection is not None:
             connection.close()
 
@@ -182,6 +186,7 @@ class Store:
                 if statement.changes_schema or not self._depth:
                     raise InvalidStatement(f"{self._why_read_only(statement)}, in `{shown(sql)}`")
                 self._transaction.prepare_write(connection, self._depth)
+                self._sums.before(statement)
             elif statement.changes_schema and connection.rules.keeps_counters:
                 with self._counters.kept(connection):
                     return connection.run(sql, parameters), statement
@@ -219,6 +224,9 @@ class Store:
     def begin(self, depth: int) -> None:
         if self.trouble is not None:
             raise self.trouble.with_traceback(None)
+        if self._sums.rows_left <= 0 and depth == 1:
+            with self._guarded():
+                self._sums.settle(self.connection)
         self._depth = depth
         if depth == 1:
             self._timer.began = None
@@ -243,11 +251,12 @@ class Store:
                 self._transaction.rollback(self.connection)
 
     def _flushed(self) -> Connection:
-        """Return the connection after all commands are in its pages."""
+        """Return the connection after all commands are in its pages, and in the sums."""
         connection = self.connection
-        if self._transaction.has_commands:
-            with self._guarded():
+        with self._guarded():
+            if self._transaction.has_commands:
                 self._transaction.end(connection, "COMMIT")
+            self._sums.settle(connection)
         return connection
 
     @property
@@ -400,7 +409,15 @@ class Store:
             self._rework(indexes.rebuild, self._part)
 
     def freeze(self) -> DatabaseImage:
-        return DatabaseImage(self._flushed().pages.freeze(), rules_of(self._part._txraft_revision), self._guarded)
+        pages = self._flushed().pages.freeze()
+        return DatabaseImage(pages, rules_of(self._part._txraft_revision), self._guarded, self._sums.to_save())
+
+    @property
+    def sums(self) -> Sums | None:
+        return self._sums if rules_of(self._part._txraft_revision).has_sums else None
+
+    def digests(self, progress: Callable[[int], None]) -> dict[str, bytes]:
+        return self._sums.digests(self.freeze(), progress)
 
     # -- migrations
 

@@ -4,7 +4,7 @@ How txraft changes its own parts without touching the classes that users derive 
 `version` belongs to the user. So txraft counts its own changes in `_txraft_revision`. A revision becomes active like a
 version, and a part's methods see the active revision in that attribute.
 
-All parts share one count, with one number for each release: 2 for 0.4, 3 for 0.5, and 4 for 0.6. A part that changes
+All parts share one count, with one number for each release: 2 for 0.4, 3 for 0.5, and so on. A part that changes
 takes its release's number, even if it skips some. So each change raises the highest revision in a machine. The leader
 needs only that highest revision to compare the members.
 
@@ -17,6 +17,8 @@ from __future__ import annotations
 import inspect
 from collections.abc import Iterable
 
+from txraft.core.levels import Level
+
 REVISION = "txraft-parts"
 """The key of the revision in `Schema.constants`, and among the parts in a machine's id. No part can have this name."""
 
@@ -28,6 +30,11 @@ _RECORDS = {"txraft.parts.locks.state.Holder": 2, "txraft.parts.schedule.state.S
 The revision in which each public record got its last field. A user's machine that uses the record gets that revision,
 too.
 """
+
+
+def revision_at(level: int) -> int:
+    """Return the highest revision that a new version may bring along while all members know this feature level."""
+    return 9 if level >= Level.V0_11 else 4 if level >= Level.V0_6 else OF_0_5
 
 
 def revision_of(own: int, classes: Iterable[type]) -> int:

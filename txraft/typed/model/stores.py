@@ -22,6 +22,7 @@ import msgspec
 from msgspec import inspect as kinds
 
 from txraft.errors import DatabaseError, DatabaseFailed
+from txraft.machine_extras import TableSums
 from txraft.typed.model.machine import NEW_STORE, OF_ENTRY, OWN_PARTS, Machine, has_store, make
 from txraft.typed.model.parts import Part, layout_of, parts_in
 from txraft.typed.model.transactions import Nested, Undo
@@ -64,9 +65,6 @@ class DatabaseImage(Protocol):
 
     def chunks(self) -> Iterator[bytes]:
         """Return the content as chunks for a snapshot."""
-
-    def digests(self, progress: Callable[[int], None]) -> dict[str, bytes]:
-        """Return a digest of each table."""
 
 
 class Store(Nested, Protocol):
@@ -140,6 +138,13 @@ class Store(Nested, Protocol):
         """
         Return a read-only copy of the content, cheaply. While the copy exists, a child that is forked now can read it.
         """
+
+    def digests(self, progress: Callable[[int], None]) -> dict[str, bytes]:
+        """Return a digest of each table."""
+
+    @property
+    def sums(self) -> TableSums | None:
+        """The running sums of the tables; None if the active revision has none."""
 
     def close(self) -> None:
         """Free the files and the memory, for good."""

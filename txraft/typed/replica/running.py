@@ -263,18 +263,18 @@ class RunningVersion:
             self._upgrades[level, with_version] = self.make_upgrade(level, with_version)
         return self._upgrades[level, with_version]
 
-    def make_upgrade(self, level: int, with_version: bool, with_revision: bool = True) -> bytes:
+    def make_upgrade(self, level: int, with_version: bool, revision: int | None = None) -> bytes:
         """
         Build the entry that activates a protocol level, and with `with_version` also the class's versions.
 
-        Unlike `upgrade_to`, this computes new initial values. See `MachineExtras.versions_entry` for `with_revision`.
+        Unlike `upgrade_to`, this computes new initial values. `revision` is the highest one that all members have.
         """
         schemas = self.running.schemas if with_version or self.active is None else self.schemas
         if self.running.layout.is_new and schemas is self.running.schemas:
             # No release before 0.3 can serve this class. So the entry needn't wait for the members' level.
             level = max(level, Level.V0_3)
-        if not with_revision:
-            schemas = without_new_revision(schemas, self.schemas)
+        if revision is not None:
+            schemas = without_new_revision(schemas, self.schemas, revision)
         new, before, entries = parts_in(make(self.running.kind)), self.numbers, {}
         for path, schema in schemas.items():
             added = _added(schema, self.schemas.get(path))

@@ -158,13 +158,15 @@ def schema_of(machine: Any, path: str = "") -> Schema:
     return Schema(version, methods, attributes, wakes, "", constants)
 
 
-def without_new_revision(own: Mapping[str, Schema], active: Mapping[str, Schema]) -> dict[str, Schema]:
+def without_new_revision(
+    own: Mapping[str, Schema], active: Mapping[str, Schema], known: int = OF_0_5
+) -> dict[str, Schema]:
     """
     Return the schemas `own`, with the revision of txraft's parts lowered to one that every member supports.
 
-    That is the active revision, or that of release 0.5 if it is higher.
+    That is the active revision, or `known` if it is higher.
     """
-    most = max([OF_0_5, *(each.revision for each in active.values())])
+    most = max([known, *(each.revision for each in active.values())])
     lowered = {REVISION: _any.encode(most)}
     return {
         path: msgspec.structs.replace(each, constants=each.constants | lowered) if each.revision > most else each

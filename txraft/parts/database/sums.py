@@ -1,0 +1,256 @@
+"""
+Keeps each table's digest up to date, so that a comparison of the replicas needn't read the rows.
+
+The digest is the sum of the rows' hashes. SQLite's preupdate hook subtracts a row at its first change, and notes its
+key. Between two commands, `settle` adds whatever those keys hold. So rollbacks, triggers and cascades need no code.
+
+Where that would be slow or has failed, the sum becomes unknown, and the next digest scans the table. Servers may differ
+in which sums they know, since a scan gives the same value.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import itertools
+import re
+import weakref
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from typing import Any
+
+from txraft.errors import DatabaseError
+from txraft.machine_extras import Scanned
+from txraft.parts.database import schema
+from txraft.parts.database.connection import Connection, Statement
+from txraft.parts.database.engine import apsw
+from txraft.parts.database.frozen import DatabaseImage, encode_row, hash_of, sum_as_bytes
+from txraft.parts.database.tokens import lower, quoted
+
+BULK_ROWS = 4000
+BULK_BYTES = 16 << 20
+"""A command that changes more of a table makes its sum unknown, and goes on at nearly full speed."""
+
+BATCH_ROWS = 16
+BATCH_BYTES = 1 << 20
+"""Changed rows are added in batches of about this size, while SQLite's cache still has them."""
+
+HAS_HOOK = hasattr(apsw.Connection, "preupdate_hook")
+
+_REAL_AFFINITY = re.compile("(?!.*(int|char|clob|text|blob)).*(real|floa|doub)", re.DOTALL)
+_epochs = itertools.count()
+
+
+class _TableSum:
+    """
+    The digest of one table is `base + change`, once the rows of `keys` are added.
+
+    :ivar epoch: names the time since the last change that `change` lacks.
+    :ivar base: the sum at the start of the epoch; None if it is unknown.
+    :ivar keys: of the rows that were changed since `settle`. None: a new epoch starts at the next `settle`.
+    :ivar rows: how many changes the hook has seen since `settle`. `size` counts the bytes that it has hashed.
+    """
+
+    def __init__(self, table: schema.Table, columns: list[Any], base: bytes | None) -> None:
+        self.epoch = next(_epochs)
+        self.base = None if base is None else int.from_bytes(base)
+        self.keys: set[tuple[Any, ...]] | None = set()
+        self.change = self.rows = self.size = 0
+        self._key_places = [table.stored.index(name) for name in table.key]
+        self._reals = [row[0] for row in columns if row[4] is not None and _REAL_AFFINITY.match(lower(row[2]))]
+        # The first term finds the row. The second keeps the keys 'a' and 'A' from both finding it under NOCASE.
+        terms = [
+            f"{quoted(name)} = ?{number} COLLATE {quoted(collation)} AND +{quoted(name)} = ?{number} COLLATE BINARY"
+            for number, (name, collation) in enumerate(table.key.items(), 1)
+        ]
+        where = " AND ".join(terms) or f"{table.rowid} = ?"
+        self._select = f"SELECT {', '.join(table.hashed)} FROM {quoted(table.name)} WHERE {where}"
+
+    def forget(self) -> None:
+        self.epoch = next(_epochs)
+        self.base = self.keys = None
+        self.rows = self.size = 0
+
+    def note(self, update: apsw.PreUpdate, keys: set[tuple[Any, ...]]) -> None:
+        """Put the keys of a row that is about to change into `keys`. At its first change, subtract it."""
+        opcode = update.opcode
+        if opcode != apsw.SQLITE_INSERT:
+            key = self._key_in(update.old) if self._key_places else (update.rowid,)
+            if key not in keys:
+                keys.add(key)
+                self._subtract(() if self._key_places else key, update.old)
+        if opcode != apsw.SQLITE_DELETE:
+            keys.add(self._key_in(update.new) if self._key_places else (update.rowid_new,))
+
+    def _key_in(self, values: Any) -> tuple[Any, ...]:
+        return tuple(map(values.__getitem__, self._key_places))
+
+    def _subtract(self, rowid: tuple[int, ...], values: Any) -> None:
+        for at in self._reals:
+            # After ADD COLUMN x REAL DEFAULT 1, the hook gives 1, and SELECT 1.0.
+            if type(values[at]) is int:
+                values = (*values[:at], float(values[at]), *values[at + 1 :])
+        data = encode_row(rowid + values)
+        self.change -= hash_of(data)
+        self.size += len(data)
+
+    def settle(self, connection: Connection) -> int:
+        """Add the rows that the noted keys hold now. Return the bytes of the old or the new rows, whichever is more."""
+        size = 0
+        try:
+            with contextlib.closing(connection.stream_many(self._select, self.keys or ())) as rows:
+                for data in map(encode_row, rows):
+                    self.change += hash_of(data)
+                    size += len(data)
+                    if size > BULK_BYTES:
+                        self.forget()
+                        break
+        except DatabaseError:
+            # A text isn't UTF-8.
+            self.forget()
+        size = max(size, self.size)
+        self.keys = set()
+        self.rows = self.size = 0
+        return size
+
+
+class Sums:
+    """
+    The running sums of a store. It outlives the store's connections. See `txraft.machine_extras.TableSums`.
+
+    :ivar rows_left: how many more rows may change until `settle` is due.
+    """
+
+    def __init__(self) -> None:
+        self._hook = functools.partial(Sums._on_update, weakref.proxy(self))  # See `Connection._weakly`.
+        self._reading: tuple[bool, Callable[[], float], dict[str, Scanned]] | None = None
+        self.detach()
+
+    def detach(self) -> None:
+        """Forget all sums, since the connection is being closed."""
+        self.corrected: set[str] = set()
+        self.rows_left = self._batch_rows = 1
+        self._raw: apsw.Connection | None = None
+        self._tables: dict[str, _TableSum] = {}
+        self._changed: dict[str, _TableSum | None] = {}  # Since `settle`, by the name that SQLite gives.
+        self._statement: Statement | None = None
+        self._is_hooked = False
+
+    def attach(self, connection: Connection, known: Mapping[str, bytes]) -> None:
+        """Follow the changes on a new connection, beginning with the sums that a snapshot has carried."""
+        if not (connection.rules.has_sums and HAS_HOOK):
+            return
+        for table in schema.tables(connection):
+            name = lower(table.name)
+            columns = connection.own(f"PRAGMA table_xinfo({quoted(table.name)})")
+            # The hook can't read a row with a virtual column, and isn't called for SQLite's own table.
+            if len(columns) == len(table.stored) and name != "sqlite_sequence":
+                self._tables[name] = _TableSum(table, columns, known.get(name))
+        self._raw = connection.raw
+        self._set_hook(True)
+
+    # -- following changes
+
+    def before(self, statement: Statement) -> None:
+        """Prepare for a statement that writes."""
+        self._statement = statement
+        if statement.empties_table:
+            # SQLite takes its quick way only if there is no hook when it compiles the statement. So this one always
+            # runs without the hook, and all others begin with it.
+            self._let_go()
+        elif not self._is_hooked:
+            self._set_hook(True)
+
+    def _set_hook(self, is_on: bool) -> None:
+        if self._raw is not None and is_on != self._is_hooked:
+            self._is_hooked = is_on
+            # The id keeps this hook apart from that of a script's trial.
+            self._raw.preupdate_hook(self._hook if is_on else None, id=__name__)
+
+    def _on_update(self, update: apsw.PreUpdate) -> None:
+        name = update.table_name
+        table = self._changed.get(name) or self._changed.setdefault(name, self._tables.get(lower(name)))
+        self.rows_left -= 1
+        if table is None:
+            if self.rows_left < -BULK_ROWS:
+                self._let_go()
+            return
+        table.rows += 1
+        if table.rows > BULK_ROWS or table.size > BULK_BYTES:
+            self._let_go()
+        elif table.keys is not None:
+            try:
+                table.note(update, table.keys)
+            except Exception:
+                # A text may not be UTF-8. Whatever it is, the statement must do the same as on the other servers.
+                self._forget([lower(name)])
+
+    def _let_go(self) -> None:
+        """Let the running statement go on without the hook. Each table that it may write gets an unknown sum."""
+        self._set_hook(False)
+        self._forget(self._statement.tables if self._statement else self._tables)
+
+    def _forget(self, names: Iterable[str]) -> None:
+        self.rows_left = 0
+        for name in self._tables.keys() & names:
+            self._changed[name] = self._tables[name]
+            self._tables[name].forget()
+
+    def settle(self, connection: Connection) -> None:
+        """Bring the sums up to date. No change that the connection has made so far may be undone afterwards."""
+        if changed := {*filter(None, self._changed.values())}:
+            rows = sum(table.rows for table in changed)
+            size = sum(table.settle(connection) for table in changed)
+            self._batch_rows = min(BATCH_ROWS, 1 + rows * BATCH_BYTES // (size + 1))
+        self._changed.clear()
+        self.rows_left = self._batch_rows
+        self._statement = None
+        self._set_hook(True)
+
+    # -- digests
+
+    @property
+    def unknown(self) -> list[str]:
+        return [name for name, table in self._tables.items() if table.base is None]
+
+    def _known(self) -> dict[str, bytes]:
+        tables = self._tables.items()
+        return {name: sum_as_bytes(table.base + table.change) for name, table in tables if table.base is not None}
+
+    def to_save(self) -> dict[str, bytes]:
+        """Return the sums for a snapshot. Call `settle` first."""
+        return {name: digest for name, digest in self._known().items() if name not in self.corrected}
+
+    @contextlib.contextmanager
+    def reading(self, scans: bool, cpu_s: Callable[[], float]) -> Iterator[dict[str, Scanned]]:
+        self._reading = scans, cpu_s, {}
+        try:
+            yield self._reading[2]
+        finally:
+            self._reading = None
+
+    def digests(self, image: DatabaseImage, progress: Callable[[int], None]) -> dict[str, bytes]:
+        """Return a digest of each table, given an image of the present rows. Outside of `reading`, scan them all."""
+        if self._reading is None:
+            return image.digests(progress)
+        scans, cpu_s, scanned = self._reading
+        digests = {} if scans else self._known()
+        began_s = cpu_s()
+        for name, digest, is_utf8 in image.scan(progress, skipped={*digests}):
+            digests[name] = digest
+            if is_utf8 and (table := self._tables.get(name)) is not None:
+                base = sum_as_bytes(int.from_bytes(digest) - table.change)
+                scanned[name] = Scanned(table.epoch, base, cpu_s() - began_s)
+            began_s = cpu_s()
+        return digests
+
+    def learn(self, scanned: Mapping[str, Scanned]) -> list[str]:
+        wrong = []
+        for name, found in scanned.items():
+            table = self._tables.get(name)
+            if table is not None and table.epoch == found.epoch:
+                base = int.from_bytes(found.base)
+                if table.base not in (None, base):
+                    wrong.append(name)
+                table.base = base
+        self.corrected.update(wrong)
+        return wrong
