@@ -25,6 +25,8 @@ _OVERFLOW_BYTES = PAGE_BYTES - 4
 _MIN_LOCAL = (PAGE_BYTES - 12) * 32 // 255 - 23
 _MAX_LOCAL_OF_INDEX, _MAX_LOCAL_OF_TABLE = (PAGE_BYTES - 12) * 64 // 255 - 23, PAGE_BYTES - 35
 _MIN_CELL_BYTES = 4
+_HIGH_BYTES = bytes(range(PAGE_BYTES >> 8))
+_SECTORS = bytes(range(PAGE_BYTES >> 7))
 
 _OTHER, _FREE, _TREE = range(3)
 _TREE_HEADER = struct.Struct(">BHHHB")
@@ -133,7 +135,7 @@ class Blanker:
             page, header = self._read(number), _header_of(number)
             kind = page[header]
             length_at = 4 if kind == _INDEX_INTERIOR else 0
-            cells = () if kind == _TABLE_INTERIOR else _cells(page, header)
+            cells = _cells(page, header) if _may_overflow(page, header) else ()
             for at in [at for at in cells if page[at + length_at] > 0x7F]:
                 start, local, rest = _payload(page, at, kind)
                 if rest % _OVERFLOW_BYTES:
@@ -159,6 +161,25 @@ def _pointers_at(page: bytes, header: int) -> int:
 def _cells(page: bytes, header: int) -> tuple[int, ...]:
     """Return where each cell of a b-tree page begins."""
     return struct.unpack_from(f">{page[header + 3] << 8 | page[header + 4]}H", page, _pointers_at(page, header))
+
+
+def _may_overflow(page: bytes, header: int) -> bool:
+    """
+    Return False if a b-tree page has no space for a cell with overflow pages. This doesn't visit the cells.
+
+    Such a cell is longer than `_MIN_LOCAL`. So it covers two whole sectors of 128 bytes, in which no cell begins.
+    """
+    kind, _, count, content, _ = _TREE_HEADER.unpack_from(page, header)
+    if kind == _TABLE_INTERIOR or count < len(_SECTORS) // 2:
+        # With few cells, visiting them is quicker.
+        return bool(kind != _TABLE_INTERIOR)
+    at = _pointers_at(page, header)
+    pointers = page[at : at + 2 * count]
+    if pointers[::2].translate(None, _HIGH_BYTES):
+        return True  # A pointer is beyond the page, so let the caller fail on it.
+    # Doubling all pointers at once puts each one's sector into its high byte.
+    sectors = (int.from_bytes(pointers) << 1).to_bytes(2 * count)[::2]
+    return len(_SECTORS[content >> 7 :].translate(None, sectors)) >= 2
 
 
 def _varint(data: bytes, at: int) -> tuple[int, int]:

@@ -23,6 +23,8 @@ from array import array
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
+from itertools import groupby, islice, starmap
+from struct import iter_unpack
 
 from google_crc32c import value as checksum
 
@@ -65,7 +67,7 @@ class MemoryFile:
     def read(self, length: int, offset: int) -> bytes:
         return bytes(self.data[offset : offset + length])
 
-    def write(self, data: bytes, offset: int) -> None:
+    def write(self, data: bytes | memoryview, offset: int) -> None:
         self.data += bytes(max(0, offset - len(self.data)))
         self.data[offset : offset + len(data)] = data
 
@@ -95,7 +97,7 @@ class DiskFile:
         except OSError as error:
             raise self._failed("read", error) from None
 
-    def write(self, data: bytes, offset: int) -> None:
+    def write(self, data: bytes | memoryview, offset: int) -> None:
         try:
             done = with_space(self.directory, os.pwrite, self._descriptor, data, offset)
             while done < len(data):
@@ -251,14 +253,15 @@ class Pages:
     def _ranges(self) -> Iterator[range]:
         return (range(first, min(first + CHUNK_PAGES, len(self))) for first in range(0, len(self), CHUNK_PAGES))
 
-    def extend(self, chunk: bytes, are_present: Sequence[bool] | None = None) -> None:
+    def extend(self, chunk: bytes | memoryview, are_present: Sequence[bool] | None = None) -> None:
         """Add whole pages at the end. Where `are_present` is false, add a blank page that takes no space."""
         self.file.write(chunk, self._end * PAGE_BYTES)
-        sums = (checksum(chunk[at : at + PAGE_BYTES]) for at in range(0, len(chunk), PAGE_BYTES))
-        for is_present in [True] * (len(chunk) // PAGE_BYTES) if are_present is None else are_present:
-            self.places.append(self._end if is_present else -1)
-            self._sums.append(next(sums) if is_present else 0)
-            self._end += is_present
+        sums = starmap(checksum, iter_unpack(f"{PAGE_BYTES}s", chunk))
+        for is_present, run in groupby([True] * (len(chunk) // PAGE_BYTES) if are_present is None else are_present):
+            count = len([*run])
+            self.places.extend(range(self._end, self._end + count) if is_present else [-1] * count)
+            self._sums.extend(islice(sums, count) if is_present else [0] * count)
+            self._end += is_present * count
 
     def copy_to(self, file: File, alive: Callable[[], None] = lambda: None) -> Pages:
         """Return a copy in another file. `alive` is called after each step."""
@@ -326,14 +329,15 @@ class Receiver:
             self._pages = Pages(new_file(self._directory or (tempfile.gettempdir() if is_large else None)))
             return
         left = self._count - len(self._pages)
+        content = memoryview(chunk)
         if self._is_sparse and chunk:
-            bits, chunk = int.from_bytes(chunk[:_MAP_BYTES], "little"), chunk[_MAP_BYTES:]
+            bits, content = int.from_bytes(chunk[:_MAP_BYTES], "little"), content[_MAP_BYTES:]
             are_present = [bool(bits >> at & 1) for at in range(min(left, CHUNK_PAGES))]
         else:
             are_present = [True] * min(left, len(chunk) // PAGE_BYTES)
-        if len(chunk) != sum(are_present) * PAGE_BYTES:
+        if len(content) != sum(are_present) * PAGE_BYTES:
             raise ValueError("the snapshot is malformed: a chunk of its database has the wrong size")
-        self._pages.extend(chunk, are_present)
+        self._pages.extend(content, are_present)
 
     def finish(self) -> Pages:
         """:raises ValueError: chunks are missing."""
