@@ -4,14 +4,17 @@ from __future__ import annotations
 
 import random
 import zlib
+from contextlib import closing
 
 import google_crc32c
 import pytest
 
 from tests.support.snapshot_cases import CHUNKS, encoded, meta
 from txraft.core.levels import Level
+from txraft.errors import DamagedSnapshot
 from txraft.formats.framing import frame
 from txraft.storage import snapshot_file as layout
+from txraft.storage.files import FileSystem
 from txraft.storage.snapshot_file import BadSnapshot, Decoder, Encoder, OtherFormat
 
 with_both_digests = pytest.mark.parametrize("level", [Level.V0_3, Level.V0_4])
@@ -221,3 +224,24 @@ def test_outline_refuses_a_cut_file():
         cut = data[:stop]
         with pytest.raises(BadSnapshot):
             layout.outline(cut, cut[-layout.TRAILER_FRAME_BYTES :], len(cut))
+
+
+def read_from_file(path, data):
+    path.write_bytes(data)
+    with closing(layout.SnapshotFileReader(FileSystem(), str(path))) as reader:
+        return [*iter(reader.next_chunk, None)]
+
+
+def test_a_file_comes_back_wherever_its_reads_cut_the_frames(tmp_path, monkeypatch):
+    for size in range(1, 200):
+        monkeypatch.setattr(layout, "READ_BYTES", size)
+        assert read_from_file(tmp_path / "file", encoded()[0]) == CHUNKS
+
+
+def test_damage_and_a_missing_end_are_noticed_in_frames_that_are_longer_than_a_read(tmp_path, monkeypatch):
+    monkeypatch.setattr(layout, "READ_BYTES", 20)
+    data, _ = encoded(meta(level=Level.V0_4), [b"first", b"y" * 50])
+    for at in range(len(data)):
+        for damaged in (data[:at], data[:at] + bytes([data[at] ^ 1]) + data[at + 1 :]):
+            with pytest.raises(DamagedSnapshot):
+                read_from_file(tmp_path / "file", damaged)

@@ -494,7 +494,9 @@ def test_verify_reports_its_progress(server):
     seen = []
     (path,) = server.disk.file_names()
     assert verify(server.disk, path, lambda done, size: seen.append((done, size))) == snapshot
-    assert seen == [(1 << 20, snapshot.size), (2 << 20, snapshot.size), (snapshot.size, snapshot.size)]
+    offsets, sizes = zip(*seen, strict=True)
+    assert {offsets[-1], *sizes} == {snapshot.size}
+    assert all(0 < stop - start <= 1 << 20 for start, stop in zip((0, *offsets), offsets, strict=False))
 
 
 def test_a_large_snapshot_is_synced_in_parts(server):

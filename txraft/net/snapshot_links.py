@@ -37,8 +37,8 @@ from txraft.net.handshake import MAX_HELLO_BYTES, MAX_SENTENCE, Registry, quoted
 from txraft.net.tcp import Pace
 from txraft.seams import IPartialSnapshot, ISnapshotReader, ISnapshotTransfer, Snapshot
 
-CHUNK_BYTES = 1 << 17
-WINDOW_BYTES = 8 * CHUNK_BYTES
+CHUNK_BYTES = 1 << 18
+WINDOW_BYTES = 4 * CHUNK_BYTES
 
 MAX_PENDING_BYTES = 2 * WINDOW_BYTES
 """The receiver closes the connection if more than this waits for its disk. No correct sender is that far ahead."""

@@ -76,6 +76,7 @@ _HEADER = struct.Struct(">8sIQQQQI")
 _ELAPSED = struct.Struct(">Q")
 _TRAILER = struct.Struct(f">cQQ{DIGEST_BYTES}s")
 _LENGTH = struct.Struct(">I")
+_FRAME_HEADER = struct.Struct(">II")
 _CHECKSUMS = struct.Struct(">III")
 _SESSIONS, _CHUNK, _PART, _TRAILER_MARK = b"s", b"c", b"p", b"t"
 # Apart from records, only a header can be long: it lists the servers.
@@ -191,7 +192,7 @@ class Encoder:
         """Yield the records for a chunk of the state machine's. An empty chunk takes one record, too."""
         last = max(0, len(chunk) - 1) // RECORD_BYTES * RECORD_BYTES
         for start in range(0, last, RECORD_BYTES):
-            yield self.record(_PART + chunk[start : start + RECORD_BYTES])
+            yield self.record(_PART + memoryview(chunk)[start : start + RECORD_BYTES])
         yield self.record(_CHUNK + chunk[last:])
 
     def trailer(self) -> tuple[bytes, int, bytes]:
@@ -219,9 +220,9 @@ class Decoder:
     def __init__(self) -> None:
         self.meta: SnapshotMeta | None = None
         self.trailer: Trailer | None = None
-        self._splitter = Splitter(_MAX_FRAME_BYTES)
+        self.splitter = Splitter(_MAX_FRAME_BYTES)
         self._tally = _Tally(Level.V0_1)
-        self._parts: list[bytes] = []
+        self._parts: list[memoryview] = []
         self.sessions: deque[bytes] = deque()
         self._has_chunks = False
 
@@ -232,31 +233,37 @@ class Decoder:
         :raises BadSnapshot: the snapshot is damaged.
         :raises OtherFormat: another version of txraft wrote it.
         """
-        return [chunk for payload in self._split(data) for chunk in self._checked(payload)]
+        return self.chunks(self.split(data))
 
-    def records(self, data: bytes) -> list[bytes]:
-        """Return the records that `data` completes, for a copy of the snapshot. Raises the same errors as `feed`."""
+    def chunks(self, payloads: list[bytes]) -> list[bytes]:
+        """Check the next frames, and return the state machine's chunks that they complete."""
+        return [b"".join(parts) for parts in map(self._checked, payloads) if parts]
+
+    def records(self, payloads: list[bytes]) -> list[bytes]:
+        """Check the next frames, and return those that are records, for a copy of the snapshot."""
         records = []
-        for payload in self._split(data):
+        for payload in payloads:
             is_header = self.meta is None
             self._checked(payload)
             if not is_header and self.trailer is None:
                 records.append(payload)
         return records
 
-    def _split(self, data: bytes) -> list[bytes]:
+    def split(self, data: bytes) -> list[bytes]:
+        """Return the payloads of the frames that `data` completes. Pass them to `chunks` or to `records`."""
         try:
-            return self._splitter.feed(data)
+            return self.splitter.feed(data)
         except FramingError as error:
             raise BadSnapshot(f"after offset {self._tally.size}: {error}") from None
 
-    def _checked(self, payload: bytes) -> list[bytes]:
+    def _checked(self, payload: bytes) -> list[memoryview]:
+        """Return the parts of the chunk that this frame completes; empty if it completes none."""
         try:
             return self._take(payload)
         except BadSnapshot as error:
             raise BadSnapshot(f"at offset {self._tally.size}: {error}") from None
 
-    def _take(self, payload: bytes) -> list[bytes]:
+    def _take(self, payload: bytes) -> list[memoryview]:
         if self.trailer is not None:
             raise BadSnapshot("there is data after the trailer")
         if self.meta is None:
@@ -269,13 +276,13 @@ class Decoder:
             self.sessions.append(payload[1:])
         elif payload[:1] == _PART:
             self._has_chunks = True
-            self._parts.append(payload[1:])
+            self._parts.append(memoryview(payload)[1:])
         elif payload[:1] == _CHUNK:
             self._has_chunks = True
             self._tally.add(payload)
-            chunk = b"".join([*self._parts, payload[1:]]) if self._parts else payload[1:]
+            parts = [*self._parts, memoryview(payload)[1:]]
             self._parts.clear()
-            return [chunk]
+            return parts
         else:
             raise BadSnapshot(f"unknown or misplaced record type {payload[:1]!r}")
         self._tally.add(payload)
@@ -331,7 +338,7 @@ def outline(start: bytes, end: bytes, size: int) -> tuple[SnapshotMeta, int, byt
     return _decode_meta(header[0]), size, decoded.digest
 
 
-READ_BYTES = 1 << 20
+READ_BYTES = 1 << 16
 _CHECK_BYTES = 1 << 16
 _SYNC_BYTES = 1 << 23
 
@@ -447,22 +454,45 @@ class SnapshotFileReader:
 
     def _advance(self) -> bool:
         """Decode the next part of the file into `_chunks`, last chunk first. Return False at the end of the file."""
-        chunks = self._decode(self._decoder.feed)
+        chunks = self._decode(self._decoder.chunks)
         self._chunks = chunks[::-1] if chunks is not None else []
         return chunks is not None
 
-    def _decode(self, decode: Callable[[bytes], list[bytes]]) -> list[bytes] | None:
+    def _decode(self, decode: Callable[[list[bytes]], list[bytes]]) -> list[bytes] | None:
+        with as_damaged_snapshot(self._path):
+            payloads = self._read_begun_frame() or self._read_frames()
+            return None if payloads is None else decode(payloads)
+
+    def _read_begun_frame(self) -> list[bytes]:
+        """
+        Return the payload of the frame that the last read has cut. Reading it whole is quicker than joining its pieces.
+
+        The list is empty if there is no such frame, or if it is damaged. `_read_frames` then reports the damage.
+        """
+        held_bytes = self._decoder.splitter.held_bytes
+        start = self._offset - held_bytes
+        if held_bytes < HEADER_BYTES or len(header := self.read(start, HEADER_BYTES)) < HEADER_BYTES:
+            return []
+        length, checksum = _FRAME_HEADER.unpack(header)
+        payload = self.read(start + HEADER_BYTES, min(length, _MAX_FRAME_BYTES))
+        if (len(payload), google_crc32c.value(payload)) != (length, checksum):
+            return []
+        self._offset = start + HEADER_BYTES + length
+        self._decoder.splitter = Splitter(_MAX_FRAME_BYTES)
+        return [payload]
+
+    def _read_frames(self) -> list[bytes] | None:
+        """Return the payloads that the next bytes complete, or None at the end of a complete file."""
         data = self.read(self._offset, READ_BYTES)
         if not self._offset and not _MAGIC.startswith(data[HEADER_BYTES : HEADER_BYTES + len(_MAGIC)]):
             raise damaged(
                 self._path, f"offset {HEADER_BYTES} lacks txraft's mark. It may be no backup or snapshot at all"
             )
         self._offset += len(data)
-        with as_damaged_snapshot(self._path):
-            if data:
-                return decode(data)
-            self._decoder.finish(self.size)
-            return None
+        if data:
+            return self._decoder.split(data)
+        self._decoder.finish(self.size)
+        return None
 
     def records(self, progress: Callable[[int, int], None] = lambda done, size: None) -> Iterator[bytes]:
         """
@@ -483,9 +513,8 @@ class SnapshotFileReader:
         :param progress: called with (bytes read, size of the file).
         :raises DamagedSnapshot: the file is damaged or incomplete. The message says what is wrong.
         """
-        while self._advance():
-            self._decoder.sessions.clear()  # saves memory
-            progress(self._offset, self.size)
+        for _ in self.records(progress):
+            pass
         meta, trailer = self._decoder.meta, self._decoder.trailer
         assert meta is not None, "a trailer without a header"
         assert trailer is not None, "an end without a trailer"
