@@ -11,11 +11,11 @@ in which sums they know, since a scan gives the same value.
 from __future__ import annotations
 
 import contextlib
-import functools
 import itertools
 import re
 import weakref
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from operator import itemgetter
 from typing import Any
 
 from txraft.errors import DatabaseError
@@ -40,6 +40,11 @@ _REAL_AFFINITY = re.compile("(?!.*(int|char|clob|text|blob)).*(real|floa|doub)",
 _epochs = itertools.count()
 
 
+def _picker(places: list[int]) -> Callable[[Any], tuple[Any, ...]]:
+    """Return a function that takes the values at these places from a row, always as a tuple."""
+    return itemgetter(*places) if len(places) > 1 else itemgetter(slice(places[0], places[0] + 1))
+
+
 class _TableSum:
     """
     The digest of one table is `base + change`, once the rows of `keys` are added.
@@ -55,7 +60,7 @@ class _TableSum:
         self.base = None if base is None else int.from_bytes(base)
         self.keys: set[tuple[Any, ...]] | None = set()
         self.change = self.rows = self.size = 0
-        self._key_places = [table.stored.index(name) for name in table.key]
+        self._key_in = _picker([table.stored.index(name) for name in table.key]) if table.key else None
         self._reals = [row[0] for row in columns if row[4] is not None and _REAL_AFFINITY.match(lower(row[2]))]
         # The first term finds the row. The second keeps the keys 'a' and 'A' from both finding it under NOCASE.
         terms = [
@@ -74,15 +79,12 @@ class _TableSum:
         """Put the keys of a row that is about to change into `keys`. At its first change, subtract it."""
         opcode = update.opcode
         if opcode != apsw.SQLITE_INSERT:
-            key = self._key_in(update.old) if self._key_places else (update.rowid,)
+            key = self._key_in(update.old) if self._key_in else (update.rowid,)
             if key not in keys:
                 keys.add(key)
-                self._subtract(() if self._key_places else key, update.old)
+                self._subtract(() if self._key_in else key, update.old)
         if opcode != apsw.SQLITE_DELETE:
-            keys.add(self._key_in(update.new) if self._key_places else (update.rowid_new,))
-
-    def _key_in(self, values: Any) -> tuple[Any, ...]:
-        return tuple(map(values.__getitem__, self._key_places))
+            keys.add(self._key_in(update.new) if self._key_in else (update.rowid_new,))
 
     def _subtract(self, rowid: tuple[int, ...], values: Any) -> None:
         for at in self._reals:
@@ -121,7 +123,8 @@ class Sums:
     """
 
     def __init__(self) -> None:
-        self._hook = functools.partial(Sums._on_update, weakref.proxy(self))  # See `Connection._weakly`.
+        this: Any = weakref.ref(self)  # See `Connection._weakly`. A proxy would slow each use of an attribute.
+        self._hook = lambda update: this()._on_update(update)
         self._reading: tuple[bool, Callable[[], float], dict[str, Scanned]] | None = None
         self.detach()
 
