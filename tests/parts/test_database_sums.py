@@ -64,7 +64,7 @@ def test_an_old_row_is_subtracted_with_the_defaults_of_added_columns(kind, optio
     assert known(store) == ["t"]
 
 
-@pytest.mark.parametrize("key", ["a", "a, b", "a COLLATE NOCASE DESC", "a COLLATE RTRIM, a"])
+@pytest.mark.parametrize("key", ["a", "a, b", "a COLLATE NOCASE DESC", "a COLLATE RTRIM", "a, a, a"])
 @pytest.mark.parametrize("kind", ["", "REAL", "TEXT", "INTEGER"])
 def test_a_row_is_counted_once_whatever_its_key_becomes(kind, key):
     store = filled(f"CREATE TABLE t (b REAL, a {kind}, PRIMARY KEY ({key})) WITHOUT ROWID", 1)
@@ -85,6 +85,20 @@ def test_a_bulk_statement_voids_the_sum_and_a_running_scan_of_its_own_table(sql,
     _, scanned = check(store)
     run(store, "INSERT INTO t VALUES (1, 2)")
     assert (store.sums.learn(scanned), known(store)) == ([], ["other", "t"])
+
+
+@pytest.mark.parametrize(
+    "table",
+    [
+        "(a, v AS (a), b)",
+        "(a, b, PRIMARY KEY (a COLLATE NOCASE, a)) WITHOUT ROWID",
+        "(a, b, PRIMARY KEY (a COLLATE NOCASE, a COLLATE RTRIM, a)) WITHOUT ROWID",
+    ],
+)
+def test_a_table_with_a_virtual_or_a_repeated_column_is_always_scanned(table):
+    store = filled(f"CREATE TABLE t {table}", 2)
+    run(store, "UPDATE t SET b = 0")
+    assert (check(store), known(store)) == ((documented_digests(store), {}), [])
 
 
 def test_many_small_commands_are_no_bulk(monkeypatch):

@@ -198,12 +198,13 @@ class Run:
         assert check(self.replicas[1].store) == (expected, {})
         self._scans.append(scanned)
         filled = [name for name, digest in expected.items() if any(digest) and name != "sqlite_sequence"]
-        self.counts.update("known" if name in known else "unknown" for name in filled)
+        self.counts.update("known" if name in known else "unknown" if name in scanned else "unfit" for name in filled)
 
 
 def fuzz(seeds, directory):
     counts = sum((Run(seed, directory).run() for seed in seeds), Counter())
     assert counts["known"] > 2 * counts["unknown"] > 0
+    assert counts["known"] > counts["unknown"] + counts["unfit"]
     return counts
 
 

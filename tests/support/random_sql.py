@@ -71,7 +71,8 @@ class RandomSql:
             key = [self.pick(names)]
             columns[key[0]] = f"{key[0]} INTEGER PRIMARY KEY{self.pick(['', '', ' AUTOINCREMENT', ' DESC'])}"
         elif kind != "plain":
-            key = [each + self.pick(COLLATIONS) for each in rng.choices(names, k=self.pick([1, 1, 2, 3]))]
+            key = rng.sample(names, len(names))[: self.pick([1, 1, 2, 3])] * self.pick([*[1] * 15, 2, 3])
+            key = [each + self.pick(COLLATIONS) for each in key]
             terms = ", ".join(each + self._maybe(0.3, " DESC") for each in key)
             conflict = "" if "UNIQUE" in columns[terms[0]] else self._maybe(0.2, " ON CONFLICT REPLACE")
             constraints.append(f"PRIMARY KEY ({terms}){conflict}")

@@ -145,8 +145,10 @@ class Sums:
         for table in schema.tables(connection):
             name = lower(table.name)
             columns = connection.own(f"PRAGMA table_xinfo({quoted(table.name)})")
+            # If a key repeats a column with other collations, the hook may give defaults for a row's last values.
+            repeats_column = len(connection.own(f"PRAGMA index_xinfo({quoted(table.name)})")) > len(columns)
             # The hook can't read a row with a virtual column, and isn't called for SQLite's own table.
-            if len(columns) == len(table.stored) and name != "sqlite_sequence":
+            if len(columns) == len(table.stored) and not repeats_column and name != "sqlite_sequence":
                 self._tables[name] = _TableSum(table, columns, known.get(name))
         self._raw = connection.raw
         self._set_hook(True)
