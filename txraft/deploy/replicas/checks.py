@@ -23,7 +23,7 @@ from txraft.deploy.replicas.confirmation import is_up_to_date
 from txraft.deploy.replicas.digests import Digester
 from txraft.deploy.replicas.own_digest import REPORT_TIMEOUT_S, OwnDigest
 from txraft.deploy.replicas.quarantine import Quarantine, directories_of, rebuilds_in
-from txraft.deploy.replicas.scans import SHARE, Scans
+from txraft.deploy.replicas.scans import SHARE, Scans, has_failed
 from txraft.deploy.replicas.timed_checks import TimedChecks
 from txraft.deploy.tracked_state import TrackedState
 from txraft.node.local_server import LocalServer
@@ -171,7 +171,8 @@ class Checks:
         if findings is not None and not findings.current.is_scan:
             is_urgent, is_owed = self._scans.is_urgent(findings), now >= self._own.checked_at + DELAY_S
         else:
-            is_urgent, is_owed = False, self._scans.are_on and self._is_stale(now)
+            retries = bool(findings and has_failed(findings.current)) and now >= self._own.checked_at + REPORT_TIMEOUT_S
+            is_urgent, is_owed = False, self._scans.are_on and (retries or self._is_stale(now))
         is_regular = is_owed and now >= self._hurried_until and self._scans.is_affordable(raft, findings)
         return (is_urgent or is_regular) and not self._own.is_switch_near(raft)
 

@@ -377,8 +377,9 @@ class Replicas:
             return ComparisonStatus(unchecked=tuple(raft.membership.members), why_unchecked=why)
         stale_s = self._clock.seconds() - self.checks.stale_since if self.checks.stale_since is not None else 0.0
         is_pending = bool(self.checks.awaited(raft, findings))
-        # With running sums, the pause is short, and a check that reads the rows may outlast it.
-        is_fresh |= is_pending and self.scans.are_on
+        if self.scans.are_on:
+            # With running sums, the pause is short, and a check that reads the rows may outlast it.
+            stale_s = 0.0 if is_pending else min(stale_s, self._clock.seconds() - self.own.hashed_at)
         if not why and not is_fresh and stale_s > (0.0 if pause_s is None else DELAY_S + pause_s + REPORT_TIMEOUT_S):
             why = only_asked or "the state has changed since the last check"
         return describe_findings(findings, directories_of(raft), raft.time_ms, is_pending, why)

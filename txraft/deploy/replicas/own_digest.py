@@ -229,6 +229,9 @@ class OwnDigest:
                 is_partial=outcome.is_partial or msgspec.UNSET,
                 exact=outcome.exact or msgspec.UNSET,
             )
+        elif self.report is not None:
+            # This scan was to test sums that differ. Without its result, they count, and it isn't repeated.
+            self.uses_sums = self._has_scanned = True
         elif not outcome.check(CancelledError):
             problem = f"{DIGEST_FAILED}{type(outcome.value).__name__}: {outcome.value}"
             # The text may have a lone surrogate, which msgpack refuses.
@@ -296,14 +299,11 @@ class OwnDigest:
             self._digest(raft, findings.current, scans=False)
 
     def confirm(self, raft: Raft) -> None:
-        """
-        Decide whether this server's state is right, once trusted peers have put their state hashes into the log. Then
-        resume applying entries, which was paused for this comparison.
-        """
+        """Once the log has trusted peers' hashes, decide whether this state is right, and resume applying entries."""
         findings = self._table.last
         own = self.report
         begun = self.confirming
-        if begun is None or own is None or findings is None:
+        if begun is None or own is None or findings is None or self.digesting:
             return
         # A leader doesn't wait. It holds commands back while it is unconfirmed, and so also the reports that it would
         # wait for.
@@ -311,6 +311,10 @@ class OwnDigest:
         state = self._state
         found = confirm(raft, findings, own, self.verified_replicas(raft), is_waiting and bool(state.unconfirmed))
         if found is None:
+            return
+        if found.result is Result.DIFFERS and self.uses_sums and not (self._has_scanned or self.is_switch_near(raft)):
+            # The snapshot may have had a wrong sum, so let the rows decide.
+            self._digest(raft, findings.current, scans=True)
             return
         self.confirming = None
         self._server.arm_flush()

@@ -20,7 +20,7 @@ from txraft.machine_extras import Scanned
 from txraft.node.local_server import LocalServer
 from txraft.node.reason import Reason
 from txraft.node.snapshots.keeper import SnapshotKeeper
-from txraft.sessions.comparisons import Findings, Report
+from txraft.sessions.comparisons import Findings, Report, Round
 
 SHARE = 0.5
 """Scans may take this part of `check_percent`, and the checks between them the rest."""
@@ -40,6 +40,7 @@ class Scans:
         """When a check of sums last had to read each table, in seconds of the clock."""
         self._examined: set[str] = set()
         """The `Findings.surprises` that the last scan has examined, while they last."""
+        self._unalarmed: set[str] = set()
         self._unsaved_index = 0
         """A snapshot must reach this entry to have the corrected sums."""
 
@@ -86,8 +87,11 @@ class Scans:
         if (before := findings.previous) is not None and not before.is_scan:
             surprises = findings.surprises(before)
             self._examined = surprises if findings.current.is_scan else self._examined & surprises
-        elif before is not None and not any(each.problem.startswith(DIGEST_FAILED) for each in before.reports.values()):
-            self._examined &= findings.surprises(before)
+            self._unalarmed = surprises - findings.alarms.keys()
+        elif before is not None and not has_failed(before):
+            # If only a server's sum was wrong, it may go wrong again with each write.
+            cleared = {name for name in self._unalarmed if findings.agreed.get(name) == before.at}
+            self._examined &= findings.surprises(before) | cleared
 
     # -- results
 
@@ -120,6 +124,11 @@ class Scans:
         """Yield a warning if rows may be damaged, and there is no peer to compare them with."""
         if (sums := self._extras.txraft_sums) and sums.corrected and len(raft.membership.members) < 2:
             yield Reason(reason_codes.DAMAGED_TABLE, _damage_in(sorted(sums.corrected)))
+
+
+def has_failed(round_: Round) -> bool:
+    """Return whether a server has failed to compute its digest at this check."""
+    return any(each.problem.startswith(DIGEST_FAILED) for each in round_.reports.values())
 
 
 def _damage_in(tables: list[str]) -> str:
