@@ -22,6 +22,7 @@ from twisted.internet.task import deferLater
 
 from tests.support.simulated_deployments import World
 from tests.support.simulated_plugins import HashedPluginWorld, PluginWorld
+from txraft.errors import ChildFailed
 from txraft.node import RaftNode
 
 CHUNK_S = 0.5
@@ -33,22 +34,26 @@ class Times:
     """
     How many seconds one server's jobs take. They run in a child or in slices, unless they block the server.
 
+    :ivar scan_s: what a digest takes in addition for each SQL table that it reads. With `scan_fails`, it then fails.
     :ivar transfer_s: for a whole snapshot. The slower one of sender and receiver counts.
     """
 
     digest_s: float = 0.0
+    scan_s: float = 0.0
     snapshot_s: float = 0.0
     restore_s: float = 0.0
     transfer_s: float = 0.0
     digest_blocks: bool = False
     snapshot_blocks: bool = False
     restore_blocks: bool = False
+    scan_fails: bool = False
 
 
 @attrs.define
 class Job:
     """
     A server's "digest", "snapshot", "restore", "transfer" or "stop". A transfer is its receiver's job.
+    A digest that reads an SQL table is also a "scan".
 
     :ivar ended_at: None while the job runs, and after it was cancelled, has failed, or its server was killed.
     """
@@ -102,7 +107,15 @@ class _Process:
         async def hash_state(times):
             digest = self._digester.compute(lambda: None, is_exact, scans)
             await self._spend(times.digest_s, times.digest_blocks)
-            return msgspec.structs.replace(digest, cost_ms=int(1000 * times.digest_s))
+            scanned = {name: each._replace(cost_s=times.scan_s) for name, each in digest.scanned.items()}
+            scan_s = times.scan_s * len(scanned)
+            if scanned:
+                scan = self._world.begin_job("scan", self._name)
+                await self._spend(scan_s)
+                if times.scan_fails:
+                    raise ChildFailed("it has run out of memory")
+                self._end(None, scan)
+            return msgspec.structs.replace(digest, cost_ms=int(1000 * (times.digest_s + scan_s)), scanned=scanned)
 
         job = self._world.begin_job("digest", self._name)
         return Deferred.fromCoroutine(hash_state(self._times)).addCallback(self._end, job)
