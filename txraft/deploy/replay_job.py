@@ -185,12 +185,15 @@ def _require_checksums(state: TrackedState, request: ReplayRequest) -> None:
         raise (OtherExceptions if found.is_of_exceptions else OtherResults)(f"{found}. {CAUSES}")
 
 
-def report_on(state: TrackedState, alive: Callable[[], None]) -> Report:
+def report_on(state: TrackedState, alive: Callable[[], None], scans: bool = False) -> Report:
     """Hash a state, to compare it with the hashes in the log. The report is empty if the machine can't be hashed."""
     digester = Digester(state, None)
     if digester.machine is None:
         return Report(0, "", 0)
-    return Report(0, "", 0, method=digester.method, digests=digester.compute(alive).parts)
+    digest = digester.compute(alive, scans=scans)
+    if (sums := state.extras.txraft_sums) is not None:
+        sums.learn(digest.scanned)
+    return Report(0, "", 0, method=digester.method, digests=digest.parts)
 
 
 def _require_digest(state: TrackedState, expected: Report, alive: Callable[[], None]) -> None:

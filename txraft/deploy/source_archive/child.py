@@ -205,6 +205,8 @@ class _Child:
 
     def _follow(self, machine: Any, request: ReplayRequest) -> None:
         state = first_state(machine, request, self._pieces(), self._pieces(), self._alive)
+        # A backup's rows are read once, since the snapshot's running sums would hide a damaged one.
+        scans = True
         for kind, data in self._frames():
             if kind is Kind.RUNS:
                 for run in self._runs([data]):
@@ -212,7 +214,8 @@ class _Child:
                     self._alive()
             elif kind is Kind.DIGEST:
                 self._begin("it computed a digest")
-                self._send(Kind.DIGEST, msgspec.msgpack.encode(report_on(state, self._alive)))
+                self._send(Kind.DIGEST, msgspec.msgpack.encode(report_on(state, self._alive, scans)))
+                scans = False
             else:
                 self._save(state)
 
