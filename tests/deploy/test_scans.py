@@ -61,6 +61,23 @@ def test_checks_of_sums_take_the_other_half():
     assert gaps(world.times_of_checks(scans=False)) == pytest.approx([5, 5], abs=0.3)
 
 
+def test_where_sums_save_little_scans_take_all_of_check_percent():
+    world = ScannedWorld(scan_s=0.5, **OFTEN)
+    world.set_times(digest_s=1.5)
+    world.work(20)
+    assert world.kinds.endswith("SSS") and gaps(world.times_of_checks(scans=True))[-1] == pytest.approx(5, abs=0.3)
+
+
+def test_a_restarted_server_prices_an_unknown_sum_like_a_scan():
+    world = ScannedWorld()
+    world.restart("s3")
+    world.work(4)
+    assert world.node("s3").replicas.check_s < 1
+    world.sell(PURGE)
+    world.run(0.3)
+    assert world.node("s3").replicas.check_s == pytest.approx(SCAN_S, abs=0.5)
+
+
 def test_a_small_database_is_always_scanned():
     world = ScannedWorld(scan_s=0.001)
     world.work(6)
@@ -252,6 +269,16 @@ def test_a_wrong_sum_quarantines_nobody_and_is_saved_after_the_majoritys_scans(n
     world.work(6)
     assert errors_about_sums(logged) == len(names) and len(world.jobs_of("scan")) == 3
     assert not world.alarmed and not world.alarms()
+
+
+def test_a_difference_that_no_scan_confirms_is_logged_and_the_next_one_waits_for_ten_scans_time(logged):
+    world = ScannedWorld(scan_s=2)
+    for _ in range(3):
+        world.plant_wrong_sum("s3")
+        world.work(9)
+    [gap] = gaps(world.times_of_checks(scans=True))
+    assert 20 <= gap < 23 and not world.alarmed
+    assert any("the checksums of s3 differ in db sales" in formatEvent(event) for event in logged)
 
 
 def test_a_sum_that_goes_wrong_again_and_again_causes_no_endless_scans():

@@ -63,6 +63,7 @@ RULES = {
     "parts.database": "Machine errors typed.versions.scripts util.breakpoints util.space util.system",
     "parts.database.exporting": "errors parts.database storage.backup_file storage.files typed",
     "parts.database.operators": "errors parts.database typed",
+    "parts.database.sums": "errors machine_extras parts.database",
     "parts.database.values": "errors parts.database.revision_rules typed.values",
     "parts.jobs": "Machine command helper query client.Remote compat.moved errors parts typed.calls.round_trip "
     "typed.model.hooks typed.model.parts typed.values.encoding typed.values.records",

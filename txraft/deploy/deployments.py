@@ -39,6 +39,9 @@ from txraft.sessions.comparisons import NoActiveCode, encode
 IDLE_POLL_S = 0.1
 """While all servers serve, a server evaluates the rules at this interval, and whenever a status arrives."""
 
+_LEVELS = [each for each in reversed(Level) if Level.V0_4 <= each <= Level.V0_8]
+"""The feature levels that matter to deployments. Recording a later one would keep earlier releases out for nothing."""
+
 _log = Logger("txraft.node.deployments.deployments.Deployments")
 
 
@@ -175,11 +178,7 @@ class Deployments:
         server = self._server
         state = self._state
         others = self.statuses.others(raft)
-        level = 0
-        if isinstance(raft.role, Leader):
-            # Later levels change nothing here. Recording one would keep earlier releases out for no reason.
-            levels = (each for each in reversed(Level) if Level.V0_4 <= each <= Level.V0_8)
-            level = next(filter(self._upgrades.all_know, levels), 0)
+        level = next(filter(self._upgrades.all_know, _LEVELS), 0) if isinstance(raft.role, Leader) else 0
         waited_s = self._override.waited_s
         return Facts(
             server_id=raft.server_id,

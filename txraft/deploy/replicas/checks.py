@@ -133,7 +133,7 @@ class Checks:
         """Return the running members that have yet to report the hash of their state for the last comparison."""
         own = self._own
         # Not every peer says that it is still hashing: earlier releases and built-in machines don't.
-        patience_s = REPORT_TIMEOUT_S + 2 * max(own.digest_s, findings.current.cost_ms / 1000, self._cost_s(findings))
+        patience_s = REPORT_TIMEOUT_S + 2 * max(own.digest_s, findings.current.cost_ms / 1000, self.cost_s(findings))
         if own.digesting is None and self._clock.seconds() >= own.hashed_at + patience_s:
             return []
         down = getattr(raft.role, "silent_voters", ())
@@ -159,7 +159,7 @@ class Checks:
         return self.stale_since is not None and now >= self.stale_since + DELAY_S
 
     def _is_check_due(self, findings: Findings | None, now: float) -> bool:
-        pause_s: float | None = max(HURRIED_S, 2 * self._cost_s(findings))
+        pause_s: float | None = max(HURRIED_S, 2 * self.cost_s(findings))
         if now >= self._hurried_until:
             if self._digester.machine is None or not self._is_stale(now):
                 return False
@@ -235,10 +235,10 @@ class Checks:
         percent = self._server.settings.check_percent
         if percent and self._scans.are_on:
             factor = 100 / percent / (1 - SHARE)
-            return max(self._cost_s(findings) * factor, self._scans.may_learn_at(factor) - self._own.checked_at)
-        return max(self._cost_s(findings), self._timed.disk_s) * 100 / percent if percent else None
+            return max(self.cost_s(findings) * factor, self._scans.may_learn_at(factor) - self._own.checked_at)
+        return max(self.cost_s(findings), self._timed.disk_s) * 100 / percent if percent else None
 
-    def _cost_s(self, findings: Findings | None) -> float:
+    def cost_s(self, findings: Findings | None) -> float:
         """Return the most seconds that a server took for a digest in the last two comparisons, apart from scans."""
         rounds = [*filter(None, (findings.current, findings.previous))] if findings is not None else []
         if self._scans.are_on:

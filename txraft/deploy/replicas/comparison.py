@@ -124,9 +124,10 @@ class Replicas:
         self.quarantine.update(raft)
         # After a recovery, the cluster has a new id. The digests from under the old id can still confirm a replay.
         findings = self._table.last if self._state.unconfirmed or self._state.unchecked_index else self._findings
+        if findings is not None:
+            self.scans.applied(findings, is_check=findings.current.at.index >= run.first_index)
         if findings is not None and findings.current.at.index >= run.first_index:
             self.checks.stale_since = None
-            self.scans.at_check(findings)
             self.own.at_check(raft, findings)
         if self.own.confirming is None and run.last_index >= self._state.unchecked_index:
             self._state.unchecked_index = 0
@@ -237,7 +238,7 @@ class Replicas:
     def check_s(self) -> float:
         """How long the next check will take, judging by the last ones; 0 if that is unknown."""
         if self.scans.are_on:
-            return self.own.quick_s + self.scans.learning_s
+            return max(self.own.quick_s, self.checks.cost_s(self._findings)) + self.scans.learning_s(self._findings)
         return max([self.own.digest_s, *(each.cost_ms / 1000 for each in self.digests_after(0))])
 
     def append_check(self, raft: Raft, scans: bool = False) -> Deferred[Any]:

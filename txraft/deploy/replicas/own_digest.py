@@ -221,7 +221,7 @@ class OwnDigest:
             self.digest_s = self.hashed_at - self.checked_at
             self.quick_s = outcome.quick_ms / 1000 if outcome.scanned else self.digest_s
             self._has_scanned |= not self.uses_sums
-            self._scans.learn(outcome.scanned, is_scan=not self.uses_sums)
+            self._scans.learn(outcome.scanned)
             self.report = msgspec.structs.replace(
                 report,
                 digests=outcome.parts,

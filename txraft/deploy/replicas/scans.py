@@ -7,6 +7,7 @@ behind SQLite's back, and may itself be wrong. So only a *scan*, a check that re
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator, Mapping
 
 from twisted.logger import Logger
@@ -20,10 +21,15 @@ from txraft.machine_extras import Scanned
 from txraft.node.local_server import LocalServer
 from txraft.node.reason import Reason
 from txraft.node.snapshots.keeper import SnapshotKeeper
-from txraft.sessions.comparisons import Findings, Report, Round
+from txraft.sessions.comparisons import Alarm, Findings, Report, Round, differing_parts
 
 SHARE = 0.5
 """Scans may take this part of `check_percent`, and the checks between them the rest."""
+
+URGENT_FACTOR = 10
+"""If differing sums have caused a scan in vain, they cause the next one only after this many times its cost."""
+
+_SUMS_DIFFER = "the checksums of {servers} differ in {parts} at entry {index}, so the servers compare all rows now"
 
 _log = Logger()
 
@@ -37,10 +43,10 @@ class Scans:
         self._snapshots = snapshots
         self._costs_s: dict[str, float] = {}
         self._learned_at: dict[str, float] = {}
-        """When a check of sums last had to read each table, in seconds of the clock."""
-        self._examined: set[str] = set()
-        """The `Findings.surprises` that the last scan has examined, while they last."""
-        self._unalarmed: set[str] = set()
+        """When each table was last read while its sum was unknown, in seconds of the clock."""
+        self._alarms: dict[str, Alarm] = {}
+        self._urgent_at = -math.inf
+        """When differing sums last caused a scan, unless the alarms have changed since."""
         self._unsaved_index = 0
         """A snapshot must reach this entry to have the corrected sums."""
 
@@ -52,14 +58,15 @@ class Scans:
     # -- when
 
     @property
-    def _unknown(self) -> dict[str, float]:
+    def _unknown(self) -> list[str]:
         sums = self._extras.txraft_sums
-        return {name: self._costs_s.get(name, 0.0) for name in sums.unknown} if sums else {}
+        return sums.unknown if sums else []
 
-    @property
-    def learning_s(self) -> float:
-        """How long the next check will read the tables whose sums are unknown, as far as they were read before."""
-        return sum(self._unknown.values())
+    def learning_s(self, findings: Findings | None) -> float:
+        """Return how long the next check will read the tables whose sums are unknown; in doubt, as long as a scan."""
+        if self._costs_s.keys() >= {*self._unknown}:
+            return sum(self._costs_s[name] for name in self._unknown)
+        return _scan_s(findings)
 
     def may_learn_at(self, factor: float) -> float:
         """
@@ -67,39 +74,44 @@ class Scans:
 
         One purge delays no check. But with one bulk statement after the other, the servers would do little else.
         """
-        again = [(cost_s, self._learned_at[name]) for name, cost_s in self._unknown.items() if name in self._learned_at]
+        again = [(self._costs_s[name], self._learned_at[name]) for name in self._unknown if name in self._learned_at]
         total_s = sum(cost_s for cost_s, _ in again)
         return sum(cost_s * at for cost_s, at in again) / total_s + factor * total_s if total_s else 0.0
 
     def is_affordable(self, raft: Raft, findings: Findings | None) -> bool:
         """Return whether the last scan was long enough ago for `check_percent`."""
-        last = findings.last_scan if findings is not None else None
         percent = self._server.settings.check_percent
+        if not (percent and findings and findings.last_scan):
+            return bool(percent)
+        # Where sums save little, no other check fits between two scans, and these get the whole budget.
+        share = 1 if findings.current.is_scan else SHARE
         # The time of day survives restarts and elections, but may go back.
-        return bool(percent) and (not last or abs(raft.time_ms - last.time_ms) >= last.cost_ms * 100 / percent / SHARE)
+        return abs(raft.time_ms - findings.last_scan.time_ms) / 1000 >= _scan_s(findings) * 100 / percent / share
 
     def is_urgent(self, findings: Findings) -> bool:
-        """Return whether the sums of the last check contradict the alarms in a way that no scan has examined."""
-        return not findings.surprises(findings.current) <= self._examined
+        """Return whether to scan at once, since the sums of the last check contradict the alarms."""
+        is_rested = self._server.clock.seconds() >= self._urgent_at + URGENT_FACTOR * _scan_s(findings)
+        return is_rested and bool(findings.surprises(findings.current))
 
-    def at_check(self, findings: Findings) -> None:
-        """Remember what a scan examines, so that one which fails or decides nothing isn't repeated without a pause."""
-        if (before := findings.previous) is not None and not before.is_scan:
-            surprises = findings.surprises(before)
-            self._examined = surprises if findings.current.is_scan else self._examined & surprises
-            self._unalarmed = surprises - findings.alarms.keys()
-        elif before is not None and not has_failed(before):
-            # If only a server's sum was wrong, it may go wrong again with each write.
-            cleared = {name for name in self._unalarmed if findings.agreed.get(name) == before.at}
-            self._examined &= findings.surprises(before) | cleared
+    def applied(self, findings: Findings, is_check: bool) -> None:
+        """Follow the entries about comparisons, to know whether the last urgent scan has decided anything."""
+        if findings.alarms != self._alarms:
+            self._alarms, self._urgent_at = {**findings.alarms}, -math.inf
+        before = findings.previous
+        if is_check and before and findings.current.is_scan and not (before.is_scan or self._server.is_replaying):
+            if surprises := findings.surprises(before):
+                self._urgent_at = self._server.clock.seconds()
+            if differing := sorted(surprises - findings.alarms.keys()):
+                # If the differing row is gone by now, this is its only trace.
+                parts = differing_parts(before.reports[differing[0]], before.compared)
+                _log.warn(_SUMS_DIFFER, servers=", ".join(differing), parts=", ".join(parts), index=before.at.index)
 
     # -- results
 
-    def learn(self, scanned: Mapping[str, Scanned], is_scan: bool) -> None:
+    def learn(self, scanned: Mapping[str, Scanned]) -> None:
         """Give the database the sums that a digest has found by reading rows."""
         self._costs_s |= {name: each.cost_s for name, each in scanned.items()}
-        if not is_scan:
-            self._learned_at |= dict.fromkeys(scanned, self._server.clock.seconds())
+        self._learned_at |= dict.fromkeys(scanned.keys() & self._unknown, self._server.clock.seconds())
         if (sums := self._extras.txraft_sums) and (wrong := sums.learn(scanned)):
             _log.error("{sentence}", sentence=_damage_in(wrong))
 
@@ -129,6 +141,10 @@ class Scans:
 def has_failed(round_: Round) -> bool:
     """Return whether a server has failed to compute its digest at this check."""
     return any(each.problem.startswith(DIGEST_FAILED) for each in round_.reports.values())
+
+
+def _scan_s(findings: Findings | None) -> float:
+    return findings.last_scan.cost_ms / 1000 if findings and findings.last_scan else 0.0
 
 
 def _damage_in(tables: list[str]) -> str:
