@@ -2,7 +2,9 @@
 
 import importlib.util
 from itertools import pairwise
+from unittest import mock
 
+import msgspec
 import pytest
 from twisted.logger import LogLevel, formatEvent
 
@@ -11,9 +13,11 @@ from tests.support.switches import TypedRollout
 from tests.support.tills import booked
 from tests.support.tills.booked import PURGE
 from txraft.core.log import EntryKind
+from txraft.deploy.source_archive import child
 from txraft.monitoring.health import Health
 from txraft.monitoring.monitor import History, Monitor
 from txraft.parts import Database
+from txraft.parts.database.frozen import DatabaseImage
 
 
 def gaps(times):
@@ -350,6 +354,23 @@ def test_a_replay_after_a_crash_reads_no_rows(size, scans):
     assert len(world.jobs_of("digest")) == size
     world.work(4)
     assert not world.jobs_of("scan") and not world.alarms()
+
+
+def test_the_replay_of_a_backup_reads_the_rows_once(monkeypatch):
+    world = ScannedWorld(size=1)
+    state = world.node("s1").replicas.digester._state
+    world.plant_wrong_row("s1")
+    trusted = msgspec.msgpack.encode(child.report_on(state, lambda: None))
+    sent = []
+
+    def frames():
+        yield child.Kind.DIGEST, b""
+        monkeypatch.delattr(DatabaseImage, "_digest")
+        yield child.Kind.DIGEST, b""
+
+    monkeypatch.setattr(child, "first_state", lambda *_: state)
+    child._Child._follow(mock.Mock(_frames=frames, _send=lambda kind, data: sent.append(data)), None, None)
+    assert trusted != sent[0] == sent[1]
 
 
 def test_sums_vouch_for_timed_snapshots():

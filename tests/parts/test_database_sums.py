@@ -73,7 +73,15 @@ def test_a_row_is_counted_once_whatever_its_key_becomes(kind, key):
         assert known(store) == ["t"], value
 
 
-@pytest.mark.parametrize("sql", ["UPDATE t SET b = 0", "INSERT INTO t VALUES (1, zeroblob(9000))", "DELETE FROM t"])
+def test_an_emptied_table_needs_no_scan_and_ignores_a_running_one():
+    store = filled()
+    _, scanned = check(store, scans=True)
+    run(store, "DELETE FROM t")
+    run(store, "INSERT INTO t VALUES (1, 2)")
+    assert (store.sums.learn(scanned), known(store)) == ([], ["other", "t"])
+
+
+@pytest.mark.parametrize("sql", ["UPDATE t SET b = 0", "INSERT INTO t VALUES (1, zeroblob(9000))"])
 def test_a_bulk_statement_voids_the_sum_and_a_running_scan_of_its_own_table(sql, monkeypatch):
     monkeypatch.setattr(sums, "BULK_ROWS", 100)
     monkeypatch.setattr(sums, "BULK_BYTES", 8000)

@@ -69,7 +69,11 @@ class Replica:
     def restart(self):
         image = self.store.freeze()
         restore(self.store, image.chunks())
-        assert self.store.freeze().sums == (image.sums if self.store.directory else {})
+        # An empty table's sum is known without a snapshot.
+        before, after = (
+            {name: each for name, each in one.sums.items() if any(each)} for one in (image, self.store.freeze())
+        )
+        assert after == (before if self.store.directory else {})
 
     def deepcopy(self):
         with contextlib.closing(self.store) as old:

@@ -115,6 +115,7 @@ class _Process:
                 if times.scan_fails:
                     raise ChildFailed("it has run out of memory")
                 self._end(None, scan)
+            self._digester.cost_ms = int(1000 * times.digest_s)
             return msgspec.structs.replace(digest, cost_ms=int(1000 * (times.digest_s + scan_s)), scanned=scanned)
 
         job = self._world.begin_job("digest", self._name)

@@ -11,8 +11,8 @@ from txraft.errors import DatabaseError
 from txraft.parts.database import schema
 from txraft.parts.database.connection import Connection
 from txraft.parts.database.engine import apsw
-from txraft.parts.database.frozen import ImageReceiver
 from txraft.parts.database.importing import alias_of_rowid, copy_counters, users_tables
+from txraft.parts.database.receiving import ImageReceiver
 from txraft.parts.database.store import Store
 from txraft.parts.database.tokens import lower, quoted
 from txraft.util.text import counted

@@ -11,6 +11,8 @@ never synced, so no start can find it, let alone trust it.
 | `shared_transaction` | a savepoint for each command, the size limit, and when SQLite commits |
 | `query_timer` | interrupts slow queries, and logs slow commands |
 | `frozen` | an image of the rows at one moment, with its chunks and digests |
+| `receiving` | reads those chunks, without apsw |
+| `sums` | keeps each table's digest up to date |
 | `connection` | one connection, which runs only statements that give the same result on every server |
 | `revision_rules` | what differs between revisions, so that old entries replay as they ran |
 | `hooks` | finds statements of release 0.4 that need the program's hooks of apsw |

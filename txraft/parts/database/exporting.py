@@ -7,8 +7,8 @@ import os
 import tempfile
 
 from txraft.errors import WrongVersion
-from txraft.parts.database.frozen import ImageReceiver
 from txraft.parts.database.pages import Pages
+from txraft.parts.database.receiving import ImageReceiver
 from txraft.storage.backup_file import open_backup
 from txraft.storage.files import sync
 from txraft.typed.replica.chunks import has_database

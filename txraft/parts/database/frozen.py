@@ -3,22 +3,20 @@
 import contextlib
 import hashlib
 from collections.abc import Callable, Collection, Iterable, Iterator
-from typing import Any, NamedTuple
+from typing import Any
 
 import msgspec
 import xxhash
 
 from txraft.errors import DatabaseError
 from txraft.parts.database.connection import Connection
-from txraft.parts.database.pages import MemoryFile, Pages, Receiver
+from txraft.parts.database.pages import MemoryFile, Pages
 from txraft.parts.database.revision_rules import Rules
 from txraft.parts.database.schema import Table, tables
 from txraft.parts.database.tokens import lower, quoted
 
 _BYTES_PER_VALUE = 200
 _STEP_BYTES = 64 << 10
-_HEAD_BYTES = 9
-"""The length of the first of `Pages.chunks`. In a snapshot, the known sums follow in the same chunk."""
 
 encode_row = msgspec.msgpack.Encoder().encode
 hash_of = xxhash.xxh3_128_intdigest
@@ -42,7 +40,7 @@ class DatabaseImage(msgspec.Struct, frozen=True):
         with self.guarded():
             chunks = self.pages.chunks(self.rules.has_sparse_snapshots)
             # In memory, equal histories must give equal bytes, and servers may know different sums.
-            if self.sums and not isinstance(self.pages.file, MemoryFile):
+            if self.sums and self.rules.has_sums and not isinstance(self.pages.file, MemoryFile):
                 yield next(chunks) + msgspec.msgpack.encode(self.sums)
             yield from chunks
 
@@ -89,33 +87,3 @@ def _batches(rows: Iterable[Any], width: int, progress: Callable[[int], None]) -
             batch, size = [], 0
     progress(len(batch) * width)
     yield batch
-
-
-class Content(NamedTuple):
-    """A database as a snapshot has it."""
-
-    pages: Pages
-    sums: dict[str, bytes]
-
-
-class ImageReceiver:
-    """Reads `DatabaseImage.chunks`. See `txraft.typed.model.stores.Receiver`."""
-
-    def __init__(self, directory: str | None) -> None:
-        self._pages = Receiver(directory)
-        self._sums: dict[str, bytes] | None = None
-
-    @property
-    def is_done(self) -> bool:
-        return self._pages.is_done
-
-    def add(self, chunk: bytes) -> None:
-        if self._sums is not None:
-            self._pages.add(chunk)
-            return
-        self._pages.add(chunk[:_HEAD_BYTES])
-        sums = chunk[_HEAD_BYTES:]
-        self._sums = msgspec.msgpack.decode(sums, type=dict[str, bytes]) if sums else {}
-
-    def finish(self) -> Content:
-        return Content(self._pages.finish(), self._sums or {})

@@ -12,9 +12,10 @@ from txraft.parts.database import doubts, extending, hooks, indexes, schema, scr
 from txraft.parts.database.connection import VERSION, Connection, Interrupted, Statement
 from txraft.parts.database.counters import Counters
 from txraft.parts.database.engine import forking
-from txraft.parts.database.frozen import Content, DatabaseImage, ImageReceiver
+from txraft.parts.database.frozen import DatabaseImage
 from txraft.parts.database.pages import PAGE_BYTES, File, Pages, descriptors, failure, new_file
 from txraft.parts.database.query_timer import QueryTimer
+from txraft.parts.database.receiving import Content, ImageReceiver
 from txraft.parts.database.revision_rules import rules_of
 from txraft.parts.database.shared_transaction import SharedTransaction
 from txraft.parts.database.sums import Sums

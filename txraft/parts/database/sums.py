@@ -69,11 +69,17 @@ class _TableSum:
         ]
         where = " AND ".join(terms) or f"{table.rowid} = ?"
         self._select = f"SELECT {', '.join(table.hashed)} FROM {quoted(table.name)} WHERE {where}"
+        self._select_any = f"SELECT 1 FROM {quoted(table.name)} LIMIT 1"
 
     def forget(self) -> None:
         self.epoch = next(_epochs)
         self.base = self.keys = None
         self.rows = self.size = 0
+
+    def learn_if_empty(self, connection: Connection) -> None:
+        """At the start of an epoch, spare a new or emptied table its scan."""
+        if self.base is None and not connection.own(self._select_any):
+            self.base = self.change = 0
 
     def note(self, update: apsw.PreUpdate, keys: set[tuple[Any, ...]]) -> None:
         """Put the keys of a row that is about to change into `keys`. At its first change, subtract it."""
@@ -109,6 +115,8 @@ class _TableSum:
         except DatabaseError:
             # A text isn't UTF-8.
             self.forget()
+        if self.keys is None:
+            self.learn_if_empty(connection)
         size = max(size, self.size)
         self.keys = set()
         self.rows = self.size = 0
@@ -150,6 +158,7 @@ class Sums:
             # The hook can't read a row with a virtual column, and isn't called for SQLite's own table.
             if len(columns) == len(table.stored) and not repeats_column and name != "sqlite_sequence":
                 self._tables[name] = _TableSum(table, columns, known.get(name))
+                self._tables[name].learn_if_empty(connection)
         self._raw = connection.raw
         self._set_hook(True)
 

@@ -1,0 +1,40 @@
+"""Reads the database in a snapshot. `raftctl export` uses this, so it needs no apsw."""
+
+from typing import NamedTuple
+
+import msgspec
+
+from txraft.parts.database.pages import Pages, Receiver
+
+_HEAD_BYTES = 9
+"""The length of the first of `Pages.chunks`. In a snapshot, the known sums follow in the same chunk."""
+
+
+class Content(NamedTuple):
+    """A database as a snapshot has it."""
+
+    pages: Pages
+    sums: dict[str, bytes]
+
+
+class ImageReceiver:
+    """Reads `DatabaseImage.chunks`. See `txraft.typed.model.stores.Receiver`."""
+
+    def __init__(self, directory: str | None) -> None:
+        self._pages = Receiver(directory)
+        self._sums: dict[str, bytes] | None = None
+
+    @property
+    def is_done(self) -> bool:
+        return self._pages.is_done
+
+    def add(self, chunk: bytes) -> None:
+        if self._sums is not None:
+            self._pages.add(chunk)
+            return
+        self._pages.add(chunk[:_HEAD_BYTES])
+        sums = chunk[_HEAD_BYTES:]
+        self._sums = msgspec.msgpack.decode(sums, type=dict[str, bytes]) if sums else {}
+
+    def finish(self) -> Content:
+        return Content(self._pages.finish(), self._sums or {})
