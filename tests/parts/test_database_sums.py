@@ -73,6 +73,20 @@ def test_a_row_is_counted_once_whatever_its_key_becomes(kind, key):
         assert known(store) == ["t"], value
 
 
+@pytest.mark.parametrize("is_named", [False, True])
+def test_large_rows_after_small_ones_are_no_bulk(is_named):
+    store = filled()
+    large = [("INSERT INTO t VALUES (:a, :b)", {"a": -number, "b": bytes(1 << 20)}) for number in range(1, 21)]
+    for commands in (large, [("DELETE FROM t WHERE a = :a", {"a": each["a"]}) for _, each in large]):
+        run(store, "INSERT INTO t VALUES (1, 2)")
+        store.freeze()
+        for sql, parameters in commands:
+            store.begin(1)
+            store.execute(sql, parameters if is_named else tuple(parameters.values()))
+            store.commit(1)
+        assert known(store) == ["other", "t"]
+
+
 def test_an_emptied_table_needs_no_scan_and_ignores_a_running_one():
     store = filled()
     _, scanned = check(store, scans=True)
@@ -110,6 +124,7 @@ def test_a_table_with_a_virtual_or_a_repeated_column_is_always_scanned(table):
 
 
 def test_many_small_commands_are_no_bulk(monkeypatch):
+    monkeypatch.setattr(sums, "BATCH_ROWS", 16)
     monkeypatch.setattr(sums, "BULK_ROWS", 100)
     store = filled()
     for number in range(200):

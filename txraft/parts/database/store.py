@@ -187,7 +187,7 @@ class Store:
                 if statement.changes_schema or not self._depth:
                     raise InvalidStatement(f"{self._why_read_only(statement)}, in `{shown(sql)}`")
                 self._transaction.prepare_write(connection, self._depth)
-                self._sums.before(statement)
+                self._sums.before(statement, parameters)
             elif statement.changes_schema and connection.rules.keeps_counters:
                 with self._counters.kept(connection):
                     return connection.run(sql, parameters), statement

@@ -30,12 +30,14 @@ BULK_ROWS = 4000
 BULK_BYTES = 16 << 20
 """A command that changes more of a table makes its sum unknown, and goes on at nearly full speed."""
 
-BATCH_ROWS = 16
+BATCH_ROWS = 256
 BATCH_BYTES = 1 << 20
 """Changed rows are added in batches of about this size, while SQLite's cache still has them."""
 
 HAS_HOOK = hasattr(apsw.Connection, "preupdate_hook")
 
+_ROW_BYTES = BATCH_BYTES // BATCH_ROWS
+_LONG = frozenset([str, bytes])
 _REAL_AFFINITY = re.compile("(?!.*(int|char|clob|text|blob)).*(real|floa|doub)", re.DOTALL)
 _epochs = itertools.count()
 
@@ -164,9 +166,13 @@ class Sums:
 
     # -- following changes
 
-    def before(self, statement: Statement) -> None:
+    def before(self, statement: Statement, parameters: Any) -> None:
         """Prepare for a statement that writes."""
         self._statement = statement
+        # The hook doesn't read new rows. Without this, large ones after small ones would fill a whole batch.
+        for value in parameters.values() if type(parameters) is dict else parameters:
+            if type(value) in _LONG and len(value) > _ROW_BYTES:
+                self.rows_left -= len(value) // _ROW_BYTES
         if statement.empties_table:
             # SQLite takes its quick way only if there is no hook when it compiles the statement. So this one always
             # runs without the hook, and all others begin with it.
@@ -192,6 +198,8 @@ class Sums:
         if table.rows > BULK_ROWS or table.size > BULK_BYTES:
             self._let_go()
         elif table.keys is not None:
+            if table.size > BATCH_BYTES:
+                self.rows_left = 0
             try:
                 table.note(update, table.keys)
             except Exception:
