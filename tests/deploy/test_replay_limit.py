@@ -110,7 +110,7 @@ def test_it_waits_for_other_children_and_then_asks_an_idle_cluster_for_a_check(m
 
 def test_with_rare_checks_it_is_written_just_before_one(monkeypatch):
     world = Typed(size=1)
-    monkeypatch.setattr(checks, "_cost_s", lambda findings: 0.6)
+    monkeypatch.setattr(checks.Checks, "cost_s", lambda _, findings: 0.6)
     world.work(15)
     world.wait(world.with_extras)
     world.wait(lambda: world.replay_s() == 0, 1)

@@ -22,7 +22,7 @@ from tests.releases.serving import activations, serve
 from tests.support.processes import wait_until
 from tests.support.releases import numbers_of, since
 from tests.support.rollouts import LOGGED_ALARM
-from txraft.core.levels import CURRENT
+from txraft.core.levels import Level
 
 pytestmark = [
     pytest.mark.long,
@@ -50,7 +50,8 @@ def test_an_unchanged_project_is_still_the_active_code(tmp_path, stack, release,
     shutil.rmtree(tmp_path / "data/kept-source")
     client = serve_bakery(tmp_path, stack, kind)
     assert (client.order("eve"), client.book()) == (110, ORDERS | {"eve": 110})
-    expected = 1 if numbers_of(release) >= numbers_of(CURRENT.release) else 2
+    # The log records no later level than this one.
+    expected = 1 if numbers_of(release) >= numbers_of(Level.V0_8.release) else 2
     wait_until(lambda: activations(tmp_path) == expected, "a further entry only records a new level")
     output = (tmp_path / "output").read_text()
     assert "from the active code" not in output and LOGGED_ALARM.findall(output) == []
