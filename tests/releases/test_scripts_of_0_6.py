@@ -17,6 +17,8 @@ from txraft.parts import Database
 from txraft.parts.database import operators
 from txraft.typed.state_machine import TypedStateMachine
 
+Database._txraft_revision = 4  # An upgraded cluster keeps it while a member runs one of these releases.
+
 SCHEMA = '''
     CREATE TABLE people (id INTEGER PRIMARY KEY, name);
     CREATE TABLE orders (who REFERENCES people ON DELETE CASCADE);
