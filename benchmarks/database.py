@@ -14,6 +14,7 @@ The other parts run only if you name them, and only they obey `--against` and `-
   comparison  the same for the next regular comparison. With 0.10, that comes after 50 times a scan's time
   snapshot    the CPU time of a snapshot
   starts      a follower's start after kill -9, and after a clean stop
+  crash       kill -9 of all servers, until a command is answered
   edit        the clients' longest wait in a deployment that changes no result; see deployments.py
   price       the same if the new code stores another price
   replay      how long the replay of slow commands gets until a timed snapshot shortens it

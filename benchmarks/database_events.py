@@ -9,26 +9,23 @@ from __future__ import annotations
 
 import contextlib
 import json
-import os
 import pathlib
 import re
-import stat
 import statistics
-import threading
 import time
-from collections.abc import Callable, Iterator, Sequence
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import psutil
 from database_shop import PRICE, Shop
 from deployment_clients import Customers
-from deployments import Operator, get, is_healthy, log_of, release, report, show
+from deployments import Operator, family_of, get, is_healthy, log_of, release, report, show
+from peaks import showing_peaks
 from servers import Server, cluster, free_ports, launch, leader_of
 
 from txraft.client import connect
 
-EVENTS = "scan", "comparison", "snapshot", "starts", "edit", "price", "replay", "member", "alarm"
+EVENTS = "scan", "comparison", "snapshot", "starts", "crash", "edit", "price", "replay", "member", "alarm"
 """In the order in which they run. The last one leaves a server in quarantine."""
 MACHINE = "state_machine=database_shop:Shop"
 WRITES = 200
@@ -36,11 +33,6 @@ LOAD_ROWS = 5000
 SLOW_S = 0.05
 LONGEST_RUN_S = 120
 """If a server says that its next timed snapshot needs more work than this, the event `replay` believes it."""
-
-
-def family_of(server: Server) -> list[psutil.Process]:
-    process = psutil.Process(server.process.pid)
-    return [process, *process.children()]
 
 
 def cpu_s(server: Server) -> float:
@@ -54,44 +46,6 @@ def cpu_s(server: Server) -> float:
 
 def mean_cpu_s(servers: Sequence[Server]) -> float:
     return statistics.mean(map(cpu_s, servers))
-
-
-def disk_bytes(server: Server) -> int:
-    """Return the space of a server's files, with those that have no name, such as the database's working copy."""
-    sizes = {}
-    for path in [*server.directory.rglob("*"), *pathlib.Path(f"/proc/{server.process.pid}/fd").iterdir()]:
-        with contextlib.suppress(OSError):
-            found = path.stat()
-            if stat.S_ISREG(found.st_mode) and (not path.is_symlink() or str(server.directory) in os.readlink(path)):
-                sizes[found.st_ino] = found.st_blocks * 512
-    return sum(sizes.values())
-
-
-@contextlib.contextmanager
-def showing_peaks(servers: list[Server]) -> Iterator[None]:
-    """Sample each server's memory with its children, and its disk space, four times a second. Print the peaks."""
-    memory: dict[int, int] = {}
-    disk: dict[int, int] = {}
-    is_over = threading.Event()
-
-    def sample() -> None:
-        while not memory or not is_over.wait(0.25):
-            for server in [*servers]:
-                memory.setdefault(server.port, 0)
-                with contextlib.suppress(psutil.Error, OSError):
-                    pss = sum(each.memory_full_info().pss for each in family_of(server))
-                    memory[server.port] = max(memory[server.port], pss)
-                    disk[server.port] = max(disk.get(server.port, 0), disk_bytes(server))
-
-    with ThreadPoolExecutor() as pool:
-        sampling = pool.submit(sample)
-        try:
-            yield
-        finally:
-            is_over.set()
-    sampling.result()
-    for name, peaks in [("peak memory (PSS)", memory), ("peak disk space", disk)]:
-        show(name, f"{', '.join(str(size >> 20) for size in peaks.values())} MiB")
 
 
 class Events:
@@ -184,6 +138,9 @@ class Events:
         server.process = launch(server.directory, self._prelude, self._checkout)
         seconds = self._wait("serving", server, lambda: get(server, "/readyz"))
         show(name, f"{cpu_s(server):.2f} s of CPU, serves after {seconds:.2f} s")
+
+    def crash(self) -> None:
+        show("restart of all servers", f"{self.operator.crash(self._shop, self._prelude):.1f} s")
 
     def edit(self) -> None:
         self._deploy("self.orders += 1", "self.orders += 1 + 0")

@@ -70,6 +70,11 @@ def log_of(server: Server) -> str:
     return (server.directory / "output").read_text()
 
 
+def family_of(server: Server) -> list[psutil.Process]:
+    process = psutil.Process(server.process.pid)
+    return [process, *process.children(recursive=True)]
+
+
 def get(server: Server, path: str) -> bytes:
     """Return the answer of the admin port; empty if the server is down or busy, or answers with an error."""
     try:
@@ -146,6 +151,24 @@ class Operator:
         seconds = time.monotonic() - began
         self.note(f"{name} has exited with status {server.process.returncode}, and starts with the new code")
         server.process = launch(server.directory, prelude, self._checkout)
+        return seconds
+
+    def crash(self, buyer: Any, prelude: str) -> float:
+        """Kill all servers, and return the seconds from their start until a command is answered."""
+        count = buyer.count()
+        for server in self.servers:
+            for process in family_of(server):
+                with contextlib.suppress(psutil.NoSuchProcess):
+                    process.kill()
+            server.process.wait()
+        began = time.monotonic()
+        for server in self.servers:
+            server.process = launch(server.directory, prelude, self._checkout)
+        number, _ = buyer.buy()
+        seconds = time.monotonic() - began
+        if number != count:
+            raise RuntimeError(f"the cluster had {count} orders before the crash, and {number} after it")
+        self.settle()
         return seconds
 
     def snapshots_sent(self) -> int:

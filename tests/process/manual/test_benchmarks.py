@@ -170,17 +170,17 @@ def test_a_deployment_row_finishes_its_rollout_and_leaves_only_the_logs(row, tmp
 def test_the_sizing_benchmark_finds_the_difference_and_leaves_no_files(tmp_path):
     command = [sys.executable, ROOT / "benchmarks" / "sizing.py", "--orders=200", "--deploy", "--limit=60"]
     output = subprocess.check_output(command, cwd=tmp_path, text=True)
-    assert re.search(r"memory with a deployment +[1-9]\d* MiB", output)
+    assert len(re.findall(r"peak memory \(PSS\) +[1-9][\d, ]+ MiB", output)) == 3
     assert re.search(r"difference found +[\d.]+ s", output)
     assert list(tmp_path.iterdir()) == []
 
 
 @pytest.mark.soak
 def test_the_database_events_copy_a_snapshot_raise_an_alarm_and_leave_no_files(tmp_path):
-    events = "scan", "comparison", "snapshot", "starts", "member", "alarm"
+    events = "scan", "comparison", "snapshot", "starts", "crash", "member", "alarm"
     command = [sys.executable, ROOT / "benchmarks" / "database.py", "--mib=1", "--only", *events]
     output = subprocess.check_output(command, cwd=tmp_path, text=True)
     figures = dict(re.findall(r"^ +(\S.*?)  +(\S.*)$", output, re.MULTILINE))
     assert figures["snapshots received"] == "1"
-    assert "until the alarm" in figures
+    assert {"restart of all servers", "until the alarm"} <= set(figures)
     assert not [*tmp_path.iterdir()]
