@@ -56,6 +56,7 @@ RELEASED_ANCHORS = [
     "plugin-keys.md#change-a-key-of-a-plugin",
     "plugin-keys.md#keys-of-the-service",
     "plugin-snapshots.md#if-snapshot-or-restore-is-a-stub",
+    "replicas.md#a-database",
     "replicas.md#a-machine-of-bytes",
     "replicas.md#plugins",
     "snapshots.md#restart-time",

@@ -355,3 +355,9 @@ REQUESTS_0_9 = {
 
 REPLIES_0_10 = {"Welcome 0.10": wire.Welcome(1, ("a:1",), "", 4096, True, term=131, was_stalled=True)}
 STANDING_0_10 = msgspec.structs.replace(STANDING_0_8, is_on_probation=False)
+
+# -- new in release 0.11
+
+HELLOS_0_11 = {"Hello 0.11": codec.Hello(1, "", "s1", "s2", 7, level=9, version="0.11.0")}
+STANDING_0_11 = msgspec.structs.replace(STANDING_0_10, is_hashing=True, is_restoring=True)
+SERVER_REPORT_0_11 = attrs.evolve(SERVER_REPORT_0_6, regular_index=141)

@@ -48,6 +48,7 @@ BETWEEN_SERVERS = [
         ("0.6", frames.MESSAGES_0_6, frames.HELLOS_0_6, frames.SNAPSHOT_FRAMES_0_3),
         ("0.7", MESSAGES | frames.MESSAGES_0_6, HELLOS | frames.HELLOS_0_7, frames.SNAPSHOT_FRAMES_0_3),
         ("0.8", MESSAGES | frames.MESSAGES_0_8, HELLOS | frames.HELLOS_0_8, {}),
+        ("0.11", {}, frames.HELLOS_0_11, {}),
     ]
     for values, decode, encode in [
         (messages, codec.decode_message, codec.encode_message),
@@ -132,6 +133,7 @@ def test_the_frames_that_later_releases_have_added_to_that_port_are_read(release
         ("0.4", frames.SERVER_REPORT),
         ("0.5", frames.SERVER_REPORT_0_5),
         ("0.6", frames.SERVER_REPORT_0_6),
+        ("0.11", frames.SERVER_REPORT_0_11),
     ],
 )
 def test_the_report_of_a_server_is_read(release, report):
@@ -147,6 +149,7 @@ def test_the_report_of_a_server_is_read(release, report):
         ("0.7", frames.STANDING_0_7),
         ("0.8", frames.STANDING_0_8),
         ("0.10", frames.STANDING_0_10),
+        ("0.11", frames.STANDING_0_11),
     ],
 )
 def test_what_a_server_says_about_its_code_is_read(release, standing):
