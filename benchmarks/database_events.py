@@ -140,11 +140,11 @@ class Events:
         show(name, f"{cpu_s(server):.2f} s of CPU, serves after {seconds:.2f} s")
 
     def crash(self) -> None:
-        """Take snapshots first, since those from the end of the bulk load lack the table's checksum."""
+        """Kill and restart all servers. Take snapshots first, since those of the bulk load lack the checksum."""
         for server in self.servers:
             self._ask(server, "snapshot", {})
         self.prepare()
-        show("restart of all servers", f"{self.operator.crash(self._shop, self._prelude):.1f} s")
+        show("restart of all servers", f"{self.operator.crash_and_restart(self._shop, self._prelude):.1f} s")
 
     def edit(self) -> None:
         self._deploy("self.orders += 1", "self.orders += 1 + 0")

@@ -153,7 +153,7 @@ class Operator:
         server.process = launch(server.directory, prelude, self._checkout)
         return seconds
 
-    def crash(self, buyer: Any, prelude: str) -> float:
+    def crash_and_restart(self, buyer: Any, prelude: str) -> float:
         """Kill all servers, and return the seconds from their start until a command is answered."""
         count = buyer.count()
         for server in self.servers:

@@ -9,8 +9,8 @@ Three servers with default settings get the orders of `shapes.py`, and compare t
   difference   one order changes on a follower right after a check, which is the worst moment. A client orders ten
                times a second, until all servers know of the difference. That takes about 50 times as long as a digest.
 
-Memory is the PSS of a server and its children, and disk is its directory. One command loads 2,000 orders, so neither
-figure includes a full log or its history.
+Memory is the PSS of a server and its children, and disk is the space of its files. One command loads 2,000 orders, so
+neither figure includes a full log or its history.
 """
 
 from __future__ import annotations
@@ -62,11 +62,11 @@ def measure(orders: int, deploys: bool, limit_s: float) -> None:
             for first in range(0, orders, BATCH):
                 buyer.place(min(BATCH, orders - first))
             operator.settle()
-            show("restart after the load", f"{operator.crash(buyer, old):.1f} s")
+            show("restart after the load", f"{operator.crash_and_restart(buyer, old):.1f} s")
             take_snapshots(servers, buyer, limit_s)
             for _ in range(LATER_ORDERS):
                 buyer.buy()
-            show("restart after a snapshot", f"{operator.crash(buyer, old):.1f} s")
+            show("restart after a snapshot", f"{operator.crash_and_restart(buyer, old):.1f} s")
 
         for row in ("edit", "price") if deploys else ():
             print(f"{row}:")
