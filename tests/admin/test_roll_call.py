@@ -122,12 +122,15 @@ def test_a_watch_leaves_a_server_that_freezes_but_a_slow_query_moves_only_once()
         return None if path == "/v1/watch" else serving(path, body)
 
     servers = Servers(idle, idle, idle)
-    servers.client.watch({})
+    watching = servers.client.watch({})
     for server in (A, B):
         servers.pass_time(3)
         servers.handlers[server] = frozen
         servers.pass_time(2)
         assert [line for line in servers.seen if "POST" in line] == [f"{A} POST /v1/watch", f"{B} POST /v1/watch"]
+    # The garbage collector would close its coroutines in any order, and that can log an error in a later test.
+    watching.cancel()
+    assert isinstance(servers.outcome(watching, 1), CancelledError)
 
 
 def test_servers_that_are_all_frozen_share_one_timeout() -> None:
