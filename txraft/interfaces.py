@@ -64,7 +64,11 @@ class IStateMachine(Interface):
         """
 
     def snapshot() -> Sequence[bytes]:
-        """Return the whole state as it is now, in chunks of any size. Later commands must not change the chunks."""
+        """
+        Return the whole state as it is now, in chunks of any size. Later commands must not change the chunks.
+
+        Return a list even for one chunk, as in `[data]`, and not a Deferred.
+        """
 
     def restore(chunks: Sequence[bytes]) -> None:
         """

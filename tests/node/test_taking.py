@@ -4,17 +4,19 @@ from __future__ import annotations
 
 import errno
 from collections import Counter
+from types import SimpleNamespace
 
+import pytest
 from twisted.internet.defer import Deferred, fail, succeed
 from twisted.logger import LogLevel, globalLogPublisher
 from twisted.trial.unittest import SynchronousTestCase
-from zope.interface import implementer
+from zope.interface import alsoProvides, implementer
 
 from tests.support.snapshot_cases import Server, meta
 from txraft.errors import ChildFailed, SnapshotRefused, StorageError
-from txraft.interfaces import ISnapshotImage, SnapshotWay
+from txraft.interfaces import ISnapshotImage, IStreamedSnapshot, SnapshotWay
 from txraft.node.forking import IForker
-from txraft.node.machine.state import State
+from txraft.node.machine.state import State, chunks_of, snapshot_of
 from txraft.node.settings import NodeSettings
 from txraft.node.snapshots.policy import LOG_SIZE
 from txraft.node.snapshots.taking import RETRY_S, SLICE_BYTES, TOO_LARGE_RETRY_S, URGENT_RETRY_S, SnapshotTaker
@@ -274,6 +276,55 @@ class TakerTests(SynchronousTestCase):
         self.assertEqual(self.taken(), (7, {b"state at 7"}))
         self.assertEqual(self.machine.calls, ["snapshot"])
 
+    def taken_during_a_command(self, change=lambda: None):
+        """Take a snapshot whose first slice has only sessions, apply a command after it, and return the chunks."""
+        self.sessions.content, self.sessions.image_s = [b"ab"] * 3, 0.004
+        self.server.job_seconds = 1
+        done = self.taker.take()
+        self.machine.index = 8
+        change()
+        return self.server.chunks(self.wait(done))
+
+    def live_chunks(self):
+        for _ in range(3):
+            self.clock.advance(0.004)
+            yield b"state at %d" % self.machine.index
+
+    def test_an_inline_snapshot_from_a_generator_has_no_later_command(self):
+        """S08."""
+        self.machine.snapshot_way, self.machine.snapshot = SnapshotWay.INLINE, self.live_chunks
+        self.assertEqual(self.taken_during_a_command(), [b"state at 7"] * 3)
+
+    def test_without_a_forker_a_list_and_a_buffer_of_the_live_state_are_copied(self):
+        self.machine, self.forker, live = Machine(self.clock), None, [bytearray(b"a")]
+        self.machine.snapshot = lambda: live
+        self.make()
+        self.assertEqual(self.taken_during_a_command(lambda: (live[0].extend(b"b"), live.append(b"c"))), [b"a"])
+
+    def test_an_image_that_is_a_generator_starts_before_the_next_command(self):
+        def image():
+            yield from [*self.live_chunks()]
+
+        self.machine.snapshot_way, self.machine.image = SnapshotWay.INCREMENTAL, image
+        self.assertEqual(self.taken_during_a_command(), [b"state at 7"] * 3)
+
+    def test_an_image_may_reuse_one_buffer_for_its_chunks(self):
+        def image():
+            buffer = bytearray(1)
+            for buffer[0] in b"abc":
+                yield buffer
+
+        self.machine.snapshot_way, self.machine.image = SnapshotWay.INCREMENTAL, image
+        self.assertEqual(self.taken_during_a_command(), [b"a", b"b", b"c"])
+
+    def test_a_streamed_snapshot_starts_again_if_the_state_is_replaced(self):
+        self.machine, self.forker = Machine(self.clock), None
+        self.machine.chunks = self.live_chunks
+        alsoProvides(self.machine, IStreamedSnapshot)
+        self.make()
+        chunks = self.taken_during_a_command(lambda: self.state.restored(SimpleNamespace(meta=meta(8))))
+        self.assertEqual((chunks, self.server.indexes()), ([b"state at 8"] * 3, [8]))
+
     # -- when
 
     def test_a_snapshot_is_due_when_the_log_is_large(self):
@@ -392,3 +443,30 @@ class TakerTests(SynchronousTestCase):
             self.clock.advance(0)
         status = self.taker.status()
         self.assertEqual((status.way, status.taken, status.seconds, status.stall_s), ("", 1, 2, 0))
+
+
+@pytest.mark.parametrize("take", [chunks_of, snapshot_of])
+@pytest.mark.parametrize(
+    ("result", "shown"),
+    [
+        (b"secret", "bytes"),
+        (bytearray(b"secret"), "bytearray"),
+        ("secret", "str"),
+        (None, "NoneType"),
+        (succeed([b"secret"]), "Deferred"),
+        ([b"", "secret"], "list containing str"),
+        ((5,), "tuple containing int"),
+    ],
+)
+def test_an_error_says_what_snapshot_returned_and_what_it_must_return(take, result, shown):
+    with pytest.raises(SnapshotRefused) as raised:
+        [*take(SimpleNamespace(snapshot=lambda: result))]
+    assert str(raised.value) == f"snapshot() returned {shown}; it must return a list of bytes, such as [data]"
+
+
+@pytest.mark.parametrize(
+    ("result", "chunks"),
+    [(b"", []), ("", []), ((), []), ([b""], [b""]), ({1: memoryview(b"a"), 2: bytearray(b"b")}.values(), [b"a", b"b"])],
+)
+def test_a_snapshot_may_be_empty_or_any_iterable_of_buffers(result, chunks):
+    assert snapshot_of(SimpleNamespace(snapshot=lambda: result)) == chunks

@@ -12,12 +12,12 @@ from collections.abc import Callable, Iterable
 
 from txraft.deploy.control_run import ControlResult
 from txraft.deploy.replay_job import ReplayRequest
-from txraft.deploy.replicas.digests import INLINE_BYTES, Digester, chunks_of
+from txraft.deploy.replicas.digests import INLINE_BYTES, Digester
 from txraft.deploy.rules.facts import Unconfirmed
 from txraft.deploy.tracked_state import TrackedState
 from txraft.interfaces import IComparedMachine, IPreparedRestore
 from txraft.node.forking import IForker
-from txraft.node.machine.state import HasState, State
+from txraft.node.machine.state import HasState, State, chunks_of
 from txraft.seams import Snapshot
 
 

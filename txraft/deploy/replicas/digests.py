@@ -11,7 +11,7 @@ import contextlib
 import hashlib
 import time
 from collections import Counter
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from functools import partial
 from typing import Any
 
@@ -19,10 +19,10 @@ import msgspec
 from twisted.internet.defer import Deferred, fail, succeed
 
 from txraft.errors import ChildFailed
-from txraft.interfaces import IComparedMachine, ISnapshotImage, IStreamedSnapshot
+from txraft.interfaces import IComparedMachine
 from txraft.machine_extras import Scanned
 from txraft.node.forking import IForker
-from txraft.node.machine.state import State
+from txraft.node.machine.state import State, chunks_of
 from txraft.sessions.idempotency import PART
 
 INLINE_MS = 10
@@ -161,16 +161,6 @@ class Digester:
             progress(1 + len(chunk) * INLINE_VALUES // INLINE_BYTES)
             (hashed if is_exact else counts).update(chunk)
         return {"snapshot": hashed.digest() if is_exact else msgspec.msgpack.encode(sorted(counts.items()))}
-
-
-def chunks_of(machine: Any) -> Iterable[bytes]:
-    """Return the snapshot of a machine, one chunk at a time if the machine can do that."""
-    chunks: Iterable[bytes]
-    if ISnapshotImage.providedBy(machine):
-        chunks = machine.image()
-    else:
-        chunks = machine.chunks() if IStreamedSnapshot.providedBy(machine) else machine.snapshot()
-    return chunks
 
 
 def _every(values: int, action: Callable[[], None]) -> Callable[[int], None]:

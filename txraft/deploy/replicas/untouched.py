@@ -18,8 +18,8 @@ from types import FunctionType, ModuleType
 from typing import Any
 
 from txraft.deploy.control_run import outline
-from txraft.deploy.replicas.digests import chunks_of
 from txraft.interfaces import IStateMachine
+from txraft.node.machine.state import chunks_of
 
 _MAX_OBJECTS = 50_000
 _MAX_BUFFER_BYTES = 2**26

@@ -20,7 +20,6 @@ from txraft.config_values import for_machine
 from txraft.core.log import EntryRun
 from txraft.deploy.control_run import lacked_setup
 from txraft.deploy.replay_job import ReplayRequest, first_state, replay, report_on
-from txraft.deploy.replicas.digests import chunks_of
 from txraft.deploy.same_state import control_result
 from txraft.deploy.source_archive import archives, channel
 from txraft.deploy.source_archive.archives import Manifest
@@ -31,7 +30,7 @@ from txraft.deploy.source_archive.shadowing import Shadow
 from txraft.errors import ChildFailed, TxraftError
 from txraft.interfaces import IStateMachine
 from txraft.machine_extras import extras_of
-from txraft.node.machine.state import State
+from txraft.node.machine.state import State, chunks_of
 from txraft.user_code.fingerprint import archived_code, use_archive
 from txraft.user_code.layout import ProjectLayout
 from txraft.user_code.overlay import is_below, mode_of

@@ -1,12 +1,12 @@
 """
-Applies committed entries to the user's state machine and to the client sessions, and restores both.
+Applies committed entries to the user's state machine and to the client sessions, and saves and restores both.
 
 A snapshot from disk becomes the state in small steps, so that heartbeats are never late because of a large state.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Generator, Sequence
+from collections.abc import Awaitable, Callable, Generator, Iterable, Iterator, Sequence
 from contextvars import copy_context
 from decimal import getcontext, setcontext
 from functools import partial
@@ -15,12 +15,14 @@ from typing import Any
 from twisted.internet.defer import Deferred, inlineCallbacks
 
 from txraft.core.log import EntryKind, EntryRun
-from txraft.errors import DatabaseFailed, FatalError, MachineError, WrongVersion
+from txraft.errors import DatabaseFailed, FatalError, MachineError, SnapshotRefused, WrongVersion
 from txraft.interfaces import (
     IPreparedRestore,
     IProposingMachine,
     ISlicedMachine,
+    ISnapshotImage,
     IStateMachine,
+    IStreamedSnapshot,
     ITimedStateMachine,
     ITimeOfDayMachine,
 )
@@ -275,6 +277,43 @@ def _entries(first_index: int, commands: Sequence[bytes]) -> str:
     """Return the name of these entries, for an error."""
     count = len(commands)
     return f"entry {first_index}" if count == 1 else f"entries {first_index} to {first_index + count - 1}"
+
+
+# -- asking for a snapshot
+
+
+def chunks_of(machine: Any) -> Iterator[bytes]:
+    """
+    Return a machine's snapshot, one chunk at a time if the machine can do that.
+
+    The iterator may read the live state, and a chunk may be a buffer that the machine reuses. So consume each chunk
+    before asking for the next, and all of them before the state changes.
+
+    :raises SnapshotRefused: during the iteration, if the machine has returned anything but chunks of bytes.
+    """
+    is_streamed = IStreamedSnapshot.providedBy(machine)
+    method = "image" if ISnapshotImage.providedBy(machine) else "chunks" if is_streamed else "snapshot"
+    return _checked(getattr(machine, method)(), method)
+
+
+def snapshot_of(machine: Any) -> list[bytes]:
+    """Return a copy of what `snapshot` returns, which later commands can't change. Raises like `chunks_of`."""
+    return [*map(bytes, _checked(machine.snapshot(), "snapshot"))]
+
+
+def _checked(chunks: Any, method: str) -> Iterator[bytes]:
+    """Yield the chunks that a method has returned. An error shows only types, because the values are users' data."""
+    start, advice = f"{method}() returned {type(chunks).__name__}", "it must return a list of bytes, such as [data]"
+    # A Deferred is iterable, and would pass for an empty snapshot.
+    if isinstance(chunks, Awaitable) or not (isinstance(chunks, Iterable) or hasattr(chunks, "__getitem__")):
+        raise SnapshotRefused(f"{start}; {advice}")
+    for chunk in chunks:
+        try:
+            memoryview(chunk)
+        except TypeError:
+            item = "" if isinstance(chunks, bytes | bytearray | str) else f" containing {type(chunk).__name__}"
+            raise SnapshotRefused(f"{start}{item}; {advice}") from None
+        yield chunk
 
 
 # -- restoring from a snapshot

@@ -11,7 +11,8 @@ import dataclasses
 import math
 import struct
 from collections.abc import Callable, Iterable, Iterator
-from itertools import chain, repeat
+from functools import partial
+from itertools import chain, islice, repeat
 from typing import Any, Protocol
 
 import attrs
@@ -25,7 +26,7 @@ from txraft.core.snapshot import Extra, SnapshotMeta
 from txraft.errors import ChildFailed, NoSpace, SnapshotRefused, StorageError
 from txraft.interfaces import ISnapshotImage, IStreamedSnapshot, SnapshotWay
 from txraft.node.forking import IForker
-from txraft.node.machine.state import State
+from txraft.node.machine.state import State, chunks_of, snapshot_of
 from txraft.node.reason import private_in_failure
 from txraft.node.settings import NodeSettings
 from txraft.node.snapshots import policy
@@ -385,25 +386,13 @@ class SnapshotTaker:
         try:
             if way is SnapshotWay.FORK:
                 return await self._by_fork(attempt, writer)
-            started = self._clock.seconds()
-            sessions = self._sessions.image()
-            chunks = attempt.noted(self._chunks() if way is SnapshotWay.INCREMENTAL else self._machine.snapshot())
             self.holds_state = way is SnapshotWay.INCREMENTAL and self._image is None
-            writes = chain(zip(repeat(writer.write_sessions), sessions), zip(repeat(writer.write), chunks))
-            return await self._in_slices(attempt, writer, writes, started)
+            return await self._in_slices(attempt, writer)
         except Exception:  # This includes `CancelledError`.
             await writer.abort()
             raise
         finally:
             self.holds_state = False
-
-    def _chunks(self) -> Iterable[bytes]:
-        chunks: Iterable[bytes]
-        if self._image is not None:
-            chunks = self._image.image()
-        else:
-            chunks = self._machine.snapshot() if self._stream is None else self._stream.chunks()
-        return chunks
 
     async def _before_keeping(self, attempt: Attempt, child_s: float = 0.0) -> None:
         """Record what a fully written snapshot has cost, and wait until it may be kept."""
@@ -419,9 +408,9 @@ class SnapshotTaker:
 
     async def _by_fork(self, attempt: Attempt, writer: ISnapshotWriter) -> Snapshot:
         def write(alive: Callable[[], None]) -> bytes | None:
-            tap = attempt.tap
+            tap, make = attempt.tap, partial(chunks_of, self._machine)
             sessions = self._sessions.chunks()
-            writer.write_here(sessions, attempt.noted(tap.read(self._chunks, alive) if tap else self._chunks()), alive)
+            writer.write_here(sessions, attempt.noted(tap.read(make, alive) if tap else make()), alive)
             seconds = self._clock.seconds() - started
             return _FROM_CHILD.pack(attempt.has_bytes, seconds) + (tap.summary() if tap else b"")
 
@@ -437,21 +426,27 @@ class SnapshotTaker:
         await self._before_keeping(attempt, child_s)
         return await writer.adopt()
 
-    async def _in_slices(
-        self, attempt: Attempt, writer: ISnapshotWriter, writes: Iterator[_Write], started: float
-    ) -> Snapshot:
+    async def _in_slices(self, attempt: Attempt, writer: ISnapshotWriter) -> Snapshot:
         """
         Write a snapshot from this process, in short steps between which the reactor runs.
 
         Make chunks for one slice of time, wait until they are written, and repeat. So memory holds only one slice.
         """
-        log_bytes = self._log_bytes
+        started, log_bytes, origin = self._clock.seconds(), self._log_bytes, self._state.origin
+        sessions, is_inline = self._sessions.image(), attempt.way is SnapshotWay.INLINE
+        # The disk's thread gets a chunk later, when the machine may have reused a buffer. `bytes` aren't copied.
+        chunks = snapshot_of(self._machine) if is_inline else map(bytes, chunks_of(self._machine))
+        writes = _writes(writer, sessions, attempt.noted(chunks))
         while made := list(self._slice(writes, SLICE_BYTES + max(0, self._log_bytes - log_bytes))):
             attempt.stall_s = max(attempt.stall_s, self._clock.seconds() - started)
             *earlier, last = [write(chunk) for write, chunk in made]
             for written in earlier:
                 written.addErrback(lambda _: None)  # If one fails, the last one fails, too.
             await last
+            if self.holds_state and self._state.origin != origin:
+                # The leader's snapshot has replaced the state that is being read, so start again.
+                await writer.abort()
+                return await self._take(attempt, attempt.way)
             started = self._clock.seconds()
         await self._before_keeping(attempt)
         return await writer.commit()
@@ -518,3 +513,11 @@ class SnapshotTaker:
             self._space_wait.addErrback(lambda _: None)
         self._last = attrs.evolve(self._last, failure=why)
         self.private_failure = private_in_failure(failure.value)
+
+
+def _writes(writer: ISnapshotWriter, sessions: Iterable[bytes], chunks: Iterator[bytes]) -> Iterator[_Write]:
+    """Yield the writes of a snapshot in the order of its file."""
+    # The sessions may take several slices, and an `image` that is a generator copies the state only at its first step.
+    first = [*islice(chunks, 1)]
+    yield from zip(repeat(writer.write_sessions), sessions)
+    yield from zip(repeat(writer.write), chain(first, chunks))

@@ -25,6 +25,7 @@ from txraft.interfaces import (
     SnapshotWay,
 )
 from txraft.machine_extras import MachineExtras, extras_of
+from txraft.node.machine.state import snapshot_of
 from txraft.node.settings import NodeSettings
 from txraft.seams import Snapshot
 from txraft.testing.checks.invariants import broken, require
@@ -286,7 +287,7 @@ class Witness:
         if self.snapshot_way is SnapshotWay.FORK:
             progress(1 << 30)
         own: Any = IComparedMachine(self._machine, None)
-        parts = {**own.digest(progress)} if own is not None else {"snapshot": digest_of(self._machine.snapshot())}
+        parts = {**own.digest(progress)} if own is not None else {"snapshot": digest_of(snapshot_of(self._machine))}
         return parts | {"skew": (self._record.skews or {}).get(self._server_id, b"")}
 
     def snapshot(self) -> Sequence[bytes]:
@@ -296,7 +297,7 @@ class Witness:
 
     def _state(self) -> list[bytes]:
         with self._record.judging():
-            chunks: Sequence[bytes] = self._machine.snapshot()
+            chunks = snapshot_of(self._machine)
             self._check_state(chunks)
         return [b"%d %d" % self.position, self.history, *chunks]
 
@@ -336,7 +337,7 @@ class Witness:
             is_same = self._record.digests.get(position, b"") == digest
             self._record.require(is_same, "State Machine Safety: a snapshot", self._server_id, position)
             restore()
-            self._check_state(self._machine.snapshot())
+            self._check_state(snapshot_of(self._machine))
 
     def _check_state(self, chunks: Sequence[bytes]) -> None:
         is_same = self._record.check_state(self.position, chunks)
@@ -346,7 +347,7 @@ class Witness:
     def check(self) -> None:
         """Check that the machine has the same state as a new one that applied the whole log."""
         with self._record.judging():
-            chunks = self._machine.snapshot()
+            chunks = snapshot_of(self._machine)
             is_replayed = self._record.is_replayed(self.position, chunks)
             require(is_replayed, "the state differs from a replay of the log", self._server_id, self.position)
 
