@@ -1,49 +1,14 @@
 """Real servers join by themselves. `pytest -s` shows how long they need."""
 
 import contextlib
-import re
-import shutil
-import time
 
 import pytest
 
-from tests.support.processes import RAFTCTL, TWISTD, free_ports, run, started, wait_until
+from tests.support.joining import Servers
+from tests.support.processes import RAFTCTL, run
 from tests.support.releases import check_out, server_command
 
 pytestmark = pytest.mark.long
-
-
-class Servers:
-    """Five servers, of which `servers=` lists the first three."""
-
-    def __init__(self, path, stack):
-        self.path, self.stack, self.processes = path, stack, {}
-        self.ids = [f"127.0.0.1:{port}" for port in free_ports(5)]
-
-    def start(self, number, *lines, command=(*TWISTD, "-n", "--pidfile=", "raftcore", "-c", "raft.conf")):
-        home, port = self.path / str(number), self.ids[number].partition(":")[2]
-        home.mkdir(exist_ok=True)
-        ports = "rpc_port={}\nkv_port={}\nhttp_server_port={}".format(port, *free_ports(2))
-        tls = [f"tls_dir={each}" for each in self.path.glob(f"certs/*{port}")]
-        (home / "raft.conf").write_text("\n".join([f"servers={','.join(self.ids[:3])}", ports, *tls, *lines, ""]))
-        self.processes[number] = self.stack.enter_context(started(command, home))
-
-    def wipe(self, number):
-        self.processes[number].kill()
-        self.processes[number].wait()
-        shutil.rmtree(self.path / str(number))
-
-    def raftctl(self, number, *words):
-        return run([*RAFTCTL, *words, "--config", "raft.conf"], self.path / str(number)).stdout
-
-    def logs(self, number, pattern):
-        wait_until(lambda: re.search(pattern, (self.path / str(number) / "output").read_text()), pattern)
-
-    def join(self, number, verdict):
-        began = time.monotonic()
-        self.start(number, "auto_join=yes")
-        self.logs(number, verdict)
-        print(f"{time.monotonic() - began:.1f} s until {verdict!r}")
 
 
 @pytest.fixture
