@@ -16,6 +16,7 @@ from zope.interface import implementer
 from tests.support.memory_links import (
     EPOCH,
     Caller,
+    ClientEndpoint,
     ListenEndpoint,
     Network,
     Server,
@@ -37,11 +38,12 @@ class Moved(SynchronousTestCase):
     def setUp(self) -> None:
         self.network = Network()
         self.one, self.two = pair(self.network)
+        self.own = Contact("s1", "", 1)
 
     def test_a_peer_is_dialled_at_the_address_in_the_log(self) -> None:
         """M19"""
         self.network.listening["elsewhere"] = self.network.listening.pop("s2")
-        self.one.transport.set_peers([Contact("s2", "elsewhere")])
+        self.one.transport.set_peers([self.own, Contact("s2", "elsewhere")])
         self.network.run()
         self.assertEqual(self.network.attempts[-1], "elsewhere")
         self.assertEqual(self.one.transport.link_status("s2"), "connected")
@@ -52,13 +54,94 @@ class Moved(SynchronousTestCase):
     def test_only_a_new_address_closes_the_link(self) -> None:
         end = self.network.link("s1", "s2")
         attempts = len(self.network.attempts)
-        self.one.transport.set_peers([Contact("s2", "", 1)])
+        self.one.transport.set_peers([self.own, Contact("s2", "", 1)])
         self.network.run()
         self.assertEqual((end.gone, len(self.network.attempts)), (False, attempts))
-        self.one.transport.set_peers([Contact("s2", "elsewhere", 1)])
+        self.one.transport.set_peers([self.own, Contact("s2", "elsewhere", 1)])
         self.network.run()
         self.assertTrue(end.gone)
         self.assertIn("refused", self.one.transport.link_status("s2"))
+
+
+class StatedAddresses(SynchronousTestCase):
+    """s1 has moved to "elsewhere", and s4 joins its cluster."""
+
+    def setUp(self) -> None:
+        self.network = Network()
+
+    def joining(self, cluster_id: str = "") -> Server:
+        return Server(self.network, "s4", "s1", cluster_id=cluster_id, incarnation=4)
+
+    def state(self, address: str, **changes: Any) -> None:
+        Caller(self.network, "s4").say(hello_frame("s1", "s4", address=address, **changes))
+
+    def dialled(self) -> set[str]:
+        """Return the addresses that s4 keeps dialling."""
+        self.network.attempts.clear()
+        self.network.advance(2, step=0.5)
+        return {*self.network.attempts}
+
+    def test_a_joining_server_prefers_the_stated_address_until_its_log_names_its_data_directory(self) -> None:
+        four = self.joining()
+        self.state("elsewhere")
+        self.assertEqual(self.dialled(), {"elsewhere"})
+        for own, address in (
+            ([], "elsewhere"),
+            ([Contact("s4", "", 99)], "elsewhere"),
+            ([Contact("s4")], "elsewhere"),
+            ([Contact("s4", "", 4)], "logged"),
+        ):
+            four.transport.set_peers([Contact("s1", "logged"), *own])
+            self.assertEqual(self.dialled(), {address}, own)
+        self.state("third")
+        self.assertEqual(self.dialled(), {"logged"})
+
+    def test_a_leader_states_its_address_although_an_old_membership_names_its_earlier_data_directory(self) -> None:
+        self.joining(EPOCH).transport.set_peers([Contact("s1", "", 1)])
+        self.state("elsewhere", incarnation=2)
+        self.assertEqual(self.dialled(), {"elsewhere"})
+
+    def test_a_member_ignores_stated_addresses_from_its_start(self) -> None:
+        four = PeerTransport(
+            self.network.clock,
+            ListenEndpoint(self.network, "s4"),
+            lambda address: ClientEndpoint(self.network, "s4", address),
+            1000,
+            1000,
+            random.Random(1),
+        )
+        four.set_peers([Contact("s1"), Contact("s4", "", 4)])
+        four.start(Identity(EPOCH, "s4", 4), lambda sender, messages: None, lambda: None, lambda *_: None)
+        self.state("elsewhere")
+        self.assertEqual(self.dialled(), {"s1"})
+
+    def test_a_missing_or_malformed_address_leaves_the_one_in_the_log(self) -> None:
+        self.joining()
+        for address in ("", "two\nlines", "x" * 301):
+            self.state(address)
+            self.assertEqual(self.dialled(), {"s1"})
+
+    def test_a_server_of_a_different_cluster_or_of_none_redirects_nothing(self) -> None:
+        self.joining(EPOCH)
+        for cluster_id in ("other.0.0000000f", "c", ""):
+            self.state("elsewhere", cluster_id=cluster_id)
+            self.assertEqual(self.dialled(), {"s1"})
+
+    def test_an_empty_server_drops_the_addresses_of_other_clusters_when_it_joins_one(self) -> None:
+        four = self.joining()
+        self.state("elsewhere", cluster_id="other.0.0000000f")
+        four.transport.join(EPOCH)
+        self.assertEqual(self.dialled(), {"s1"})
+
+    def test_a_server_that_moves_repeats_its_handshakes(self) -> None:
+        one, four = Server(self.network, "s1", "s1 s4"), self.joining()
+        self.network.run()
+        self.network.listening["elsewhere"] = self.network.listening.pop("s1")
+        one.transport.set_peers([Contact("s1", "elsewhere"), Contact("s4")])
+        self.network.run()
+        self.assertEqual((self.network.attempts[-1], four.transport.link_status("s1")), ("elsewhere", "connected"))
+        one.transport.set_peers([Contact("s1", "elsewhere", 1), Contact("s4")])
+        self.assertEqual(self.dialled(), set())
 
 
 @implementer(IHostnameResolver)

@@ -243,7 +243,7 @@ def test_a_transfer_without_progress_fails() -> None:
 def test_a_snapshot_is_sent_to_the_address_in_the_log() -> None:
     setting = Setting()
     setting.network.listening["elsewhere:1"] = setting.network.listening["s2"]
-    setting.one.transport.set_peers([Contact("s2", "elsewhere:1")])
+    setting.one.transport.set_peers([Contact("s1", "", 1), Contact("s2", "elsewhere:1")])
     setting.network.advance(2)
     setting.network.attempts.clear()
     setting.send()

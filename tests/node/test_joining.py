@@ -410,9 +410,8 @@ def test_two_wiped_servers_of_five_are_replaced_one_after_the_other():
     [
         ({"learners": ("s3",)}, "learner"),
         ({"addresses": {"s3": "s3/2"}}, "moved"),
-        ({"addresses": {"s1": "s1/2"}}, "moved"),
     ],
-    ids=["learner", "moved", "leader"],
+    ids=["learner", "moved"],
 )
 def test_learners_and_moved_servers_stay_manual(what, why):
     cluster = begun()
@@ -420,6 +419,17 @@ def test_learners_and_moved_servers_stay_manual(what, why):
     wipe(cluster, "s3")
     assert stays(cluster)
     assert why in says(cluster, "s3")
+
+
+def test_a_moved_leader_adds_only_servers_that_can_answer_at_its_new_address():
+    cluster = begun()
+    done(cluster, cluster.elect().transfer_leadership("s2"))
+    cluster.network.addresses["s1"] = "elsewhere"
+    change(cluster, addresses={"s1": "elsewhere"})
+    done(cluster, cluster.elect().transfer_leadership("s1"))
+    assert "the leader has moved" in answer(cluster, "s5", request(cluster)).obstacle
+    cluster.start("s4")
+    assert becomes(cluster, FOUR)
 
 
 MEMBERS = Membership("c", THREE, incarnations=(("s1", 1), ("s2", 2), ("s3", 3)))

@@ -74,7 +74,7 @@ class EntryRun(_message.Message):
     def __init__(self, first_index: _Optional[int] = ..., term: _Optional[int] = ..., kind: _Optional[_Union[EntryKind, str]] = ..., time_ms: _Optional[int] = ..., data: _Optional[_Iterable[bytes]] = ..., elapsed_ms: _Optional[int] = ...) -> None: ...
 
 class Hello(_message.Message):
-    __slots__ = ("protocol_version", "cluster_id", "server_id", "receiver_id", "incarnation", "client_address", "admin_address", "refusal", "role", "lost_data", "confirms", "machine", "takes_requests", "heartbeat_ms", "election_ms", "start", "start_term", "start_index", "is_outdated", "knows_users", "level", "version", "wish", "receiver_incarnation", "join")
+    __slots__ = ("protocol_version", "cluster_id", "server_id", "receiver_id", "incarnation", "client_address", "admin_address", "refusal", "role", "lost_data", "confirms", "machine", "takes_requests", "heartbeat_ms", "election_ms", "start", "start_term", "start_index", "is_outdated", "knows_users", "level", "version", "wish", "receiver_incarnation", "join", "address")
     PROTOCOL_VERSION_FIELD_NUMBER: _ClassVar[int]
     CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
     SERVER_ID_FIELD_NUMBER: _ClassVar[int]
@@ -100,6 +100,7 @@ class Hello(_message.Message):
     WISH_FIELD_NUMBER: _ClassVar[int]
     RECEIVER_INCARNATION_FIELD_NUMBER: _ClassVar[int]
     JOIN_FIELD_NUMBER: _ClassVar[int]
+    ADDRESS_FIELD_NUMBER: _ClassVar[int]
     protocol_version: int
     cluster_id: str
     server_id: str
@@ -125,7 +126,8 @@ class Hello(_message.Message):
     wish: str
     receiver_incarnation: int
     join: bytes
-    def __init__(self, protocol_version: _Optional[int] = ..., cluster_id: _Optional[str] = ..., server_id: _Optional[str] = ..., receiver_id: _Optional[str] = ..., incarnation: _Optional[int] = ..., client_address: _Optional[str] = ..., admin_address: _Optional[str] = ..., refusal: _Optional[str] = ..., role: _Optional[_Union[ConnectionRole, str]] = ..., lost_data: bool = ..., confirms: bool = ..., machine: _Optional[str] = ..., takes_requests: bool = ..., heartbeat_ms: _Optional[int] = ..., election_ms: _Optional[int] = ..., start: _Optional[int] = ..., start_term: _Optional[int] = ..., start_index: _Optional[int] = ..., is_outdated: bool = ..., knows_users: bool = ..., level: _Optional[int] = ..., version: _Optional[str] = ..., wish: _Optional[str] = ..., receiver_incarnation: _Optional[int] = ..., join: _Optional[bytes] = ...) -> None: ...
+    address: str
+    def __init__(self, protocol_version: _Optional[int] = ..., cluster_id: _Optional[str] = ..., server_id: _Optional[str] = ..., receiver_id: _Optional[str] = ..., incarnation: _Optional[int] = ..., client_address: _Optional[str] = ..., admin_address: _Optional[str] = ..., refusal: _Optional[str] = ..., role: _Optional[_Union[ConnectionRole, str]] = ..., lost_data: bool = ..., confirms: bool = ..., machine: _Optional[str] = ..., takes_requests: bool = ..., heartbeat_ms: _Optional[int] = ..., election_ms: _Optional[int] = ..., start: _Optional[int] = ..., start_term: _Optional[int] = ..., start_index: _Optional[int] = ..., is_outdated: bool = ..., knows_users: bool = ..., level: _Optional[int] = ..., version: _Optional[str] = ..., wish: _Optional[str] = ..., receiver_incarnation: _Optional[int] = ..., join: _Optional[bytes] = ..., address: _Optional[str] = ...) -> None: ...
 
 class Envelope(_message.Message):
     __slots__ = ("group", "pre_vote", "pre_vote_response", "request_vote", "request_vote_response", "append_entries", "append_entries_response", "timeout_now", "propose", "proposed", "read_index", "read_index_response", "report")

@@ -106,6 +106,7 @@ class Hello:
     wish: str = ""
     receiver_incarnation: int = 0
     join: bytes = b""
+    address: str = ""
 
 
 @attrs.frozen

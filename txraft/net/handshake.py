@@ -74,10 +74,9 @@ def refusal_of(hello: Hello, us: Identity, peers: Collection[str], incarnations:
         return f"{peer} wants to reach {wanted}, but {other} has this address: correct the address of {wanted}"
     if hello.server_id == us.server_id:
         return f"two servers have the id {we}: give each its own `server_id` in raft.conf"
-    if not hello.server_id or len(hello.server_id) > MAX_SERVER_ID or not hello.server_id.isprintable():
+    if not _is_well_formed(hello.server_id):
         return f"{peer} is not a valid server id"
-    is_of_our_cluster = has_epoch(hello.cluster_id) and us.cluster_id in (hello.cluster_id, name_of(hello.cluster_id))
-    is_welcome = is_of_our_cluster or (not us.cluster_id and bool(hello.cluster_id or hello.wish))
+    is_welcome = _may_be_our_cluster(hello, us) or (not us.cluster_id and bool(hello.cluster_id or hello.wish))
     if hello.server_id not in peers and not is_welcome:
         return _stranger(hello)
     if is_other_machine(hello.machine, us.machine):
@@ -88,6 +87,16 @@ def refusal_of(hello: Hello, us: Identity, peers: Collection[str], incarnations:
     if not is_welcome and is_another(hello, incarnations):
         return f"{peer} has lost its data, or has another server's data: remove it from the cluster and add it again"
     return None
+
+
+def _is_well_formed(name: str) -> bool:
+    """Return whether a server id or an address from a peer is safe to store and to log."""
+    return 0 < len(name) <= MAX_SERVER_ID and name.isprintable()
+
+
+def _may_be_our_cluster(hello: Hello, us: Identity) -> bool:
+    """Return whether a peer has the full id of this server's cluster, or of any cluster while this server is empty."""
+    return has_epoch(hello.cluster_id) and us.cluster_id in ("", hello.cluster_id, name_of(hello.cluster_id))
 
 
 def _our_id(hello: Hello, us: Identity) -> str:
@@ -177,6 +186,7 @@ class Registry:
     :ivar timing: the times that this server tells its peers.
     :ivar required_level: see `ITransport.require_level`.
     :ivar contacts: the peers, by server id.
+    :ivar own_address: where this server's membership says that it is reached; empty if it isn't a member.
     :ivar refusal: which server refused this one last, and why; empty after a successful connection.
     :ivar claimed: see `ITransport.watch_claims`.
     :ivar start: this process's random id, and the term and last index that its disk had at its start. The id is 0 if
@@ -192,6 +202,7 @@ class Registry:
         self.timing = Timing()
         self.required_level = Level.V0_1
         self.contacts: dict[str, Contact] = {}
+        self.own_address = ""
         self.refusal = ""
         self.claimed: Callable[[str], None] = lambda claimant: None
         self.met: Callable[[], None] = lambda: None
@@ -199,6 +210,8 @@ class Registry:
         self.acknowledged: Callable[[str, int], tuple[int, int]] = lambda server_id, incarnation: (0, 0)
         self.outdated: Callable[[str], None] = lambda reason: None
         self._known: dict[str, Hello] = {}
+        # Each server's latest handshake, for its address. None while the log names this server's data directory.
+        self._stated: dict[str, Hello] | None = {}
 
     @property
     def peers(self) -> tuple[str, ...]:
@@ -211,7 +224,10 @@ class Registry:
 
         A server that was removed and added again counts as new, so its old data directory is forgotten, too.
         """
-        by_id = {contact.server_id: contact for contact in contacts if contact.server_id != self.us.server_id}
+        by_id = {contact.server_id: contact for contact in contacts}
+        own = by_id.pop(self.us.server_id, None)
+        self.own_address = (own.address or own.server_id) if own else ""
+        self._stated = None if own and own.incarnation == self.us.incarnation else self._stated or {}
         before, self.contacts = self.contacts, dict(sorted(by_id.items()))
         pinned = self._pinned
         new = {server_id for server_id, contact in by_id.items() if _is_new(before.get(server_id), contact)}
@@ -282,16 +298,23 @@ class Registry:
 
         :param is_claim: the peer has connected to this server. False: it has answered at its own address.
         """
+        # This ignores the peer's data directory, because an old membership may name an earlier one for the leader.
+        if self._stated is not None:
+            self._remember(self._stated, hello)
         # An empty server relies on no peer's directory yet. But anybody can connect and say that it is a listed server.
         may_replace = not self.us.cluster_id and (bool(hello.cluster_id) or not is_claim)
         if not (may_replace or self.is_counted(hello.server_id, hello.incarnation)):
             return
-        self._known.pop(hello.server_id, None)
-        self._known[hello.server_id] = hello
-        strangers = [server_id for server_id in self._known if server_id not in self.contacts]
-        if len(strangers) > MAX_STRANGERS:
-            del self._known[strangers[0]]
+        self._remember(self._known, hello)
         self.met()
+
+    def _remember(self, hellos: dict[str, Hello], hello: Hello) -> None:
+        """Store a handshake in `hellos`. Of the servers that aren't peers, keep only the latest `MAX_STRANGERS`."""
+        hellos.pop(hello.server_id, None)
+        hellos[hello.server_id] = hello
+        strangers = [server_id for server_id in hellos if server_id not in self.contacts]
+        if len(strangers) > MAX_STRANGERS:
+            del hellos[strangers[0]]
 
     def learn_refusal(self, hello: Hello) -> None:
         """Remember that a peer refused this server."""
@@ -301,7 +324,15 @@ class Registry:
             self.outdated(self.refusal)
 
     def address(self, server_id: str) -> str:
-        """Return the address to dial: the one in the replicated log, else the server id itself."""
+        """
+        Return the address to dial: the one in the replicated log, else the server id itself.
+
+        A joining server first has no membership, and then old ones, from before the leader may have moved. So until
+        its log names it with its data directory, it prefers the address that the peer has stated in the handshake.
+        """
+        hello = self._stated.get(server_id) if self._stated else None
+        if hello is not None and _is_well_formed(hello.address) and _may_be_our_cluster(hello, self.us):
+            return hello.address
         contact = self.contacts.get(server_id)
         return (contact and contact.address) or server_id
 
@@ -341,6 +372,7 @@ class Registry:
             version=__version__,
             wish="" if us.cluster_id else us.wish or "",
             receiver_incarnation=contact.incarnation if contact is not None and contact.is_claimed else 0,
+            address=self.own_address,
         )
         return frame(encode_hello(hello))
 

@@ -138,20 +138,21 @@ class PeerTransport:
         """
         Keep a link to each of these servers. See `ITransport`.
 
-        This server's own id is ignored. A peer with a new address is dialled there.
+        A peer with a new address is dialled there. If this server has a new address, it repeats its handshakes, because
+        a joining peer knows that address only from them.
         """
+        before = self._registry.own_address or self._registry.us.server_id
         self._registry.set_peers(peers)
         if self._acceptor is None:
             return
-        for server_id, peer in sorted(self._peers.items()):
+        for server_id in sorted(self._peers):
             if server_id not in self._registry.contacts:
                 self._stop_peer(server_id, NOT_A_MEMBER)
-            elif peer.address != self._registry.address(server_id):
-                self._stop_peer(server_id, f"the address is now {self._registry.address(server_id)}")
+            elif self._registry.own_address not in ("", before):
+                self._stop_peer(server_id, f"this server's address is now {self._registry.own_address}")
         self._recheck_links()
         for server_id in self._registry.peers:
-            if server_id not in self._peers:
-                self._add_peer(server_id)
+            self._keep_link(server_id)
 
     def _recheck_links(self) -> None:
         """Close the links that the handshake would refuse now."""
@@ -168,8 +169,8 @@ class PeerTransport:
         for link in self._acceptor.open_links():
             if link.hello is not None and link.hello.cluster_id != cluster_id:
                 link.close(HAS_JOINED)
-        for _, peer in sorted(self._peers.items()):
-            peer.redial_unless_in(cluster_id)
+        for server_id in sorted(self._peers):
+            self._keep_link(server_id).redial_unless_in(cluster_id)
 
     def watch_claims(self, claimed: Callable[[str], None]) -> None:
         self._registry.claimed = claimed
@@ -268,10 +269,16 @@ class PeerTransport:
             self._stop_peer(server_id, "this server is stopping")
         return DeferredList(pending + self._closing, consumeErrors=True).addCallback(lambda _: None)
 
-    def _add_peer(self, server_id: str) -> None:
+    def _keep_link(self, server_id: str) -> Peer:
+        """Return the `Peer` that dials a server's current address. Create or replace it if necessary."""
+        address = self._registry.address(server_id)
+        if (peer := self._peers.get(server_id)) is not None:
+            if peer.address == address:
+                return peer
+            self._stop_peer(server_id, f"the address is now {address}")
         peer = self._peers[server_id] = Peer(
             server_id,
-            self._registry.address(server_id),
+            address,
             self._reactor,
             self._client_endpoint,
             self._registry,
@@ -284,6 +291,7 @@ class PeerTransport:
         )
         peer.when_refused = lambda: self._check_port(server_id)
         peer.dial()
+        return peer
 
     def _on_arriving(self, server_id: str) -> None:
         if server_id in self._peers:
@@ -311,11 +319,9 @@ class PeerTransport:
 
         It is up, so there is no need to wait for the next retry. A stranger gets a link, too, as it expects answers.
         """
-        if server_id in self._peers:
-            self._peers[server_id].when_answered = lambda: None
-            self._peers[server_id].retry_now()
-        else:
-            self._add_peer(server_id)
+        peer = self._keep_link(server_id)
+        peer.when_answered = lambda: None
+        peer.retry_now()
 
     def _drop_stranger(self, server_id: str) -> None:
         """

@@ -176,7 +176,7 @@ class Node(Service):
         self.on_report: Callable[[str, bytes], None] = lambda sender, payload: None
         self.meters = Meters(clock.seconds, getattr(log_store, "sync_times", None))
         self._make_queues()
-        self._changes = PendingChanges(transport.link_status)
+        self._changes = PendingChanges(transport)
         self._state = state = self._make_state()
         self.query = partial(state.run, machine.query)  # type: ignore[call-arg]
         self._make_tunnels()

@@ -54,6 +54,7 @@ class Request(msgspec.Struct, frozen=True, tag=True):
 
     :ivar cluster: the `cluster_digest` of the cluster that it wants to join; empty while it has chosen none.
     :ivar replaces: copied from the applicant's stored progress, like `added_index`. `Mark` explains both.
+    :ivar knows_moves: whether it can join under a leader that has a new address; False before release 0.12.
     """
 
     incarnation: int
@@ -62,6 +63,7 @@ class Request(msgspec.Struct, frozen=True, tag=True):
     cluster: str = ""
     replaces: int = 0
     added_index: int = 0
+    knows_moves: bool = False
 
 
 class Answer(msgspec.Struct, frozen=True, tag=True):
@@ -157,8 +159,8 @@ def why_refused(raft: Raft, settings: NodeSettings, machine: str, server_id: str
         return f"the leader's state_machine isn't {machine_name(request.machine)!r}; correct that key, or `servers`"
     if server_id in membership.learners or membership.address(server_id) != server_id:
         return f"{server_id} is a learner or has moved; run `raftctl remove` and `raftctl add`"
-    if membership.address(raft.server_id) != raft.server_id:
-        return "the leader has moved, and a new server would answer at its old address; transfer the leadership"
+    if membership.address(raft.server_id) != raft.server_id and not request.knows_moves:
+        return "the leader has moved, and a server before 0.12 would answer at its old address; transfer the leadership"
     return ""
 
 

@@ -172,7 +172,8 @@ class Joining:
     def _request(self, raft: Raft) -> Request:
         name = self._settings.cluster_name
         machine = self._server.identity.machine
-        return Request(raft.incarnation, name, machine, self._choose()[0], self._mark.replaces, self._mark.added_index)
+        progress = self._mark.replaces, self._mark.added_index
+        return Request(raft.incarnation, name, machine, self._choose()[0], *progress, knows_moves=True)
 
     def _ask(self, raft: Raft) -> None:
         self._asked_at = self._clock.seconds()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable
 
 import attrs
@@ -22,7 +23,7 @@ from txraft.errors import (
     OutcomeUnknown,
     Stopped,
 )
-from txraft.seams import CONNECTING
+from txraft.seams import CONNECTING, Identity, ITransport
 
 Outcome = Membership | Exception | None
 """The membership if the request succeeded, an exception if it failed, None while it is pending."""
@@ -45,9 +46,8 @@ class _Waiter:
 class PendingChanges:
     """The requests of operators that this server has yet to answer."""
 
-    def __init__(self, link_status: Callable[[str], str]) -> None:
-        """:param link_status: see `ITransport.link_status`."""
-        self._link_status = link_status
+    def __init__(self, transport: ITransport) -> None:
+        self._transport = transport
         self.waiters: list[_Waiter] = []
 
     def change(self, leader: Leader, change: Change) -> Deferred[Membership]:
@@ -120,11 +120,12 @@ class PendingChanges:
             return "another change was made in its place"
         if not server_id:
             return failure
-        link = self._link_status(server_id)
+        link, own_id = self._transport.link_status(server_id), leader.raft.server_id
+        knows_moves = _knows_moves(self._transport.identities().get(server_id))
         if link == CONNECTING:
             # Something took the connection and said nothing, such as another port of a server.
             link = "no txraft server answers there; is this its rpc_port?"
-        elif link == "connected" and leader.raft.membership.address(own_id := leader.raft.server_id) != own_id:
+        elif link == "connected" and leader.raft.membership.address(own_id) != own_id and not knows_moves:
             link = f"a new server answers at the leader's old address, {own_id}; let a server lead that hasn't moved"
         return failure if link == "connected" else f"{failure} ({link})"
 
@@ -186,6 +187,11 @@ def refusal(error: core_change.ChangeRefused) -> ChangeRefused:
     """Turn a refusal of the core into the one that callers of the node get."""
     is_now = isinstance(error, core_change.ChangeUnderWay)
     return ChangeUnderWay(str(error)) if is_now else ChangeRefused(str(error))
+
+
+def _knows_moves(peer: Identity | None) -> bool:
+    """Return whether a new server's release dials a leader that has moved at the address in the leader's handshake."""
+    return peer is not None and [*map(int, re.findall(r"\d+", peer.version))] >= [0, 12]
 
 
 def _why_not_taken_over(leader: Leader, server_id: str) -> str:

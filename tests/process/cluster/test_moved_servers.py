@@ -1,0 +1,128 @@
+"""Real servers join a cluster whose members have moved, as docs/lost-servers.md describes."""
+
+import contextlib
+import ssl
+
+import pytest
+
+from tests.support.joining import Servers
+from tests.support.processes import ENCRYPTION, RAFTCTL, ask, converse, free_ports, run, wait_until
+from tests.support.releases import check_out, server_command
+
+pytestmark = pytest.mark.long
+
+SETTINGS = ("min_election_timeout=500", "max_election_timeout=1000", "log_keep_entries=0", "auto_join=yes")
+
+
+@pytest.fixture
+def servers(tmp_path):
+    with contextlib.ExitStack() as stack:
+        yield Servers(tmp_path, stack)
+
+
+@pytest.fixture
+def release_0_11(tmp_path_factory):
+    return server_command(check_out("0.11", tmp_path_factory.mktemp("old")))
+
+
+def raftctl(servers, number, *words):
+    return run([*RAFTCTL, *words, "--config", "raft.conf"], servers.path / str(number))
+
+
+def until_done(servers, number, *words):
+    wait_until(lambda: raftctl(servers, number, *words).returncode == 0, " ".join(words))
+
+
+def kv_port(servers, number):
+    """Return a server's port for clients. With TLS, connections to it present the first server's certificate."""
+    port = servers.kv_ports[number]
+    for directory in servers.path.glob(f"certs/*{servers.ids[0].partition(':')[2]}"):
+        ENCRYPTION[port] = ssl.create_default_context(cafile=directory / "ca.pem")
+        ENCRYPTION[port].check_hostname = False
+        ENCRYPTION[port].load_cert_chain(directory / "server.pem", directory / "server.key")
+    return port
+
+
+def reads(servers, number):
+    wait_until(lambda: ask(kv_port(servers, number), "get fruit") == "OK apple", f"server {number} has the data")
+
+
+def bootstrap(servers):
+    """Start three servers, and write a log that takes many messages to replicate."""
+    for number in range(3):
+        servers.start(number, *SETTINGS)
+    wait_until(lambda: ask(kv_port(servers, 0), "set fruit apple").startswith("OK"), "a leader")
+    converse(kv_port(servers, 0), [f"set large {'x' * 50_000}"] * 200)
+    for number in range(3):
+        reads(servers, number)
+
+
+def move(servers, number, **how):
+    servers.kill(number)
+    servers.addresses[number] = f"127.0.0.1:{free_ports(1)[0]}"
+    servers.start(number, f"server_id={servers.ids[number]}", *SETTINGS, **how)
+    until_done(servers, (number + 1) % 3, "move", servers.ids[number], servers.addresses[number])
+    reads(servers, number)
+
+
+def start_new(servers, **how):
+    servers.start(3, **how)
+    until_done(servers, 3, "status")
+
+
+@pytest.mark.parametrize(("has_tls", "has_snapshot"), [(False, False), (True, True)], ids=["log", "tls-snapshot"])
+def test_a_server_is_added_after_all_members_have_moved(servers, has_tls, has_snapshot):
+    if has_tls:
+        run([*RAFTCTL, "certs", *servers.ids], servers.path).check_returncode()
+    bootstrap(servers)
+    for number in range(3 if has_snapshot else 0):
+        until_done(servers, number, "snapshot", servers.ids[number])
+    for number in range(3):
+        move(servers, number)
+    start_new(servers)
+    assert "can be reached from the leader" in servers.raftctl(0, "add", "--plan", servers.ids[3])
+    added = raftctl(servers, 0, "add", servers.ids[3])
+    assert added.returncode == 0, added.stderr
+    until_done(servers, 0, "transfer", servers.ids[3])
+    reads(servers, 3)
+    assert any((servers.path / "3").glob("raft-data/snapshots/*.snapshot")) == has_snapshot
+
+
+def test_a_leader_commits_its_own_move_although_it_repeats_its_handshakes(servers):
+    bootstrap(servers)
+    until_done(servers, 0, "transfer", servers.ids[0])
+    moved = raftctl(servers, 0, "move", servers.ids[0], servers.ids[0].replace("127.0.0.1", "localhost"))
+    assert moved.returncode == 0, moved.stderr
+    servers.logs(0, "this server's address is now localhost")
+
+
+def test_auto_join_finds_a_moved_leader_through_a_member_that_has_not_moved(servers):
+    bootstrap(servers)
+    move(servers, 0)
+    until_done(servers, 1, "transfer", servers.ids[0])
+    servers.join(3, "all 4 voters are up")
+
+
+@pytest.mark.soak
+def test_a_new_server_of_release_0_11_needs_a_leader_that_has_not_moved(servers, release_0_11):
+    bootstrap(servers)
+    move(servers, 0)
+    until_done(servers, 1, "transfer", servers.ids[0])
+    servers.start(3, "auto_join=yes", command=release_0_11)
+    servers.logs(3, "can't join a cluster: .* the leader has moved")
+    assert "let a server lead that hasn't moved" in raftctl(servers, 0, "add", servers.ids[3]).stderr
+    until_done(servers, 0, "transfer", servers.ids[1])
+    until_done(servers, 0, "add", servers.ids[3])
+
+
+@pytest.mark.soak
+def test_a_moved_leader_of_release_0_11_must_give_way_to_one_of_this_release(servers, release_0_11):
+    bootstrap(servers)
+    move(servers, 0, command=release_0_11)
+    for number in 1, 2:
+        move(servers, number)
+    until_done(servers, 1, "transfer", servers.ids[0])
+    start_new(servers)
+    assert "let a server lead that hasn't moved" in raftctl(servers, 0, "add", servers.ids[3]).stderr
+    until_done(servers, 0, "transfer", servers.ids[1])
+    until_done(servers, 0, "add", servers.ids[3])
