@@ -96,6 +96,33 @@ class PluginTests(SynchronousTestCase):
         for wanted in ("acme", "twisted.plugins.acme_class:Plugin"):
             self.assertIn("add the line `plugin = Plugin()` to its file", self.problem(wanted))
 
+    def test_a_plugin_is_found_although_twisteds_cache_has_missed_a_correction(self) -> None:
+        path = self.install("acme_stale", "acme")
+        path.write_text("from acme_stale_code import plugin")
+        os.utime(path, (0, 0))
+        self.patch(sys, "path", [*sys.path, str(home := path.parent / "code.d")])
+        home.mkdir()
+        right = PLUGIN.format(name="acme")
+        (home / "acme_stale_code.py").write_text(right.replace("@implementer(IStateMachinePlugin)", ""))
+        self.assertIn("decorate it with `@implementer(IStateMachinePlugin)`", self.problem("acme"))
+        (home / "acme_stale_code.py").write_text(right)
+        del sys.modules["acme_stale_code"], sys.modules["twisted.plugins.acme_stale"]
+        self.assertEqual(find_state_machine("acme").name, "acme")
+        self.assertIn("acme", [plugin.name for plugin in installed_state_machines()])
+
+    def test_a_plugin_file_may_have_a_hyphen_in_its_name(self) -> None:
+        self.install("twisted_acme-plugin", "acme")
+        self.assertEqual(find_state_machine("acme").name, "acme")
+
+    def test_an_error_blames_a_dot_in_the_name_of_a_plugin_file(self) -> None:
+        path = self.install("acme.plugin", "acme")
+        self.assertIn(f"{path} has a dot in its name; rename it", self.problem("acme"))
+
+    def test_no_other_file_is_imported_if_twisted_finds_the_plugin(self) -> None:
+        self.install("acme-unwanted", "unwanted")
+        find_state_machine("kv")
+        self.assertNotIn("twisted.plugins.acme-unwanted", sys.modules)
+
     def test_an_error_says_why_a_module_cannot_be_imported(self) -> None:
         why = f"there is no module no in {os.getcwd()}, and none is installed; run this command in its directory"
         self.assertEqual(self.problem("no.such:thing"), f"state_machine=no.such:thing can't be imported: {why}")

@@ -11,6 +11,7 @@ import typing
 from collections.abc import Iterable, Iterator, Mapping, Sequence, Set
 from importlib import import_module
 from operator import attrgetter
+from pathlib import Path
 from typing import Any
 
 import attrs
@@ -62,14 +63,23 @@ class NamedMachine:
 
 
 def installed_state_machines(directories: Sequence[str] = ()) -> list[IStateMachinePlugin]:
-    """Return all plugins that Twisted finds, also below the current directory and these ones, sorted by name."""
+    """Return all plugins, also those below the current directory and these ones, sorted by name."""
+    return _sorted([*_found_by_twisted(directories), *filter(IStateMachinePlugin.providedBy, _plugin_files()[0])])
+
+
+def _found_by_twisted(directories: Sequence[str]) -> list[IStateMachinePlugin]:
+    """Return the plugins in Twisted's cache. Unlike `_plugin_files`, this avoids importing other programs' plugins."""
     for directory in (os.getcwd(), *directories):
         plugins = os.path.join(directory, "twisted", "plugins")
         # Last in the path, so that nothing there can replace an installed plugin's file.
         if os.path.isdir(plugins) and plugins not in map(os.path.abspath, twisted.plugins.__path__):
             twisted.plugins.__path__.append(plugins)
             _import_from(directory)
-    return sorted(getPlugins(IStateMachinePlugin), key=lambda plugin: (plugin.name, _origin(plugin)))
+    return _sorted(getPlugins(IStateMachinePlugin))
+
+
+def _sorted(plugins: Iterable[IStateMachinePlugin]) -> list[IStateMachinePlugin]:
+    return sorted({id(each): each for each in plugins}.values(), key=lambda plugin: (plugin.name, _origin(plugin)))
 
 
 def find_state_machine(wanted: str, directories: Sequence[str] = ()) -> IStateMachinePlugin:
@@ -85,9 +95,11 @@ def find_state_machine(wanted: str, directories: Sequence[str] = ()) -> IStateMa
     if ":" in wanted:
         return _import_state_machine(wanted, directories)
     for directory in dict.fromkeys([os.getcwd(), *directories]):
-        installed = installed_state_machines([directory])
-        if matching := [plugin for plugin in installed if plugin.name == wanted]:
+        if matching := [plugin for plugin in _found_by_twisted([directory]) if plugin.name == wanted]:
             break
+    else:
+        installed = installed_state_machines()
+        matching = [plugin for plugin in installed if plugin.name == wanted]
     # A user's plugin may have had the name before txraft took it.
     matching = [plugin for plugin in matching if not isinstance(plugin, NamedMachine)] or matching
     if len(matching) > 1:
@@ -280,26 +292,38 @@ def _instantiate(plugin_class: type) -> str:
     return f"add the line `plugin = {plugin_class.__name__}()` to its file"
 
 
-def _explain_plugin_files(wanted: str) -> None:
-    """:raises ConfigError: a plugin's file shows why Twisted has found no plugin of this name."""
+def _plugin_files() -> tuple[list[Any], list[str]]:
+    """
+    Import the files in `twisted/plugins`. Return the values that they define, and why some files can't be imported.
+
+    Twisted skips a file with a hyphen in its name, and its `dropin.cache` misses changes in what a file imports.
+    """
+    values: list[Any] = []
     broken = []
-    for found in pkgutil.iter_modules(twisted.plugins.__path__, "twisted.plugins."):
+    for directory in twisted.plugins.__path__:
         # Twisted's own files need packages that may be missing.
-        if found.name.startswith(("twisted.plugins.twisted_", "twisted.plugins.cred_")):
-            continue
-        try:
-            module = import_module(found.name)
-        except Exception as error:
-            broken.append(f"{found.name} can't be imported: {type(error).__name__}: {error}")
-            continue
-        for value in vars(module).values():
-            if isinstance(value, type) and getattr(value, "name", None) == wanted:
-                is_marked = IStateMachinePlugin.implementedBy(value)
-                advice = _instantiate(value) if is_marked else "decorate it with `@implementer(IStateMachinePlugin)`"
-                raise ConfigError(
-                    f"state_machine={wanted}: {module.__file__} has the class {value.__name__}, but Twisted finds only "
-                    f"an instance that provides IStateMachinePlugin; {advice}"
-                )
+        skipped = ("twisted_", "cred_") if directory == os.path.dirname(twisted.plugins.__file__) else ()
+        for name in [found.name for found in pkgutil.iter_modules([directory]) if not found.name.startswith(skipped)]:
+            try:
+                values += vars(import_module(f"twisted.plugins.{name}")).values()
+            except (Exception, SystemExit) as error:
+                broken.append(f"twisted.plugins.{name} can't be imported: {type(error).__name__}: {error}")
+        broken += [f"{path} has a dot in its name; rename it" for path in Path(directory).glob("[!.]*.*.py")]
+    return values, broken
+
+
+def _explain_plugin_files(wanted: str) -> None:
+    """:raises ConfigError: a plugin's file shows why there is no plugin of this name."""
+    values, broken = _plugin_files()
+    for value in values:
+        kind = value if isinstance(value, type) else type(value)
+        if getattr(kind, "name", None) == wanted:
+            is_marked = IStateMachinePlugin.implementedBy(kind)
+            advice = _instantiate(kind) if is_marked else "decorate it with `@implementer(IStateMachinePlugin)`"
+            raise ConfigError(
+                f"state_machine={wanted}: {_origin(value)} has the class {kind.__name__}, but Twisted finds only "
+                f"an instance that provides IStateMachinePlugin; {advice}"
+            )
     if broken:
         raise ConfigError(f"state_machine={wanted} is not installed, perhaps because {broken[0]}")
 
@@ -340,7 +364,7 @@ def _why_not_imported(error: Exception, module: str, searched: Sequence[str]) ->
     return f"{type(error).__name__}: {error}"
 
 
-def _origin(plugin: IStateMachinePlugin) -> str:
+def _origin(plugin: object) -> str:
     """Return the path of the file that registers `plugin`, or the name of its class if no file does."""
     for name, module in sorted(sys.modules.items()):
         if name.startswith("twisted.plugins.") and any(value is plugin for value in vars(module).values()):
