@@ -37,6 +37,13 @@ def test_the_start_shows_nothing_and_then_its_warnings(logs, shown, tmp_path):
     assert (tmp_path / "n1").read_text().splitlines() == lines
 
 
+def test_a_logger_in_twisted_plugins_belongs_to_the_program(logs, shown):
+    logs.release(is_serving=True)
+    logs.add("n1", event("twisted.web.server", "info", "routine"))
+    logs.add("n1", event("twisted.plugins.tickets_plugin.Tickets", "info", "sold"))
+    assert shown == ["n1| 16:07:00 sold"]
+
+
 def test_what_all_servers_print_is_shown_once_each_time_with_its_traceback(logs, shown):
     logs.release(is_serving=True)
     for name in ("n1", "n2", "n2", "n1"):

@@ -41,6 +41,7 @@ from twisted.python.failure import Failure
 
 from txraft.typed.values.records import Field, Record, fields_of, post_init_of
 from txraft.user_code.fingerprint import Code
+from txraft.user_code.ownership import is_stdlib
 
 MAX_BYTES = 16 << 20
 MAX_DEPTH = 64
@@ -212,18 +213,11 @@ def _is_native(kind: type) -> bool:
     return bool(is_immutable) or isinstance(vars(kind).get("__new__"), BuiltinFunctionType)
 
 
-def _is_standard(module: str) -> bool:
-    """Return whether a module is one of Python's own. A user's module may have the same name, such as `queue`."""
-    if module.partition(".")[0] not in sys.stdlib_module_names:
-        return False
-    return str(_find(f"{module}:__file__") or os.__file__).startswith(os.path.dirname(os.__file__))
-
-
 def _is_users(method: object) -> bool:
     """Return whether the user has written a method: it is neither Python's own, nor generated as for a dataclass."""
     if not isinstance(method, FunctionType):
         return False
-    return not (method.__code__.co_filename.startswith("<") or _is_standard(method.__module__))
+    return not (method.__code__.co_filename.startswith("<") or is_stdlib(method.__module__))
 
 
 def _declared_fields(kind: Any) -> dict[str, Any]:
@@ -279,7 +273,7 @@ class _Class:
         # `Record` gets around a struct's last step of construction with a subclass.
         if self.is_struct and post_init_of(kind) and not isinstance(kind.__init_subclass__, BuiltinFunctionType):
             return f"{self.name} has the method __init_subclass__"
-        is_record = self.base in _BASES and (kind is self.base or module in _RECORD_MODULES or not _is_standard(module))
+        is_record = self.base in _BASES and (kind is self.base or module in _RECORD_MODULES or not is_stdlib(module))
         is_data = self.is_error or self.is_struct or (is_record and kind is not object and not issubclass(kind, Enum))
         return "" if is_data else f"{self.name} is not plain data"
 

@@ -18,7 +18,7 @@ from types import FrameType
 from typing import Any, cast
 
 from txraft.dev.channel import Channel, Message
-from txraft.user_code.ownership import is_platform_frame, module_of, package_of
+from txraft.user_code.ownership import is_framework, is_platform_frame, module_of
 from txraft.util import breakpoints
 
 _PIECE = 256
@@ -78,7 +78,7 @@ class Prompt(pdb.Pdb):
         return bool(answer)
 
     def stop_here(self, frame: FrameType) -> bool:
-        return not _is_ours(frame) and super().stop_here(frame)
+        return not is_framework(module_of(frame)) and super().stop_here(frame)
 
     def get_stack(self, f: FrameType | None, t: Any) -> tuple[list[tuple[FrameType, int]], int]:
         """Return the stack that pdb shows, beginning at the user's method, without the server's frames above it."""
@@ -125,12 +125,8 @@ class Prompt(pdb.Pdb):
         self.set_continue()
 
 
-def _is_ours(frame: FrameType) -> bool:
-    return module_of(frame).startswith(("txraft.", "twisted."))
-
-
 def _call_of(frame: FrameType) -> FrameType:
     """Return the outermost stack frame of the user's code. It identifies the running command or query."""
     frames = (each for each, _ in traceback.walk_stack(frame))
-    users = [each for each in frames if not is_platform_frame(each) and package_of(each) not in ("twisted", "__main__")]
+    users = [each for each in frames if not is_platform_frame(each) and module_of(each) != "__main__"]
     return users[-1] if users else frame

@@ -8,6 +8,7 @@ import re
 from collections.abc import Callable, Mapping
 from time import monotonic
 
+from txraft.user_code.ownership import is_framework
 from txraft.util.replay import MARK
 
 FILE = "server.log"
@@ -19,7 +20,6 @@ COPIES_S = 5.0
 
 _EVENT = re.compile(r"\d{4}-\d\d-\d\dT(?P<time>\S{8})\S* \[(?P<source>.*?)#(?P<level>[a-z]+)\] (?P<text>.*)", re.DOTALL)
 _TIME = re.compile(r"\d\d:\d\d:\d\d([.,]\d+)?")
-_OURS = ("txraft.", "twisted.", "-")
 _BUGS = "txraft.typed.bugs."
 _VERDICT = "txraft.monitoring.monitor."
 _LINKS = "txraft.net.connections"
@@ -109,7 +109,7 @@ class ServerLogs:
         if source.startswith(_LEADERSHIP) and level == "warn":
             # When all servers stop, the last leader finds no successor.
             return self._is_serving
-        if level in _LEVELS or source == _MIGRATIONS or not source.startswith(_OURS):
+        if level in _LEVELS or source == _MIGRATIONS or not _is_ours(source):
             return True
         return self._is_serving and text.startswith(_NEW_LEADER)
 
@@ -117,7 +117,7 @@ class ServerLogs:
         """Count a message. Return whether no other server has logged it as often, apart from a time in it."""
         text, now_s = _TIME.sub("", text), monotonic()
         last_s, counts = self._counts.pop(text, (now_s, collections.Counter()))
-        is_of_program = source.startswith(_BUGS) or not source.startswith(_OURS)
+        is_of_program = source.startswith(_BUGS) or not _is_ours(source)
         if is_of_program and self._is_serving and now_s - last_s > COPIES_S:
             counts.clear()
         self._counts[text] = now_s, counts
@@ -126,3 +126,7 @@ class ServerLogs:
         most = max(counts.values(), default=0)
         counts[name] += 1
         return counts[name] > most
+
+
+def _is_ours(source: str) -> bool:
+    return source.startswith("-") or is_framework(source)

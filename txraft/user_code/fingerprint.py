@@ -34,7 +34,7 @@ from typing import Any
 import attrs
 
 from txraft.user_code.libraries import builds_of, directory_of, locate, owner_of, release_of, versions_of
-from txraft.user_code.ownership import PYTHON_DIRECTORY
+from txraft.user_code.ownership import PYTHON_DIRECTORY, is_platform
 from txraft.util.patches import without_warnings
 
 SUBMODULE = "_txraft_submodule"
@@ -215,7 +215,7 @@ def code_of(machine: Any) -> Code | None:
     None: the class is txraft's own, or it has no file, as in an interactive session.
     """
     classes = [*_classes_in(machine)]
-    specs = [spec for each in classes if (spec := _spec_of(each)) is not None and not _is_platform(spec)]
+    specs = [spec for each in classes if (spec := _spec_of(each)) is not None and not is_platform(spec)]
     if not specs:
         return None
     archived = _archived.get((specs[0].name, classes[0].__qualname__))
@@ -304,7 +304,7 @@ def is_users(spec: ModuleSpec, root: ModuleSpec) -> bool:
     This decides which modules the state machine's fingerprint covers. `root` is the module that defines the machine.
     """
     top, own = spec.name.partition(".")[0], root.name.partition(".")[0]
-    if not spec.has_location or _is_platform(spec):
+    if not spec.has_location or is_platform(spec):
         return False
     directory = directory_of(spec)
     if top == own or not has_libraries(directory):
@@ -323,7 +323,7 @@ def is_own(spec: ModuleSpec, root: ModuleSpec) -> bool:
     This is more lenient than `is_users`, which selects the modules for the fingerprint: a module in `site-packages`
     also counts if no installed distribution lists it.
     """
-    if not spec.has_location or _is_platform(spec):
+    if not spec.has_location or is_platform(spec):
         return False
     directory = directory_of(spec)
     # Python has modules that `sys.stdlib_module_names` lacks, and Debian has libraries without metadata.
@@ -370,14 +370,6 @@ def _spec_of(kind: type) -> ModuleSpec | None:
         return typing.cast(ModuleSpec, space["__spec__"])
     path = space.get("__file__")
     return importlib.util.spec_from_file_location(kind.__module__, path) if path and os.path.isfile(path) else None
-
-
-def _is_platform(spec: ModuleSpec) -> bool:
-    """Return whether a module is part of txraft, Twisted or Python. False for a user's module that shadows Python's."""
-    top = spec.name.partition(".")[0]
-    if top in sys.stdlib_module_names:
-        return not spec.has_location or str(spec.origin).startswith(PYTHON_DIRECTORY + os.sep)
-    return top == "txraft" or (top == "twisted" and not spec.name.startswith("twisted.plugins."))
 
 
 class _Description(typing.NamedTuple):

@@ -1,8 +1,9 @@
 """
-Tells the user's code from that of Python, txraft and libraries, by a file's path or by a stack frame.
+Tells the user's code from that of Python, txraft and libraries, by a file's path, a module or a stack frame.
 
 These tests read no files, so they suit error messages and import hooks. What counts for a deployment is decided by
-`fingerprint.is_users`, which reads the installers' metadata and must never change.
+`fingerprint.is_users`, which also reads the installers' metadata. It builds on `is_platform` and `is_framework`, so
+these two must never change.
 
 Each program with txraft imports this module, so it imports next to nothing.
 """
@@ -11,6 +12,7 @@ from __future__ import annotations
 
 import os
 import sys
+from importlib.machinery import ModuleSpec
 from types import FrameType
 
 PYTHON_DIRECTORY = os.path.dirname(os.__file__)
@@ -32,6 +34,26 @@ def is_users_path(path: str) -> bool:
     return not (is_platform_path(path) or is_library_path(path))
 
 
+def is_framework(name: str) -> bool:
+    """Return whether a module or logger is txraft's or Twisted's. A file in `twisted/plugins` is the user's."""
+    top = name.partition(".")[0]
+    return top == "txraft" or (top == "twisted" and not name.startswith("twisted.plugins."))
+
+
+def is_platform(spec: ModuleSpec) -> bool:
+    """Return whether a module is part of txraft, Twisted or Python. False for a user's module that shadows Python's."""
+    if spec.name.partition(".")[0] in sys.stdlib_module_names:
+        return not spec.has_location or str(spec.origin).startswith(PYTHON_DIRECTORY + os.sep)
+    return is_framework(spec.name)
+
+
+def is_stdlib(module: str) -> bool:
+    """Return whether a module is one of Python's own. A user's module may have the same name, such as `queue`."""
+    return module.partition(".")[0] in sys.stdlib_module_names and is_platform(
+        getattr(sys.modules.get(module), "__spec__", None) or ModuleSpec(module, None)
+    )
+
+
 def module_of(frame: FrameType) -> str:
     """Return the name of the module whose code a stack frame runs, such as "shop.bank"."""
     return str(frame.f_globals.get("__name__", ""))
@@ -44,9 +66,9 @@ def package_of(frame: FrameType) -> str:
 
 def is_stdlib_frame(frame: FrameType) -> bool:
     """Return whether a stack frame runs code of Python's standard library."""
-    return package_of(frame) in sys.stdlib_module_names
+    return is_stdlib(module_of(frame))
 
 
 def is_platform_frame(frame: FrameType) -> bool:
-    """Return whether a stack frame runs code of Python's standard library or of txraft."""
-    return package_of(frame) == "txraft" or is_stdlib_frame(frame)
+    """Return whether a stack frame runs code of txraft, Twisted or Python."""
+    return is_framework(module_of(frame)) or is_stdlib_frame(frame)

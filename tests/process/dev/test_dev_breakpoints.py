@@ -11,7 +11,7 @@ import pytest
 
 from tests.support.deployed import OLD, deploy, deposit_5020, stop
 from tests.support.developer import Developer
-from tests.support.processes import DEADLINE_S, environment, free_ports
+from tests.support.processes import DEADLINE_S, ROOT, connected, environment, free_ports
 from txraft.server.process.hangs import WARN_S
 
 pytestmark = [pytest.mark.process, pytest.mark.long]
@@ -103,6 +103,19 @@ def test_no_way_out_of_the_prompt_leaves_half_a_command(tmp_path, stack):
     assert dev.call("add", stops=0) == [6, 6] and ADVICE not in dev.output
     assert dev.call("add", stops=3) == [7, 7]
     assert dev.stop() == 0 and dev.output.count(ADVICE) == 1 and "(Pdb)" not in dev.output
+
+
+@pytest.mark.parametrize("file", ["tickets_plugin.py", "my-tickets.py"])
+def test_the_prompt_opens_in_the_apply_of_a_file_in_twisted_plugins(tmp_path, stack, file):
+    source = (ROOT / "examples/tickets/twisted/plugins/tickets_plugin.py").read_text()
+    dev = Developer(tmp_path, stack, machine="tickets")
+    dev.save(f"twisted/plugins/{file}", source.replace("results = []", "breakpoint()\n        results = []"))
+    dev.start(stdin="pty")
+    with connected(dev.port, timeout=DEADLINE_S) as client:
+        assert "apply()\n-> results = []" in dev.sees("(Pdb) ")
+        assert dev.asks("where").count("->") == 1
+        dev.types("c\n")
+        assert client.recv(100) == b"1\r\n"
 
 
 @pytest.mark.soak

@@ -20,7 +20,7 @@ from typing import Any
 from twisted.logger import Logger, LoggingFile, LogLevel, globalLogBeginner
 
 from txraft.user_code.libraries import owner_of
-from txraft.user_code.ownership import is_library_path, is_platform_path, module_of, package_of
+from txraft.user_code.ownership import is_framework, is_library_path, is_platform_path, module_of, package_of
 from txraft.util.log_levels import enable_extra_records
 from txraft.util.patches import SharedPatch
 from txraft.util.replay import replay
@@ -61,7 +61,7 @@ def _is_users_call(logger: Any, frame: FrameType) -> bool:
     own = {"", *map(_distribution_of, _own_modules or _imported_first(frame))}
     if (caller := _distribution_of(module_of(frame))) in own:
         return True
-    if (caller == "python" or package_of(frame) == "twisted") and logger.name.partition(".")[0] not in sys.modules:
+    if (caller == "python" or is_framework(module_of(frame))) and logger.name.partition(".")[0] not in sys.modules:
         # The user has passed `log.info` as a callback. Python's own loggers have the names of its modules.
         return True
     return logger.name in sys.modules and _distribution_of(logger.name) in own
@@ -76,8 +76,8 @@ def _passes_on(frame: FrameType, logger: Any) -> bool:
 
 def _imported_first(frame: FrameType) -> list[str]:
     """Return the module whose import has led to this frame, if any. During the start, that is the user's."""
-    importing = [each for each, _ in walk_stack(frame) if each.f_code.co_name == "<module>"]
-    return [module_of(each) for each in importing if package_of(each) not in ("__main__", "twisted", "txraft")][-1:]
+    importing = [module_of(each) for each, _ in walk_stack(frame) if each.f_code.co_name == "<module>"]
+    return [each for each in importing if each != "__main__" and not is_framework(each)][-1:]
 
 
 @functools.cache
