@@ -92,7 +92,7 @@ RULES = {
     "admin.cli.client_port": "admin client errors net.addresses typed",
     "server": "__version__ admin client compat config config_values core.quorum deploy errors frontend interfaces "
     "machine_extras monitoring net node reason_codes seams storage typed user_code.ownership util",
-    "server.process.user_logging": "user_code.libraries user_code.ownership util",
+    "server.process.user_logging": "server.process.log_streams user_code.libraries user_code.ownership util",
     "server.check_config": "config.plugins core.log errors user_code interfaces deploy.rules deploy.texts server.plan "
     "config_values machine_extras server.check_class sessions storage",
     "server.secret_values": "config_values errors user_code.redaction",

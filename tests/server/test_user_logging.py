@@ -49,6 +49,16 @@ def test_a_handler_on_the_stderr_of_twistd_keeps_its_format_the_level_and_the_lo
     assert lines[2:] == ["- [bank#info] INFO:bank:i", "- [bank#warn] WARNING:bank:w"]
 
 
+def test_only_an_observer_of_the_global_log_counts_as_a_copy_of_it(tmp_path):
+    setup = """
+from twisted.logger import Logger, STDLibLogObserver, globalLogPublisher
+globalLogPublisher.addObserver(STDLibLogObserver())
+Logger("twice").warn("global"), Logger(observer=STDLibLogObserver("own")).warn("private")
+"""
+    lines = run([sys.executable, "-c", PROGRAM % "" + setup], tmp_path).stdout.splitlines()
+    assert lines[4:] == ["- [twice#warn] global", "- [own#warn] private"]
+
+
 LIBRARY = """
 import logging
 def work(given):

@@ -14,6 +14,7 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 import attrs
+from twisted.logger import globalLogBeginner
 
 from txraft.admin.cli import connection
 from txraft.admin.cli.certs import write_certificates
@@ -162,7 +163,12 @@ def find_checked(machine: str) -> IStateMachinePlugin:
 
     :raises ConfigError: there is none, or a command reads the clock, random numbers or the environment.
     """
-    plugin = find_state_machine(machine)
+    # A plugin that starts Twisted's log when it is imported would turn this command's output into log lines.
+    vars(globalLogBeginner)["beginLoggingTo"] = lambda *_, **__: None
+    try:
+        plugin = find_state_machine(machine)
+    finally:
+        del globalLogBeginner.beginLoggingTo
     if isinstance(plugin, TypedPlugin):
         try:
             require_deterministic(plugin.machine)

@@ -18,7 +18,7 @@ from twisted.internet import tcp
 from twisted.internet.defer import Deferred, gatherResults
 from twisted.internet.error import CannotListenError
 from twisted.internet.interfaces import IListeningPort, IProtocolFactory
-from twisted.logger import Logger
+from twisted.logger import ILogObserver, Logger
 from twisted.python.components import Componentized
 
 from txraft.errors import CannotStart, FatalError, MachineError, TxraftError
@@ -157,7 +157,7 @@ class ServerProcess(ServerService):
         if isinstance(parent, Componentized):
             self._join_process(parent)
             self._hangs.signals = StopSignals()
-            self._daemon = DaemonStart() if self.becomes_daemon else None
+            self._daemon = DaemonStart(parent.getComponent(ILogObserver)) if self.becomes_daemon else None
         super().setServiceParent(parent)
 
     def privilegedStartService(self) -> None:

@@ -37,6 +37,7 @@ from txraft.errors import CannotStart, ConfigError
 from txraft.net.open_files import raise_open_files_limit
 from txraft.server import late_addresses
 from txraft.server.process import logs, outlets
+from txraft.server.process.log_streams import stdout_for_log
 from txraft.server.process.signals import LogFile, Reload, handle_signals, open_log
 from txraft.server.process.supervision import remove_stale_pid_file
 from txraft.server.process.user_logging import adopt_logging, note_own_code
@@ -271,14 +272,16 @@ def _log_under_twistd(twistd: dict[str, Any], config: Config, application: Compo
         application.setComponent(ILogObserver, log_file.observer(config.log_format, config.server_id))
     elif twistd["syslog"]:
         application.setComponent(ILogObserver, logs.syslog_observer(twistd["prefix"]))
-    else:
-        application.setComponent(ILogObserver, logs.observer(sys.stdout, config.log_format, config.server_id))
+    elif not twistd["logger"]:
+        application.setComponent(ILogObserver, logs.observer(stdout_for_log(), config.log_format, config.server_id))
     return log_file
 
 
 def _log_under_twist(twist: dict[str, Any], config: Config) -> LogFile | None:
     """Do the same for `twist`. It keeps its file and its level, and its own JSON unless `log_format` is set."""
-    file = twist["logFile"] = twist["logFile"] or sys.stdout
+    is_on_stdout = twist["logFile"] in (None, sys.stdout, sys.__stdout__)
+    file = twist["logFile"] = stdout_for_log() if is_on_stdout else twist["logFile"]
     if "log_format" in config.places or twist["logFormat"] == "text":
         twist["fileLogObserverFactory"] = lambda file: logs.observer(file, config.log_format, config.server_id)
-    return None if file in (sys.stdout, sys.stderr) else LogFile(os.path.abspath(file.name), file=file)
+    is_stream = is_on_stdout or file in (sys.stderr, sys.__stderr__)
+    return None if is_stream else LogFile(os.path.abspath(file.name), file=file)

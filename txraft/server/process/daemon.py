@@ -15,7 +15,9 @@ import threading
 from contextlib import suppress
 from typing import Literal
 
-from twisted.logger import Logger
+from twisted.logger import ILogObserver, Logger
+
+from txraft.server.process.log_streams import capture_streams
 
 log = Logger()
 
@@ -27,9 +29,14 @@ _RESTARTED_ON_DEMAND = ("txraft", "sentry")
 
 
 class DaemonStart:
-    """Both ends of that pipe. Make it just before `twistd` forks. The daemon calls the public methods."""
+    """
+    Both ends of that pipe. Make it just before `twistd` forks. The daemon calls the public methods.
 
-    def __init__(self) -> None:
+    :param observer: writes the server's log; None with `twistd --logger`.
+    """
+
+    def __init__(self, observer: ILogObserver | None) -> None:
+        self._observer = observer
         self._reader, self._writer = os.pipe()
         self._is_open = True
         self._forker: tuple[int, int] | None = (os.getpid(), threading.get_ident())
@@ -37,7 +44,9 @@ class DaemonStart:
         os.register_at_fork(after_in_parent=self._wait_in_command)
 
     def after_fork(self) -> None:
-        """Warn about the threads that the fork has lost."""
+        """Log what goes to the streams that the daemon has closed, and warn about the threads that it has lost."""
+        if self._observer is not None and self._forker is not None and self._forker[0] != os.getpid():
+            capture_streams(self._observer)
         # A program that only borrows the options of `twistd` hasn't forked. Its next fork makes no daemon.
         self._forker = None
         # A plugin's child that kept the pipe open would hide the daemon's death.

@@ -17,8 +17,9 @@ from traceback import walk_stack
 from types import FrameType
 from typing import Any
 
-from twisted.logger import Logger, LoggingFile, LogLevel, globalLogBeginner
+from twisted.logger import Logger, LoggingFile, LogLevel
 
+from txraft.server.process.log_streams import is_copy, is_log_open, observer_behind, without_copies
 from txraft.user_code.libraries import owner_of
 from txraft.user_code.ownership import is_framework, is_library_path, is_platform_path, module_of, package_of
 from txraft.util.log_levels import enable_extra_records
@@ -47,6 +48,7 @@ def adopt_logging() -> None:
     logging.lastResort = _ToTwisted()
     enable_extra_records(_is_users_call)
     _keep_levels_of_streams()
+    LoggingFile.write = without_copies(LoggingFile.write)  # type: ignore[method-assign]
 
 
 def note_own_code(plugin: object) -> None:
@@ -92,15 +94,16 @@ def _distribution_of(module: str) -> str:
 
 
 def _keep_levels_of_streams() -> None:
-    """A handler that is made after the start gets twistd's `sys.stderr`, which would log each line as an error."""
+    """A handler's stream may lead to the server's log, where each line from stderr would become an error."""
     write = logging.StreamHandler.emit
 
     def emit(self: Any, record: logging.LogRecord) -> None:
-        if not isinstance(self.stream, LoggingFile):
+        if (observer := observer_behind(self.stream)) is None:
             write(self, record)
             return
         try:
-            Logger(record.name).emit(_level_of(record), "{text}", text=self.format(record))
+            if not is_copy():
+                Logger(record.name, observer=observer).emit(_level_of(record), "{text}", text=self.format(record))
         except Exception:
             self.handleError(record)
 
@@ -130,7 +133,7 @@ class _ToTwisted(logging.Handler):
 
     def emit(self, record: logging.LogRecord) -> None:
         # A replay repeats the lines of hours within seconds. journald would then drop the server's own lines, too.
-        if self._is_emitting or (replay.is_on and record.levelno < logging.WARNING):
+        if self._is_emitting or (replay.is_on and record.levelno < logging.WARNING) or is_copy():
             return
         self._is_emitting = True
         try:
@@ -151,11 +154,6 @@ def _emit(record: logging.LogRecord) -> None:
     traceback = "\n".join(filter(None, [raised, record.stack_info]))
     text = record.getMessage() + (traceback and f"\n{traceback}")
     Logger(record.name).emit(_level_of(record), "{text}", text=text, traceback=traceback)
-    if record.levelno >= logging.WARNING and not _is_log_open():
+    if record.levelno >= logging.WARNING and not is_log_open():
         # Twisted keeps the event until it opens the log. If the start fails before that, this warning may say why.
-        atexit.register(lambda: _is_log_open() or print(text, file=sys.stderr))
-
-
-def _is_log_open() -> bool:
-    # Twisted has no public way to ask.
-    return globalLogBeginner._temporaryObserver is None
+        atexit.register(lambda: is_log_open() or print(text, file=sys.stderr))

@@ -1,0 +1,94 @@
+"""
+Keeps each line once in the server's log, whatever the program has done with stdout and stderr.
+
+A handler that is made before `twistd` starts its log holds the original stream, which a daemon replaces by /dev/null.
+And an observer that the program adds to Twisted's log repeats each event, endlessly if its stream leads to that log.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Callable
+from contextlib import suppress
+from itertools import dropwhile
+from traceback import walk_stack
+from typing import IO, Any
+
+from twisted import logger
+from twisted.logger import ILogObserver, Logger, LoggingFile, LogLevel, LogPublisher, globalLogBeginner
+from twisted.python import log
+
+from txraft.server.process import outlets
+
+_COPIERS = (
+    logger.FileLogObserver.__call__.__code__,
+    logger.STDLibLogObserver.__call__.__code__,
+    log.FileLogObserver.emit.__code__,
+)
+_PUBLISH = LogPublisher.__call__.__code__
+
+_captured: dict[int, LoggingFile] = {}
+"""What a daemon has put in the place of its stdout and stderr, by the ids of their buffers."""
+
+
+def is_log_open() -> bool:
+    """Return whether `twistd` or the program has started Twisted's log."""
+    # Twisted has no public way to ask.
+    return globalLogBeginner._temporaryObserver is None
+
+
+def is_copy() -> bool:
+    """Return whether the caller writes for an observer that repeats an event, which the server's log gets anyway."""
+    frames = dropwhile(lambda each: each.f_code not in _COPIERS, (each for each, _ in walk_stack(sys._getframe())))
+    return any(each.f_code is _PUBLISH and each.f_locals["self"] is logger.globalLogPublisher for each in frames)
+
+
+def without_copies(write: Callable[..., Any]) -> Callable[..., Any]:
+    """Return a `write` method that drops the copies of events."""
+    return lambda *arguments: None if is_copy() else write(*arguments)
+
+
+def stdout_for_log() -> IO[str]:
+    """Return the stream for a server's log on stdout. It replaces a log that the program has started there."""
+    if not is_log_open():
+        return sys.stdout
+    file = open(1, "w", encoding="utf-8", closefd=False)  # noqa: SIM115
+    outlets.protect(file)
+    streams: list[Any] = [sys.__stdout__, sys.__stderr__]
+    for stream in streams:
+        with suppress(AttributeError, OSError, ValueError):
+            # A log on a separate stderr is a second destination, unless it has taken over `print`, too.
+            if isinstance(sys.stdout, LoggingFile) or os.path.sameopenfile(stream.fileno(), 1):
+                _divert(stream, without_copies(stream.buffer.write))
+    return file
+
+
+def capture_streams(observer: ILogObserver) -> None:
+    """In a daemon, pass what is written to the original stdout and stderr on to the server's log."""
+    for name, level in (("stdout", LogLevel.info), ("stderr", LogLevel.error)):
+        # Bypass the program's observers, which might write to these streams again. A publisher catches errors.
+        file = LoggingFile(Logger(name, observer=LogPublisher(observer)), level)
+        with suppress(AttributeError, OSError, ValueError):
+            _capture(getattr(sys, f"__{name}__"), file)
+
+
+def _capture(stream: Any, file: LoggingFile) -> None:
+    def write(data: bytes) -> int:
+        file.write(bytes(data).decode(stream.encoding, "backslashreplace"))
+        return len(data)
+
+    _captured[id(stream.buffer)] = file
+    _divert(stream, write)
+
+
+def _divert(stream: Any, write: Callable[[bytes], object]) -> None:
+    """Change a text stream in place, below its own `write`, because an observer may have saved that method."""
+    stream.buffer.write = write
+    stream.reconfigure(write_through=True)
+
+
+def observer_behind(stream: object) -> ILogObserver | None:
+    """Return the observer of Twisted's log to which a stream leads; None for any other stream."""
+    file = _captured.get(id(getattr(stream, "buffer", None)), stream)
+    return file.log.observer if isinstance(file, LoggingFile) else None
