@@ -170,7 +170,7 @@ class Overloaded(Refusal):
     """
     A limit is reached. Nothing was done: repeat the request later.
 
-    :ivar bound: the key in `raft.conf` that sets the limit.
+    :ivar bound: the key in `raft.conf` that sets the limit; empty if the request's own `timeout` has expired.
     :ivar limit: its value.
     """
 
@@ -361,7 +361,11 @@ class DatabaseFailed(StorageError):
 
 
 class OutdatedData(StorageError):
-    """The data directory has less than this server had acknowledged: it is an old copy, or the disk has lost writes."""
+    """
+    The data directory has less than this server had acknowledged.
+
+    It is an old copy, it was replaced while the server was running, or the disk has lost writes.
+    """
 
 
 class DamagedLog(StorageError):

@@ -214,7 +214,8 @@ class ILogStore(Interface):
         Write files again that somebody has deleted while this server runs.
 
         Fires with True if no server could start from what is there, because entries are lost that no snapshot has. Then
-        take a snapshot. Fails with `StorageError` if the directory of the snapshots can't be used.
+        take a snapshot. Fails with `StorageError` if the directory of the snapshots can't be used, and with
+        `OutdatedData` if the server must stop.
         """
 
     def compact(first_index: int) -> Deferred[None]:

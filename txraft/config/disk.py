@@ -10,9 +10,10 @@ from txraft.core.machine_id import is_other_machine, machine_name
 from txraft.errors import ConfigError, StorageError
 from txraft.storage.files import FileSystem, Syncs
 from txraft.storage.history import History
+from txraft.storage.replacement import DirectoryGuard
 from txraft.storage.snapshots import SnapshotStore
 from txraft.storage.state_file import StateFile
-from txraft.storage.stopped import ReadOnlyFiles
+from txraft.storage.stopped import Paths, ReadOnlyFiles
 from txraft.storage.store import LogStore, StartNeeds
 from txraft.storage.writer import IWriter
 
@@ -25,6 +26,7 @@ def make_store(
     files: FileSystem | None = None,
     history: History | None = None,
     needs: StartNeeds | None = None,
+    guard: DirectoryGuard | None = None,
 ) -> LogStore:
     """
     Return the store in `data_dir`. It isn't open yet.
@@ -33,6 +35,7 @@ def make_store(
     :param files: None for those of this process's user.
     :param history: takes the old files. None: they are deleted.
     :param needs: what a server reads of the log. None: all entries, as a tool needs them.
+    :param guard: see `LogStore`.
     """
     files = files or FileSystem()
     return LogStore(
@@ -52,7 +55,13 @@ def make_store(
         ),
         machine=machine,
         needs=needs,
+        guard=guard,
     )
+
+
+def paths_of(config: Config) -> Paths:
+    """Return where a server with this configuration has its data."""
+    return Paths(config.data_dir, config.log_file, config.core_map_file, config.snapshot_dir)
 
 
 def stored_ids(config: Config) -> tuple[str, str]:

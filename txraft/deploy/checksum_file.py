@@ -13,6 +13,8 @@ from contextlib import suppress
 from struct import Struct
 from zlib import crc32
 
+from txraft.util.directory_guards import require_original
+
 NAME = "outcomes"
 
 _SLOT_BYTES = 1024
@@ -42,6 +44,7 @@ class ChecksumFile:
         """Overwrite the checksums of this server (slot 0) or of a peer (1) in one system call. Ignore disk errors."""
         try:
             if self._descriptor is None:
+                require_original(self._path)
                 self._descriptor = os.open(self._path, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o600)
             os.pwrite(
                 self._descriptor, (_HEAD.pack(len(record), crc32(record)) + record)[:_SLOT_BYTES], slot * _SLOT_BYTES

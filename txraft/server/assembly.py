@@ -24,7 +24,7 @@ from txraft.admin.operations.operations import Operations
 from txraft.admin.operations.relay import RelayedRequest
 from txraft.admin.private_files import read_private, read_token
 from txraft.config import report
-from txraft.config.disk import make_store
+from txraft.config.disk import make_store, paths_of
 from txraft.config.keys import Config, cluster_id_of
 from txraft.config.plugins import command_from_text, id_of
 from txraft.config.reading import check_client_port
@@ -66,6 +66,7 @@ from txraft.server.service import (
     Part,
 )
 from txraft.storage.history import History
+from txraft.storage.replacement import DirectoryGuard
 from txraft.storage.store import StartNeeds
 from txraft.storage.writer import WriterThread
 from txraft.user_code.fingerprint import code_of
@@ -588,7 +589,8 @@ def make_node(
     silence_s, files = config.snapshot_child_timeout / 1000, files_of(machine)
     forker = Forker(reactor, silence_s) if files is None else HoldingForker(reactor, silence_s, files)
     needs = StartNeeds(config.log_keep_entries, ends_timed_snapshot)
-    store = make_store(config, log_writer, snapshot_writer, machine_id, history=history, needs=needs)
+    guard = DirectoryGuard(paths_of(config))
+    store = make_store(config, log_writer, snapshot_writer, machine_id, history=history, needs=needs, guard=guard)
     node = RaftNode(
         settings=attrs.evolve(node_settings(config), max_replay_time=max_replay_time(config, machine)),
         log_store=store,

@@ -48,7 +48,7 @@ OTHERS_START_S = 2.0
 """How long the other servers of a new cluster may need to start."""
 LEADER_POLL_S = 0.02
 FILE_CHECK_S = 5.0
-"""How often to look for deleted files."""
+"""How often to look for deleted files and replaced directories."""
 
 
 class StartFailure(SystemExit, Exception):
@@ -376,7 +376,7 @@ class DeathWatch(Service):
 
 
 class FileCheck(Periodic):
-    """Checks regularly whether files of the running server were deleted, and writes them again."""
+    """Regularly rewrites files that were deleted, and stops the server if one of its directories was replaced."""
 
     def __init__(self, reactor: Any, node: RaftNode) -> None:
         super().__init__(reactor, FILE_CHECK_S, node.snapshots.restore_files, now=True)

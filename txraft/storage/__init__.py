@@ -9,6 +9,7 @@ What a server keeps on disk: the log, its term and vote, its identity, and snaps
 - `snapshot_file` describes, writes and reads one snapshot. `snapshots` manages their directory.
 - `history` keeps the files that compaction no longer needs, and `history_reader` reads them with the live ones.
 - `files` has every system call. `writer` is the thread that makes them.
+- `replacement` notices when an operator replaces a directory of a running server.
 - `stopped` is for tools that read or change the data of a stopped server.
 
 Each module with a file format also lists what a crash can leave, and what the next start does about it.

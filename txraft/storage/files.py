@@ -15,6 +15,7 @@ import attrs
 from zope.interface import Interface, implementer
 
 from txraft.errors import NoSpace, StorageError
+from txraft.util.directory_guards import require_original
 from txraft.util.histogram import Histogram
 from txraft.util.system import IS_WINDOWS, fcntl
 
@@ -190,12 +191,14 @@ class FileSystem:
     """The operating system's files. Files get mode 0600 and directories 0700, whatever the umask is."""
 
     _if_locked = "stop that process, or choose another data_dir"
+    _require_original = staticmethod(require_original)
 
     def create(self, path: str) -> OpenFile:
         with as_storage_error(path, "create"):
             return self._make(path, os.O_EXCL)
 
     def _make(self, path: str, flags: int) -> OpenFile:
+        self._require_original(path)
         descriptor = os.open(path, _FLAGS | os.O_CREAT | flags, 0o600)
         try:
             os.fchmod(descriptor, 0o600)  # with a strict umask, we couldn't open this file at the next start
@@ -206,6 +209,7 @@ class FileSystem:
 
     def open(self, path: str) -> OpenFile:
         with as_storage_error(path, "open", FileNotFoundError):
+            self._require_original(path)
             return OpenFile(os.open(path, _FLAGS), path)
 
     def lock(self, path: str) -> OpenFile:
@@ -315,14 +319,17 @@ class FileSystem:
 
     def rename(self, old_path: str, new_path: str) -> None:
         with as_storage_error(new_path, "rename", FileNotFoundError):
+            self._require_original(new_path)
             os.rename(old_path, new_path)
 
     def unlink(self, path: str) -> None:
         with as_storage_error(path, "unlink"), suppress(FileNotFoundError):
+            self._require_original(path)
             os.unlink(path)
 
     def mkdir(self, path: str) -> None:
         with as_storage_error(path, "mkdir", FileExistsError, FileNotFoundError):
+            self._require_original(path)
             os.mkdir(path, 0o700)
             os.chmod(path, 0o700)
 

@@ -113,13 +113,17 @@ class StateFile:
     def _damaged(self, offset: int, problem: str) -> StorageError:
         return StorageError(f"{self.path}: damaged at offset {offset}: {problem}. {VOTE_REMEDY}")
 
+    def encode(self, identity: Identity, hard_state: HardState) -> bytes:
+        """Return the content that `write` would store."""
+        return _pack(codec.encode_state(identity, hard_state, self.join_mark))
+
     def write(self, identity: Identity, hard_state: HardState) -> None:
         """
         Replace the content durably. After a `StorageError`, the file has either the old or the new content.
 
         :raises NoSpace: the disk is full, and so is the reserve. The file has the old content. Try again later.
         """
-        data = _pack(codec.encode_state(identity, hard_state, self.join_mark))
+        data = self.encode(identity, hard_state)
         try:
             self._replace(data)
         except NoSpace:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 from collections.abc import Callable, Generator, Sequence
 from contextlib import ExitStack, suppress
+from functools import partial
 from typing import Any, TypeVar
 
 import attrs
@@ -18,13 +19,14 @@ from txraft.core.log import EntryKind, EntryRun
 from txraft.core.machine_id import is_other_machine, machine_name
 from txraft.core.messages import HardState
 from txraft.core.snapshot import SnapshotMeta
-from txraft.errors import DamagedLog, NoSpace, StorageError
+from txraft.errors import DamagedLog, NoSpace, OutdatedData, StorageError
 from txraft.formats import codec
 from txraft.seams import Identity, ILogStore, IPurgeableStore, Recovered, Snapshot, StorageStatus
 from txraft.storage.bar import refuse_if_barred, set_bar
 from txraft.storage.clean_stop import take_served, write_served
 from txraft.storage.files import IFileSystem, Syncs, directory_of, make_directory
 from txraft.storage.recovery import REMEDY, find_segments, is_untouched, segment_path
+from txraft.storage.replacement import DirectoryGuard
 from txraft.storage.run_list import RunList
 from txraft.storage.snapshots import SnapshotStore, file_name_of
 from txraft.storage.state_file import VOTE_REMEDY, StateFile
@@ -78,6 +80,7 @@ class LogStore:
     :param new_incarnation: returns a random number below 2**64 that identifies a new data directory.
     :param monotonic: returns seconds, for `status`.
     :param needs: None: `open` returns all entries on disk.
+    :param guard: notices if a directory is replaced while the store is open. None for tools and simulated disks.
     :ivar full: see `ILogStore`. Set on the writer, and read on the reactor's thread.
     """
 
@@ -97,7 +100,9 @@ class LogStore:
         snapshots: SnapshotStore,
         machine: str = "",
         needs: StartNeeds | None = None,
+        guard: DirectoryGuard | None = None,
     ) -> None:
+        self._guard = guard
         self._needs = needs
         self.snapshots = snapshots
         self._history = snapshots.history
@@ -113,6 +118,7 @@ class LogStore:
         self._syncs = Syncs(files, fsync)
         self.sync_times = self._syncs.times
         self._state_file = StateFile(files, self._syncs, core_map_file)
+        self._directories = [data_dir, directory_of(log_file), directory_of(core_map_file), snapshots.path]
         self._new_identity = lambda: Identity(cluster_id, server_id, new_incarnation(), machine)
         self._configured = Identity(cluster_id, server_id, 0, machine)
         self._identity = self._configured
@@ -142,14 +148,18 @@ class LogStore:
         self._lock = self._files.lock(self._lock_path)
         try:
             if not must_exist:
-                refuse_if_barred(self._files, self._data_dir)
+                for directory in dict.fromkeys(self._directories):
+                    refuse_if_barred(self._files, directory)
             recovered = self._recover(records_machine=not must_exist)
             if not must_exist:
                 recovered = attrs.evolve(recovered, served_index=take_served(self._files, self._syncs, self._data_dir))
+            self._identity, self._hard_state = recovered.identity, recovered.hard_state
+            if self._guard is not None:
+                self._guard.hold("lock", self._lock_path)
+                self._guard.start(lambda: self._identity)
         except BaseException:
             self._close_files()
             raise
-        self._identity, self._hard_state = recovered.identity, recovered.hard_state
         _log.info(
             "{path}: term {term}, snapshot at {snapshot}, log to {last_index}, {segments} segments, server {server}",
             path=self._data_dir,
@@ -162,8 +172,7 @@ class LogStore:
         return recovered
 
     def _make_directories(self) -> None:
-        state_dir = directory_of(self._state_file.path)
-        for path in (self._data_dir, directory_of(self._log_file), state_dir, self.snapshots.path):
+        for path in self._directories:
             make_directory(self._files, self._syncs, path)
 
     def _recover(self, records_machine: bool) -> Recovered:
@@ -240,6 +249,8 @@ class LogStore:
         )
         if self._history is not None:
             self._history.archive.log_id, self._wal.retire = identity.incarnation, self._history.keep
+        if self._guard is not None:
+            self._wal.on_segment = partial(self._guard.hold, "segment")
         return self._wal
 
     def _check_identity(self, found: Identity) -> None:
@@ -439,14 +450,18 @@ class LogStore:
 
     def restore_files(self) -> Deferred[bool]:
 
-        def restore(_: None) -> Deferred[bool]:
+        def restore(failure: Failure | None) -> Deferred[bool]:
             if self._is_closing or self._wal is None:
                 return succeed(False)
-            return self._writer.run(self._restore_files, self._identity, self._hard_state)
+            return self._writer.run(self._restore_files, self._identity, self._hard_state, failure)
 
-        return self.snapshots.restore_directory().addCallback(restore)
+        return self.snapshots.restore_directory().addBoth(restore)
 
-    def _restore_files(self, identity: Identity, hard_state: HardState) -> bool:
+    def _restore_files(self, identity: Identity, hard_state: HardState, of_snapshots: Failure | None) -> bool:
+        if (replaced := self._find_replacement()) is not None:
+            raise replaced
+        if of_snapshots is not None:
+            of_snapshots.raiseException()
         if self._wal is None or self._failure is not None:
             return False
         try:
@@ -484,9 +499,12 @@ class LogStore:
 
     def _restore_lock(self) -> list[str]:
         """Lock the data directory again if the lock file is missing. Otherwise, a second process could use it."""
-        if os.path.basename(self._lock_path) in self._files.list_directory(self._data_dir):
+        is_there = os.path.basename(self._lock_path) in self._files.list_directory(self._data_dir)
+        if is_there and not (self._guard and self._guard.has_lost_lock):
             return []
         old, self._lock = self._lock, self._files.lock(self._lock_path)
+        if self._guard is not None:
+            self._guard.hold("lock", self._lock_path)
         self._files.close(old)
         return [self._lock_path]
 
@@ -506,7 +524,17 @@ class LogStore:
         except Exception as error:
             self._failure = self._as_storage_error(error)
 
+    def _find_replacement(self) -> OutdatedData | None:
+        """If a directory was replaced, give it up, refuse all further writes, and return the error."""
+        if self._guard is not None and not isinstance(self._failure, OutdatedData):
+            state = partial(self._state_file.encode, self._identity, self._hard_state)
+            if message := self._guard.abandon_replaced(state):
+                self._failure = OutdatedData(message)
+        return self._failure if isinstance(self._failure, OutdatedData) else None
+
     def _as_storage_error(self, error: Exception) -> StorageError:
+        if (replaced := self._find_replacement()) is not None:
+            return replaced
         if isinstance(error, StorageError):
             return error
         return StorageError(f"{self._log_file}: {type(error).__name__}: {error}")
@@ -536,11 +564,18 @@ class LogStore:
             return succeed(None)
         self._is_closing = True
         stopped = self._writer.stop().addBoth(lambda _: self.snapshots.close())
-        return stopped.addBoth(lambda _: self._close_files())
+        return stopped.addBoth(lambda _: self._check_at_close()).addBoth(lambda _: self._close_files())
+
+    def _check_at_close(self) -> None:
+        """Bar a directory that was replaced since the last check, since a restart often follows right after that."""
+        if not isinstance(self._failure, OutdatedData) and (replaced := self._find_replacement()) is not None:
+            _log.critical("{error}", error=str(replaced))
 
     def _close_files(self) -> None:
         wal, lock = self._wal, self._lock
         self._wal = self._lock = None
+        if self._guard is not None:
+            self._guard.stop()
         try:
             with ExitStack() as stack:
                 if lock is not None:

@@ -62,6 +62,7 @@ class WriteAheadLog:
     The exceptions are those methods that raise `NoSpace`: nothing has changed then, and they can be called again.
 
     :ivar retire: gets the path of a segment that is no longer needed. Returns whether it has moved the file away.
+    :ivar on_segment: gets the path of each segment just before it is opened for appending.
     """
 
     def __init__(self, files: IFileSystem, syncs: Syncs, log_path: str, segment_bytes: int, log_id: int) -> None:
@@ -84,6 +85,7 @@ class WriteAheadLog:
         """The highest commit index that `recover` found in the log."""
         self.segments: list[Segment] = []
         self.retire: Callable[[str], bool] = lambda path: False
+        self.on_segment: Callable[[str], None] = lambda path: None
 
     @property
     def used_bytes(self) -> int:
@@ -115,7 +117,7 @@ class WriteAheadLog:
         recovered: RecoveredLog = recovery.run(find_segments(self._files, self._log_path))
         recovered.require_entries_of(damaged_snapshot)
         self.segments, self._checksum = recovered.segments, recovered.checksum
-        self._handle = self._files.open(self.segments[-1].path)
+        self._open_current(self.segments[-1])
         self._next_index = recovered.last_index + 1
         self.commit_index = recovered.commit_index
         if previous_term is not None and not recovered.agrees(first_index - 1, previous_term):
@@ -125,6 +127,10 @@ class WriteAheadLog:
             return RunList()
         self._committed_on_disk = min(recovered.commit_index, recovered.last_index)
         return recovered.runs
+
+    def _open_current(self, segment: Segment) -> None:
+        self.on_segment(segment.path)
+        self._handle = self._files.open(segment.path)
 
     def read_all(self, first_index: int) -> RunList:
         """Return all entries on disk, and change nothing. They may begin before `first_index`, but not after it."""
@@ -207,7 +213,7 @@ class WriteAheadLog:
             # Open it under its new name, so that errors show that name.
             self._spare = None
             self._files.close(spare.handle)
-            self._handle = self._files.open(segment.path)
+            self._open_current(segment)
         except NoSpace as error:
             # Too late to go back: the new segment is there.
             raise StorageError(str(error)) from error
@@ -434,7 +440,7 @@ class WriteAheadLog:
             self._copy(self._handle, segment)
             handle, self._handle = self._handle, None
             self._files.close(handle)
-            self._handle = self._files.open(segment.path)
+            self._open_current(segment)
 
     def _copy(self, handle: object, segment: Segment) -> None:
         """Write a segment again whose file was deleted, but is still open as `handle`. There must be no spare file."""

@@ -26,6 +26,7 @@ from txraft.deploy.source_archive.channel import Kind
 from txraft.errors import ChildFailed, MachineError
 from txraft.storage.writer import WriterThread
 from txraft.user_code.launching import child_command
+from txraft.util.directory_guards import require_original
 
 STARTING_S = 30.0
 """How long Python may take to start and to import txraft. It can't report meanwhile."""
@@ -124,6 +125,7 @@ class Child:
 
     def start(self, job: msgspec.Struct) -> None:
         try:
+            require_original(self._scratch)
             with self._closing:
                 if self._is_closed:
                     return
@@ -202,7 +204,9 @@ class Child:
             with self._child, contextlib.suppress(OSError):
                 if self._child.poll() is None:
                     os.killpg(self._child.pid, signal.SIGKILL)
-        shutil.rmtree(self._scratch, ignore_errors=True)
+        with contextlib.suppress(OSError):
+            require_original(self._scratch)
+            shutil.rmtree(self._scratch, ignore_errors=True)
 
 
 def _with_fixed_seed() -> dict[str, str]:

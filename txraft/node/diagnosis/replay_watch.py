@@ -15,6 +15,8 @@ from struct import Struct
 
 from twisted.logger import Logger
 
+from txraft.util.directory_guards import require_original
+
 FILE_NAME = "replaying"
 
 SKIP_ADVICE = (
@@ -115,6 +117,7 @@ class ReplayWatch:
     def _write(self, *mark: int) -> None:
         with suppress(OSError):
             if self._descriptor is None:
+                require_original(self._path)
                 self._descriptor = os.open(self._path, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o600)
             os.pwrite(self._descriptor, _MARK.pack(*mark), 0)
 
@@ -122,6 +125,7 @@ class ReplayWatch:
         """Remove the file. Call this when the replay is over."""
         self.stop()
         with suppress(OSError):
+            require_original(self._path)
             os.unlink(self._path)
 
     def stop(self) -> None:

@@ -11,13 +11,14 @@ from twisted.internet.defer import Deferred, fail, inlineCallbacks, maybeDeferre
 from twisted.internet.interfaces import IDelayedCall
 from twisted.internet.task import deferLater
 from twisted.logger import Logger
+from twisted.python.failure import Failure
 
 from txraft.core.leader import Leader
 from txraft.core.levels import Level
 from txraft.core.log import Log
 from txraft.core.raft import Raft
 from txraft.core.snapshot import SnapshotMeta
-from txraft.errors import SnapshotRefused
+from txraft.errors import OutdatedData, SnapshotRefused
 from txraft.interfaces import IPreparedRestore
 from txraft.node.forking import IForker, has_children
 from txraft.node.local_server import LocalServer, Phase
@@ -336,16 +337,24 @@ class SnapshotKeeper:
         return dataclasses.replace(raft.snapshot_meta(index), machine=self._server.identity.machine, level=level)
 
     def restore_files(self) -> Deferred[None]:
-        """Write files again that somebody has deleted. If entries are lost with them, take a snapshot. Never fails."""
+        """
+        Rewrite files that somebody has deleted, and take a snapshot if entries were lost with them. Never fails.
+
+        If a directory was replaced instead, stop the server.
+        """
 
         def take_if(is_needed: bool) -> None:
             if is_needed:
                 self.begin(policy.LOST_FILE)
 
+        def stop_if_replaced(failure: Failure) -> None:
+            # If the directory of the snapshots merely can't be used, the next snapshot says so.
+            if failure.check(OutdatedData):
+                self._server.on_failure(failure)
+
         if self._server.live is None:
             return succeed(None)
-        # If the directory of the snapshots can't be used, the next snapshot says so.
-        return self._log_store.restore_files().addCallbacks(take_if, lambda _: None)
+        return self._log_store.restore_files().addCallbacks(take_if, stop_if_replaced)
 
     # -- snapshots from the leader
 

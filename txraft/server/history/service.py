@@ -35,7 +35,7 @@ from txraft.server.history.replay_plan import RestoreRequest, code_in
 from txraft.server.history.replaying import BACKUP
 from txraft.server.plan import Plan
 from txraft.sessions.active_code import Activate
-from txraft.storage.files import FileSystem, Syncs
+from txraft.storage.files import FileSystem, Syncs, as_storage_error
 from txraft.storage.history import History, Reach
 from txraft.storage.history_reader import LogArchive
 from txraft.storage.snapshots import SnapshotReader
@@ -46,6 +46,7 @@ from txraft.user_code.launching import search_path
 from txraft.user_code.references import Reference, reference_to
 from txraft.util import space
 from txraft.util.clock import Periodic
+from txraft.util.directory_guards import require_original
 
 TICK_S = 0.5
 PRUNE_S = 5.0
@@ -187,6 +188,8 @@ class HistoryService(MultiService):
 
     def _remove_scratch(self) -> None:
         for path in (self._scratch, self._scratch_of_0_6):
+            with as_storage_error(path, "unlink"):
+                require_original(path)
             shutil.rmtree(path, ignore_errors=True)
             if os.path.lexists(path):
                 raise StorageError(f"{path} can't be deleted; delete it yourself")

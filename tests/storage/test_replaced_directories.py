@@ -1,0 +1,312 @@
+"""An operator replaces a directory of an open store on a real disk. `tests/process/storage` does it with mounts."""
+
+from __future__ import annotations
+
+import dataclasses
+import os
+import pathlib
+import re
+import shutil
+
+import pytest
+
+from tests.support.snapshot_cases import meta
+from tests.support.storage_cases import entries, run
+from txraft.config.disk import make_store, paths_of
+from txraft.config.reading import load_config
+from txraft.core.messages import HardState
+from txraft.deploy.checksum_file import ChecksumFile
+from txraft.errors import OutdatedData, StorageError
+from txraft.node.diagnosis.replay_watch import ReplayWatch
+from txraft.storage.replacement import DirectoryGuard
+from txraft.storage.writer import InlineWriter
+from txraft.util import directory_guards
+
+APART = ("log_file=../log/raft.log", "core_map_file=../state/raft.state", "snapshot_dir=../snapshots")
+BAR = "DO_NOT_START.txt"
+
+
+def outcome(deferred):
+    results = []
+    deferred.addBoth(results.append)
+    if hasattr(results[0], "raiseException"):
+        results[0].raiseException()
+    return results[0]
+
+
+class Site:
+    """A server's store below `home`, with entries 1 to `last_index`."""
+
+    def __init__(self, home, settings, cluster_id):
+        home.mkdir()
+        self.home, self.data, self.last_index = home, home / "data", 0
+        (home / "raft.conf").write_text(
+            "\n".join(["data_dir=data", "log_segment_bytes=4 KiB", "fsync=no", "accept_data_loss=yes", *settings])
+        )
+        self.config = load_config(str(home / "raft.conf"), (), str)
+        self.cluster_id = cluster_id
+        self.open()
+
+    def open(self):
+        guard = DirectoryGuard(paths_of(self.config))
+        self.store = make_store(self.config, InlineWriter(), InlineWriter(), guard=guard)
+        recovered = self.store.open()
+        outcome(self.store.join(self.cluster_id))
+        return recovered
+
+    def write(self, count=1, size=10):
+        for _ in range(count):
+            state = HardState(1, None) if self.last_index == 0 else None
+            outcome(self.store.write(state, [run(self.last_index + 1, [b"x" * size])]))
+            self.last_index += 1
+
+    def snapshot(self):
+        writer = self.store.snapshots.begin(dataclasses.replace(meta(self.last_index, 1), cluster_id=self.cluster_id))
+        outcome(writer.write(b"state"))
+        outcome(writer.commit())
+
+    def check(self):
+        """Do the regular check, and return whether a snapshot is needed."""
+        return outcome(self.store.restore_files())
+
+    def message(self):
+        with pytest.raises(OutdatedData) as caught:
+            self.check()
+        return str(caught.value)
+
+    def last_index_after_restart(self):
+        self.store.close()
+        return entries(self.open().runs)[-1][0]
+
+
+@pytest.fixture
+def make_site(tmp_path):
+    sites = []
+
+    def make(*settings, cluster_id="c"):
+        sites.append(site := Site(tmp_path.resolve() / f"site{len(sites)}", settings, cluster_id))
+        site.write(3)
+        site.snapshot()
+        return site
+
+    yield make
+    for site in sites:
+        site.store.close()
+    assert not [each for each in directory_guards.guards if str(tmp_path) in repr(each.__self__._paths)]
+
+
+def contents(directory):
+    return {str(each.relative_to(directory)): each.is_file() and each.read_bytes() for each in directory.rglob("*")}
+
+
+def copy_of(directory):
+    return pathlib.Path(shutil.copytree(directory, f"{directory}.copy"))
+
+
+def swap(directory, new):
+    """Put `new` in place of `directory`, and return where that is now."""
+    old = directory.rename(f"{directory}.old")
+    new.rename(directory)
+    return old
+
+
+@pytest.mark.parametrize(
+    ("settings", "name"), [((), "data"), *((APART, name) for name in ("data", "log", "state", "snapshots"))]
+)
+def test_an_outdated_copy_is_barred_and_the_original_has_every_write(make_site, settings, name):
+    site = make_site(*settings)
+    directory = site.home / name
+    copy = copy_of(directory)
+    site.write(5)
+    before = contents(copy)
+    old = swap(directory, copy)
+
+    assert f"The newest data is in {old}. Put it back" in site.message()
+    with pytest.raises(StorageError, match="was replaced while"):
+        site.write()
+    site.store.close()
+    assert contents(directory) == {**before, BAR: (directory / BAR).read_bytes()}
+    with pytest.raises(StorageError, match=f"{BAR}.*The newest data is in {old}"):
+        site.open()
+
+    shutil.rmtree(directory)
+    old.rename(directory)
+    assert site.last_index_after_restart() == 8
+
+
+@pytest.mark.parametrize(
+    ("settings", "name"), [((), "data"), *((APART, name) for name in ("log", "state", "snapshots"))]
+)
+def test_different_data_stays_unchanged(make_site, settings, name):
+    site, other = make_site(*settings), make_site(*settings, cluster_id="d" if name == "snapshots" else "c")
+    other.store.close()
+    before = contents(other.home / name)
+    swap(site.home / name, other.home / name)
+
+    assert re.search("holds different data.*Overwrite neither", site.message())
+    site.store.close()
+    assert contents(site.home / name) == before
+
+
+def test_a_directory_with_unrelated_files_stays_unchanged(make_site):
+    site = make_site()
+    site.data.rename(site.home / "old")
+    site.data.mkdir()
+    (site.data / "photo.jpg").touch()
+    assert "holds different data" in site.message()
+    assert os.listdir(site.data) == ["photo.jpg"]
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        pytest.param(lambda site: site.write(20, 1000), id="segment"),
+        pytest.param(lambda site: outcome(site.store.write(HardState(2, None), [])), id="term"),
+        pytest.param(Site.snapshot, id="snapshot"),
+        pytest.param(lambda site: outcome(site.store.note_served(3)), id="stopped"),
+        pytest.param(lambda site: outcome(site.store.compact(100)), id="compaction"),
+    ],
+)
+def test_no_file_changes_even_before_the_regular_check(make_site, change):
+    site, other = make_site(), make_site()
+    for each in (site, other):
+        each.write(10, 1000)
+        each.snapshot()
+        each.write()
+        each.snapshot()
+    other.store.close()
+    before = contents(other.data)
+    swap(site.data, other.data)
+    with pytest.raises(StorageError, match="was replaced while"):
+        change(site)
+    assert contents(site.data) == before
+
+
+def test_files_outside_of_the_store_are_not_written_either(make_site):
+    site = make_site()
+    watch = ReplayWatch(str(site.data), 3)
+    copy = copy_of(site.data)
+    (copy / "replaying").write_bytes(b"theirs")
+    before = contents(copy)
+    swap(site.data, copy)
+    ChecksumFile(str(site.data)).write(0, b"ours")
+    watch.begin(1, 2)
+    watch.close()
+    assert contents(site.data) == before
+
+
+def test_a_stop_before_the_regular_check_bars_the_copy(make_site):
+    site = make_site()
+    swap(site.data, copy_of(site.data))
+    site.store.close()
+    assert "an outdated copy" in (site.data / BAR).read_text()
+
+
+def test_a_link_that_is_pointed_at_a_copy_is_noticed(make_site):
+    site = make_site()
+    real = site.data.rename(site.home / "real")
+    site.data.symlink_to(real)
+    assert site.check() is False
+    site.data.unlink()
+    site.data.symlink_to(copy_of(real))
+    assert f"The newest data is in {real}." in site.message()
+    assert not (real / BAR).exists()
+
+
+def test_a_replaced_parent_is_noticed(make_site):
+    site = make_site()
+    old = swap(site.home, copy_of(site.home))
+    assert f"The newest data is in {old / 'data'}." in site.message()
+
+
+@pytest.mark.parametrize("is_created", [True, False])
+def test_a_restart_cannot_begin_without_data_where_the_directory_was_moved_away(make_site, is_created):
+    site = make_site()
+    old = site.data.rename(site.home / "old")
+    if is_created:
+        site.data.mkdir()
+    assert f"without the server's data. The newest data is in {old}." in site.message()
+    assert os.listdir(site.data) == [BAR]
+
+
+def replace_directory(data, copy):
+    shutil.rmtree(data)
+    data.symlink_to(copy)
+
+
+def replace_files(data, copy):
+    for path in copy.glob("raft.*"):
+        path.replace(data / path.name)
+
+
+@pytest.mark.parametrize("replace", [replace_directory, replace_files])
+def test_the_writes_of_a_deleted_original_are_saved(make_site, replace):
+    site = make_site()
+    copy = copy_of(site.data)
+    site.write(5)
+    outcome(site.store.write(HardState(2, "s2"), []))
+    replace(site.data, copy)
+
+    saved = re.search(r"are saved in (\S+)\. ", site.message())[1]
+    site.store.close()
+    shutil.copytree(saved, site.data, dirs_exist_ok=True)
+    (site.data / BAR).unlink()
+    recovered = site.open()
+    assert (entries(recovered.runs)[-1][0], recovered.hard_state) == (8, HardState(2, "s2"))
+
+
+def test_older_files_in_the_same_directory_are_not_taken_for_a_deletion(make_site):
+    site = make_site()
+    copy = copy_of(site.data)
+    site.write(10, 1000)
+    for path in site.data.iterdir():
+        shutil.rmtree(path) if path.is_dir() else path.unlink()
+    shutil.copytree(copy, site.data, dirs_exist_ok=True)
+    assert "an outdated copy" in site.message()
+
+
+@pytest.mark.parametrize("settings", [(), APART])
+@pytest.mark.parametrize("is_created", [True, False])
+def test_deleted_directories_are_written_again_and_stay_guarded(make_site, settings, is_created):
+    site = make_site(*settings)
+    for directory in [each for each in site.home.iterdir() if each.is_dir()]:
+        shutil.rmtree(directory)
+        if is_created:
+            directory.mkdir()
+    site.check()
+    site.write(10, 1000)
+    assert site.check() is False
+    assert site.last_index_after_restart() == 13
+    shutil.rmtree(site.data)
+    site.check()
+    swap(site.data, copy_of(site.data))
+    assert "The newest data is in" in site.message()
+
+
+@pytest.mark.parametrize("is_created", [True, False])
+def test_a_lost_lock_file_is_locked_again(make_site, is_created):
+    site = make_site()
+    (site.data / "lock").unlink()
+    if is_created:
+        (site.data / "lock").touch()
+    assert site.check() is False
+    with pytest.raises(StorageError, match="in use by another process"):
+        make_store(site.config, InlineWriter(), InlineWriter()).open()
+    next(site.data.glob("raft.log.0*")).unlink()
+    assert site.check() is False
+    assert site.last_index_after_restart() == 3
+
+
+@pytest.mark.parametrize("how", ["moved away", "moved to another disk"])
+def test_snapshots_may_be_moved_if_that_loses_nothing(make_site, how):
+    site = make_site()
+    snapshots = site.data / "snapshots"
+    if how == "moved away":
+        snapshots.rename(site.home / "old")
+    else:
+        replace_directory(snapshots, copy_of(snapshots))
+    assert site.check() is False
+    site.write()
+    site.snapshot()
+    assert site.check() is False
+    assert site.last_index_after_restart() == 4

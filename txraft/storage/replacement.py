@@ -1,0 +1,278 @@
+"""
+Notices when an operator replaces a directory of a running server, as by a mount, a rename or a changed symbolic link.
+
+The log is written through an open handle, but all other files are used by path. After a replacement, the server would
+append to a log that its next start doesn't read, and write its snapshots into a directory that isn't its own. So it
+keeps each directory open, and compares that with the path before it uses a file there. If they differ:
+
+| the path now has | the original | what happens |
+|---|---|---|
+| no data | was deleted | the server writes its files again |
+| no data | still exists | it stops, and bars the path, where a restart would begin without data |
+| a copy of this server's data | | it stops, and bars the copy, which is missing the newest writes |
+| different data | | it stops, and changes nothing there |
+
+A directory with only snapshots is handled as deleted whenever that loses nothing, since the server can take new ones.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import tempfile
+from collections.abc import Callable
+from contextlib import closing, suppress
+from threading import Lock
+
+from txraft.core.cluster_id import name_of
+from txraft.errors import StorageError
+from txraft.seams import Identity
+from txraft.storage import bar
+from txraft.storage.files import FileSystem, Syncs, as_storage_error, closing_handle, directory_of, make_directory
+from txraft.storage.recovery import find_segments, segment_path
+from txraft.storage.segment import HEADER_BYTES, BadHeader, OtherFormat, SegmentHeader
+from txraft.storage.snapshot_file import SnapshotFileReader
+from txraft.storage.snapshots import snapshot_paths
+from txraft.storage.state_file import StateFile
+from txraft.storage.stopped import Paths
+from txraft.util import directory_guards
+
+_MANUAL = "docs/lost-servers.md#a-directory-was-replaced-under-a-running-server"
+
+
+class _UnguardedFiles(FileSystem):
+    """The operating system's files, including those in a replaced directory."""
+
+    _require_original = staticmethod(lambda path: None)
+
+
+class _Pin:
+    """A file or directory that is kept open, so that no other one can get its inode number."""
+
+    def __init__(self, path: str, flags: int = os.O_RDONLY) -> None:
+        self.path = path
+        self._stat = os.stat(path)
+        self.descriptor = os.open(path, flags | os.O_CLOEXEC)
+
+    def is_at(self, path: str) -> bool:
+        """Return whether a path leads to the pinned file. Errors count as True: the caller's own call reports them."""
+        try:
+            found = os.stat(path)
+            # A forked child has no descriptors, and an overlay file system may renumber a directory that it copies up.
+            return os.path.samestat(found, self._stat) or os.path.samestat(found, os.fstat(self.descriptor))
+        except OSError as error:
+            return error.errno not in (errno.ENOENT, errno.ENOTDIR)
+
+    @property
+    def is_in_place(self) -> bool:
+        return self.is_at(self.path)
+
+    @property
+    def is_overwritten(self) -> bool:
+        """Whether a different file has the path."""
+        return os.path.exists(self.path) and not self.is_in_place
+
+    def new_path(self) -> str:
+        """Return the file's present path, or an empty string if it has none or this system can't tell."""
+        with suppress(OSError):
+            if self.is_at(path := os.readlink(f"/proc/self/fd/{self.descriptor}")):
+                return path
+        return ""
+
+
+def _names_in(directory: str | int) -> set[str]:
+    try:
+        return {*os.listdir(directory)} - {"lost+found"}
+    except OSError:
+        return set()
+
+
+def _is_inside(path: str, directory: str) -> bool:
+    return os.path.join(path, "").startswith(os.path.join(directory, ""))
+
+
+class DirectoryGuard:
+    """
+    Guards the directories of one server, from `start` until `stop`. Any thread may use a guarded path.
+
+    Call the other methods on the log's writer, or while it isn't running.
+    """
+
+    def __init__(self, paths: Paths) -> None:
+        self._paths = paths
+        self._files = _UnguardedFiles()
+        self._syncs = Syncs(self._files, enabled=True)
+        self._vital = {paths.data_dir, directory_of(paths.log_file), directory_of(paths.core_map_file)}
+        # A lock for each directory, so that a disk that hangs blocks only its own users. Parents come first.
+        self._locks = {path: Lock() for path in sorted({*self._vital, paths.snapshot_dir})}
+        self._directories: dict[str, _Pin] = {}
+        self._held: dict[str, _Pin] = {}  # The lock file, and the segment that is being written.
+
+    def start(self, identity: Callable[[], Identity]) -> None:
+        """Begin to guard the directories, which must exist. Call `hold` for the lock file and the segment first."""
+        self._identity, self._pid = identity, os.getpid()
+        for path in self._locks:
+            with as_storage_error(path, "open"):
+                self._directories[path] = _Pin(path)
+        directory_guards.guards.append(self._check)
+
+    def stop(self) -> None:
+        """Stop guarding, and close all pinned files."""
+        with suppress(ValueError):
+            directory_guards.guards.remove(self._check)
+        for pins in (self._directories, self._held):
+            while pins:
+                os.close(pins.popitem()[1].descriptor)
+
+    def hold(self, role: str, path: str) -> None:
+        """Record the file that the server keeps open as its "lock" or its "segment"."""
+        with as_storage_error(path, "open"):
+            # For writing, since an overlay file system would otherwise open the file of its lower layer.
+            old, self._held[role] = self._held.get(role), _Pin(path, os.O_RDWR)
+        if old is not None:
+            os.close(old.descriptor)
+
+    @property
+    def has_lost_lock(self) -> bool:
+        """Whether the lock file's path leads to a different file, which this server hasn't locked."""
+        return self._held["lock"].is_overwritten
+
+    # -- noticing
+
+    def _check(self, path: str) -> None:
+        for directory in self._locks:
+            if _is_inside(path, directory) and self._is_replaced(directory):
+                raise OSError(errno.ESTALE, f"{directory} was replaced while this server was running")
+
+    def _is_replaced(self, directory: str) -> bool:
+        """Return whether the server must stop using this path. If its directory was only deleted, pin the new one."""
+        if os.getpid() != self._pid:
+            # The lock may have been held at the fork, and only the parent can examine the original.
+            return self._directories[directory].is_overwritten
+        with self._locks[directory]:
+            if (original := self._directories.get(directory)) is None:
+                return False
+            if original.is_in_place:
+                return directory == directory_of(self._paths.log_file) and self._has_other_files(directory)
+            is_own, is_deleted = self._has_own_data(directory), not _names_in(original.descriptor)
+            if directory in self._vital:
+                can_restore = is_own is None and is_deleted
+            else:
+                can_restore = is_own is None or (is_own and is_deleted)
+            if can_restore:
+                with suppress(OSError):
+                    self._directories[directory] = _Pin(directory)
+                    os.close(original.descriptor)
+            return not can_restore
+
+    def _has_other_files(self, directory: str) -> bool:
+        """Return whether the log's directory has stayed, but its files were exchanged, as by `rsync`."""
+        if (segment := self._held["segment"]).is_in_place:
+            return False
+        return segment.is_overwritten or self.has_lost_lock or self._has_own_data(directory) is False
+
+    def _has_own_data(self, directory: str) -> bool | None:
+        """Return whether the data at this path is this server's, or None if no readable file there tells."""
+        paths, identity = self._paths, self._identity()
+        for path, is_own in (
+            (paths.core_map_file, self._is_own_state),
+            (paths.log_file, self._is_own_log),
+            (paths.snapshot_dir, self._is_own_snapshot),
+        ):
+            with suppress(OSError, StorageError, BadHeader, OtherFormat):
+                if _is_inside(path, directory) and (answer := is_own(identity)) is not None:
+                    return answer
+        return None
+
+    def _is_own_state(self, identity: Identity) -> bool | None:
+        state = StateFile(self._files, self._syncs, self._paths.core_map_file).look()
+        return state and state[0].incarnation == identity.incarnation
+
+    def _is_own_log(self, identity: Identity) -> bool | None:
+        files, log_file = self._files, self._paths.log_file
+        for sequence in find_segments(files, log_file)[:1]:
+            with closing_handle(files, files.open(segment_path(log_file, sequence))) as handle:
+                return SegmentHeader.decode(files.pread(handle, 0, HEADER_BYTES)).log_id == identity.incarnation
+        return None
+
+    def _is_own_snapshot(self, identity: Identity) -> bool | None:
+        """Snapshots travel between servers, so they only name their cluster."""
+        for path in snapshot_paths(self._files, self._paths.snapshot_dir)[-1:]:
+            with closing(SnapshotFileReader(self._files, path)) as reader:
+                return name_of(reader.outline().meta.cluster_id) == name_of(identity.cluster_id)
+        return None
+
+    # -- giving up
+
+    def abandon_replaced(self, state: Callable[[], bytes]) -> str:
+        """
+        Bar each replaced directory unless it has different data, and return the message with which the server stops.
+
+        The message is empty if no directory was replaced. Otherwise, write nothing more to the log.
+
+        :param state: returns the content of the state file, which is saved if the original was deleted.
+        """
+        replaced: list[str] = []
+        for directory in self._directories:
+            if not any(_is_inside(directory, each) for each in replaced) and self._is_replaced(directory):
+                replaced.append(directory)
+        return "".join(self._abandon(each, state) for each in replaced) + f"See {_MANUAL}" if replaced else ""
+
+    def _abandon(self, directory: str, state: Callable[[], bytes]) -> str:
+        is_own = self._has_own_data(directory)
+        strangers = _names_in(directory) - _names_in(self._directories[directory].descriptor)
+        is_different = is_own is False or (is_own is None and bool(strangers))
+        where, way_back = self._locate(directory, state, is_different)
+        event = f"{directory} was replaced while this server was running"
+        if is_different:
+            return (
+                f"{event}, and now holds different data. Nothing in it was changed. The data that the server has used "
+                f"until now is {where}. Overwrite neither directory, and start the server with the one that you want. "
+            )
+        content = "an outdated copy" if is_own else "without the server's data"
+        message = f"{event}, and is now {content}. The newest data is {where}. {way_back}. "
+        try:
+            make_directory(self._files, self._syncs, directory)
+            # Servers that share a directory share this file.
+            if bar.NAME not in _names_in(directory):
+                bar.set_bar(self._files, self._syncs, directory, f"{message}See {_MANUAL}")
+        except (OSError, StorageError) as error:
+            return f"{message}Don't start the server before that; nothing prevents it ({error}). "
+        return f"{message}Until then, {os.path.join(directory, bar.NAME)} prevents a start. "
+
+    def _locate(self, directory: str, state: Callable[[], bytes], is_different: bool) -> tuple[str, str]:
+        """Return where the original of a replaced directory is, and how the operator gets it back."""
+        original, segment = self._directories[directory], self._held["segment"]
+        has_lost_log = _is_inside(segment.path, directory) and not os.fstat(segment.descriptor).st_nlink
+        if has_lost_log or not _names_in(original.descriptor):
+            saved = self._rescue(directory, state(), is_different)
+            return (
+                f"deleted, except for the last log segment and the state file, which {saved}",
+                "If other servers have the data, replace this server. Otherwise, copy the saved files back",
+            )
+        if path := (segment if original.is_in_place else original).new_path():
+            return f"in {path}", "Put it back in place of the new one, or copy it again while the server is stopped"
+        return (
+            "in the original directory, which is hidden by a new mount, or whose disk was unmounted",
+            f"Undo that (`findmnt -T {directory}` shows the mount), and copy data only while the server is stopped",
+        )
+
+    def _rescue(self, directory: str, state: bytes, is_different: bool) -> str:
+        """Save what only this process still has, and return the end of a sentence that says where."""
+        segment, files = self._held["segment"], self._files
+        # The server's user often can't write beside its directory.
+        for parent in (directory_of(directory), tempfile.gettempdir() if is_different else directory):
+            try:
+                folder = tempfile.mkdtemp(prefix=f"{os.path.basename(directory)}.rescued-", dir=parent)
+                log = os.pread(segment.descriptor, os.fstat(segment.descriptor).st_size, 0)
+                for path, data in ((segment.path, log), (self._paths.core_map_file, state)):
+                    with closing_handle(files, files.create(os.path.join(folder, os.path.basename(path)))) as handle:
+                        files.pwrite(handle, 0, data)
+                        files.fsync(handle)
+                files.fsync_directory(folder)
+                files.fsync_directory(parent)
+            except (OSError, StorageError) as error:
+                problem = str(error)
+            else:
+                return f"are saved in {folder}"
+        return f"could not be saved either ({problem})"
