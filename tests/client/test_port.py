@@ -31,6 +31,7 @@ from txraft.frontend.connection import UNREAD_S
 from txraft.frontend.logins import Logins
 from txraft.node import Session
 from txraft.node.meters import Meters
+from txraft.node.requests.admission import Admission
 from txraft.sessions.table import SessionCommand, SessionTable, decode_entry
 from txraft.testing.workloads.recording import RecordingMachine
 from txraft.testing.world.cluster import Cluster
@@ -67,11 +68,11 @@ SESSION = "7-0000abcd"
 class Node:
     """Has what the port needs of a RaftNode. `asked` has each request with its Deferred."""
 
-    submit = propose = propose_many = propose_in_session = query = tunnels = admission = None
-    pace = SimpleNamespace(is_switching=bool)
+    submit = propose = propose_many = propose_in_session = query = tunnels = None
 
     def __init__(self) -> None:
         self.meters = Meters()
+        self.admission = Admission(Clock(), SimpleNamespace(is_switching=bool))
         self.typed_tunnels = SimpleNamespace()
         self.isolation = SimpleNamespace(is_cut_off=False)
         self.succession = SimpleNamespace(has_backlog=False)

@@ -14,7 +14,16 @@ from tests.support.tills import first, plain_capped
 from txraft.core.change import Change
 from txraft.deploy import plugin_relay
 from txraft.deploy.rules.facts import Unconfirmed
-from txraft.errors import CommandTooLarge, FatalError, OutcomeUnknown, Overloaded, Quarantined, SessionExpired, Stopped
+from txraft.errors import (
+    CommandTooLarge,
+    FatalError,
+    NotLeader,
+    OutcomeUnknown,
+    Overloaded,
+    Quarantined,
+    SessionExpired,
+    Stopped,
+)
 from txraft.frontend import Host
 from txraft.interfaces import IStateMachine
 from txraft.node import RaftNode
@@ -114,18 +123,18 @@ class Rollout:
         self.outcome(node.read(b""))
         return node
 
-    def write(self, node):
+    def write(self, node, timeout=None):
         line = f"{node.raft.server_id} {next(self._numbers):06}"
         self.told[line] = None
-        done = node.propose(line.encode()).addErrback(lambda failure: failure.value)
+        done = node.propose(line.encode(), timeout=timeout).addErrback(lambda failure: failure.value)
         return done.addCallback(lambda outcome: self.told.update({line: outcome}))
 
-    def keep_writing(self, name):
+    def keep_writing(self, name, timeout=None):
         """Write without waiting for results, whenever this server runs, until `check`."""
         if self._numbers is not None:
             if (node := self.cluster.servers[name].node) is not None and node.running:
-                self.write(node)
-            self.cluster.clock.callLater(0.013, self.keep_writing, name)
+                self.write(node, timeout)
+            self.cluster.clock.callLater(0.013, self.keep_writing, name, timeout)
 
     def check(self, *errors):
         """Results are the cluster's, each server's commands are in order, and refused ones have had no effect."""
@@ -213,6 +222,37 @@ def test_no_call_fails_in_a_rollout(order, has_digests, seed=0):
     world.outcome(world.restart(getattr(world, order[2])).read(b""))
     world.check()
     world.wait(lambda: world.all_run(NEW) and not any(node._server.diversion for node in world.cluster.running()))
+
+
+@pytest.mark.parametrize("order", ["abc", "cab"])
+def test_no_call_with_a_timeout_fails_in_a_rollout(order):
+    world = Rollout()
+    for name in world.cluster.founders:
+        world.keep_writing(name, timeout=10)
+    world.cluster.run(0.05)
+    world.standby(getattr(world, order[0]))
+    world.standby(getattr(world, order[1]))
+    world.outcome(world.restart(getattr(world, order[2])).read(b"", timeout=10))
+    world.check()
+
+
+def test_a_standby_queues_reads_with_a_timeout_and_gives_the_leaders_answers():
+    world = Rollout()
+    node = world.standby()
+    assert world.outcome(node.propose_many([b"a", b"b"], timeout=5)) == [1, 2]
+    reads = [node.read(b"", timeout=5) for _ in range(50)]
+    assert node.status().queued > 30
+    assert {world.outcome(each) for each in reads} == {2}
+
+
+def test_a_standby_without_a_leader_keeps_a_call_with_a_timeout_out_of_the_log():
+    world = Rollout()
+    node = world.standby()
+    world.cluster.crash(world.b), world.cluster.crash(world.c)
+    world.wait(lambda: node.raft.leader_id is None)
+    assert isinstance(world.outcome(node.propose(b"late", timeout=0.5)), NotLeader)
+    world.cluster.start(world.b, world.c)
+    assert world.outcome(node.propose(b"next", timeout=10)) == 1
 
 
 def test_a_learner_with_the_old_code_loses_no_call_at_the_switch():

@@ -83,6 +83,19 @@ def test_answers_come_in_the_order_of_the_lines(port: Port) -> None:
     assert port.host.metrics == {"wrong_lines_total": 1}
 
 
+@pytest.mark.parametrize("line", [b"1\n", b"?\n"])
+def test_a_line_fails_at_its_timeout_without_a_leader(port: Port, line: bytes) -> None:
+    client = Client(port)
+    client.send()
+    for other in port.cluster.running():
+        if other is not port.node:
+            port.cluster.crash(other.raft.server_id)
+    assert port.cluster.run_until(lambda: port.node.raft.leader_id is None)
+    assert client.send(line) == []
+    assert port.node.status().queued == 1
+    assert client.send(seconds=5)[0].startswith("ERROR not the leader")
+
+
 def test_a_client_with_too_many_pending_lines_has_to_wait(port: Port) -> None:
     port.limit(pending=50)
     client = Client(port)

@@ -10,7 +10,7 @@ import pytest
 
 from tests.support.watched import Watched, scrape, verdicts_in
 from txraft.admin import tables
-from txraft.frontend.admission import COMMANDS, Admission, Line
+from txraft.node.requests.admission import COMMANDS, Line
 from txraft.testing.workloads.recording import RecordingMachine
 
 
@@ -60,7 +60,8 @@ class Callers:
     def __init__(self, cluster, server_id):
         self.cluster = cluster
         self.node = cluster.node(server_id)
-        self.admission = self.node.admission = Admission(cluster.servers[server_id].clock, self.node.pace)
+        self.admission = self.node.admission
+        self.admission.is_used = True
         self.admission.times = SimpleNamespace(estimate_us=lambda call: 100_000, busiest=lambda: "grind")
         self.admitted = 0
         self._line = Line(self._admit, lambda calls, refusal: None)

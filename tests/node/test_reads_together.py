@@ -22,20 +22,20 @@ def waiting(count):
 
 def test_replies_wait_only_for_the_queries_of_their_group():
     reads, replies = waiting(2 * READS_TOGETHER + 1)
-    reads.answer(1, lambda request: len(replies), lambda: False)
+    reads.answer(1, lambda request: len(replies), lambda: False, 0.0)
     assert replies == [(number, number - number % READS_TOGETHER) for number in range(2 * READS_TOGETHER + 1)]
     assert not reads and not reads.count
 
 
 def test_a_group_ends_with_the_slice_of_time():
     (reads, replies), asked = waiting(5), []
-    reads.answer(1, asked.append, lambda: len(asked) >= 2)
+    reads.answer(1, asked.append, lambda: len(asked) >= 2, 0.0)
     assert (len(replies), reads.count) == (2, 3)
 
 
 def test_a_slow_or_failing_query_in_a_group_concerns_only_its_caller():
     (reads, replies), slow = waiting(3), []
     reads.finish = lambda answer, requests, is_many, waiter: slow.append((requests, waiter.request.id))
-    reads.answer(1, {b"0": Unfinished(), b"2": b"="}.__getitem__, lambda: False)
+    reads.answer(1, {b"0": Unfinished(), b"2": b"="}.__getitem__, lambda: False, 0.0)
     assert slow == [([b"0"], 0)]
     assert [(number, type(outcome)) for number, outcome in replies] == [(1, KeyError), (2, bytes)]

@@ -119,9 +119,8 @@ class RaftNode(Node):
         if self._relay is not None and self._server.refuses_clients:
             self._relay.enter_standby(refusal)
             return
-        if self.admission is not None:
-            # First, since a client leaves at any refusal, and then can't know what became of its commands.
-            self.admission.refuse_all(refusal)
+        # First, since a client leaves at any refusal, and then can't know what became of its commands.
+        self.admission.refuse_all(refusal)
         self.end_reads(refusal)
 
     def leave(self) -> Deferred[None]:

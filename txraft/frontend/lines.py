@@ -42,15 +42,15 @@ class LineConnection(Connection):
         """
         raise NotImplementedError(f"{type(self).__name__} needs a method `async def answer(self, line)`")
 
-    def propose(self, command: bytes) -> Deferred[Any]:
-        """Replicate a command, and fire with its result."""
+    def propose(self, command: bytes, *, timeout: float | None = None) -> Deferred[Any]:
+        """Replicate a command, and fire with its result. See `RaftNode.propose` for `timeout`."""
         self.require(is_write=True)
-        return self.host.propose(command)
+        return self.host.propose(command) if timeout is None else self.host.propose(command, timeout=timeout)
 
-    def read(self, request: bytes) -> Deferred[Any]:
-        """Fire with the answer to a query."""
+    def read(self, request: bytes, *, timeout: float | None = None) -> Deferred[Any]:
+        """Fire with the answer to a query. See `RaftNode.read` for `timeout`."""
         self.require(is_write=False)
-        return self.host.read(request)
+        return self.host.read(request) if timeout is None else self.host.read(request, timeout=timeout)
 
     async def watch(self, request: bytes, is_news: Callable[[Any], bool]) -> Any:
         """Return the first answer to a query that `is_news` accepts."""

@@ -22,7 +22,8 @@ class Meters:
     :ivar queued_s: while the queue of a busy server submits requests, how long they have waited there; else 0.
         `applied` and `reads` add this time.
     :ivar reads_confirmed: how often this server has confirmed reads as the leader, by a round or by its lease.
-    :ivar applying: the time that the state machine took for each batch.
+    :ivar applying: the time that the state machine took for each batch. `commands_run` counts their commands.
+    :ivar querying_s: the total time of the queries of linearizable reads. `queries_run` counts them.
     :ivar busy_share: the share of the last seconds, from 0 to 1, in which the state machine ran. `Monitor` sets it.
     :ivar campaigns: elections in which this server was a candidate. Pre-votes don't count.
     :ivar leader_changes: terms in which this server has known a leader.
@@ -41,6 +42,9 @@ class Meters:
         self.reads_refused = 0
         self.reads_confirmed = 0
         self.applying = Histogram()
+        self.commands_run = 0
+        self.querying_s = 0.0
+        self.queries_run = 0
         self.busy_share = 0.0
         self.campaigns = 0
         self.leader_changes = 0

@@ -66,9 +66,10 @@ from txraft.node.members.joining import Joining
 from txraft.node.members.membership import PendingChanges
 from txraft.node.meters import Meters
 from txraft.node.notices import broadcast, peers_with
-from txraft.node.ports import Authenticator, RequestQueue
+from txraft.node.ports import Authenticator
 from txraft.node.reason import Check, Reason
 from txraft.node.report_kinds import ReportKind
+from txraft.node.requests.admission import COMMANDS, QUERIES, Admission
 from txraft.node.requests.forwarding import Forwarder
 from txraft.node.requests.intake import Intake
 from txraft.node.requests.isolation import Isolation
@@ -80,6 +81,7 @@ from txraft.node.requests.session import Repeating, Session
 from txraft.node.requests.single_reads import SingleReads
 from txraft.node.requests.slow_queries import SlowQueries
 from txraft.node.requests.stale import StaleReads
+from txraft.node.requests.timeouts import Timeouts, seconds_of
 from txraft.node.requests.tunnels import Tunnels
 from txraft.node.requests.waiters import Waiter
 from txraft.node.requests.watches import Watches
@@ -197,6 +199,7 @@ class Node(Service):
         self._reads = Reads(self.meters)
         self._forwarder = Forwarder(self._server, self._proposals, self._reads, self.reserve, self._rng)
         self.pace = Pace(self._server, self._proposals, self._reads, self._forwarder.outbox)
+        self.admission = Admission(self._clock, self.pace, self.meters)
 
     def _make_intake(self) -> None:
         self._intake = Intake(
@@ -204,6 +207,7 @@ class Node(Service):
             self.succession, self._state.extras, self._single_reads,
         )  # fmt: skip
         self.read_each: Callable[..., None] = self._intake.read_each
+        self._timeouts = Timeouts(self._server, self.admission, self.pace, self.meters, self._intake, self._forwarder)
 
     def _make_readers(self, forker: IForker | None) -> None:
         """Create the components for slow queries, watches, stale reads and single reads by a lease."""
@@ -235,9 +239,8 @@ class Node(Service):
         slice_s = self.settings.apply_slice_ms / 1000
         self.applier = Applier(state, self._proposals, self._clock, slice_s, extension.on_applied, server.restrictions)
         self.succession = Succession(server, state, self.applier, extension.excluded_leaders, self._transfer)
-        self.admission: RequestQueue | None = None  # Internal, so it isn't declared with the public attributes.
         self.inspector = self._inspector_class(
-            server, store, self.sessions, snapshots, upgrades, self.succession, self.meters, lambda: self.admission
+            server, store, self.sessions, snapshots, upgrades, self.succession, self.meters, self.admission
         )
         self.checks: list[Check] = self.inspector.checks
 
@@ -303,7 +306,7 @@ class Node(Service):
 
     # -- proposals
 
-    def propose(self, command: bytes, forward: bool = True) -> Deferred[Any]:
+    def propose(self, command: bytes, forward: bool = True, *, timeout: float | None = None) -> Deferred[Any]:
         """
         Replicate a command. Fires with the state machine's result once the command is committed and applied here.
 
@@ -313,10 +316,18 @@ class Node(Service):
         `OutcomeUnknown` if the command is in a log, but may or may not be committed.
 
         :param forward: False: fail with `NotLeader` at once if this server doesn't lead.
-        :raises TypeError: the command isn't bytes.
+        :param timeout: in seconds. While the state machine is busy or no leader is known, the command then waits in
+            this server's queue. If it is still there shortly before its deadline, it fails with `Overloaded`, or with
+            `NotLeader` if there is no leader, and never runs. If it has left the queue, but has no result at the
+            deadline, it fails with `OutcomeUnknown`. Cancelling the Deferred withdraws the command only if it is still
+            queued, so `CancelledError` means that the outcome is unknown. None: the command skips the queue.
+        :raises TypeError: the command isn't bytes, or `timeout` isn't a number.
+        :raises ValueError: `timeout` isn't positive.
         """
         if type(command) is not bytes:
             raise TypeError(f"a command is bytes, not {type(command).__name__}")
+        if timeout is not None:
+            return self._timeouts.submit(COMMANDS, (command,), False, forward, timeout)
         return self._intake.propose(command, EntryKind.COMMAND, len(command), forward)
 
     def submit(self, command: bytes, waiter: Waiter) -> None:
@@ -332,18 +343,24 @@ class Node(Service):
         repeating = Repeating(waiter, self._intake.repetition([entry]))
         self._intake.submit((entry,), EntryKind.SESSION, len(entry), longest, repeating)
 
-    def propose_many(self, commands: Sequence[bytes], forward: bool = True) -> Deferred[Any]:
+    def propose_many(
+        self, commands: Sequence[bytes], forward: bool = True, *, timeout: float | None = None
+    ) -> Deferred[Any]:
         """
         Replicate several commands, next to each other in the log, or none of them. Fires with the list of their
         results.
 
         Fails like `propose`. On a server that doesn't lead, also with `CommandTooLarge` if all commands together are
-        larger than `max_append_bytes`.
+        larger than `max_append_bytes`. With a `timeout`, the commands wait in the queue and leave it together.
         """
         if not commands:
+            if timeout is not None:
+                seconds_of(timeout)
             return succeed([])
         if {*map(type, commands)} != {bytes}:
             raise TypeError("a command is bytes")
+        if timeout is not None:
+            return self._timeouts.submit(COMMANDS, tuple(commands), True, forward, timeout)
         return self._intake.propose_many(commands, EntryKind.COMMAND, max(map(len, commands)), forward)
 
     def open_session(self, forward: bool = True) -> Deferred[Session]:
@@ -415,7 +432,7 @@ class Node(Service):
 
     # -- reads
 
-    def read(self, request: bytes, forward: bool = True) -> Deferred[Any]:
+    def read(self, request: bytes, forward: bool = True, *, timeout: float | None = None) -> Deferred[Any]:
         """
         Query the state machine linearizably: the answer reflects every write that was acknowledged before this call.
 
@@ -426,16 +443,23 @@ class Node(Service):
         `query` raised. A read can always be repeated. A server whose state may be wrong fails with `Quarantined`.
 
         :param forward: False: fail with `NotLeader` at once if this server doesn't lead.
+        :param timeout: see `propose`. A read that has left the queue fails with `Overloaded` at its deadline.
         """
+        if timeout is not None:
+            return self._timeouts.submit(QUERIES, (request,), False, forward, timeout)
         return self._intake.read((request,), False, forward)
 
-    def read_many(self, requests: Sequence[bytes], forward: bool = True) -> Deferred[Any]:
+    def read_many(
+        self, requests: Sequence[bytes], forward: bool = True, *, timeout: float | None = None
+    ) -> Deferred[Any]:
         """
         Query one state of the machine several times. Fires with the list of answers.
 
         Fails like `read`, but an exception that `query` raised takes the place of its answer. `requests` may be empty:
         then this fires with [] once the leadership is confirmed.
         """
+        if timeout is not None:
+            return self._timeouts.submit(QUERIES, tuple(requests), True, forward, timeout)
         return self._intake.read(requests, True, forward)
 
     def catch_up(self) -> Deferred[Any]:
@@ -634,7 +658,9 @@ class Node(Service):
     def leave(self) -> Deferred[None]:
         """Prepare a stop: let another server take over, so that clients don't wait for an election. Never fails."""
         self._wake()
-        return self._extension.before_leaving().addCallback(lambda _: self.succession.leave())
+        left = self._extension.before_leaving().addCallback(lambda _: self.succession.leave())
+        # The plugin's ports close next, and would wait for the answers to its queued requests.
+        return left.addCallback(lambda _: self._timeouts.stop_queueing())
 
     def stopService(self) -> Deferred[None]:
         """
@@ -649,10 +675,8 @@ class Node(Service):
         if self._server.live is None:
             return self._close()
         drained = self._within_timeout(self._drained)
-        if self.admission is None:
-            self._refuse_new_requests()
-        else:
-            self.admission.drain(self.settings.stop_timeout / 1000, self._refuse_new_requests)
+        self._timeouts.stop_queueing()
+        self.admission.drain(self.settings.stop_timeout / 1000, self._refuse_new_requests)
         return drained.addCallback(self._stop)
 
     def _refuse_new_requests(self) -> None:
@@ -702,6 +726,7 @@ class Node(Service):
         """Fail every pending request: this server does nothing more."""
         stopped = self._server.stopped()
         for end in (
+            lambda: self._timeouts.end(stopped),
             lambda: self._proposals.refuse_gathered(stopped),
             lambda: self._forwarder.end(why, stopped),
             lambda: self._proposals.end(why, kept_index=0),
@@ -1007,7 +1032,7 @@ class Node(Service):
             self.snapshots.taker.replay_s += ended - began
             began = ended
         if reads.confirmed:
-            reads.answer(raft.applied_index, self.query, lambda: seconds() >= deadline)
+            reads.answer(raft.applied_index, self.query, lambda: seconds() >= deadline, began)
             self._server.after_queries(began)
         if raft.applied_index < self._apply_index or (reads.confirmed and reads.can_answer(raft.applied_index)):
             self._server.arm_flush()

@@ -1,4 +1,4 @@
-"""What a node and its operators may ask of the ports for clients. `txraft.frontend` implements these protocols."""
+"""What a node and its operators may ask of the ports for clients. `txraft.frontend` implements this protocol."""
 
 from __future__ import annotations
 
@@ -7,28 +7,7 @@ from typing import Any, Protocol
 
 from twisted.internet.defer import Deferred
 
-from txraft.errors import Refusal
 from txraft.sessions.users import User, UserChange
-
-
-class RequestQueue(Protocol):
-    """
-    The queue in which clients' requests wait while the state machine is busy. See `txraft.frontend.admission`.
-
-    :ivar given_up: how many requests their callers have given up in the queue, the last one at `given_up_at`.
-    """
-
-    given_up: int
-    given_up_at: float
-
-    @property
-    def waiting(self) -> int: ...
-
-    def busiest(self) -> str: ...
-
-    def drain(self, timeout_s: float, then: Callable[[], None]) -> None: ...
-
-    def refuse_all(self, refusal: Refusal) -> None: ...
 
 
 class Authenticator(Protocol):

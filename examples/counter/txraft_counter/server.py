@@ -12,9 +12,9 @@ class CounterConnection(LineConnection):
     async def answer(self, line: bytes) -> bytes:
         match line.split(maxsplit=2):
             case [amount] if is_number(amount):
-                return b"%d" % await self.propose(amount)
+                return b"%d" % await self.propose(amount, timeout=5)
             case [b"?"]:
-                return b"%d" % await self.read(b"")
+                return b"%d" % await self.read(b"", timeout=5)
             case [b"watch", seen] if is_number(seen):
                 return b"%d" % await self.watch(b"", lambda total: total != int(seen))
             case [b"login", name, password]:

@@ -18,9 +18,7 @@ class RegistryPlugin:
         return Registry()
 
     def service(self, node, machine, options):
-        from twisted.internet import reactor
-
-        site = Site(Leases(node, reactor))
+        site = Site(Leases(node))
         set_tls(site, options.get("registry_tls", "mutual"))
         port = int(options.get("registry_port", 8877))
         return TCPServer(port, site, interface=options.get("registry_interface", "127.0.0.1"))

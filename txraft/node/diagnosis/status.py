@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from typing import TypeVar
 
 import attrs
@@ -25,8 +24,8 @@ from txraft.node.members.cluster_identity import ClusterIdentity
 from txraft.node.members.joining import Joining
 from txraft.node.meters import Meters
 from txraft.node.notices import NoticeKind, Notices
-from txraft.node.ports import RequestQueue
 from txraft.node.reason import Check, Reason, hide, private_in_failure
+from txraft.node.requests.admission import Admission
 from txraft.node.snapshots.keeper import SnapshotKeeper, SnapshotsStatus
 from txraft.node.upgrades import Upgrades
 from txraft.seams import Addresses, ILogStore, LinkDiagnosis, LinkState, StorageStatus
@@ -125,7 +124,8 @@ class NodeStatus:
     :ivar machine: the state machine, with its active version and code.
     :ivar read_lease_ms: the cluster's `read_lease`; 0 if it is off.
     :ivar busy_share: the share of the last 10 s, from 0 to 1, in which this server ran commands and queries.
-    :ivar queued: how many requests of this server's clients wait before the log. None for a plugin, which has no queue.
+    :ivar queued: how many requests of this server's clients wait before the log. None if none of them can wait, as for
+        a plugin that has passed no `timeout` yet.
     """
 
     server_id: str
@@ -174,7 +174,7 @@ class Inspector:
     _upgrades: Upgrades
     _succession: Succession
     meters: Meters
-    _admission: Callable[[], RequestQueue | None]
+    _admission: Admission
     cluster_identity: ClusterIdentity | None = None
     joining: Joining | None = None
     checks: list[Check] = attrs.field(factory=list)
@@ -222,7 +222,7 @@ class Inspector:
             machine=machine,
             read_lease_ms=raft.membership.read_lease_ms,
             busy_share=self.meters.busy_share,
-            queued=admission.waiting if (admission := self._admission()) else None,
+            queued=self._admission.waiting if self._admission.is_used else None,
         ), reasons
 
     @property
@@ -323,7 +323,7 @@ class Inspector:
 
     def requests_given_up(self) -> int:
         """Return how many requests their callers have given up while they waited in this server's queue."""
-        return admission.given_up if (admission := self._admission()) else 0
+        return self._admission.given_up
 
     def idempotency_usage(self) -> tuple[int, int]:
         """Return the most idempotency keys that one user has, and the most bytes that one user's keys take."""
@@ -379,8 +379,7 @@ class Inspector:
             found.append(self.cluster_identity.reason())
         else:
             found += why.cluster_problems(server, raft, self._upgrades.missing(raft))
-        if admission := self._admission():
-            found += why.overload(server, admission, self.meters.busy_share)
+        found += why.overload(server, self._admission, self.meters.busy_share)
         if server.settings.auto_join and self.joining is not None:
             found = self.joining.explain(raft, found)
         return [*found, *why.delays(server, raft), *why.read_lease(server, raft, self._upgrades), *self._checked()]

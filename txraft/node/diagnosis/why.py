@@ -21,8 +21,8 @@ from txraft.core.progress import Progress, ReplicationState
 from txraft.core.quorum import VoteResult, majority_size, vote_result
 from txraft.core.raft import Raft
 from txraft.node.local_server import LocalServer
-from txraft.node.ports import RequestQueue
 from txraft.node.reason import USUAL_WAIT_S, Reason
+from txraft.node.requests.admission import Admission
 from txraft.node.settings import NodeSettings
 from txraft.node.snapshots.keeper import SnapshotsStatus
 from txraft.node.upgrades import Upgrades
@@ -79,7 +79,7 @@ def delays(server: LocalServer, raft: Raft) -> Iterator[Reason]:
         yield Reason(reason_codes.LATE_HEARTBEATS, sentence, server_id)
 
 
-def overload(server: LocalServer, admission: RequestQueue, busy_share: float) -> Iterator[Reason]:
+def overload(server: LocalServer, admission: Admission, busy_share: float) -> Iterator[Reason]:
     """Report an overload if a caller has recently given up while its request waited in this server's queue."""
     if server.clock.seconds() - admission.given_up_at < GIVING_UP_S:
         mostly = f", mostly with `{method}`" if (method := admission.busiest()) else ""

@@ -118,6 +118,7 @@ class Applier:
                 self.command_count += count
                 self._busy_s += seconds
                 self._proposals.meters.applying.add(seconds)
+                self._proposals.meters.commands_run += count
             raft.applied(run.last_index)
             if diversion is not None:
                 diversion.on_results(run.first_index, results)

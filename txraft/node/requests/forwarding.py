@@ -367,11 +367,15 @@ class Forwarder:
         :raises Refusal: `count` commands that take `size` bytes in the log can't be forwarded.
         """
         settings = self._server.settings
-        if count > 1 and size > settings.max_append_bytes:
-            # They must be in one message.
-            raise CommandTooLarge(size, "max_append_bytes", settings.max_append_bytes)
+        if count > 1:
+            self.require_one_message(size)
         if not self.outbox.reserve(size, settings.max_uncommitted_bytes):
             raise Overloaded("max_uncommitted_bytes", settings.max_uncommitted_bytes)
+
+    def require_one_message(self, size: int) -> None:
+        """:raises CommandTooLarge: commands that take `size` bytes in the log can't be forwarded together."""
+        if size > (limit := self._server.settings.max_append_bytes):
+            raise CommandTooLarge(size, "max_append_bytes", limit)
 
     def set_aside(self, raft: Raft) -> None:
         """

@@ -1,7 +1,7 @@
 """
 How quickly this server's requests get through Raft, apart from the time of the state machine.
 
-`txraft.frontend.admission` needs that to admit enough work for a distant cluster or a slow disk, and no more.
+`txraft.node.requests.admission` needs that to admit enough work for a distant cluster or a slow disk, and no more.
 """
 
 from __future__ import annotations
@@ -116,7 +116,7 @@ class Pace:
     def lacks_leader(self) -> bool:
         """Return whether all requests would have to wait for a leader."""
         raft = self._server.live
-        return raft is not None and raft.leader_id is None and not raft.is_outside and self._server.may_answer
+        return raft is not None and raft.leader_id is None and not raft.is_outside and self._server.may_take_requests
 
     def refusal(self) -> Refusal | None:
         """Return the error for a request that has waited `leader_wait_s` for a leader, or None if it may wait on."""

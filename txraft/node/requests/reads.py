@@ -276,8 +276,15 @@ class Reads:
         """Whether applying must pause, because a partly answered read needs the same state for its other queries."""
         return bool(self.confirmed and (reads := self.confirmed[0][1].reads) and reads[0].begun is not None)
 
-    def answer(self, applied_index: int, query: Callable[[bytes], object], is_over: Callable[[], bool]) -> None:
-        """Answer the reads whose index is applied. Stop once `is_over` returns true, after at least one query."""
+    def answer(
+        self, applied_index: int, query: Callable[[bytes], object], is_over: Callable[[], bool], began: float
+    ) -> None:
+        """
+        Answer the reads whose index is applied. Stop once `is_over` returns true, after at least one query.
+
+        :param began: the present time, which the caller has just read.
+        """
+        meters = self._meters
         is_late = False
         while not is_late and self.confirmed and self.confirmed[0][0] <= applied_index:
             batch = self.confirmed[0][1]
@@ -309,7 +316,11 @@ class Reads:
                         waiter = read.waiter
                         tell(waiter.errback if isinstance(answers[0], Exception) else waiter.callback, answers[0])
                 is_late = self.count > 0 and is_over()
-            self._meters.reads.add(self._meters.seconds() - batch.began + queued_s, answered)
+            now = meters.seconds()
+            meters.reads.add(now - batch.began + queued_s, answered)
+            meters.querying_s += now - began
+            meters.queries_run += answered
+            began = now
             if self.confirmed and not self.confirmed[0][1].reads:
                 self.confirmed.popleft()
 

@@ -78,7 +78,7 @@ class Subscriber(LineConnection):
     async def answer(self, line):
         if not line.isdigit() or len(line) > 18:
             return b"ERROR expected a number of 1 to 18 digits"
-        return b"OK %d" % await self.propose(line)
+        return b"OK %d" % await self.propose(line, timeout=5)
 
 
 class MeterPlugin(Plugin):

@@ -9,7 +9,7 @@ from txraft.interfaces import IStateMachine, IStateMachinePlugin
 
 class Dispenser(Protocol):
     def connectionMade(self):
-        ticket = self.factory.node.propose(b"next")
+        ticket = self.factory.node.propose(b"next", timeout=5)
         ticket.addErrback(lambda failure: f"ERROR {failure.value}")
         ticket.addCallback(self.answer)
 

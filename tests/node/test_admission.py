@@ -10,7 +10,7 @@ import pytest
 from twisted.internet.task import Clock
 
 from txraft.errors import NotLeader
-from txraft.frontend.admission import COMMANDS, QUERIES, TICK_S, Admission, Busy, Line
+from txraft.node.requests.admission import COMMANDS, QUERIES, TICK_S, Admission, Busy, Line
 
 
 class Server:

@@ -1,0 +1,359 @@
+"""A plugin's requests with a `timeout` wait in the admission queue. `tests/deploy` covers standbys."""
+
+from __future__ import annotations
+
+import math
+import pickle
+from datetime import timedelta
+from fractions import Fraction
+
+import pytest
+from twisted.internet.defer import CancelledError
+from zope.interface import implementer
+
+from tests.support.nodes import Outcome, stop_serving
+from txraft import reason_codes
+from txraft.errors import CommandTooLarge, NotLeader, OutcomeUnknown, Overloaded, Stopped
+from txraft.frontend import Host
+from txraft.interfaces import IStateMachine
+from txraft.node.requests.admission import BUDGET_US
+from txraft.testing import Cluster
+
+COMMAND_S = 0.01
+CAPACITY = 1 / COMMAND_S
+
+
+@implementer(IStateMachine)
+class Mill:
+    """Each command and query keeps its server busy."""
+
+    def __init__(self, be_busy):
+        self.done, self._be_busy = [], be_busy
+
+    def apply(self, first_index, commands, time_ms):
+        self._be_busy(len(commands))
+        self.done += commands
+        return [*commands]
+
+    def query(self, request):
+        self._be_busy(1)
+        return {b"": len(self.done)}[request]
+
+    def snapshot(self):
+        return [b" ".join(self.done)]
+
+    def restore(self, chunks):
+        self.done = b"".join(chunks).split()
+
+
+class Site:
+    """Three servers that have measured their state machines."""
+
+    def __init__(self, seconds=COMMAND_S, is_measured=True, **settings):
+        def make(server_id):
+            server = self.cluster.servers.get(server_id)
+            return Mill(lambda count: server and server.be_busy(count * self.seconds))
+
+        self.seconds = seconds
+        self.cluster = Cluster(seed=1, machine_of=make, **settings)
+        self.cluster.start()
+        self.leader = self.cluster.elect()
+        self.follower, self.third = (each for each in self.cluster.running() if each is not self.leader)
+        self.run, self._numbers = self.cluster.run, iter(range(1 << 30))
+        if is_measured:
+            self.leader.propose(b"first")
+        self.run(0.5 + seconds)
+
+    def done(self):
+        return self.cluster.servers[self.leader.raft.server_id].machine.done[1:]
+
+    def command(self):
+        return b"%06d" % next(self._numbers)
+
+    def burst(self, count, timeout=5, node=None):
+        return [Outcome((node or self.leader).propose(self.command(), timeout=timeout)) for _ in range(count)]
+
+    def offer(self, ask, load, seconds):
+        outcomes = []
+        for number in range(round(load * CAPACITY * seconds)):
+            self.cluster.clock.callLater(number / (load * CAPACITY), lambda: outcomes.append(Outcome(ask())))
+        self.run(seconds)
+        return outcomes
+
+    def freeze_others(self, node):
+        for other in self.cluster.running():
+            if other is not node:
+                self.cluster.pause(other.raft.server_id)
+
+    def lose_leader(self):
+        """Return the only server that is left, once it knows no leader."""
+        for node in (self.leader, self.third):
+            self.cluster.crash(node.raft.server_id)
+        assert self.cluster.run_until(lambda: self.follower.raft.leader_id is None)
+        return self.follower
+
+
+def errors(outcomes, kind=Exception):
+    return [each.value for each in outcomes if isinstance(each.value, kind)]
+
+
+def is_at_rest(node):
+    return not (node.admission.lines or any(node.admission.load_us) or any(node.admission.counts))
+
+
+@pytest.mark.parametrize("role", ["leader", "follower"])
+def test_each_method_gives_the_same_result_as_without_a_timeout(role):
+    site = Site()
+    node = getattr(site, role)
+    host = Host(node, site.cluster.clock)
+    outcomes = [
+        Outcome(each)
+        for each in (
+            host.propose(b"a", timeout=1),
+            host.propose_many([b"b", b"c"], timeout=Fraction(3, 2)),
+            host.propose_many([], timeout=1),
+            host.read_many([], timeout=math.inf),
+        )
+    ]
+    site.run(1)
+    reads = [Outcome(host.read(each, timeout=1)) for each in (b"", b"wrong")]
+    several = Outcome(host.read_many([b"", b"wrong"], timeout=1))
+    site.run(2)
+    assert [each.value for each in outcomes] == [b"a", [b"b", b"c"], [], []]
+    for answers in ([each.value for each in reads], several.value):
+        assert answers[0] == 4 and isinstance(answers[1], KeyError)
+    assert is_at_rest(node)
+
+
+@pytest.mark.parametrize("role", ["leader", "follower"])
+def test_a_spike_keeps_the_machine_useful_and_runs_no_refused_command(role):
+    site = Site()
+    node = getattr(site, role)
+    during = site.offer(lambda: node.propose(site.command(), timeout=1), load=3, seconds=4)
+    answered = sum(isinstance(value, bytes) for each in during for value in each.fired)
+    [following] = site.burst(1, node=node)
+    site.run(1.1)
+
+    assert answered > 0.85 * CAPACITY * 4
+    assert isinstance(following.value, bytes)
+    assert errors(during) == errors(during, Overloaded)
+    assert sorted(site.done()) == sorted(each.value for each in [*during, following] if isinstance(each.value, bytes))
+    assert is_at_rest(node)
+
+
+def test_a_spike_of_reads_keeps_the_machine_useful():
+    site = Site()
+    during = site.offer(lambda: site.leader.read(b"", timeout=1), load=3, seconds=3)
+    site.run(1)
+    assert len(during) - len(errors(during, Overloaded)) > 0.85 * CAPACITY * 3
+    assert errors(during) == errors(during, Overloaded)
+
+
+def test_slow_commands_leave_the_queue_early_enough_to_have_a_known_outcome():
+    site = Site(seconds=0.2)
+    outcomes = site.burst(30, timeout=3)
+    site.run(4)
+    assert errors(outcomes) == errors(outcomes, Overloaded)
+    assert len(site.done()) == 30 - len(errors(outcomes)) >= 8
+
+
+def test_requests_keep_their_order_until_one_is_given_up():
+    site = Site()
+    outcomes = site.burst(100)
+    site.run(2)
+    assert site.done() == sorted(site.done()) == [each.value for each in outcomes]
+
+
+def test_an_unmeasured_request_counts_as_5_ms_and_quick_ones_never_wait():
+    site = Site(seconds=1e-6, is_measured=False)
+    site.burst(100)
+    assert site.leader.status().queued == 100 - BUDGET_US // 5000
+    site.run(1)
+    site.burst(1000)
+    assert site.leader.status().queued == 0
+
+
+def test_the_estimate_follows_commands_that_become_slow():
+    site = Site(seconds=1e-6)
+    site.burst(2000)
+    site.run(1)
+    site.seconds = COMMAND_S
+    site.burst(10)
+    site.run(1)
+    site.burst(100)
+    assert site.leader.status().queued > 90
+
+
+def test_a_batch_is_admitted_whole_and_counts_for_all_its_commands():
+    site = Site()
+    commands = [site.command() for _ in range(30)]
+    site.burst(20)
+    batch = Outcome(site.leader.propose_many(passed := [*commands], timeout=5))
+    passed.clear()
+    assert site.cluster.run_until(lambda: site.leader.status().queued == 0)
+    assert sum(site.leader.admission.load_us) >= 0.9 * 30 * COMMAND_S * 1e6
+    site.run(1)
+    assert batch.value == site.done()[-30:] == commands
+
+
+def test_a_cancelled_request_leaves_the_queue_and_never_runs():
+    site = Site()
+    site.burst(20)
+    outcome = Outcome(cancelled := site.leader.propose(b"cancelled", timeout=5))
+    waiting = site.leader.status().queued
+    cancelled.cancel()
+    assert (type(outcome.value), site.leader.status().queued) == (CancelledError, waiting - 1)
+    site.run(6)
+    assert len(site.done()) == 20 and is_at_rest(site.leader)
+
+
+def test_admitted_requests_keep_their_budget_after_a_cancellation():
+    site = Site()
+    for _ in range(50):
+        Outcome(deferred := site.leader.propose(site.command(), timeout=5))
+        deferred.cancel()
+    site.run(1)
+    assert 2 <= len(site.done()) <= 6 and is_at_rest(site.leader)
+
+
+def test_admitted_requests_fail_at_their_deadline_and_keep_their_budget():
+    site = Site()
+    site.freeze_others(site.leader)
+    [command], read = site.burst(1, timeout=0.1), Outcome(site.leader.read(b"", timeout=0.05))
+    site.run(0.049)
+    assert not read.fired
+    site.run(0.05)
+    assert isinstance(read.value, Overloaded) and not command.fired
+    site.run(0.002)
+    assert isinstance(command.value, OutcomeUnknown) and "timeout=0.1" in str(command.value)
+    assert site.leader.admission.counts == [1, 1]
+    for node in (site.follower, site.third):
+        site.cluster.resume(node.raft.server_id)
+    site.run(3)
+    assert len(site.done()) == 1 and is_at_rest(site.leader)
+
+
+def test_a_request_is_not_admitted_after_its_time_has_passed_during_a_slow_command():
+    site = Site()
+    site.burst(4)
+    late = site.burst(50, timeout=0.5)
+    site.seconds = 0.3
+    site.run(10)
+    assert len(errors(late, Overloaded)) >= 48
+    assert len(site.done()) == 54 - len(errors(late, Overloaded))
+
+
+def test_without_a_leader_requests_wait_for_their_deadline_or_forward_timeout():
+    site = Site(forward_timeout=3000)
+    node = site.lose_leader()
+    short = [*site.burst(1, 1, node), Outcome(node.read(b"", timeout=1))]
+    [long] = site.burst(1, 60, node)
+    site.run(0.99)
+    assert node.status().queued == 3
+    site.run(0.02)
+    assert len(errors(short, NotLeader)) == 2 and not long.fired
+    site.run(2.1)
+    assert isinstance(long.value, NotLeader)
+    assert node.admission.given_up == 0
+
+
+def test_requests_that_wait_for_a_leader_run_once_there_is_one():
+    site = Site()
+    node = site.lose_leader()
+    outcomes = site.burst(20, node=node)
+    site.cluster.start(site.third.raft.server_id)
+    site.run(4)
+    assert not errors(outcomes)
+
+
+def test_errors_that_waiting_cannot_cure_are_immediate():
+    site = Site(max_command_bytes=5000, max_append_bytes=8000)
+    site.burst(20, node=(node := site.follower))
+    assert isinstance(Outcome(node.propose(b"x", forward=False, timeout=5)).value, NotLeader)
+    assert isinstance(Outcome(node.read(b"", forward=False, timeout=5)).value, NotLeader)
+    assert isinstance(Outcome(node.propose(bytes(5001), timeout=5)).value, CommandTooLarge)
+    assert isinstance(Outcome(node.propose_many([bytes(5000)] * 2, timeout=5)).value, CommandTooLarge)
+    with pytest.raises(TypeError, match="a command is bytes"):
+        node.propose("x", timeout=5)
+    site.run(1)
+    assert isinstance(Outcome(node.propose(b"x", forward=False, timeout=5)).value, NotLeader)
+    assert is_at_rest(node)
+
+
+def test_a_queued_request_that_must_not_be_forwarded_fails_if_the_leadership_moves():
+    site = Site()
+    site.burst(50)
+    outcome = Outcome(site.leader.propose(b"here", forward=False, timeout=5))
+    site.leader.transfer_leadership(site.follower.raft.server_id)
+    site.run(3)
+    assert isinstance(outcome.value, NotLeader) and len(site.done()) == 50
+
+
+def test_the_queue_is_limited_by_max_uncommitted_bytes():
+    site = Site(max_uncommitted_bytes=10_000, max_command_bytes=1000, max_append_bytes=2000)
+    for _ in range(2):
+        outcomes = [Outcome(site.leader.propose(b"x" * 1000, timeout=5)) for _ in range(30)]
+        site.run(1)
+        assert {each.bound for each in errors(outcomes)} == {"max_uncommitted_bytes"}
+        assert 11 <= 30 - len(errors(outcomes)) <= 15
+
+
+@pytest.mark.parametrize("stop", ["leave", "stopService"])
+def test_a_stop_refuses_queued_requests_at_once_and_answers_the_admitted_ones(stop):
+    site = Site()
+    node = site.follower
+    outcomes = site.burst(300, node=node)
+    admitted = 300 - node.status().queued
+    stopping = Outcome(getattr(node, stop)())
+    outcomes += site.burst(1, node=node)
+    assert site.cluster.run_until(lambda: bool(stopping.fired and all(each.fired for each in outcomes)), 0.3)
+    assert len(errors(outcomes, Stopped)) == len(errors(outcomes)) == 301 - admitted
+
+
+def test_a_failed_server_ends_all_requests_and_leaves_no_timer():
+    site = Site()
+    outcomes = site.burst(50, timeout=1000)
+    site.leader.fail_with(RuntimeError("a test says so"))
+    assert len(errors(outcomes, Stopped)) == 50
+    assert site.leader._timeouts._timer is None
+
+
+def test_a_quarantined_server_refuses_its_queue():
+    site = Site()
+    outcomes = site.burst(50, node=site.follower)
+    stop_serving(site.follower, "restriction")
+    assert all(isinstance(each.value, NotLeader) for each in outcomes[10:])
+
+
+def test_the_status_and_the_health_cover_the_queue_once_a_timeout_is_used():
+    site = Site()
+    assert site.leader.status().queued is None
+    outcomes = site.burst(300, timeout=1)
+    assert site.leader.status().queued > 290
+    site.run(1)
+    assert 200 < site.leader.inspector.requests_given_up() <= len(errors(outcomes))
+    assert reason_codes.OVERLOADED in [each.code for each in site.leader.reasons()]
+    copy = pickle.loads(pickle.dumps(errors(outcomes)[0]))
+    assert (copy.bound, "waited in its queue for 0.9 s" in str(copy)) == ("", True)
+
+
+def test_finished_requests_with_long_timeouts_do_not_accumulate():
+    site = Site(seconds=0)
+    for _ in range(30):
+        site.burst(100, timeout=3600)
+        site.run(0.05)
+    assert len(site.leader._timeouts._alarms) < 600
+
+
+@pytest.mark.parametrize(
+    ("timeout", "error"),
+    [(0, ValueError), (-1.5, ValueError), (math.nan, ValueError), ("5", TypeError), (True, TypeError)]
+    + [(False, TypeError), (timedelta(seconds=5), TypeError)],
+)
+def test_a_timeout_that_is_not_a_positive_number_raises(timeout, error):
+    cluster = Cluster(size=1)
+    cluster.start()
+    node = cluster.elect()
+    for method, argument in [(node.propose, b""), (node.read, b""), (node.propose_many, []), (node.read_many, [])]:
+        with pytest.raises(error, match=r"^timeout is .*; pass"):
+            method(argument, timeout=timeout)

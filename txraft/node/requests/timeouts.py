@@ -1,0 +1,320 @@
+"""
+The requests of a plugin that have a `timeout`. They wait in the admission queue, where they all form one line.
+
+    queued ──(admitted)──▶ submitted ──(the node answers)──▶ finished
+       │                       │
+       │                       └─ at the deadline: `OutcomeUnknown` for a command, `Overloaded` for a read
+       └─ shortly before the deadline: `Overloaded`; without a leader, `NotLeader` at the deadline
+
+A submitted request keeps its share of the budget until the node answers, even if its caller has timed out or cancelled,
+because the state machine still has to run it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from heapq import heapify, heappop, heappush
+from itertools import count
+from math import inf
+from numbers import Real
+from typing import Any
+
+import msgspec
+from twisted.internet.defer import Deferred, fail
+from twisted.internet.interfaces import IDelayedCall
+
+from txraft.core.leader import Leader
+from txraft.core.log import ENTRY_OVERHEAD_BYTES, EntryKind
+from txraft.errors import OutcomeUnknown, Overloaded, Refusal, Stopped
+from txraft.node.local_server import LocalServer
+from txraft.node.meters import Meters
+from txraft.node.requests.admission import COMMANDS, Admission, Busy, Charge, Line
+from txraft.node.requests.forwarding import Forwarder
+from txraft.node.requests.intake import Intake
+from txraft.node.requests.pace import Pace
+from txraft.node.requests.proposals import Many
+from txraft.node.requests.waiters import OnlyHere, Waiter
+
+UNMEASURED_US = 5000
+"""The estimated time of a command or query until one has run."""
+RECENT_S, RECENT_COUNT = 0.1, 10
+"""An estimate follows the last calls that took this long together, or this many calls if they were quicker."""
+
+MARGIN_SHARE, MARGIN_S = 0.1, 0.4
+"""A request leaves the queue when this share of its timeout is left, but at most this long before its deadline."""
+SLOW_MARGIN_SHARE = 0.5
+"""If the admitted work needs a longer margin than that, the margin can grow to this share of the timeout."""
+
+_STOPPING = "this server is stopping"
+_SPARE_ALARMS = 256
+"""Finished requests stay in the heap of alarms until they outnumber the pending ones by this many."""
+
+
+class Late(Busy):
+    """A read was admitted, but had no answer by its deadline."""
+
+    def __init__(self, timeout_s: float) -> None:
+        why = f"this read got no answer within timeout={timeout_s:g}"
+        Refusal.__init__(self, f"{why}; try again, or allow more time. `raftctl why` shows what the server waits for")
+
+
+def seconds_of(timeout: object) -> float:
+    """
+    Return the argument `timeout` as a float.
+
+    :raises TypeError: it isn't a number.
+    :raises ValueError: it isn't positive.
+    """
+    if not isinstance(timeout, (int, float, Real)) or type(timeout) is bool:
+        raise TypeError(f"timeout is {timeout!r}; pass a number of seconds, or None to wait without a limit")
+    if not (seconds := float(timeout)) > 0:
+        raise ValueError(f"timeout is {timeout!r}; pass more than 0 seconds, or None to wait without a limit")
+    return seconds
+
+
+class _Request(msgspec.Struct, eq=False):
+    """
+    One call of `propose`, `read` or their plural forms. It is also the node's waiter for it.
+
+    :ivar kind: `COMMANDS` or `QUERIES`.
+    :ivar admit_by: a queued request is no longer admitted from this time on.
+    :ivar outcome: the caller's Deferred; None once it has fired or was cancelled.
+    :ivar charge: None until the request is admitted.
+    """
+
+    owner: Timeouts
+    kind: int
+    items: Sequence[bytes]
+    is_many: bool
+    forward: bool
+    timeout_s: float
+    deadline: float
+    admit_by: float = inf
+    outcome: Deferred[Any] | None = None
+    charge: Charge | None = None
+
+    @property
+    def size(self) -> int:
+        return sum(map(len, self.items)) + len(self.items) * ENTRY_OVERHEAD_BYTES
+
+    def callback(self, result: Any) -> None:
+        assert self.charge is not None
+        self.charge.release()
+        outcome, self.outcome, self.items = self.outcome, None, ()
+        if outcome is not None:
+            outcome.callback(result)
+
+    def errback(self, error: Any) -> None:
+        if self.charge is not None:
+            self.charge.release()
+        self.items = ()
+        self.fail_caller(error)
+
+    def fail_caller(self, error: Any) -> None:
+        outcome, self.outcome = self.outcome, None
+        if outcome is not None:
+            outcome.errback(error)
+
+    def cancel(self, _: Deferred[Any]) -> None:
+        """Withdraw the request if it is still queued. Twisted then fails its Deferred with `CancelledError`."""
+        self.outcome = None
+        if self.charge is None:
+            self.owner.withdraw(self)
+
+
+class _RecentTimes:
+    """Estimates a request's time from totals that the node measures anyway, so that other requests pay nothing."""
+
+    def __init__(self, meters: Meters) -> None:
+        self._meters = meters
+        # By kind: the estimate for one command or query, and the totals from which it was last updated.
+        self._each_us = [UNMEASURED_US, UNMEASURED_US]
+        self._counts = [0, 0]
+        self._seconds = [0.0, 0.0]
+
+    def estimate_us(self, request: _Request) -> int:
+        kind, meters = request.kind, self._meters
+        count = meters.commands_run if kind == COMMANDS else meters.queries_run
+        if count != self._counts[kind]:
+            self._update(kind, count, meters.applying.sum_s if kind == COMMANDS else meters.querying_s)
+        return len(request.items) * self._each_us[kind]
+
+    def _update(self, kind: int, count: int, seconds: float) -> None:
+        new_count, new_s = count - self._counts[kind], seconds - self._seconds[kind]
+        weight = min(1.0, max(new_s / RECENT_S, new_count / RECENT_COUNT)) if self._counts[kind] else 1.0
+        self._each_us[kind] = max(1, int((1 - weight) * self._each_us[kind] + weight * 1e6 * new_s / new_count))
+        self._counts[kind], self._seconds[kind] = count, seconds
+
+
+class Timeouts:
+    """Takes one server's requests with a `timeout` through the admission queue, and fails those that are late."""
+
+    def __init__(
+        self,
+        server: LocalServer,
+        admission: Admission,
+        pace: Pace,
+        meters: Meters,
+        intake: Intake,
+        forwarder: Forwarder,
+    ) -> None:
+        self._server = server
+        self._clock = server.clock
+        self._admission = admission
+        self._pace = pace
+        self._intake = intake
+        self._forwarder = forwarder
+        self._times = _RecentTimes(meters)
+        self._line = Line(self._admit, self._refuse, is_ordered=False, estimate_us=self._times.estimate_us)
+        self._queued_bytes = 0
+        self._is_stopping = False
+        self._alarms: list[tuple[float, int, _Request]] = []  # A heap, with one entry for each pending request.
+        self._max_alarms = _SPARE_ALARMS
+        self._numbers = count()
+        self._timer: IDelayedCall | None = None
+        self._timer_at = inf
+
+    def submit(self, kind: int, items: Sequence[bytes], is_many: bool, forward: bool, timeout: object) -> Deferred[Any]:
+        """Submit commands or queries to the node now if it has capacity, and else queue them. See `Node.propose`."""
+        timeout_s = seconds_of(timeout)
+        admission = self._admission
+        admission.is_used = True
+        request = _Request(self, kind, items, is_many, forward, timeout_s, self._clock.seconds() + timeout_s)
+        if not items:
+            request.charge = admission.free
+        elif not self._pace.lacks_leader():
+            request.charge = admission.enter(kind, self._times.estimate_us(request))
+        try:
+            if request.charge is None:
+                self._enqueue(request)
+            else:
+                self._pass_to_node(request)
+        except BaseException as error:
+            request.errback(error)
+            if isinstance(error, Refusal):
+                return fail(error)
+            raise
+        request.outcome = Deferred(request.cancel)
+        self._set_alarm(request.admit_by if request.charge is None else request.deadline, request)
+        return request.outcome
+
+    def _pass_to_node(self, request: _Request) -> None:
+        """:raises Refusal: nothing was done."""
+        waiter: Waiter = request
+        if not request.forward:
+            waiter = OnlyHere().addCallbacks(request.callback, request.errback)
+        items = request.items
+        if not request.is_many:
+            size = longest = len(items[0])
+        else:
+            size, longest = sum(map(len, items)), max(map(len, items), default=0)
+        if request.kind == COMMANDS:
+            whole = Many(len(items), waiter) if request.is_many else waiter
+            self._intake.submit(items, EntryKind.COMMAND, size, longest, whole, request.forward)
+        else:
+            self._intake.submit_read(items, longest, request.is_many, waiter)
+
+    # -- the queue
+
+    def _enqueue(self, request: _Request) -> None:
+        """:raises Refusal: waiting wouldn't help, or the queue is full."""
+        server, size = self._server, request.size
+        raft = server.running_raft(max(map(len, request.items)))
+        if not isinstance(raft.role, Leader):
+            if not request.forward:
+                raise server.not_leader(raft)
+            if request.kind == COMMANDS and len(request.items) > 1 and server.diversion is None:
+                self._forwarder.require_one_message(size)
+        if self._is_stopping:
+            raise Stopped(_STOPPING)
+        if self._queued_bytes and self._queued_bytes + size > server.settings.max_uncommitted_bytes:
+            raise Overloaded("max_uncommitted_bytes", server.settings.max_uncommitted_bytes)
+        self._queued_bytes += size
+        request.admit_by = request.deadline - self._margin_s(request)
+        self._admission.add(self._line, request.kind, [(request, request, request)])
+
+    def _margin_s(self, request: _Request) -> float:
+        """Return how long before its deadline a request must be admitted, so that it is likely to finish in time."""
+        needed_s = (sum(self._admission.load_us) + self._times.estimate_us(request)) / 1e6 + self._pace.commit_s()
+        usual_s = min(MARGIN_SHARE * request.timeout_s, MARGIN_S)
+        return max(usual_s, min(2 * needed_s, SLOW_MARGIN_SHARE * request.timeout_s))
+
+    def _admit(self, requests: list[_Request], charge: Charge) -> None:
+        now = self._clock.seconds()
+        for request in requests:
+            self._queued_bytes -= request.size
+            request.charge = charge
+            try:
+                # After a slow command, the queue's timer may fire before an overdue alarm. An earlier request's
+                # errback may also have cancelled this one.
+                if now >= request.admit_by or request.outcome is None:
+                    raise Busy(now - request.deadline + request.timeout_s)
+                self._pass_to_node(request)
+            except Refusal as refusal:
+                request.errback(refusal)
+
+    def _refuse(self, requests: list[_Request], refusal: Refusal) -> None:
+        for request in requests:
+            self._queued_bytes -= request.size
+            request.errback(refusal)
+
+    def withdraw(self, request: _Request) -> None:
+        """Drop a request from the queue, since its caller has given up."""
+        self._admission.give_up(self._line, [request])
+
+    def stop_queueing(self) -> None:
+        """Refuse the queued requests, and all that would have to wait from now on, so that none prolongs the stop."""
+        self._is_stopping = True
+        if self._line.tickets:
+            # Requests that only waited for this server's successor to be elected can still be answered.
+            self._admission.fill()
+        self._admission.refuse(self._line, [*self._line.tickets], Stopped(_STOPPING))
+
+    def end(self, stopped: Stopped) -> None:
+        """Refuse the queued requests, and cancel the timer. The node ends the submitted requests itself."""
+        self._alarms.clear()
+        self._set_timer(inf)
+        self._admission.refuse(self._line, [*self._line.tickets], stopped)
+
+    # -- the timer
+
+    def _set_alarm(self, at: float, request: _Request) -> None:
+        alarms = self._alarms
+        if len(alarms) >= self._max_alarms:
+            alarms[:] = [each for each in alarms if each[2].outcome is not None]
+            heapify(alarms)
+            self._max_alarms = 2 * len(alarms) + _SPARE_ALARMS
+        heappush(alarms, (at, next(self._numbers), request))
+        if at < self._timer_at:
+            self._set_timer(at)
+
+    def _set_timer(self, at: float) -> None:
+        if self._timer is not None and self._timer.active():
+            self._timer.cancel()
+        self._timer_at = at
+        self._timer = self._clock.callLater(max(0, at - self._clock.seconds()), self._ring) if at < inf else None
+
+    def _ring(self) -> None:
+        # Rounding can make the clock show slightly less than the time that the timer was set for.
+        alarms, now = self._alarms, max(self._clock.seconds(), self._timer_at)
+        while alarms and (alarms[0][0] <= now or alarms[0][2].outcome is None):
+            request = heappop(alarms)[2]
+            if request.outcome is not None:
+                self._expire(request, now)
+        self._set_timer(alarms[0][0] if alarms else inf)
+
+    def _expire(self, request: _Request, now: float) -> None:
+        is_queued = request.charge is None
+        no_leader = self._pace.refusal() if is_queued else None
+        if is_queued and no_leader is None:
+            self.withdraw(request)
+        elif now < request.deadline:
+            request.admit_by = request.deadline
+            self._set_alarm(request.deadline, request)
+        elif no_leader is not None:
+            self._admission.refuse(self._line, [request], no_leader)
+        elif request.kind == COMMANDS:
+            why = f"it has left the queue, but got no result within timeout={request.timeout_s:g}"
+            request.fail_caller(OutcomeUnknown(0, why))
+        else:
+            request.fail_caller(Late(request.timeout_s))
