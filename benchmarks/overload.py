@@ -8,6 +8,8 @@ In a spike and in the curve, commands arrive at random times, whether or not ear
 gives up after 3 s, or after 1 s in `short`. The goodput is the share of the capacity that is answered in time, while
 the load lasts. Meanwhile, a quiet client sends a quick query five times a second.
 
+The scenarios `plugin*` run `overload_plugin.py` instead, whose commands take 10 ms, or no time in `plugin-idle`.
+
 Each scenario, and each point of the curve, gets a new cluster. With `--against`, the other checkout runs both the
 servers and the clients.
 """
@@ -34,6 +36,7 @@ from datetime import timedelta
 from typing import Any
 
 import attrs
+import overload_plugin_clients as plugin_clients
 import servers
 from overload_machine import COMMAND_S, QUERY_S, Mill
 
@@ -359,16 +362,26 @@ SCENARIOS: dict[str, tuple[str, Callable[[Cluster, float], Awaitable[Figures]]]]
     "http-loops": ("40 HTTP callers, beside four clients in a loop", functools.partial(beside_loops, True)),
 }
 CURVE = {f"curve-{load}": (f"{load} times the capacity", functools.partial(point, load)) for load in LOADS}
-SCENARIOS |= CURVE
+PLUGIN: dict[str, tuple[str, Callable[[Any, float], Awaitable[Figures]]]] = {
+    "plugin": ("three times a plugin's capacity, with timeout=1", functools.partial(plugin_clients.spike, b"timeout")),
+    "plugin-unqueued": ("the same, with addTimeout", functools.partial(plugin_clients.spike, b"addTimeout")),
+    "plugin-idle": ("the throughput with a timeout, relative to that without, by callers", plugin_clients.idle),
+}
+"""These scenarios get the leader instead of the cluster."""
+SCENARIOS |= CURVE | PLUGIN
 
 
 async def measure(name: str, seconds: float) -> Figures:
     """Run a scenario with the txraft that this process has imported."""
     checkout = pathlib.Path(txraft.__file__).parents[1]
-    settings = "state_machine=overload_machine:Mill"
-    with servers.cluster(3, settings, "client_port", has_admin=True, has_api=True, checkout=checkout) as members:
+    is_typed = name not in PLUGIN
+    machine, key = ("overload_machine:Mill", "client_port") if is_typed else ("overload_plugin:plugin", "tickets_port")
+    settings = f"state_machine={machine}"
+    with servers.cluster(3, settings, key, has_admin=True, has_api=is_typed, checkout=checkout) as members:
         async with Cluster(members) as cluster:
             await cluster.settle()
+            if not is_typed:
+                return await PLUGIN[name][1](await cluster.leader(), seconds)
             return await SCENARIOS[name][1](cluster, seconds) | cluster.observations()
 
 
