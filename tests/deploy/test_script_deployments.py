@@ -1,6 +1,7 @@
 """A script changes the tables of a simulated cluster, and classes come and go."""
 
 import contextlib
+import importlib.util
 import math
 
 import pytest
@@ -13,6 +14,7 @@ from txraft.admin.operations.operations import sql_of
 from txraft.admin.problems import BadRequest
 from txraft.errors import WrongVersion
 from txraft.frontend import Host
+from txraft.parts import Database
 from txraft.testing.world import server as simulated
 from txraft.typed.model.stores import fingerprinted
 
@@ -82,6 +84,24 @@ def test_only_rows_can_change_during_a_rollout(world):
             write(world, "CREATE TABLE more (a)", name)
     write(world, "DELETE FROM sales; INSERT INTO sales (amount) VALUES (5)")
     assert world.sell(1) == 6
+
+
+def test_a_script_changes_the_schema_while_a_revision_is_pending(monkeypatch):
+    show_code(monkeypatch)
+    with monkeypatch.context() as patch:
+        patch.setattr(Database, "_txraft_revision", Database._txraft_revision - 1)
+        of_earlier_release = importlib.util.module_from_spec(tabled.__spec__)
+        tabled.__spec__.loader.exec_module(of_earlier_release)
+        world = World(code=of_earlier_release)
+    machines = world.cluster.servers
+    world.deploy("s1", tabled)
+    assert machines["s1"].machine.upgrade is not None
+    write(world, SCRIPT)
+    for name in ("s2", "s3"):
+        world.deploy(name, tabled)
+    world.wait(lambda: all(each.machine.upgrade is None for each in machines.values()))
+    write(world, "INSERT INTO sales (amount, note) VALUES (5, 1)")
+    assert (world.sell(1), world.alarms()) == (6, [])
 
 
 def refused(world, seconds=20):

@@ -158,6 +158,8 @@ class Host(Deployed):
 
     release: Release = Release({})
     starts: int = 0
+    checkout: os.PathLike[str] | None = None
+    """The directory of an earlier txraft for its next starts. Python then searches no `src` or `site-packages`."""
 
     def install(self, release):
         old, new = (
@@ -185,6 +187,8 @@ class Host(Deployed):
         arguments += ["--set", f"state_machine={release.module}:Shop"]
         # Each process has another order of sets, but the same one in each run of a test.
         variables = {"RAFT_CONF": config, "PYTHONHASHSEED": f"{self.starts}{self.directory.name[1:]}"}
+        if self.checkout:
+            variables["PYTHONPATH"] = self.checkout
         command = ["env", "-C", root / "app", *(f"{k}={v}" for k, v in (variables | release.environment).items())]
         command += [release.python, *(["main.py"] if "app/main.py" in release.files else arguments)]
         with (self.directory / "output").open("a") as output:

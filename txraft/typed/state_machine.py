@@ -90,7 +90,9 @@ class TypedStateMachine(MachineExtras):
     :ivar bug: the last exception that looks like a mistake in the machine's code, and its lines. The simulation reports
         it.
     :ivar counts: a `Count` for each active command and query, by its name with the path.
-    :ivar upgrade: see `IVersionedMachine`. This entry activates the running class, which may be an old one.
+    :ivar upgrade: see `IVersionedMachine`. This entry activates the running class, which may be an old one. It also
+        exists while only a revision of txraft's parts is pending, which lasts until the last member is upgraded.
+    :ivar is_version_pending: whether the running class or one of its parts declares a `version` that isn't active yet.
     :ivar floor: the lower bound for tokens and ids after a restore; see `txraft.typed.versions.token_floor`.
     :ivar transactions: None unless the active version has a `Database`.
     """
@@ -398,7 +400,7 @@ class TypedStateMachine(MachineExtras):
 
     def _log_bug(self, error: BaseException, outcome: bytes, count: Count) -> None:
         # This is no bug: the SQL of a new version fails until its tables are active, as on standby or in a replay.
-        if isinstance(error, InvalidStatement) and (self.versions() != self.class_versions or self.table_refusal):
+        if isinstance(error, InvalidStatement) and (self.is_version_pending or self.table_refusal):
             return
         name, has_caller = f"{self._name}.{count.name}", self._calls is self._version.calls
         if count.kind == "command":
@@ -558,10 +560,10 @@ class TypedStateMachine(MachineExtras):
         return self.version_in_force, self.active.marks if self.active else {}
 
     def next_upgrade(self, level: int, with_version: bool) -> bytes | None:
-        is_version_due = with_version and self.upgrade is not None
-        if not is_version_due and (self.active is None or level <= self.active.level):
+        is_due = with_version and self.upgrade is not None
+        if not is_due and (self.active is None or level <= self.active.level):
             return None
-        return self._version.upgrade_to(level, is_version_due)
+        return self._version.upgrade_to(level, is_due)
 
     def versions_entry(self, level: int) -> bytes:
         return self._version.make_upgrade(Level.V0_3, True, revision_at(level))
@@ -584,7 +586,7 @@ class TypedStateMachine(MachineExtras):
         self.machine, self.running_class, self.code = running.machine, running.kind, running.code
         self.class_versions, self.active, self.upgrade = running.versions, active, version.upgrade
         self.parts, self.counts, self.transactions = version.parts, version.counts, version.transactions
-        self._calls = version.calls
+        self._calls, self.is_version_pending = version.calls, version.is_version_pending
 
     def _upgrade(self, entry: Upgrade) -> bytes:
         """Activate the versions of the machine and its parts."""
@@ -726,7 +728,7 @@ class TypedStateMachine(MachineExtras):
             self.transactions.store.mend_indexes()
         self.switching.restore(head.switches)
         self.floor, self._has_failed_script = head.floor, False
-        is_later = any(running.versions[path] > version for path, version in self.versions().items())
+        is_later = any(running.schemas[path].has_newer_version(each) for path, each in self._version.schemas.items())
         self.txraft_additions.lacked_fields = is_later and restored.has_added_fields
 
 

@@ -178,7 +178,7 @@ class Sql:
     def _require_calm(self, machine: Any) -> None:
         """Refuse DDL while another class is on its way. That class was checked against the present tables."""
         is_migrating = machine.switching.offer or machine.switching.pending_index
-        if is_migrating or machine.upgrade is not None or self._is_rolling():
+        if is_migrating or machine.is_version_pending or self._is_rolling():
             raise BadRequest(
                 "the schema can't change during a deployment or a migration; finish that, or roll it back. "
                 "`raftctl why` says what it waits for"

@@ -8,6 +8,10 @@ All parts share one count, with one number for each release: 2 for 0.4, 3 for 0.
 takes its release's number, even if it skips some. So each change raises the highest revision in a machine. The leader
 needs only that highest revision to compare the members.
 
+A revision is pending from the first member's upgrade to the last one's, which can take days. Unlike a pending version,
+that is no deployment: it must not block operations, or permit a change of the user's class. See
+`Schema.has_newer_version` and `Schema.has_newer_revision`.
+
 A user's subclass may already have a name that a later revision adds. So new private names begin with two underscores.
 New public names are listed in `_txraft_added`, and the subclass's meaning wins (`give_way`).
 """

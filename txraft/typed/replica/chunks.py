@@ -160,7 +160,7 @@ class Restoring:
             self._kind = lineage.running(active.schemas, self._with_tables)
             if active.level >= Level.V0_3:
                 own = lineage.schemas(self._kind)
-                is_upgrade = any(own[path].is_ahead_of(each) for path, each in active.schemas.items())
+                is_upgrade = any(own[path].has_newer_version(each) for path, each in active.schemas.items())
                 self._reader = Reader(image_of(self._kind), is_upgrade)
             if self._files is not None and _has_database(active):
                 self._rows = new_store(self._kind).receiver(self._files.directory)

@@ -102,7 +102,7 @@ class RunningVersion:
     :ivar methods: what executes and counts a decoded call, by the call's type.
     :ivar proposers: each `on_leader` method and its command, by name.
 
-    `TypedStateMachine` explains `parts`, `counts`, `transactions` and `upgrade`.
+    `TypedStateMachine` explains `parts`, `counts`, `transactions`, `upgrade` and `is_version_pending`.
     """
 
     def __init__(self, running: RunningClass, active: ActiveVersion | None, counts: Mapping[str, Count]) -> None:
@@ -122,8 +122,9 @@ class RunningVersion:
         self._bind_calls(now, counts)
         self.transactions = self._bind_store()
         self._upgrades: dict[tuple[int, bool], bytes] = {}
-        is_own = self.numbers == running.versions and not any(own[path].is_ahead_of(self.schemas[path]) for path in own)
-        self.upgrade = None if is_own else self.make_upgrade(Level.V0_3, True)
+        self.is_version_pending = self.numbers != running.versions
+        is_revision_pending = any(own[path].has_newer_revision(schema) for path, schema in self.schemas.items())
+        self.upgrade = self.make_upgrade(Level.V0_3, True) if self.is_version_pending or is_revision_pending else None
 
     def part_versions(self) -> dict[str, int]:
         """Return each part's active version by path, and txraft's revision. See `IMachineWithParts.parts_in_force`."""
@@ -228,7 +229,7 @@ class RunningVersion:
 
         What a higher version adds doesn't count, since its activation will create that.
         """
-        if self.transactions is None or (self.numbers != self.running.versions and not self.table_refusal):
+        if self.transactions is None or (self.is_version_pending and not self.table_refusal):
             return []
         return differences(self.schemas[self.transactions.path], self.running.schemas[self.transactions.path])
 
@@ -297,7 +298,7 @@ class RunningVersion:
         entry, versions = upgrades.decode(self.upgrade[1:]), self.numbers
         for path, each in {"": entry, **entry.parts}.items():
             names = _added(each.schema, self.schemas.get(path))
-            is_revised = path in versions and each.schema.revision > self.schemas[path].revision
+            is_revised = path in versions and each.schema.has_newer_revision(self.schemas[path])
             if names and not (is_revised and each.schema.version == versions[path]):
                 title = full_name(self.running.name, path).rstrip(".")
                 codec = _attributes_codec(self.running.kind, path, *names)

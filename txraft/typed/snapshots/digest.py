@@ -100,7 +100,7 @@ class Fields:
 
     def __init__(self, active: Mapping[str, Schema], own: Mapping[str, Schema]) -> None:
         self.are_filled = False
-        self._is_later = any(own[path].is_ahead_of(schema) for path, schema in active.items())
+        self._is_version_pending = any(own[path].has_newer_version(schema) for path, schema in active.items())
         self._known: dict[str, set[tuple[str, ...]]] = defaultdict(set)
         for schema in active.values():
             parameters = [each.type for method in schema.methods.values() for each in method.parameters]
@@ -117,7 +117,7 @@ class Fields:
         own = names_of(kind)
         # Several classes may have this name.
         fitting = [keys for keys in self._known.get(kind.__name__, ()) if own.keys() >= {*keys}]
-        if not fitting and self._is_later:
+        if not fitting and self._is_version_pending:
             raise TypeError(
                 f"the active version doesn't say which fields a {kind.__name__} has, and this server has a later one"
             )

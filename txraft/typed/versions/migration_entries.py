@@ -135,9 +135,10 @@ class Switching:
         if replica.active is None or not self._texts:
             return None
         # Even the old class may have a higher version than the cluster. Then that version must be activated first.
+        # The same holds for a revision that all members have.
         if replica.upgrade is not None:
             own, active = self._schemas_of(replica.running_class), replica.active.schemas
-            if own.keys() != active.keys() or any(own[path].is_ahead_of(active[path]) for path in own):
+            if replica.is_version_pending or any(own[path].has_newer_revision(active[path]) for path in active):
                 return None
         return self._lineage.following(replica.running_class)
 

@@ -80,9 +80,13 @@ class Schema(msgspec.Struct, frozen=True):
         """
         return int(_any.decode(self.constants[REVISION])) if REVISION in self.constants else 1
 
-    def is_ahead_of(self, other: Schema) -> bool:
-        """Return whether the user's version or txraft's revision is higher."""
-        return self.version > other.version or self.revision > other.revision
+    def has_newer_version(self, other: Schema) -> bool:
+        """Return whether the user's `version` is higher. The user's classes and tables may then differ."""
+        return self.version > other.version
+
+    def has_newer_revision(self, other: Schema) -> bool:
+        """Return whether txraft's revision is higher. This follows from upgrading txraft, with unchanged user code."""
+        return self.revision > other.revision
 
 
 class Upgrade(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -241,7 +245,7 @@ def misfits(
         steps = path.split(".") if path else []
         owners = [".".join(steps[:count]) for count in range(len(steps))]
         # An owner chooses the class and the type arguments of its part. So the owner's new version may change the part.
-        may_differ = any(own[each].version > active[each].version for each in owners)
+        may_differ = any(own[each].has_newer_version(active[each]) for each in [*owners, path])
         title = ".".join([name, *steps])
         yield from _misfits_of_part(title, own[path], active[path], may_differ, obstacles, active[""].version)
 
@@ -265,6 +269,9 @@ def _misfits_of_part(
     # A part's class may be txraft's, so only the machine's version is surely the user's to raise.
     whose = f"the version of {name.partition('.')[0]}" if "." in name else "its version"
     what = f"version {new} of {name} can't replace version {old}" if new > old else f"{name} can't change like this"
+    # A revision may add to a built-in part, but only the user declares a `Database`. Release 0.11 activated changes of
+    # a `Database` together with a revision, so a replay, which has no `obstacles`, must accept them.
+    may_differ |= own.has_newer_revision(active) and (SQL not in own.constants or obstacles is None)
     for need, found in (
         (Need.MIGRATION, _changes(active, own)),
         (Need.SCRIPT, _changes_of_tables(active, own, obstacles)),
@@ -272,7 +279,7 @@ def _misfits_of_part(
         for text, is_compatible in found:
             if not is_compatible:
                 yield Misfit(need, what, text)
-            elif not (may_differ or own.is_ahead_of(active)):
+            elif not may_differ:
                 lesser = Need.VERSION_OR_SCRIPT if need is Need.SCRIPT else Need.VERSION
                 yield Misfit(lesser, f"{name} has changed, but {whose} is still {machine_version}", text)
 
