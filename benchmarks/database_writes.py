@@ -21,9 +21,14 @@ ROWS = 100_000
 LOAD_ROWS = 500
 """Statements of this size keep a table's running sum known, so that each case pays for its upkeep."""
 UPDATE = "UPDATE orders SET note = 'paid in cash'"
+WHERE_RANGE = "WHERE id >= ? AND id < ?"
+RANGES = [[first, first + 2000] for first in range(0, 20_000, 2000)]
 CASES: dict[str, tuple[int, Any, list[tuple[Any, ...]]]] = {
     "small insert": (5000, Shop.buy, [()] * 5000),
     "small update": (5000, Shop.run, [(f"{UPDATE} WHERE id = ?", [number]) for number in range(5000)]),
+    "UPDATE, 2,000 rows": (20_000, Shop.run, [(f"{UPDATE} {WHERE_RANGE}", each) for each in RANGES]),
+    "DELETE, 2,000 rows": (20_000, Shop.run, [(f"DELETE FROM orders {WHERE_RANGE}", each) for each in RANGES]),
+    "INSERT SELECT, 2,000 rows": (0, Shop.load, [(2000,)] * 10),
     "UPDATE, 100,000 rows": (ROWS, Shop.run, [(UPDATE, [])]),
     "INSERT SELECT, 100,000 rows": (0, Shop.load, [(ROWS,)]),
     "executemany, 100,000 rows": (0, Shop.run_many, [("INSERT INTO orders VALUES (?1, 'many', ?1, 'open')", ROWS)]),
