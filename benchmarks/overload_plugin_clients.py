@@ -32,7 +32,11 @@ async def _ask(connection: Connection, line: bytes) -> bytes:
 
 
 async def spike(way: bytes, leader: servers.Server, seconds: float) -> dict[str, Any]:
-    """Offer `LOAD` times the capacity for 40 % of `seconds`. Right after that, one patient caller sends a command."""
+    """
+    Offer `LOAD` times the nominal rate for 40 % of `seconds`. Right after that, one patient caller sends a command.
+
+    The nominal rate leaves the servers no time for anything but `apply`. The capacity is what 64 patient callers get.
+    """
     seconds *= 0.4
     chance, count = random.Random(0), round(LOAD * seconds / COMMAND_S)
 
@@ -40,6 +44,7 @@ async def spike(way: bytes, leader: servers.Server, seconds: float) -> dict[str,
         return [((await crowd[0].readline()).split()[1].decode(), time.monotonic()) for _ in range(count)]
 
     async with connected(leader) as crowd, connected(leader) as patient:
+        capacity = await _over_tcp(patient, b"plain", 64, b"slow", seconds / 2)
         listening, began = asyncio.create_task(listen()), time.monotonic()
         for offset_s in sorted(chance.uniform(0, seconds) for _ in range(count)):
             await asyncio.sleep(began + offset_s - time.monotonic())
@@ -50,21 +55,25 @@ async def spike(way: bytes, leader: servers.Server, seconds: float) -> dict[str,
         outcomes = await listening
     answered = sum(kind == "answered" and at <= began + seconds for kind, at in outcomes)
     return {
-        "goodput, % of the capacity": 100 * answered * COMMAND_S / seconds,
+        "capacity, commands/s": capacity,
+        "goodput, % of the capacity": 100 * answered / seconds / capacity,
+        "goodput, % of the nominal rate": 100 * answered / seconds * COMMAND_S,
         "failures": Counter(kind for kind, _ in outcomes if kind != "answered"),
         "the next caller's wait, s": waited_s,
     }
 
 
-async def _over_tcp(connection: Connection, way: bytes, callers: int) -> float:
-    """Keep `callers` requests in flight for one turn, and return the answers per second."""
+async def _over_tcp(
+    connection: Connection, way: bytes, callers: int, command: bytes = b"quick", seconds: float = TURN_S
+) -> float:
+    """Keep `callers` requests in flight, and return the answers per second."""
     reader, writer = connection
-    line, began, sent, answered = way + b" quick\r\n", time.monotonic(), callers, 0
+    line, began, sent, answered = b"%b %b\r\n" % (way, command), time.monotonic(), callers, 0
     writer.write(line * callers)
     while answered < sent:
         count = (await reader.read(1 << 16)).count(b"\n")
         answered += count
-        if time.monotonic() < began + TURN_S:
+        if time.monotonic() < began + seconds:
             writer.write(line * count)
             sent += count
     return answered / (time.monotonic() - began)
