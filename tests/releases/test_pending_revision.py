@@ -119,6 +119,15 @@ def check_config(host):
     return run(command, host.directory / "app")
 
 
+def test_the_leader_says_that_it_waits_for_txraft_and_not_for_a_new_version(cluster):
+    first = cluster.hosts[0]
+    begin_upgrade(cluster)
+    raftctl(first, "transfer", first.server_id)
+    wait_until(
+        lambda: "A new version of txraft's built-in parts waits for" in first.raftctl("why").stdout, "it says so"
+    )
+
+
 def test_a_class_with_a_new_column_is_refused_until_its_script_has_run(cluster):
     first, second, _ = cluster.hosts
     begin_upgrade(cluster)

@@ -224,6 +224,12 @@ class Upgrades:
             server_id for server_id, found in self._machines(raft).items() if found != self._server.identity.machine
         ]
 
+    @property
+    def is_only_revision_pending(self) -> bool:
+        """Whether the pending upgrade only raises the revision of txraft's parts, and none of the user's versions."""
+        changed = _versions_in(self._server.identity.machine).items() - self._active_versions().items()
+        return bool(changed) and all("-" in name for name, _ in changed)
+
     def not_upgraded(self) -> list[str]:
         """Return the members whose state machine still has the active version, or whose version is unknown."""
         if self._machine is None or self._server.raft is None:

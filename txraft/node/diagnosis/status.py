@@ -378,7 +378,7 @@ class Inspector:
         if server.is_waiting(raft):
             found.append(self.cluster_identity.reason())
         else:
-            found += why.cluster_problems(server, raft, self._upgrades.missing(raft))
+            found += why.cluster_problems(server, raft, self._upgrades)
         found += why.overload(server, self._admission, self.meters.busy_share)
         if server.settings.auto_join and self.joining is not None:
             found = self.joining.explain(raft, found)

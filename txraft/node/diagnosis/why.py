@@ -54,8 +54,8 @@ def storage_problems(raft: Raft, storage: StorageStatus, snapshots: SnapshotsSta
     yield from _snapshot_problems(raft, snapshots, private)
 
 
-def cluster_problems(server: LocalServer, raft: Raft, old_machines: list[str]) -> Iterator[Reason]:
-    """Yield problems of membership, elections and replication. For `old_machines` see `Upgrades.missing`."""
+def cluster_problems(server: LocalServer, raft: Raft, upgrades: Upgrades) -> Iterator[Reason]:
+    """Yield problems of membership, elections and replication."""
     transport = server.transport
     if raft.server_id not in raft.membership.members:
         yield Reason(reason_codes.NOT_A_MEMBER, _not_a_member(server, raft, transport), is_out=True)
@@ -70,7 +70,7 @@ def cluster_problems(server: LocalServer, raft: Raft, old_machines: list[str]) -
     else:
         yield from _voters_down(raft, transport)
         if isinstance(raft.role, Leader):
-            yield from _leading(server, raft, raft.role, old_machines)
+            yield from _leading(server, raft, raft.role, upgrades)
 
 
 def delays(server: LocalServer, raft: Raft) -> Iterator[Reason]:
@@ -324,7 +324,7 @@ def _link(transport: ITransport, server_id: str) -> str:
 # -- leading
 
 
-def _leading(server: LocalServer, raft: Raft, leader: Leader, old_machines: list[str]) -> Iterator[Reason]:
+def _leading(server: LocalServer, raft: Raft, leader: Leader, upgrades: Upgrades) -> Iterator[Reason]:
     transport = server.transport
     if not raft.has_committed_own_term:
         sentence = (
@@ -345,9 +345,10 @@ def _leading(server: LocalServer, raft: Raft, leader: Leader, old_machines: list
             yield Reason(reason_codes.FAR_BEHIND, sentence, server_id, is_out=True)
     if raft.membership.is_changing:
         yield from (_waits(reason_codes.MEMBERSHIP_CHANGE, sentence) for sentence in _change(raft, leader, transport))
-    if old_machines:
+    if old_machines := upgrades.missing(raft):
         # The verdict ignores this. A rolling upgrade waits for "healthy" after each server.
-        sentence = f"A new version of the state machine waits for {', '.join(old_machines)}."
+        subject = "txraft's built-in parts" if upgrades.is_only_revision_pending else "the state machine"
+        sentence = f"A new version of {subject} waits for {', '.join(old_machines)}."
         yield Reason(reason_codes.MACHINE_UPGRADE, sentence, grace_s=math.inf)
     heir = leader.reconfiguration.transfer_to
     if heir is not None:
