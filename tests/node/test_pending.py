@@ -170,7 +170,7 @@ def test_a_callback_that_refuses_all_reads_leaves_one_answer_to_each():
     first.addCallback(lambda _: reads.refuse_all(NotLeader(None)))
     add_read(reads, [b"b"], is_many=False).addErrback(lambda failure: outcomes.append(failure.type))
     reads.confirm(reads.take_new(), 1)
-    reads.answer(1, lambda request: request, is_over=lambda: False)
+    reads.answer(1, lambda request: request, is_over=lambda: False, began=0.0)
     assert (first.called, outcomes, reads.count) == (True, [NotLeader], 0)
 
 
@@ -183,6 +183,6 @@ def test_a_query_that_would_end_the_process_fails_only_its_read():
     reads, failures = Reads(), []
     add_read(reads, [b"x"], False).addErrback(failures.append)
     reads.confirm(reads.take_new(), 0)
-    reads.answer(0, query, lambda: False)
+    reads.answer(0, query, lambda: False, 0.0)
     assert [failure.getErrorMessage() for failure in failures] == ["the query raised SystemExit(2)"]
     assert reads.count == 0

@@ -298,6 +298,14 @@ def test_the_queue_is_limited_by_max_uncommitted_bytes():
         assert 11 <= 30 - len(errors(outcomes)) <= 15
 
 
+def test_queued_reads_are_limited_by_max_pending_reads():
+    site = Site(max_pending_reads=20)
+    outcomes = [Outcome(site.leader.read(b"", timeout=5)) for _ in range(50)]
+    assert site.leader.status().queued == 20
+    site.run(1)
+    assert {each.bound for each in errors(outcomes)} == {"max_pending_reads"}
+
+
 @pytest.mark.parametrize("stop", ["leave", "stopService"])
 def test_a_stop_refuses_queued_requests_at_once_and_answers_the_admitted_ones(stop):
     site = Site()

@@ -380,7 +380,7 @@ def test_a_begun_read_starts_again_on_another_state():
     reads.add([b"a", b"b"], True, Deferred().addCallback(answers.extend))
     reads.confirm(reads.take_new(), 1)
     for index in (1, 9, 9):
-        reads.answer(index, lambda request, index=index: index, lambda: True)
+        reads.answer(index, lambda request, index=index: index, lambda: True, 0.0)
     assert (answers, reads.count) == ([9, 9], 0)
 
 

@@ -195,6 +195,33 @@ def test_files_outside_of_the_store_are_not_written_either(make_site):
     assert contents(site.data) == before
 
 
+def test_a_write_after_the_replacement_is_not_acknowledged(make_site, monkeypatch):
+    monkeypatch.setattr("txraft.storage.replacement.LOG_CHECK_S", 0)
+    site = make_site()
+    swap(site.data, copy_of(site.data))
+    with pytest.raises(OutdatedData, match="an outdated copy"):
+        site.write()
+    assert (site.data / BAR).exists()
+
+
+@pytest.mark.parametrize("kind", ["unreadable", "recovered"])
+def test_other_snapshots_stay_unchanged_even_if_the_server_had_none(make_site, kind):
+    site, other = make_site(cluster_id="c.0.00000001"), make_site(cluster_id="c.1.00000002")
+    other.store.close()
+    [theirs], [ours] = ([*(each.data / "snapshots").glob("*.snapshot")] for each in (other, site))
+    if kind == "unreadable":
+        theirs.write_bytes(b"of a later release")
+    ours.unlink()
+    (ours.parent / ".reserve").unlink(missing_ok=True)
+    before = contents(theirs.parent)
+    old = swap(ours.parent, theirs.parent)
+    assert (
+        f"different data. Nothing in it was changed. The data that the server has used until now is in {old}"
+        in site.message()
+    )
+    assert contents(ours.parent) == before
+
+
 def test_a_stop_before_the_regular_check_bars_the_copy(make_site):
     site = make_site()
     swap(site.data, copy_of(site.data))

@@ -22,20 +22,22 @@ import os
 import tempfile
 from collections.abc import Callable
 from contextlib import closing, suppress
+from glob import escape, glob
 from threading import Lock
+from time import monotonic
 
-from txraft.core.cluster_id import name_of
 from txraft.errors import StorageError
 from txraft.seams import Identity
 from txraft.storage import bar
 from txraft.storage.files import FileSystem, Syncs, as_storage_error, closing_handle, directory_of, make_directory
-from txraft.storage.recovery import find_segments, segment_path
 from txraft.storage.segment import HEADER_BYTES, BadHeader, OtherFormat, SegmentHeader
 from txraft.storage.snapshot_file import SnapshotFileReader
-from txraft.storage.snapshots import snapshot_paths
 from txraft.storage.state_file import StateFile
 from txraft.storage.stopped import Paths
 from txraft.util import directory_guards
+
+LOG_CHECK_S = 0.05
+"""Writes check the log's directory at most this often, because each system call hands the interpreter lock over."""
 
 _MANUAL = "docs/lost-servers.md#a-directory-was-replaced-under-a-running-server"
 
@@ -72,6 +74,10 @@ class _Pin:
         """Whether a different file has the path."""
         return os.path.exists(self.path) and not self.is_in_place
 
+    @property
+    def is_deleted(self) -> bool:
+        return not os.fstat(self.descriptor).st_nlink
+
     def new_path(self) -> str:
         """Return the file's present path, or an empty string if it has none or this system can't tell."""
         with suppress(OSError):
@@ -105,6 +111,7 @@ class DirectoryGuard:
         self._vital = {paths.data_dir, directory_of(paths.log_file), directory_of(paths.core_map_file)}
         # A lock for each directory, so that a disk that hangs blocks only its own users. Parents come first.
         self._locks = {path: Lock() for path in sorted({*self._vital, paths.snapshot_dir})}
+        self._checked_at = 0.0
         self._directories: dict[str, _Pin] = {}
         self._held: dict[str, _Pin] = {}  # The lock file, and the segment that is being written.
 
@@ -139,6 +146,16 @@ class DirectoryGuard:
 
     # -- noticing
 
+    def check_log(self) -> None:
+        """
+        Call this before each write, so that few are acknowledged after a replacement, even if the server is killed.
+
+        :raises OSError: the log's directory was replaced.
+        """
+        if (now := monotonic()) >= self._checked_at + LOG_CHECK_S:
+            self._checked_at = now
+            self._check(self._paths.log_file)
+
     def _check(self, path: str) -> None:
         for directory in self._locks:
             if _is_inside(path, directory) and self._is_replaced(directory):
@@ -154,11 +171,11 @@ class DirectoryGuard:
                 return False
             if original.is_in_place:
                 return directory == directory_of(self._paths.log_file) and self._has_other_files(directory)
-            is_own, is_deleted = self._has_own_data(directory), not _names_in(original.descriptor)
+            is_own = self._has_own_data(directory)
             if directory in self._vital:
-                can_restore = is_own is None and is_deleted
+                can_restore = is_own is None and not _names_in(original.descriptor)
             else:
-                can_restore = is_own is None or (is_own and is_deleted)
+                can_restore = is_own is None or (is_own and original.is_deleted)
             if can_restore:
                 with suppress(OSError):
                     self._directories[directory] = _Pin(directory)
@@ -172,35 +189,34 @@ class DirectoryGuard:
         return segment.is_overwritten or self.has_lost_lock or self._has_own_data(directory) is False
 
     def _has_own_data(self, directory: str) -> bool | None:
-        """Return whether the data at this path is this server's, or None if no readable file there tells."""
-        paths, identity = self._paths, self._identity()
-        for path, is_own in (
-            (paths.core_map_file, self._is_own_state),
-            (paths.log_file, self._is_own_log),
-            (paths.snapshot_dir, self._is_own_snapshot),
+        """Return whether the data at this path is this server's, or None if there is none. Unreadable data isn't."""
+        paths, answer = self._paths, None
+        segments = sorted(glob(f"{escape(paths.log_file)}.{'[0-9]' * 16}"))
+        snapshots = sorted(glob(os.path.join(escape(paths.snapshot_dir), "*.snapshot")))
+        for found, is_own in (
+            ([paths.core_map_file], self._is_own_state),
+            (segments[:1], self._is_own_segment),
+            (snapshots[-1:], self._is_own_snapshot),
         ):
-            with suppress(OSError, StorageError, BadHeader, OtherFormat):
-                if _is_inside(path, directory) and (answer := is_own(identity)) is not None:
-                    return answer
-        return None
+            if found and _is_inside(found[0], directory) and os.path.exists(found[0]):
+                with suppress(OSError, StorageError, BadHeader, OtherFormat):
+                    return is_own(found[0])
+                answer = False
+        return answer
 
-    def _is_own_state(self, identity: Identity) -> bool | None:
-        state = StateFile(self._files, self._syncs, self._paths.core_map_file).look()
-        return state and state[0].incarnation == identity.incarnation
+    def _is_own_state(self, path: str) -> bool:
+        state = StateFile(self._files, self._syncs, path).look()
+        return state is not None and state[0].incarnation == self._identity().incarnation
 
-    def _is_own_log(self, identity: Identity) -> bool | None:
-        files, log_file = self._files, self._paths.log_file
-        for sequence in find_segments(files, log_file)[:1]:
-            with closing_handle(files, files.open(segment_path(log_file, sequence))) as handle:
-                return SegmentHeader.decode(files.pread(handle, 0, HEADER_BYTES)).log_id == identity.incarnation
-        return None
+    def _is_own_segment(self, path: str) -> bool:
+        with closing_handle(self._files, self._files.open(path)) as handle:
+            header = SegmentHeader.decode(self._files.pread(handle, 0, HEADER_BYTES))
+        return header.log_id == self._identity().incarnation
 
-    def _is_own_snapshot(self, identity: Identity) -> bool | None:
+    def _is_own_snapshot(self, path: str) -> bool:
         """Snapshots travel between servers, so they only name their cluster."""
-        for path in snapshot_paths(self._files, self._paths.snapshot_dir)[-1:]:
-            with closing(SnapshotFileReader(self._files, path)) as reader:
-                return name_of(reader.outline().meta.cluster_id) == name_of(identity.cluster_id)
-        return None
+        with closing(SnapshotFileReader(self._files, path)) as reader:
+            return reader.outline().meta.cluster_id == self._identity().cluster_id
 
     # -- giving up
 
@@ -243,12 +259,12 @@ class DirectoryGuard:
     def _locate(self, directory: str, state: Callable[[], bytes], is_different: bool) -> tuple[str, str]:
         """Return where the original of a replaced directory is, and how the operator gets it back."""
         original, segment = self._directories[directory], self._held["segment"]
-        has_lost_log = _is_inside(segment.path, directory) and not os.fstat(segment.descriptor).st_nlink
-        if has_lost_log or not _names_in(original.descriptor):
+        has_lost_log = _is_inside(segment.path, directory) and segment.is_deleted
+        if has_lost_log or (directory in self._vital and not _names_in(original.descriptor)):
             saved = self._rescue(directory, state(), is_different)
             return (
                 f"deleted, except for the last log segment and the state file, which {saved}",
-                "If other servers have the data, replace this server. Otherwise, copy the saved files back",
+                "Copy the saved files back, or replace this server if others have the data",
             )
         if path := (segment if original.is_in_place else original).new_path():
             return f"in {path}", "Put it back in place of the new one, or copy it again while the server is stopped"
@@ -260,8 +276,8 @@ class DirectoryGuard:
     def _rescue(self, directory: str, state: bytes, is_different: bool) -> str:
         """Save what only this process still has, and return the end of a sentence that says where."""
         segment, files = self._held["segment"], self._files
-        # The server's user often can't write beside its directory.
-        for parent in (directory_of(directory), tempfile.gettempdir() if is_different else directory):
+        # The server's user often can't write beside its directory, and a temporary directory may end with the process.
+        for parent in [directory_of(directory)] if is_different else [directory_of(directory), directory]:
             try:
                 folder = tempfile.mkdtemp(prefix=f"{os.path.basename(directory)}.rescued-", dir=parent)
                 log = os.pread(segment.descriptor, os.fstat(segment.descriptor).st_size, 0)

@@ -296,6 +296,8 @@ class LogStore:
 
         def persist(wal: WriteAheadLog) -> None:
             """Write the state first: the log must never have an entry of a term that the state file doesn't know."""
+            if self._guard is not None:
+                self._guard.check_log()
             if hard_state is not None:
                 self._state_file.write(identity, hard_state)
             if runs:

@@ -20,7 +20,9 @@ def redacted(error: BaseException | None) -> str:
     seen = set()
     while error is not None and id(error) not in seen:
         seen.add(id(error))
-        if frames := [each for each in traceback.walk_tb(error.__traceback__) if not is_platform_frame(each[0])]:
+        # Twisted's errors may quote a plugin's settings, too.
+        steps = traceback.walk_tb(error.__traceback__)
+        if frames := [each for each in steps if package_of(each[0]) == "twisted" or not is_platform_frame(each[0])]:
             # The user's package may be installed among the libraries.
             home = package_of(frames[0][0])
             places = [

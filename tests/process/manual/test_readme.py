@@ -47,7 +47,7 @@ LEFTOVERS = shutil.ignore_patterns("raft-*", "*.pid", "*.log", "passwords", "dro
 class ReadmeTests(SynchronousTestCase):
     def test_the_code_is_in_the_files_that_the_tests_run(self) -> None:
         files = ("tickets/twisted/plugins/tickets_plugin.py", "bank/bank.py", "bank/deposit.py")
-        files += tuple(f"registry/registry/{name}" for name in ("leases.proto", "machine.py", "web.py", "web.py"))
+        files += tuple(f"registry/registry/{name}" for name in ("leases.proto", "machine.py", "web.py"))
         files += ("registry/test_registry.py", "registry/registry/plugin.py", "counter/txraft_counter/machine.py")
         files += ("meter/twisted/plugins/meter_plugin.py",)
         excerpts = [*blocks("python"), *blocks("proto", "state-machine.md"), *blocks("python", "state-machine.md")]

@@ -64,7 +64,12 @@ def counts(text, number=1):
 
 
 @pytest.mark.parametrize(
-    ("place", "setup"), [*SETUPS, ("service", "logging.basicConfig(); log.PythonLoggingObserver().start()")]
+    ("place", "setup"),
+    [
+        *SETUPS,
+        ("service", "logging.basicConfig(); log.PythonLoggingObserver().start()"),
+        ("import", "log.addObserver(lambda event: print(log.textFromEventDict(event), file=held))"),
+    ],
 )
 def test_a_daemon_logs_each_record_once_as_json_also_after_sighup(tmp_path, stack, place, setup):
     port, path = prepare(tmp_path, place, setup, "log_format=json"), tmp_path / "twistd.log"

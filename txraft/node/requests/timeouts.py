@@ -95,7 +95,9 @@ class _Request(msgspec.Struct, eq=False):
 
     @property
     def size(self) -> int:
-        return sum(map(len, self.items)) + len(self.items) * ENTRY_OVERHEAD_BYTES
+        """What the request counts towards its kind's limit: the bytes of commands, or the number of queries."""
+        count = len(self.items)
+        return sum(map(len, self.items)) + count * ENTRY_OVERHEAD_BYTES if self.kind == COMMANDS else count
 
     def callback(self, result: Any) -> None:
         assert self.charge is not None
@@ -166,7 +168,7 @@ class Timeouts:
         self._forwarder = forwarder
         self._times = _RecentTimes(meters)
         self._line = Line(self._admit, self._refuse, is_ordered=False, estimate_us=self._times.estimate_us)
-        self._queued_bytes = 0
+        self._queued = [0, 0]  # The sum of `_Request.size`, by kind.
         self._is_stopping = False
         self._alarms: list[tuple[float, int, _Request]] = []  # A heap, with one entry for each pending request.
         self._max_alarms = _SPARE_ALARMS
@@ -227,9 +229,10 @@ class Timeouts:
                 self._forwarder.require_one_message(size)
         if self._is_stopping:
             raise Stopped(_STOPPING)
-        if self._queued_bytes and self._queued_bytes + size > server.settings.max_uncommitted_bytes:
-            raise Overloaded("max_uncommitted_bytes", server.settings.max_uncommitted_bytes)
-        self._queued_bytes += size
+        key = "max_uncommitted_bytes" if request.kind == COMMANDS else "max_pending_reads"
+        if (queued := self._queued[request.kind]) and queued + size > (limit := getattr(server.settings, key)):
+            raise Overloaded(key, limit)
+        self._queued[request.kind] += size
         request.admit_by = request.deadline - self._margin_s(request)
         self._admission.add(self._line, request.kind, [(request, request, request)])
 
@@ -242,7 +245,7 @@ class Timeouts:
     def _admit(self, requests: list[_Request], charge: Charge) -> None:
         now = self._clock.seconds()
         for request in requests:
-            self._queued_bytes -= request.size
+            self._queued[request.kind] -= request.size
             request.charge = charge
             try:
                 # After a slow command, the queue's timer may fire before an overdue alarm. An earlier request's
@@ -255,7 +258,7 @@ class Timeouts:
 
     def _refuse(self, requests: list[_Request], refusal: Refusal) -> None:
         for request in requests:
-            self._queued_bytes -= request.size
+            self._queued[request.kind] -= request.size
             request.errback(refusal)
 
     def withdraw(self, request: _Request) -> None:
@@ -309,7 +312,6 @@ class Timeouts:
         if is_queued and no_leader is None:
             self.withdraw(request)
         elif now < request.deadline:
-            request.admit_by = request.deadline
             self._set_alarm(request.deadline, request)
         elif no_leader is not None:
             self._admission.refuse(self._line, [request], no_leader)

@@ -11,8 +11,7 @@ import os
 import sys
 from collections.abc import Callable
 from contextlib import suppress
-from itertools import dropwhile
-from traceback import walk_stack
+from types import FrameType
 from typing import IO, Any
 
 from twisted import logger
@@ -21,11 +20,11 @@ from twisted.python import log
 
 from txraft.server.process import outlets
 
-_COPIERS = (
-    logger.FileLogObserver.__call__.__code__,
-    logger.STDLibLogObserver.__call__.__code__,
-    log.FileLogObserver.emit.__code__,
-)
+_COPIERS = {
+    id(each.__code__)
+    for each in (logger.FileLogObserver.__call__, logger.STDLibLogObserver.__call__, log.FileLogObserver.emit)
+}
+"""Twisted's observers that repeat every event. By id, because comparing code objects is slow."""
 _PUBLISH = LogPublisher.__call__.__code__
 
 _captured: dict[int, LoggingFile] = {}
@@ -38,10 +37,20 @@ def is_log_open() -> bool:
     return globalLogBeginner._temporaryObserver is None
 
 
-def is_copy() -> bool:
-    """Return whether the caller writes for an observer that repeats an event, which the server's log gets anyway."""
-    frames = dropwhile(lambda each: each.f_code not in _COPIERS, (each for each, _ in walk_stack(sys._getframe())))
-    return any(each.f_code is _PUBLISH and each.f_locals["self"] is logger.globalLogPublisher for each in frames)
+def is_copy(by_any_observer: bool = False) -> bool:
+    """
+    Return whether the caller writes for an observer that repeats an event, which the server's log gets anyway.
+
+    :param by_any_observer: also count the program's own observers, although they may write something new.
+    """
+    frame: FrameType | None = sys._getframe()
+    is_copier = by_any_observer
+    while frame is not None:
+        is_copier = is_copier or id(frame.f_code) in _COPIERS
+        if is_copier and frame.f_code is _PUBLISH and frame.f_locals["self"] is logger.globalLogPublisher:
+            return True
+        frame = frame.f_back
+    return False
 
 
 def without_copies(write: Callable[..., Any]) -> Callable[..., Any]:
@@ -75,7 +84,8 @@ def capture_streams(observer: ILogObserver) -> None:
 
 def _capture(stream: Any, file: LoggingFile) -> None:
     def write(data: bytes) -> int:
-        file.write(bytes(data).decode(stream.encoding, "backslashreplace"))
+        if not is_copy(by_any_observer=True):
+            file.write(bytes(data).decode(stream.encoding, "backslashreplace"))
         return len(data)
 
     _captured[id(stream.buffer)] = file
