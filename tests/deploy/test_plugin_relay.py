@@ -9,6 +9,7 @@ from twisted.internet.defer import Deferred
 from twisted.logger import capturedLogs, formatEvent
 from zope.interface import implementer
 
+from tests.support.nodes import Outcome
 from tests.support.simulated_plugins import PluginWorld
 from tests.support.tills import first, plain_capped
 from txraft.core.change import Change
@@ -243,6 +244,17 @@ def test_a_standby_queues_reads_with_a_timeout_and_gives_the_leaders_answers():
     reads = [node.read(b"", timeout=5) for _ in range(50)]
     assert node.status().queued > 30
     assert {world.outcome(each) for each in reads} == {2}
+
+
+def test_a_standby_that_may_not_lead_does_not_blame_the_leader_for_its_queue():
+    world = Rollout()
+    node = world.standby()
+    world.outcome(node.propose(b"a"))
+    world.wait(lambda: node._server.are_commands_stuck)
+    reads = [Outcome(node.read(b"", timeout=0.02)) for _ in range(500)]
+    world.cluster.run(0.1)
+    assert {type(each.value) for each in reads if not isinstance(each.value, Overloaded)} <= {int}
+    assert isinstance(reads[250].value, Overloaded)
 
 
 def test_a_standby_without_a_leader_keeps_a_call_with_a_timeout_out_of_the_log():

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import math
 import pickle
 from datetime import timedelta
@@ -110,7 +111,7 @@ def test_each_method_gives_the_same_result_as_without_a_timeout(role):
         Outcome(each)
         for each in (
             host.propose(b"a", timeout=1),
-            host.propose_many([b"b", b"c"], timeout=Fraction(3, 2)),
+            host.propose_many(iter([b"b", b"c"]), timeout=Fraction(3, 2)),
             host.propose_many([], timeout=1),
             host.read_many([], timeout=math.inf),
         )
@@ -139,6 +140,29 @@ def test_a_spike_keeps_the_machine_useful_and_runs_no_refused_command(role):
     assert errors(during) == errors(during, Overloaded)
     assert sorted(site.done()) == sorted(each.value for each in [*during, following] if isinstance(each.value, bytes))
     assert is_at_rest(node)
+
+
+@pytest.mark.parametrize("timeout", [0.2, 0.3, 1])
+def test_a_spike_on_all_servers_keeps_the_machine_useful_with_short_timeouts(timeout):
+    site = Site()
+    nodes = itertools.cycle(site.cluster.running())
+    during = site.offer(lambda: next(nodes).propose(site.command(), timeout=timeout), load=4, seconds=3)
+    site.run(1.1)
+    assert len(during) - len(errors(during)) > 0.85 * CAPACITY * 3
+    assert len(errors(during, OutcomeUnknown)) < 0.05 * CAPACITY * 3
+
+
+def test_a_server_that_replays_its_log_says_so():
+    site = Site()
+    site.burst(300)
+    site.run(4)
+    site.cluster.crash(name := site.follower.raft.server_id, "all")
+    site.cluster.start(name)
+    site.run(0.5)
+    outcomes = site.burst(30, timeout=1, node=site.cluster.node(name))
+    site.run(1.1)
+    assert errors(outcomes, Overloaded)
+    assert all("still replaying its log" in str(each) for each in errors(outcomes, Overloaded))
 
 
 def test_a_spike_of_reads_keeps_the_machine_useful():

@@ -353,14 +353,15 @@ class Node(Service):
         Fails like `propose`. On a server that doesn't lead, also with `CommandTooLarge` if all commands together are
         larger than `max_append_bytes`. With a `timeout`, the commands wait in the queue and leave it together.
         """
+        if timeout is not None:
+            # The caller may change its list while the commands wait.
+            commands, timeout = tuple(commands), seconds_of(timeout)
         if not commands:
-            if timeout is not None:
-                seconds_of(timeout)
             return succeed([])
         if {*map(type, commands)} != {bytes}:
             raise TypeError("a command is bytes")
         if timeout is not None:
-            return self._timeouts.submit(COMMANDS, tuple(commands), True, forward, timeout)
+            return self._timeouts.submit(COMMANDS, commands, True, forward, timeout)
         return self._intake.propose_many(commands, EntryKind.COMMAND, max(map(len, commands)), forward)
 
     def open_session(self, forward: bool = True) -> Deferred[Session]:

@@ -200,7 +200,9 @@ class State:
             return [None] * len(commands)
         least = len(commands) if is_late is None else 1
         if not isinstance(results, _SEQUENCES) or not least <= len(results) <= len(commands):
-            self._fail(first_index, f"did not give one result for each command at {_entries(first_index, commands)}")
+            found = f"{len(results)} results" if isinstance(results, _SEQUENCES) else type(results).__name__
+            problem = f"did not give one result for each command at {_entries(first_index, commands)}"
+            self._fail(first_index, f"{problem}: `apply` must return a list, and has returned {found}")
             return [None] * len(commands)
         return results
 

@@ -121,6 +121,8 @@ class Pace:
     def refusal(self) -> Refusal | None:
         """Return the error for a request that has waited `leader_wait_s` for a leader, or None if it may wait on."""
         raft = self._server.live
-        if raft is not None and (self.lacks_leader() or self._server.are_commands_stuck):
-            return self._server.not_leader(raft)
-        return None
+        if raft is None:
+            return None
+        # A standby that doesn't lead forwards its commands, even if it couldn't append them itself.
+        is_stuck = self._server.are_commands_stuck and raft.leader_id == raft.server_id
+        return self._server.not_leader(raft) if is_stuck or self.lacks_leader() else None

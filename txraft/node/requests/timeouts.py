@@ -40,6 +40,13 @@ UNMEASURED_US = 5000
 RECENT_S, RECENT_COUNT = 0.1, 10
 """An estimate follows the last calls that took this long together, or this many calls if they were quicker."""
 
+SHORT_S = 0.6
+"""
+A request with a shorter timeout counts for proportionally more of the budget, so that fewer are admitted at a time.
+
+Every server fills its own budget, and a command waits for all of that work. With a short timeout, each would be late.
+"""
+
 MARGIN_SHARE, MARGIN_S = 0.1, 0.4
 """A request leaves the queue when this share of its timeout is left, but at most this long before its deadline."""
 SLOW_MARGIN_SHARE = 0.5
@@ -51,11 +58,10 @@ _SPARE_ALARMS = 256
 
 
 class Late(Busy):
-    """A read was admitted, but had no answer by its deadline."""
+    """A request has had no effect by its deadline, although the queue may not be to blame."""
 
-    def __init__(self, timeout_s: float) -> None:
-        why = f"this read got no answer within timeout={timeout_s:g}"
-        Refusal.__init__(self, f"{why}; try again, or allow more time. `raftctl why` shows what the server waits for")
+    def __init__(self, why: str) -> None:
+        Refusal.__init__(self, f"{why}; try another server, or allow more time. `raftctl why` has the details")
 
 
 def seconds_of(timeout: object) -> float:
@@ -139,7 +145,8 @@ class _RecentTimes:
         count = meters.commands_run if kind == COMMANDS else meters.queries_run
         if count != self._counts[kind]:
             self._update(kind, count, meters.applying.sum_s if kind == COMMANDS else meters.querying_s)
-        return len(request.items) * self._each_us[kind]
+        cost_us = len(request.items) * self._each_us[kind]
+        return cost_us if request.timeout_s >= SHORT_S else int(cost_us * SHORT_S / request.timeout_s)
 
     def _update(self, kind: int, count: int, seconds: float) -> None:
         new_count, new_s = count - self._counts[kind], seconds - self._seconds[kind]
@@ -238,7 +245,9 @@ class Timeouts:
 
     def _margin_s(self, request: _Request) -> float:
         """Return how long before its deadline a request must be admitted, so that it is likely to finish in time."""
-        needed_s = (sum(self._admission.load_us) + self._times.estimate_us(request)) / 1e6 + self._pace.commit_s()
+        # The backlog also shows the work that other servers have admitted.
+        ahead_s = max(sum(self._admission.load_us) / 1e6, self._pace.backlog_s())
+        needed_s = ahead_s + self._times.estimate_us(request) / 1e6 + self._pace.commit_s()
         usual_s = min(MARGIN_SHARE * request.timeout_s, MARGIN_S)
         return max(usual_s, min(2 * needed_s, SLOW_MARGIN_SHARE * request.timeout_s))
 
@@ -309,7 +318,9 @@ class Timeouts:
     def _expire(self, request: _Request, now: float) -> None:
         is_queued = request.charge is None
         no_leader = self._pace.refusal() if is_queued else None
-        if is_queued and no_leader is None:
+        if is_queued and no_leader is None and self._server.is_replaying:
+            self._admission.refuse(self._line, [request], Late("this server is still replaying its log"))
+        elif is_queued and no_leader is None:
             self.withdraw(request)
         elif now < request.deadline:
             self._set_alarm(request.deadline, request)
@@ -319,4 +330,4 @@ class Timeouts:
             why = f"it has left the queue, but got no result within timeout={request.timeout_s:g}"
             request.fail_caller(OutcomeUnknown(0, why))
         else:
-            request.fail_caller(Late(request.timeout_s))
+            request.fail_caller(Late(f"this read got no answer within timeout={request.timeout_s:g}"))
