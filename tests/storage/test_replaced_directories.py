@@ -121,7 +121,7 @@ def test_an_outdated_copy_is_barred_and_the_original_has_every_write(make_site, 
     before = contents(copy)
     old = swap(directory, copy)
 
-    assert f"The newest data is in {old}. Put it back" in site.message()
+    assert f"The newest data is in {old}. Move the replacement away" in site.message()
     with pytest.raises(StorageError, match="was replaced while"):
         site.write()
     site.store.close()
@@ -148,13 +148,25 @@ def test_different_data_stays_unchanged(make_site, settings, name):
     assert contents(site.home / name) == before
 
 
-def test_a_directory_with_unrelated_files_stays_unchanged(make_site):
+def test_a_copy_that_is_one_level_too_deep_is_barred(make_site):
     site = make_site()
-    site.data.rename(site.home / "old")
-    site.data.mkdir()
-    (site.data / "photo.jpg").touch()
-    assert "holds different data" in site.message()
-    assert os.listdir(site.data) == ["photo.jpg"]
+    old = site.data.rename(site.home / "old")
+    shutil.copytree(old, site.data / "data")
+    assert "has no data that the server can read" in site.message()
+    assert sorted(os.listdir(site.data)) == [BAR, "data"]
+
+
+@pytest.mark.parametrize("later_writes", [0, 1])
+def test_a_log_that_is_overwritten_in_place_is_noticed(make_site, monkeypatch, later_writes):
+    monkeypatch.setattr("txraft.storage.replacement.LOG_CHECK_S", 0)
+    site = make_site()
+    copy = copy_of(site.data)
+    site.write(5)
+    monkeypatch.setattr("txraft.storage.replacement.LOG_CHECK_S", 1000)
+    shutil.copytree(copy, site.data, dirs_exist_ok=True)
+    site.write(later_writes)
+    assert "because its log was overwritten" in site.message()
+    assert (site.data / BAR).exists()
 
 
 @pytest.mark.parametrize(
@@ -252,7 +264,7 @@ def test_a_restart_cannot_begin_without_data_where_the_directory_was_moved_away(
     old = site.data.rename(site.home / "old")
     if is_created:
         site.data.mkdir()
-    assert f"without the server's data. The newest data is in {old}." in site.message()
+    assert f"no data that the server can read. The newest data is in {old}." in site.message()
     assert os.listdir(site.data) == [BAR]
 
 

@@ -332,6 +332,8 @@ class FileSystem:
             self._require_original(path)
             os.mkdir(path, 0o700)
             os.chmod(path, 0o700)
+            # If this replaces a deleted directory, its guard must learn that before a child process is forked.
+            self._require_original(path)
 
     def list_directory(self, path: str) -> list[str]:
         with as_storage_error(path, "readdir", FileNotFoundError):

@@ -13,6 +13,7 @@ keeps each directory open, and compares that with the path before it uses a file
 | different data | | it stops, and changes nothing there |
 
 A directory with only snapshots is handled as deleted whenever that loses nothing, since the server can take new ones.
+Files that are exchanged inside the log's directory count as a replacement of that directory.
 """
 
 from __future__ import annotations
@@ -39,6 +40,9 @@ from txraft.util import directory_guards
 LOG_CHECK_S = 0.05
 """Writes check the log's directory at most this often, because each system call hands the interpreter lock over."""
 
+_SAMPLE_BYTES = 128
+"""This many bytes at the end of a segment's records are never all zeros."""
+
 _MANUAL = "docs/lost-servers.md#a-directory-was-replaced-under-a-running-server"
 
 
@@ -55,6 +59,7 @@ class _Pin:
         self.path = path
         self._stat = os.stat(path)
         self.descriptor = os.open(path, flags | os.O_CLOEXEC)
+        self._sample = 0, b""
 
     def is_at(self, path: str) -> bool:
         """Return whether a path leads to the pinned file. Errors count as True: the caller's own call reports them."""
@@ -73,6 +78,16 @@ class _Pin:
     def is_overwritten(self) -> bool:
         """Whether a different file has the path."""
         return os.path.exists(self.path) and not self.is_in_place
+
+    def take_sample(self, stop: int) -> None:
+        """Remember the file's last bytes before this offset, which the server never changes again."""
+        self._sample = stop - _SAMPLE_BYTES, os.pread(self.descriptor, _SAMPLE_BYTES, stop - _SAMPLE_BYTES)
+
+    @property
+    def has_lost_sample(self) -> bool:
+        """Whether the file was overwritten in place, as by `cp`."""
+        offset, data = self._sample
+        return bool(data) and os.pread(self.descriptor, len(data), offset) != data
 
     @property
     def is_deleted(self) -> bool:
@@ -133,11 +148,11 @@ class DirectoryGuard:
 
     def hold(self, role: str, path: str) -> None:
         """Record the file that the server keeps open as its "lock" or its "segment"."""
-        with as_storage_error(path, "open"):
+        with as_storage_error(path, "open"), self._locks[directory_of(self._paths.log_file)]:
             # For writing, since an overlay file system would otherwise open the file of its lower layer.
             old, self._held[role] = self._held.get(role), _Pin(path, os.O_RDWR)
-        if old is not None:
-            os.close(old.descriptor)
+            if old is not None:
+                os.close(old.descriptor)
 
     @property
     def has_lost_lock(self) -> bool:
@@ -146,15 +161,17 @@ class DirectoryGuard:
 
     # -- noticing
 
-    def check_log(self) -> None:
+    def check_log(self, stop_offset: int) -> None:
         """
         Call this before each write, so that few are acknowledged after a replacement, even if the server is killed.
 
+        :param stop_offset: where the records of the current segment end.
         :raises OSError: the log's directory was replaced.
         """
         if (now := monotonic()) >= self._checked_at + LOG_CHECK_S:
             self._checked_at = now
             self._check(self._paths.log_file)
+            self._held["segment"].take_sample(stop_offset)
 
     def _check(self, path: str) -> None:
         for directory in self._locks:
@@ -183,9 +200,9 @@ class DirectoryGuard:
             return not can_restore
 
     def _has_other_files(self, directory: str) -> bool:
-        """Return whether the log's directory has stayed, but its files were exchanged, as by `rsync`."""
+        """Return whether the log's directory has stayed, but its files were exchanged, as by `rsync` or `cp`."""
         if (segment := self._held["segment"]).is_in_place:
-            return False
+            return segment.has_lost_sample
         return segment.is_overwritten or self.has_lost_lock or self._has_own_data(directory) is False
 
     def _has_own_data(self, directory: str) -> bool | None:
@@ -236,8 +253,7 @@ class DirectoryGuard:
 
     def _abandon(self, directory: str, state: Callable[[], bytes]) -> str:
         is_own = self._has_own_data(directory)
-        strangers = _names_in(directory) - _names_in(self._directories[directory].descriptor)
-        is_different = is_own is False or (is_own is None and bool(strangers))
+        is_different = is_own is False
         where, way_back = self._locate(directory, state, is_different)
         event = f"{directory} was replaced while this server was running"
         if is_different:
@@ -245,8 +261,8 @@ class DirectoryGuard:
                 f"{event}, and now holds different data. Nothing in it was changed. The data that the server has used "
                 f"until now is {where}. Overwrite neither directory, and start the server with the one that you want. "
             )
-        content = "an outdated copy" if is_own else "without the server's data"
-        message = f"{event}, and is now {content}. The newest data is {where}. {way_back}. "
+        content = "is now an outdated copy" if is_own else "now has no data that the server can read"
+        message = f"{event}, and {content}. The newest data is {where}. {way_back}. "
         try:
             make_directory(self._files, self._syncs, directory)
             # Servers that share a directory share this file.
@@ -259,6 +275,8 @@ class DirectoryGuard:
     def _locate(self, directory: str, state: Callable[[], bytes], is_different: bool) -> tuple[str, str]:
         """Return where the original of a replaced directory is, and how the operator gets it back."""
         original, segment = self._directories[directory], self._held["segment"]
+        if original.is_in_place and segment.has_lost_sample:
+            return "lost on this server, because its log was overwritten", "Replace this server if others have the data"
         has_lost_log = _is_inside(segment.path, directory) and segment.is_deleted
         if has_lost_log or (directory in self._vital and not _names_in(original.descriptor)):
             saved = self._rescue(directory, state(), is_different)
@@ -267,7 +285,7 @@ class DirectoryGuard:
                 "Copy the saved files back, or replace this server if others have the data",
             )
         if path := (segment if original.is_in_place else original).new_path():
-            return f"in {path}", "Put it back in place of the new one, or copy it again while the server is stopped"
+            return f"in {path}", "Move the replacement away, and then put the original back"
         return (
             "in the original directory, which is hidden by a new mount, or whose disk was unmounted",
             f"Undo that (`findmnt -T {directory}` shows the mount), and copy data only while the server is stopped",

@@ -297,7 +297,7 @@ class LogStore:
         def persist(wal: WriteAheadLog) -> None:
             """Write the state first: the log must never have an entry of a term that the state file doesn't know."""
             if self._guard is not None:
-                self._guard.check_log()
+                self._guard.check_log(wal.segments[-1].stop_offset)
             if hard_state is not None:
                 self._state_file.write(identity, hard_state)
             if runs:
@@ -467,6 +467,8 @@ class LogStore:
         if self._wal is None or self._failure is not None:
             return False
         try:
+            if self._guard is not None:
+                self._guard.check_log(self._wal.segments[-1].stop_offset)
             self._make_directories()
             missing = self._restore_lock()
             if not self._state_file.exists():
@@ -530,8 +532,10 @@ class LogStore:
         """If a directory was replaced, give it up, refuse all further writes, and return the error."""
         if self._guard is not None and not isinstance(self._failure, OutdatedData):
             state = partial(self._state_file.encode, self._identity, self._hard_state)
-            if message := self._guard.abandon_replaced(state):
-                self._failure = OutdatedData(message)
+            # The caller reports the errors of a broken disk.
+            with suppress(OSError):
+                if message := self._guard.abandon_replaced(state):
+                    self._failure = OutdatedData(message)
         return self._failure if isinstance(self._failure, OutdatedData) else None
 
     def _as_storage_error(self, error: Exception) -> StorageError:
