@@ -251,10 +251,12 @@ def test_a_standby_that_may_not_lead_does_not_blame_the_leader_for_its_queue():
     node = world.standby()
     world.outcome(node.propose(b"a"))
     world.wait(lambda: node._server.are_commands_stuck)
-    reads = [Outcome(node.read(b"", timeout=0.02)) for _ in range(500)]
-    world.cluster.run(0.1)
-    assert {type(each.value) for each in reads if not isinstance(each.value, Overloaded)} <= {int}
-    assert isinstance(reads[250].value, Overloaded)
+    world.cluster.pause(world.c)
+    reads = [Outcome(node.read(b"", timeout=0.05)) for _ in range(50)]
+    assert node.status().queued > 30
+    world.cluster.run(0.06)
+    assert node.raft.leader_id == world.c
+    assert all(isinstance(each.value, Overloaded) for each in reads)
 
 
 def test_a_standby_without_a_leader_keeps_a_call_with_a_timeout_out_of_the_log():

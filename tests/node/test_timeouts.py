@@ -267,6 +267,17 @@ def test_a_request_is_not_admitted_after_its_time_has_passed_during_a_slow_comma
     assert len(site.done()) == 54 - len(errors(late, Overloaded))
 
 
+def test_a_request_is_not_admitted_after_its_time_has_passed_during_a_slow_callback():
+    site = Site()
+    server = site.cluster.servers[site.leader.raft.server_id]
+    site.leader.propose(site.command(), timeout=5).addCallback(lambda _: server.be_busy(0.2))
+    site.burst(4)
+    late = site.burst(10, timeout=0.15)
+    assert site.leader.status().queued >= 10
+    site.run(3)
+    assert len(errors(late, Overloaded)) == 10 and len(site.done()) == 5
+
+
 def test_without_a_leader_requests_wait_for_their_deadline_or_forward_timeout():
     site = Site(forward_timeout=3000)
     node = site.lose_leader()
