@@ -203,7 +203,7 @@ def test_the_leader_refuses_a_user_whose_removal_the_standby_has_yet_to_apply():
     site = Site()
     for name in "ann", "bob":
         site.change_user(ChangeKind.ADD, name)
-    site.node("s1")._apply_slice = lambda raft: None
+    site.node("s1")._extension.holds_state = lambda: True
     site.change_user(ChangeKind.REMOVE, "bob")
     with pytest.raises(Refusal, match="this cluster has users"):
         site.call(RECEIPTS, client=site.client_of("bob"))

@@ -15,7 +15,7 @@ from txraft.core.candidate import Candidate
 from txraft.core.change import Change
 from txraft.core.leader import Leader
 from txraft.errors import UpgradePending
-from txraft.node import RaftNode
+from txraft.node.loop import Loop
 from txraft.testing.world.cluster import Cluster
 from txraft.typed.calls.methods import encode_call
 from txraft.typed.state_machine import TypedStateMachine
@@ -79,18 +79,19 @@ def test_no_call_fails_and_a_new_command_works_when_all_servers_have_it(seed: in
 def test_a_new_leader_activates_the_version_before_any_command(monkeypatch: Any) -> None:
     """Also if a client, an operator and the last vote come in the same turn. Else all servers would stop for good."""
     leaders: list[str] = []
-    receive = RaftNode._receive
+    receive = Loop.receive
 
-    def receive_and_change(node: RaftNode, *arguments: Any) -> None:
+    def receive_and_change(loop: Loop, *arguments: Any) -> None:
+        node = cluster.node(loop._server.settings.server_id)
         assert node.raft is not None
         if not leaders and isinstance(node.raft.role, Candidate):
             node.propose(encode_call(client_bank.Bank.deposit, ("ann", 5), {}))
-        receive(node, *arguments)
+        receive(loop, *arguments)
         if not leaders and isinstance(node.raft.role, Leader):
             leaders.append(node.settings.server_id)
             node.change_membership(Change(voters=("s1",))).addErrback(lambda _: None)
 
-    monkeypatch.setattr(RaftNode, "_receive", receive_and_change)
+    monkeypatch.setattr(Loop, "receive", receive_and_change)
     cluster = Cluster(machine=lambda: TypedStateMachine(client_bank.Bank))
     cluster.start()
     cluster.run(2)

@@ -28,7 +28,7 @@ def after_a_heartbeat(machine=KeyValueMachine, prepare=lambda follower: None, is
     follower = next(node for node in cluster.running() if node is not leader)
     prepare(cluster.servers[follower.settings.server_id].machine)
     if is_wrapped:
-        follower.machine = SimpleNamespace(txraft_extras=follower.machine)
+        follower._state.machine = SimpleNamespace(txraft_extras=follower.machine, apply=follower.machine.apply)
     cluster.run(1)
     cluster.run_until(lambda: leader.raft.role.ticks_to_heartbeat == 8)
     leader.read(bytes([Query.GET]))

@@ -23,7 +23,7 @@ class Store:
     """A cluster with the key `b`, and with `a`, which has just become due. The leader's own timer never fires."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch, on_leader: bool = True, **settings) -> None:
-        monkeypatch.setattr("txraft.node.node.check_timer", lambda raft, state: None)
+        monkeypatch.setattr("txraft.node.loop.check_timer", lambda raft, state: None)
         self.cluster = cluster = Cluster(machine=KeyValueMachine, **settings)
         cluster.start()
         self.leader = cluster.elect()

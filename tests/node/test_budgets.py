@@ -9,10 +9,11 @@ from statistics import median
 import pytest
 
 from tests.support.client_bank import Bank
-from tests.support.counting_calls import assert_within, counted, node_of
+from tests.support.counting_calls import assert_within, counted, server_of
 from txraft.core.messages import AppendEntries, AppendEntriesResponse
 from txraft.formats import codec
 from txraft.node import RaftNode
+from txraft.node.loop import Loop
 from txraft.node.requests.proposals import LARGE_BATCH
 from txraft.testing.world.cluster import Cluster
 from txraft.typed.state_machine import TypedStateMachine
@@ -129,14 +130,14 @@ def one_by_one(cluster: Cluster, request: Callable[[], object], count: int) -> N
 )
 def test_a_lone_request_stays_within_its_flushes(method, asked, budgets, monkeypatch):
     """The budgets are for the leader and both followers. A tick adds a flush now and then."""
-    flushes: Counter[RaftNode] = Counter()
-    flush = RaftNode._flush
+    flushes: Counter[Loop] = Counter()
+    flush = Loop.flush
 
-    def noted(node, *args, **kwargs):
-        flushes[node] += 1
-        flush(node, *args, **kwargs)
+    def noted(loop, *args, **kwargs):
+        flushes[loop] += 1
+        flush(loop, *args, **kwargs)
 
-    monkeypatch.setattr(RaftNode, "_flush", noted)
+    monkeypatch.setattr(Loop, "flush", noted)
     cluster, nodes = quiet_cluster()
     results: list[object] = []
 
@@ -146,7 +147,7 @@ def test_a_lone_request_stays_within_its_flushes(method, asked, budgets, monkeyp
     one_by_one(cluster, request, 2)
     flushes.clear()
     one_by_one(cluster, request, REQUESTS)
-    found = [flushes[node] / REQUESTS for node in nodes]
+    found = [flushes[node._loop] / REQUESTS for node in nodes]
     if (method, asked) == ("read", 0):
         found[1:] = sorted(found[1:])  # Either follower may be the quicker one.
     assert len(results) == 2 + REQUESTS
@@ -159,9 +160,9 @@ def calls_of_a_request(method: str, asked: int) -> list[float]:
     cluster, nodes = quiet_cluster()
     rows = []
     for _ in range(REQUESTS + 1):
-        with counted(node_of) as calls:
+        with counted(server_of) as calls:
             one_by_one(cluster, lambda: getattr(nodes[asked], method)(b""), 1)
-        rows.append([calls[node] for node in nodes])
+        rows.append([calls[node._server] for node in nodes])
     return [*map(median, zip(*rows, strict=True))]
 
 
@@ -170,11 +171,11 @@ def calls_of_a_tick(may_sleep: bool = True) -> list[float]:
     cluster = settled_cluster()
     nodes = sorted(cluster.running(), key=lambda node: node is not cluster.leader())
     for node in () if may_sleep else nodes:
-        node._wake()
-        node._ticker._stable_ticks = -160
-    with counted(node_of) as calls:
+        node._loop.wake()
+        node._loop.ticker._stable_ticks = -160
+    with counted(server_of) as calls:
         cluster.run(160 * nodes[0].settings.tick_s)
-    return [calls[node] / 160 for node in nodes]
+    return [calls[node._server] / 160 for node in nodes]
 
 
 @pytest.mark.parametrize(
@@ -210,8 +211,8 @@ def test_an_idle_node_has_one_timer_for_each_heartbeat(settings):
     cluster.run(5)
     with counted(lambda frame: frame.f_code.co_qualname) as calls:
         cluster.run(24 * 0.08)
-    assert calls["Node._tick"] + calls["LocalServer._armed_flush"] == pytest.approx(3 * 24, abs=2)
-    assert calls["Node._tick_components"] == pytest.approx(3 * 8, abs=2)
+    assert calls["Loop._tick"] + calls["LocalServer._armed_flush"] == pytest.approx(3 * 24, abs=2)
+    assert calls["Loop._tick_components"] == pytest.approx(3 * 8, abs=2)
 
 
 def test_followers_that_are_equally_far_get_the_same_message(monkeypatch):

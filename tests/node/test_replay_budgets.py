@@ -6,7 +6,7 @@ import tracemalloc
 
 import pytest
 
-from tests.support.counting_calls import assert_within, counted, is_in, node_of
+from tests.support.counting_calls import assert_within, counted, is_in, server_of
 from tests.support.simulated_deployments import World, show_code
 from tests.support.storage_cases import Server, run
 from tests.support.tills import first
@@ -18,7 +18,7 @@ from txraft.core.log import EntryKind, Log
 def account_of(frame):
     if is_in(frame, "txraft.storage", "txraft.formats"):
         return "reading"
-    return "replaying" if node_of(frame) else None
+    return "replaying" if server_of(frame) else None
 
 
 def start_all(world):

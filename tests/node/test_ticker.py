@@ -12,6 +12,7 @@ from txraft.core.messages import AppendEntries
 from txraft.errors import FatalError
 from txraft.frontend import Host
 from txraft.interfaces import IProposingMachine, IStateMachine, ITimeOfDayMachine
+from txraft.node.loop import Loop
 from txraft.node.ticker import REST_MS, Ticker, _activity
 from txraft.testing.world.cluster import Cluster
 from txraft.typed.calls.methods import encode_call
@@ -53,7 +54,7 @@ def idle(**settings):
 
 def fall_asleep(cluster, node):
     """Run until the node begins a sleep of a whole heartbeat period."""
-    ticker = node._ticker
+    ticker = node._loop.ticker
     assert cluster.run_until(lambda: ticker.skipped >= 7 and ticker._due > cluster.clock.seconds() + TICK_S * 0.99)
 
 
@@ -100,17 +101,18 @@ def test_a_pause_in_its_sleep_makes_no_follower_give_its_leader_up():
     cluster, (_, follower, _) = idle()
     fall_asleep(cluster, follower)
     # After a real pause, timers may run before the messages are read.
-    assert follower.raft.role.elapsed_ticks + follower._ticker.skipped <= follower.raft.settings.heartbeat_ticks
+    assert follower.raft.role.elapsed_ticks + follower._loop.ticker.skipped <= follower.raft.settings.heartbeat_ticks
 
 
 @pytest.mark.parametrize("turn_s", [0, 0.025], ids=["asleep", "with long turns"])
-def test_a_leader_sends_its_heartbeats_on_time(turn_s):
+def test_a_leader_sends_its_heartbeats_on_time(turn_s, monkeypatch):
     cluster, (leader, follower, _) = idle()
     receiver = follower.settings.server_id
     sent = times_of(cluster, leader.raft, "send", lambda to, message: to == receiver)
     if turn_s:
-        leader._is_idle, leader._ticker._tick_s = lambda raft: False, turn_s
-        leader._wake()
+        monkeypatch.setattr(Loop, "_is_idle", lambda loop, raft: False)
+        leader._loop.ticker._tick_s = turn_s
+        leader._loop.wake()
     cluster.run(1)
     assert 0.079 < min(gaps(sent)) <= max(gaps(sent)) < 0.081 + turn_s
 
@@ -120,11 +122,11 @@ def test_a_request_wakes_all_servers(method):
     cluster, nodes = idle()
     fall_asleep(cluster, nodes[0])
     cluster.run(2.5 * TICK_S)
-    assert all(node._ticker.skipped for node in nodes)
+    assert all(node._loop.ticker.skipped for node in nodes)
     getattr(nodes[0], method)(b"")
     before = [_activity(node.raft) for node in nodes]
     assert cluster.run_until(lambda: all(_activity(node.raft) not in before for node in nodes))
-    assert [node._ticker.skipped for node in nodes] == [0, 0, 0]
+    assert [node._loop.ticker.skipped for node in nodes] == [0, 0, 0]
 
 
 @pytest.mark.parametrize("method", ["propose", "read"])
@@ -134,20 +136,24 @@ def test_all_servers_sleep_again_right_after_a_request(method, asked):
     answers = []
     getattr(nodes[asked], method)(b"").addCallback(answers.append)
     assert cluster.run_until(lambda: answers)
-    assert cluster.run_until(lambda: all(node._ticker.skipped for node in nodes), 3 * TICK_S)
+    assert cluster.run_until(lambda: all(node._loop.ticker.skipped for node in nodes), 3 * TICK_S)
 
 
-def test_a_leader_stays_awake_until_it_has_told_a_commit():
+def test_a_leader_stays_awake_until_it_has_told_a_commit(monkeypatch):
     cluster, (leader, *followers) = idle()
     for server in cluster.servers.values():
         server.disk_seconds = lambda: 0.001
-    for node in followers:
-        node._tick_components = lambda raft: raft.accept_late_commits(True)
+    tick = Loop._tick_components
+
+    def tick_or_accept(loop, raft):
+        return tick(loop, raft) if raft is leader.raft else raft.accept_late_commits(True)
+
+    monkeypatch.setattr(Loop, "_tick_components", tick_or_accept)
     cluster.run(0.5)
     fall_asleep(cluster, leader)
     cluster.run(TICK_S)
     leader.raft.role.reserve(0, 1)
-    leader._flush(lambda raft: raft.role.propose([b""], is_quick=True))
+    leader._loop.flush(lambda raft: raft.role.propose([b""], is_quick=True))
     index = leader.raft.log.last_index
     assert cluster.run_until(lambda: leader.raft.commit_index == index)
     assert cluster.run_until(lambda: all(node.raft.applied_index == index for node in followers), 2.5 * TICK_S)
@@ -156,13 +162,13 @@ def test_a_leader_stays_awake_until_it_has_told_a_commit():
 @pytest.mark.parametrize("event", ["read", "wake"])
 def test_an_event_in_the_last_tick_of_a_sleep_ends_the_rest_of_the_components(event):
     cluster, (_, follower, _) = idle()
-    ticker = follower._ticker
+    ticker = follower._loop.ticker
     assert cluster.run_until(lambda: ticker.rest_ticks and not ticker.skipped)
     ticks = times_of(cluster, follower._extension, "tick")
     if event == "read":
         cluster.leader().read(b"")
     else:
-        follower._wake()
+        follower._loop.wake()
     assert cluster.run_until(lambda: ticks, 2.5 * TICK_S)
 
 
@@ -170,7 +176,7 @@ def test_a_new_leader_stays_awake_for_an_election_timeout():
     cluster, (leader, successor, _) = idle()
     leader.transfer_leadership(successor.settings.server_id)
     assert cluster.run_until(lambda: cluster.leader() is successor)
-    assert not cluster.run_until(lambda: successor._ticker.skipped, 0.28)
+    assert not cluster.run_until(lambda: successor._loop.ticker.skipped, 0.28)
 
 
 def test_a_server_whose_ticks_are_late_counts_only_its_turns():
@@ -195,7 +201,7 @@ def test_a_closed_port_wakes_the_follower_that_waits_for_its_turn():
     cluster, (leader, _, follower) = idle()
     fall_asleep(cluster, follower)
     cluster.pause(leader.settings.server_id)
-    follower._port_closed(leader.settings.server_id)
+    follower._loop.port_closed(leader.settings.server_id)
     assert follower.raft.role.name == "follower"
     assert cluster.run_until(lambda: follower.raft.role.name != "follower", 3.5 * TICK_S)
 
@@ -285,7 +291,7 @@ def test_a_heartbeat_that_has_waited_during_a_pause_makes_no_state_young():
 
 def test_a_server_that_fails_in_a_tick_of_its_rest_leaves_no_timer():
     cluster, (leader, _, _) = idle()
-    ticker = leader._ticker
+    ticker = leader._loop.ticker
     assert cluster.run_until(lambda: ticker.rest_ticks and ticker.skipped)
     leader._transport.flush = lambda: leader.fail_with(FatalError("the network has failed"))
     assert cluster.run_until(lambda: leader.failure)

@@ -12,7 +12,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from types import FrameType
 
-from txraft.node import RaftNode
+from txraft.node.local_server import LocalServer
 
 SLACK = 0.1
 """The share by which calls may exceed their budget."""
@@ -55,13 +55,13 @@ def is_in(frame: FrameType, *modules: str) -> bool:
     return frame.f_globals.get("__name__", "").startswith(modules)
 
 
-def node_of(frame: FrameType | None) -> RaftNode | None:
-    """Return the node for which a function of `deploy`, `node` or `core` runs, or None."""
+def server_of(frame: FrameType | None) -> LocalServer | None:
+    """Return the server for which a function of `deploy`, `node` or `core` runs, or None."""
     if frame is None or not is_in(frame, *_LAYERS) or frame.f_code.co_qualname in _ASKED_BY_CHECKS:
         return None
     # The simulator's checks call the core, too.
     while frame is not None and not is_in(frame, "txraft.testing"):
-        if frame.f_code.co_qualname.startswith("Node.") and (node := frame.f_locals.get("self")):
-            return node
+        if frame.f_code.co_qualname.startswith(("Node.", "Loop.")) and (owner := frame.f_locals.get("self")):
+            return getattr(owner, "_server", None)  # None early in the constructor.
         frame = frame.f_back
     return None

@@ -4,10 +4,11 @@ One server of a cluster, to embed in a program.
 `RaftNode` is the server. A `Session` makes it safe to repeat commands. The other public names are their arguments and
 results.
 
-Start at `node`, which has the flush. `local_server` has a table of what a server may do, such as when it answers a
-client. `leadership` says who should lead, with the measurements of `backlog` and `slow_leader`. Each package below this
-one has one subject: `requests` of clients, the `machine` that applies them, the cluster's `members`, `snapshots`, and
-`diagnosis`. What isn't Raft is added through `extension`, and you can read this package without it.
+Start at `node`, which has the public methods, and then read `loop`, which has the flush. `local_server` has a table of
+what a server may do, such as when it answers a client. `leadership` says who should lead, with the measurements of
+`backlog` and `slow_leader`. Each package below this one has one subject: `requests` of clients, the `machine` that
+applies them, the cluster's `members`, `snapshots`, and `diagnosis`. What isn't Raft is added through `extension`, and
+you can read this package without it.
 
 A single request needs several flushes on each server, so a flush must be cheap. `tests/node/test_budgets.py` counts its
 calls, messages and syncs.

@@ -137,17 +137,14 @@ class LocalServer:
         settings: NodeSettings,
         transport: ITransport,
         clock: IReactorTime,
-        flush: Callable[[], None],
         fail_with: Callable[[BaseException], None],
-        wake: Callable[[], None],
         stop_answering: Callable[[Refusal], None],
     ) -> None:
         self.settings = settings
         self.transport = transport
         self.clock = clock
-        self._flush = flush
         self.fail_with = fail_with
-        self.wake = wake
+        self.wake: Callable[[], None] = lambda: None  # A server can only sleep after `attach`.
         self._stop_answering = stop_answering
         self.lease_clock = unstoppable_clock(clock)
         self.identity = Identity("", settings.server_id, 0)
@@ -324,6 +321,12 @@ class LocalServer:
     def is_down(self, leader: Leader, server_id: str) -> bool:
         """Return whether a peer of this leader is silent or has no link. A closed link shows a crash sooner."""
         return leader.is_silent(server_id) or self.transport.link_status(server_id) != "connected"
+
+    def attach(self, raft: Raft, flush: Callable[[], None], wake: Callable[[], None]) -> None:
+        """Set the core and the main loop's entry points. They exist only once the start has recovered the log."""
+        self.raft = raft
+        self._flush = flush
+        self.wake = wake
 
     def enter(self, phase: Phase) -> None:
         """Go on to `phase`. The life cycle never goes back: a failed server that is stopped stays failed."""

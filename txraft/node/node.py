@@ -1,17 +1,8 @@
 """
 `Node`: one server of a cluster. The public `RaftNode` is this class with an `Extension`.
 
-The core (`txraft.core`) decides, and the node does the I/O. An input, such as a message, changes only memory. A *flush*
-then does the resulting work: it sends messages, begins the next disk write, applies entries and answers clients.
-
-Proposals and reads schedule a flush for the end of the reactor turn, so that they all share one. Messages, ticks and
-finished writes flush at once, because other servers wait for the answer. Entries that arrive during a disk write become
-the next batch.
-
-A single request needs several flushes on each server, so flushes must be cheap. Each flush checks what has changed in
-the core. Beyond that, it only calls the components that say that they have work. Work that can wait for a tick is a
-*chore*: checking deadlines, compaction and free space. The first flush after a tick, or after a change of the leader,
-does the chores.
+This module constructs a server's components, starts and stops them, and has the public methods. Those methods only
+queue their requests. `txraft.node.loop` gives the requests to the core, and does the resulting I/O in a *flush*.
 """
 
 from __future__ import annotations
@@ -31,20 +22,16 @@ from twisted.python.failure import Failure
 from txraft.compat.defaults import LogStoreDefaults, TransportDefaults, with_defaults
 from txraft.compat.moved import also_has_names_of
 from txraft.core.change import Change, newcomers
-from txraft.core.errors import InvalidMessage, TwoHistories
-from txraft.core.leader import Leader
+from txraft.core.errors import TwoHistories
 from txraft.core.levels import Level
 from txraft.core.log import EntryKind
 from txraft.core.membership import Membership
-from txraft.core.messages import CLIENT_MESSAGES, ClientMessage, Message, Report
-from txraft.core.raft import Persist, Raft, Ready
+from txraft.core.raft import Raft
 from txraft.errors import (
     FatalError,
     HistoryDiffers,
     MachineError,
-    NoSpace,
     OutdatedData,
-    ProtocolError,
     Refusal,
 )
 from txraft.interfaces import IStateMachine
@@ -55,11 +42,11 @@ from txraft.node.diagnosis.why import timing_of
 from txraft.node.extension import Diversion, Extension
 from txraft.node.forking import IForker
 from txraft.node.leadership import Succession
-from txraft.node.links import Links, contacts_key
+from txraft.node.links import Links
 from txraft.node.local_server import LocalServer, Phase
+from txraft.node.loop import Loop
 from txraft.node.machine.applier import Applier
 from txraft.node.machine.state import State
-from txraft.node.machine.timers import can_wait, check_timer
 from txraft.node.members.cluster_identity import ClusterIdentity, PeerDisks
 from txraft.node.members.dry_run import ChangePlan, plan_change
 from txraft.node.members.joining import Joining
@@ -91,15 +78,11 @@ from txraft.node.snapshots.keeper import SnapshotKeeper
 from txraft.node.snapshots.purging import Purger
 from txraft.node.snapshots.replay_limit import ReplayLimit
 from txraft.node.startup import raft_from_disk, without_unfinished_bootstrap
-from txraft.node.ticker import REST_MS, Ticker
 from txraft.node.upgrades import Upgrades
 from txraft.seams import Addresses, Identity, ILogStore, ITransport, Snapshot
 from txraft.sessions.table import Opening, SessionCommand, SessionTable
 from txraft.util.clock import use_monotonic_clock
 from txraft.util.patches import nothing_to_undo
-
-FEW_ENTRIES = 4
-"""With at most this many uncommitted entries, a leader may block briefly for its disk write, to save a flush."""
 
 _log = Logger("txraft.node.node.RaftNode")
 
@@ -128,14 +111,7 @@ class Node(Service):
     :ivar on_failing: called when this server fails, while it can still send a `Report`.
     """
 
-    # What the last flush saw, to notice changes.
-    _role: object = None
-    _term_and_leader: tuple[object, ...] = ()
-    _contacts_key: tuple[object, ...] = ()
-    _has_chores = True
-    _is_beginning_write = False
-    _is_written = False
-    _apply_index = 0
+    _loop: Loop | None = None
     _diversion: Diversion | None = None
     _closed: Deferred[None] | None = None
 
@@ -171,10 +147,7 @@ class Node(Service):
         self._clock = clock
         self._rng = rng
         self._wall_ms = wall_ms
-        self._server = server = LocalServer(
-            settings, transport, clock, self._flush, self.fail_with, self._wake, self._stop_answering
-        )
-        self._ticker = Ticker(clock, settings.tick_s, self._tick, self._make_up_tick)
+        self._server = server = LocalServer(settings, transport, clock, self.fail_with, self._stop_answering)
         self.on_report: Callable[[str, bytes], None] = lambda sender, payload: None
         self.meters = Meters(clock.seconds, getattr(log_store, "sync_times", None))
         self._make_queues()
@@ -424,6 +397,12 @@ class Node(Service):
         """Check the limits for `count` commands of `size` bytes in all. See `Intake.reserve`."""
         self._intake.reserve(size, longest, count, forward, needs_state)
 
+    def snapshot_replaced_log(self) -> None:
+        """
+        Fail pending proposals, because the leader's snapshot has replaced the log and may or may not include them.
+        """
+        self._proposals.end("a snapshot replaced the log", kept_index=0)
+
     def why_not_serving(self) -> Refusal | None:
         """Return why this server refuses all clients: it isn't running, or its state may be wrong. Else None."""
         raft = self.raft
@@ -561,10 +540,11 @@ class Node(Service):
         return self._changes.transfer(leader, server_id, lambda: self._clock.seconds() >= deadline, is_ordered)
 
     def _begin_change(self, raft: Raft) -> None:
+        assert self._loop is not None
         self._server.arm_flush()
         # Append earlier proposals before the change. Update the time first, or their leases would expire up to one tick
         # early.
-        self._set_time(raft)
+        self._loop.set_time(raft)
         self.upgrades.propose(raft)
         self._intake.append_proposals(raft)
 
@@ -588,6 +568,14 @@ class Node(Service):
     def send_report(self, payload: bytes) -> None:
         """Send a `Report`, a message outside of the log, to the members that understand it. It may get lost."""
         broadcast(self._server, payload, peers_with(self._server, ReportKind.HEALTH.level))
+
+    def _receive_report(self, sender: str, payload: bytes) -> None:
+        """Pass a peer's `Report` to the first component that recognises it, or else to `on_report`."""
+        if self._diversion is not None and self._diversion.receive(sender, payload):
+            return
+        parts = self.tunnels, self.typed_tunnels, self._round_trips, self._extension, self.operator_tunnels
+        if not any(part.receive(sender, payload) for part in parts):
+            self.on_report(sender, payload)
 
     def advertise(self, client_address: str = "", admin_address: str = "") -> None:
         """
@@ -626,39 +614,58 @@ class Node(Service):
             recovered = without_unfinished_bootstrap(recovered)
             raft = raft_from_disk(self.settings, self._core_settings, self._rng, recovered)
             cluster_identity = ClusterIdentity(self._server, raft, recovered.identity, self._store)
-            self._transport.watch_claims(cluster_identity.claimed)
-            if watch_links := getattr(self._transport, "watch_links", None):
-                watch_links(self._arriving, self._port_closed)
-            self._peer_disks = PeerDisks(raft)
-            self._transport.set_history(
-                # Without syncs, a power failure loses data, which the operator has accepted.
-                None if self._store.status().unsafe else (raft.durable_state.term, raft.log.durable_index),
-                self._peer_disks.position,
-                lambda reason: self.fail_with(OutdatedData(reason)),
-            )
-            self._log_lines = LogLines(self._server, _log)
-            self._links = Links(raft, self._transport, cluster_identity.others, self._log_lines.check_timing)
-            self._transport.set_timing(timing_of(self.settings))
-            self._transport.set_peers(self._links.contacts())
-            self._transport.start(self.identity, self._receive, self._met_peer, self.snapshots.receiver.accept)
+            loop = self._connect(raft, cluster_identity)
         except Exception:
             self._store.close()
             self._restore_clock()
             raise
         self.succession.start(raft)
-        self.raft = self._server.raft = raft
+        self.raft = raft
+        self._loop = loop
+        self._server.attach(raft, loop.flush, loop.wake)
         self._cluster_identity = self.inspector.cluster_identity = cluster_identity
         Service.startService(self)
         self._server.enter(Phase.RUNNING)
         self._joining.start(raft)
         self._extension.start(raft, recovered.served_index)
         self.snapshots.start(recovered.snapshot)
-        self._ticker.start()
+        loop.ticker.start()
         self._server.arm_flush()
+
+    def _connect(self, raft: Raft, cluster_identity: ClusterIdentity) -> Loop:
+        """Create the main loop, and start the transport that feeds it."""
+        transport = self._transport
+        peer_disks = PeerDisks(raft)
+        log_lines = LogLines(self._server, _log)
+        links = Links(raft, transport, cluster_identity.others, log_lines.check_timing)
+        loop = Loop(
+            server=self._server, store=self._store, wall_ms=self._wall_ms, meters=self.meters, log_lines=log_lines,
+            receive_report=self._receive_report, on_drained=self._finish_draining,
+            intake=self._intake, proposals=self._proposals, reads=self._reads, forwarder=self._forwarder,
+            pace=self.pace, keyed=self.keyed, watches=self.watches, stale_reads=self.stale_reads,
+            isolation=self.isolation,
+            state=self._state, query=self.query, applier=self.applier, snapshots=self.snapshots,
+            replay_limit=self._replay_limit, disk_space=self._disk_space,
+            cluster_identity=cluster_identity, links=links, peer_disks=peer_disks, round_trips=self._round_trips,
+            changes=self._changes, joining=self._joining, succession=self.succession, upgrades=self.upgrades,
+        )  # fmt: skip
+        transport.watch_claims(cluster_identity.claimed)
+        if watch_links := getattr(transport, "watch_links", None):
+            watch_links(loop.arriving, loop.port_closed)
+        transport.set_history(
+            # Without syncs, a power failure loses data, which the operator has accepted.
+            None if self._store.status().unsafe else (raft.durable_state.term, raft.log.durable_index),
+            peer_disks.position,
+            lambda reason: self.fail_with(OutdatedData(reason)),
+        )
+        transport.set_timing(timing_of(self.settings))
+        transport.set_peers(links.contacts())
+        transport.start(self.identity, loop.receive, loop.met_peer, self.snapshots.receiver.accept)
+        return loop
 
     def leave(self) -> Deferred[None]:
         """Prepare a stop: let another server take over, so that clients don't wait for an election. Never fails."""
-        self._wake()
+        self._server.wake()
         left = self._extension.before_leaving().addCallback(lambda _: self.succession.leave())
         # The plugin's ports close next, and would wait for the answers to its queued requests.
         return left.addCallback(lambda _: self._timeouts.stop_queueing())
@@ -685,6 +692,11 @@ class Node(Service):
             self._server.enter(Phase.DRAINING)
             # Not a flush now: the caller may be a callback inside of a flush that has yet to write and to send.
             self._server.arm_flush()
+
+    def _finish_draining(self) -> None:
+        """Let the stop proceed, unless requests that were relayed to another server are still pending."""
+        if not self.tunnels.is_needed() and not (self._diversion and self._diversion.is_busy):
+            self._mark_drained()
 
     def _stop(self, _: None) -> Deferred[None]:
         self._refuse_new_requests()
@@ -744,7 +756,8 @@ class Node(Service):
     def _close(self) -> Deferred[None]:
         """Close network and disk, once. Fires when they are closed, or after `stop_timeout`."""
         if self._closed is None:
-            self._ticker.stop()
+            if self._loop is not None:
+                self._loop.ticker.stop()
             self._extension.close()
             if self._diversion is not None:
                 self._diversion.close()
@@ -764,331 +777,6 @@ class Node(Service):
 
         waiting.addBoth(end)
         return done
-
-    # -- inputs from the network and the clock
-
-    def _set_time(self, raft: Raft) -> None:
-        if self._ticker.skipped:
-            self._ticker.catch_up()
-        raft.set_time(self._wall_ms(), int(self._clock.seconds() * 1000))
-
-    def _receive(self, sender: str, messages: Sequence[Message | ClientMessage]) -> None:
-        raft = self._server.live
-        if raft is None:
-            return
-        self._set_time(raft)
-        try:
-            for message in messages:
-                if isinstance(message, CLIENT_MESSAGES):
-                    self._receive_for_node(raft, sender, message)
-                else:
-                    raft.step(sender, message)
-        except InvalidMessage as error:
-            raise ProtocolError(str(error)) from error
-        except Exception as error:
-            self.fail_with(error)
-        finally:
-            # If a flush is already scheduled for the end of this turn, wait for it: it also includes new proposals.
-            if (raft.has_news or self._forwarder.has_news) and not self._server.is_flush_armed:
-                self._flush(is_time_set=True)
-            if self._ticker.skipped:
-                self._ticker.wake_unless_idle(raft)
-
-    def _receive_for_node(self, raft: Raft, sender: str, message: ClientMessage) -> None:
-        if isinstance(message, Report):
-            if self._diversion is not None and self._diversion.receive(sender, message.payload):
-                return
-            parts = self.tunnels, self.typed_tunnels, self._round_trips, self._extension, self.operator_tunnels
-            if not any(part.receive(sender, message.payload) for part in parts):
-                self.on_report(sender, message.payload)
-        else:
-            self._forwarder.receive(raft, sender, message)
-
-    def _met_peer(self) -> None:
-        """Tell the core and the components that a handshake with another server is complete."""
-        self._has_chores = True
-        self._round_trips.met()
-        self._flush(self._links.introduce)
-
-    def _arriving(self, sender: str) -> None:
-        if (raft := self._server.live) is not None:
-            self._wake()
-            raft.arriving(sender)
-            if raft.has_news:
-                self._server.arm_flush()
-
-    def _port_closed(self, server_id: str) -> None:
-        self._flush(lambda raft: raft.port_closed(server_id))
-
-    def _tick(self) -> None:
-        raft = self._server.live
-        if raft is None or self._cluster_identity is None:
-            return
-        try:
-            if raft.expects_cluster or not raft.log.last_index:
-                self._cluster_identity.tick()
-            self._set_time(raft)
-            raft.tick()
-            check_timer(raft, self._state)
-            if not self._ticker.rest_ticks:
-                self._tick_components(raft)
-            self.stale_reads.tick(raft)
-            if raft.role.leader_id is None or self.isolation.ticks:
-                self.isolation.tick(raft)
-        except Exception as error:
-            self.fail_with(error)
-        # Most ticks of a follower need no flush. It flushes at the leader's next message, or when it campaigns.
-        awaits_help = self._forwarder.outbox if isinstance(raft.role, Leader) else self._has_requests
-        if raft.has_news or self.snapshots.compaction.has_news or awaits_help or self._disk_space.is_due(raft):
-            self._flush()
-        if self._server.live is not None:
-            self._ticker.sleep_if_idle(raft, self._is_idle)
-
-    def _tick_components(self, raft: Raft) -> None:
-        self._has_chores = True
-        # A user's wrapper has the extras of the machine inside, but may be slow itself.
-        extras: Any = self._state.extras
-        is_unobserved = extras.is_unobserved and extras is self.machine and not self.watches.waiting
-        if is_unobserved != raft.hints.accepts_late_commits:
-            raft.accept_late_commits(is_unobserved)
-        self._extension.tick(raft)
-        taker = self.snapshots.taker
-        if taker.attempt and taker.attempt.unchecked_index:
-            self.snapshots.settle(raft, taker.attempt)
-        elif taker.replay_s > taker.limit_s:
-            self._replay_limit.tick(raft)
-        self.keyed.tick()
-        self.succession.tick(raft)
-        self._round_trips.tick(raft)
-        if self._joining.has_work:
-            self._joining.tick(raft)
-        if self._server.diversion is not None:
-            self._server.diversion.tick(raft)
-
-    def _is_idle(self, raft: Raft) -> bool:
-        """Return whether this server has no work, so that its components can do without ticks for `REST_MS`."""
-        server = self._server
-        if server.phase is not Phase.RUNNING or not server.may_lead or server.diversion is not None:
-            return False
-        if self._has_requests or self.succession.has_work or not raft.has_space:
-            return False
-        return self._extension.is_idle() and can_wait(raft, self._state, REST_MS)
-
-    def _make_up_tick(self, due: float) -> None:
-        if (raft := self._server.live) is not None:
-            raft.tick()
-            self.stale_reads.tick(raft, due)
-
-    def _wake(self) -> None:
-        if (self._ticker.skipped or self._ticker.rest_ticks) and (raft := self._server.live) is not None:
-            self._ticker.wake()
-            self._set_time(raft)
-
-    @property
-    def _has_requests(self) -> bool:
-        """Whether clients wait for an answer."""
-        return bool(self._proposals or self._reads or self._forwarder.outbox)
-
-    # -- the flush
-
-    def _flush(self, give_input: Callable[[Raft], None] | None = None, is_time_set: bool = False) -> None:
-        """Give the core an input, if there is one, and do everything that the core then asks for."""
-        raft = self._server.live
-        if raft is None:
-            return
-        if not is_time_set:
-            if self._ticker.skipped:
-                self._ticker.wake()
-            self._set_time(raft)
-        try:
-            if give_input is not None:
-                give_input(raft)
-            self._process_ready(raft)
-        except Exception as error:
-            self.fail_with(error)
-            return
-        if self._server.phase is Phase.DRAINING and not self._must_drain:
-            self._mark_drained()
-
-    @property
-    def _must_drain(self) -> bool:
-        return self._has_requests or self.tunnels.is_needed() or bool(self._diversion and self._diversion.is_busy)
-
-    def _process_ready(self, raft: Raft) -> None:
-        ready = self._advance(raft)
-        while ready.persist is not None and self._write(raft, ready.persist):
-            # A follower acknowledges these entries before it applies any.
-            raft.persisted()
-            if not raft.has_news:
-                break
-            ready = self._advance(raft)
-        if self._server.failure is not None:
-            return
-        if raft.is_restored and (raft.applied_index < self._apply_index or self._reads.confirmed):
-            self._apply_slice(raft)
-        if self.watches.waiting and raft.is_restored:
-            self.watches.update(raft.applied_index)
-        if self.succession.has_work:
-            self.succession.update(raft)
-        has_snapshot_work = ready.snapshots or raft.log.added_bytes >= self.snapshots.look_at_bytes
-        if self._has_chores or has_snapshot_work or self._store.full:
-            self._has_chores = False
-            self._keep_space(raft, ready.snapshots)
-        if raft.has_news:
-            self._server.arm_flush()
-
-    def _advance(self, raft: Raft) -> Ready:
-        """Give the core the pending proposals and reads, send the core's messages, and return its other output."""
-        self._handle_changes(raft)
-        proposals = self._proposals
-        reads = self._reads
-        forwarder = self._forwarder
-        if self._has_chores or not self.upgrades.is_settled or raft.memberships.current.next_voters:
-            self.upgrades.propose(raft)
-        if self._has_chores and (proposals or forwarder.outbox):
-            forwarder.expire(raft)
-        if proposals.gathered_count or forwarder.outbox.size:
-            self._intake.append_proposals(raft)
-        if reads.new or (self._has_chores and reads):
-            self._intake.request_reads(raft)
-        lease_clock_ms = 1000 * self._server.lease_clock() if raft.memberships.current.read_lease_ms else None
-        ready = raft.ready(lease_clock_ms)
-        for receiver, message in ready.messages:
-            self._transport.send(receiver, message)
-        for read_id in ready.dropped_reads:
-            forwarder.drop_read(read_id)
-        for read_id, index in ready.reads:
-            self.meters.reads_confirmed += 1
-            if read_id > 0:
-                reads.confirm(read_id, index)
-            else:
-                forwarder.confirm_read(read_id, index)
-        if ready.messages or forwarder.has_news:
-            forwarder.has_news = False
-            self._transport.flush()
-        if self.pace.flushes_left:
-            self.pace.measure(raft, self._apply_index, ready.apply_index)
-        self._apply_index = max(self._apply_index, ready.apply_index)
-        return ready
-
-    def _keep_space(self, raft: Raft, lacking: tuple[str, ...]) -> None:
-        """
-        Check the disk's free space, take and send snapshots, and tell the core whether its log may grow.
-
-        `lacking` are the peers that need a snapshot: `Ready.snapshots`.
-        """
-        self._disk_space.update(raft)
-        self.snapshots.update(raft, lacking)
-        limit = self.snapshots.limit
-        is_refusing = limit.is_reached or self._disk_space.problem or not self._server.may_share_state
-        raft.set_space(for_commands=not is_refusing, for_entries=not limit.is_held)
-
-    def _write(self, raft: Raft, persist: Persist) -> bool:
-        """Begin a disk write, and return whether it is durable already. If it isn't, `_written` goes on later."""
-        self._is_beginning_write = True
-        self._is_written = False
-        written = self._store.write(persist.hard_state, persist.runs, persist.commit_index)
-        written.addCallbacks(self._written, self._not_written)
-        is_busy = isinstance(raft.role, Leader) and raft.log.last_index - raft.commit_index > FEW_ENTRIES
-        can_answer = self._reads.confirmed or (raft.applied_index < self._apply_index and self._proposals)
-        if not is_busy and not can_answer:
-            self._store.wait()
-        self._is_beginning_write = False
-        return self._is_written
-
-    def _written(self, _: None) -> None:
-        if self._is_beginning_write:
-            self._is_written = True
-        elif (raft := self._server.live) is not None:
-            self._set_time(raft)
-            try:
-                raft.persisted()
-            except Exception as error:
-                self.fail_with(error)
-            if raft.has_news or self._proposals.gathered_count or self.succession.has_work:
-                self._flush(is_time_set=True)
-
-    def _not_written(self, failure: Failure) -> None:
-        if failure.check(NoSpace) is None:
-            self._server.on_failure(failure)
-        elif (raft := self._server.live) is not None:
-            # Not a flush now: it would write the term again at once, and fail again.
-            raft.write_refused()
-
-    def _apply_slice(self, raft: Raft) -> None:
-        """Apply entries and answer reads for at most `apply_slice_ms`. Go on in the next turn if there are more."""
-        if self.snapshots.taker.holds_state or self._extension.holds_state():
-            return
-        seconds = self._clock.seconds
-        reads = self._reads
-        began = seconds()
-        deadline = began + self.settings.apply_slice_ms / 1000
-        if raft.applied_index < self._apply_index and not (reads.confirmed and reads.holds_state):
-            self.applier.apply_until(raft, self._apply_index, deadline, self._server.diversion)
-            if self._extension.needs_after_slice:
-                self._extension.after_slice(raft)
-            if self.applier.is_paused:
-                self._server.after_commands(raft, began)
-            ended = seconds()
-            self.snapshots.taker.replay_s += ended - began
-            began = ended
-        if reads.confirmed:
-            reads.answer(raft.applied_index, self.query, lambda: seconds() >= deadline, began)
-            self._server.after_queries(began)
-        if raft.applied_index < self._apply_index or (reads.confirmed and reads.can_answer(raft.applied_index)):
-            self._server.arm_flush()
-
-    # -- what has changed since the last flush
-
-    def _handle_changes(self, raft: Raft) -> None:
-        """
-        React to changes in the core: of role, term, leader and membership.
-
-        No flush may skip this. The cluster's id must be stored before the next write, and the links must match the
-        membership in the log.
-        """
-        if raft.role is not self._role:
-            self._on_role_change(raft)
-        if self._changes.waiters:
-            self._changes.update(raft)
-        # Store the cluster's id before updating the links. While this server catches up, an old membership is active,
-        # which may list the peers with earlier data directories. The transport tolerates that only between servers of
-        # the same cluster.
-        assert self._cluster_identity is not None
-        if raft.memberships.current is not self._cluster_identity.noted:
-            self._cluster_identity.update()
-        if (key := contacts_key(raft)) != self._contacts_key:
-            self._contacts_key = key
-            self._links.update()
-            self._log_lines.update(raft)
-        if (raft.term, raft.role.leader_id) != self._term_and_leader:
-            self._term_and_leader = (raft.term, raft.leader_id)
-            self._has_chores = True
-            self._peer_disks.record_leader()
-            self.meters.count_term(raft.term, raft.role.name == "candidate", raft.leader_id is not None)
-            self._log_lines.update(raft)
-
-    def _on_role_change(self, raft: Raft) -> None:
-        """End the requests of a leadership that was lost."""
-        before = self._role
-        self._role = raft.role
-        self._has_chores = True
-        self._extension.on_role_change(raft)
-        if isinstance(before, Leader):
-            self._peer_disks.record_followers(before)
-            # Proposals up to this index stay pending, since their entries are applied soon. Later ones fail now: they
-            # might wait for a disk that never answers.
-            kept_index = min(raft.commit_index, raft.log.durable_index)
-            self._proposals.end("the leadership ended before the entry was committed and durable", kept_index)
-            self._reads.leadership_ended(kept_index, self._server.not_leader(raft))
-        if isinstance(raft.role, Leader):
-            self._forwarder.leadership_began(raft.term)
-
-    def snapshot_replaced_log(self) -> None:
-        """
-        Fail pending proposals, because the leader's snapshot has replaced the log and may or may not include them.
-        """
-        self._proposals.end("a snapshot replaced the log", kept_index=0)
 
 
 also_has_names_of(__name__, "txraft.node.startup", "txraft.deploy.raft_node")

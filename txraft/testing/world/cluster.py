@@ -27,6 +27,7 @@ from txraft.interfaces import SnapshotWay
 from txraft.node import RaftNode
 from txraft.node.settings import NodeSettings
 from txraft.node.startup import raft_from_disk
+from txraft.node.ticker import Ticker
 from txraft.storage.snapshots import SnapshotStore
 from txraft.storage.store import LogStore, StartNeeds
 from txraft.testing.checks.bootstrap import SecondCluster
@@ -178,13 +179,13 @@ class Cluster:
             server.node = None
             raise
         raft = node.raft
-        assert raft is not None
+        assert raft is not None and node._loop is not None
         raft.bootstrap = functools.partial(self._bootstrap, server.server_id, raft.bootstrap)  # type: ignore[method-assign]
         if server.own_disk is None:
             self._rafts[server.server_id], self._stores[server.server_id] = raft, store
             self._changed[server.server_id] = None
             # mypy: a method of this object only.
-            raft.tick = functools.partial(self._tick, node, raft, raft.tick)  # type: ignore[method-assign]
+            raft.tick = functools.partial(self._tick, node._loop.ticker, raft, raft.tick)  # type: ignore[method-assign]
             self.on_start(server)
         server.transport.on_send = _LinkedMessages(raft, server.transport).check
 
@@ -199,13 +200,13 @@ class Cluster:
             self._broken = self._broken or SecondCluster(membership)
         bootstrap(membership)
 
-    def _tick(self, node: RaftNode, raft: Raft, tick: Callable[[], None]) -> None:
+    def _tick(self, ticker: Ticker, raft: Raft, tick: Callable[[], None]) -> None:
         """Give a server its tick. Most followers only count it, and then needn't be checked."""
         tick()
         role = raft.role
         # After a full disk, the flush of a tick may write, and that write may end at once. After a skipped tick,
         # an input may follow.
-        is_idle = not raft.has_news and not raft.is_disk_full and not node._ticker.skipped
+        is_idle = not raft.has_news and not raft.is_disk_full and not ticker.skipped
         if is_idle and isinstance(role, Follower) and role.elapsed_ticks < role.timeout_ticks:
             self._changed.pop(raft.server_id, None)
 
