@@ -1,7 +1,7 @@
 """
-Sends many typed calls to txraft, from an `AsyncClient` or inside the leader. `compare.py` and `run.py` measure them.
+Sends many deposits to txraft, from another process or inside the leader. `compare.py` and `run.py` measure them.
 
-Each caller is a process that runs this file, see `callers`.
+Each caller of the typed class is a process that runs this file, see `callers`. `bank_plugin.py` has the plugin.
 """
 
 from __future__ import annotations
@@ -16,7 +16,9 @@ import time
 from collections.abc import Iterator
 from typing import Any
 
+import attrs
 import callers
+import load
 import servers
 from load import Result
 
@@ -61,6 +63,38 @@ def embedded(
             yield callers.Callers(programs)
             context = make_context(str(certs / "client") if encrypts else None)
             servers.prove_encryption("txraft", [("127.0.0.1", port) for port in ports[3:]], context)
+
+
+@attrs.frozen
+class PluginCallers:
+    """Makes deposits at a plugin's leader: inside its process, or else over one connection for each call in flight."""
+
+    cluster: list[servers.Server]
+    is_inside: bool
+
+    def closed_loop(self, operations: int, in_flight: int) -> Result:
+        """See `Callers.closed_loop`. The first CPU time is the leader's."""
+        leader = servers.leader_of(self.cluster, servers.Server.reports_leading)
+        processes = [leader.process, *(server.process for server in self.cluster if server is not leader)]
+        with servers.cpu_times(processes) as cpu_s:
+            if self.is_inside:
+                with leader.connected() as connection:
+                    connection.settimeout(servers.DEADLINE_S)
+                    connection.sendall(b"loop %d %d\n" % (operations, in_flight))
+                    result = Result(*json.loads(connection.makefile("rb").readline()))
+            else:
+                request = b"deposit account%d 20\n".__mod__
+                result = load.closed_loop(leader.port, request, operations, in_flight, 1, 1000, leader.encryption)
+        return attrs.evolve(result, cpu_s=cpu_s)
+
+
+@contextlib.contextmanager
+def plugin(checkout: pathlib.Path, is_inside: bool, encrypts: bool) -> Iterator[PluginCallers]:
+    """Start three servers of `bank_plugin.py` under twistd. Afterwards, prove their encryption, if any."""
+    settings = "state_machine=bank_plugin:plugin"
+    with servers.cluster(3, settings, "bank_port", encrypts, has_admin=True, checkout=checkout) as cluster:
+        yield PluginCallers(cluster, is_inside)
+        servers.prove_encryption("txraft", [(server.host, server.port) for server in cluster], cluster[0].encryption)
 
 
 async def _closed_loop(caller: Any, operations: int, in_flight: int) -> Result:

@@ -118,8 +118,8 @@ def lasting(seconds: float, run: Callable[[int], Result], operations: int) -> Tu
     return turn
 
 
-def calling(callers: Callers, in_flight: int, seconds: float) -> Turn:
-    """Return a turn of typed calls, orders or reads."""
+def calling(callers: Callers | calls.PluginCallers, in_flight: int, seconds: float) -> Turn:
+    """Return a turn of deposits, orders or reads."""
     # The first call waits for an election.
     callers.closed_loop(1, 1)
     return lasting(seconds, functools.partial(callers.closed_loop, in_flight=in_flight), in_flight)
@@ -220,24 +220,36 @@ class CallRow:
 
 
 @attrs.frozen
+class PluginRow(CallRow):
+    """The same deposits as a plugin's commands. Unless `is_embedded`, each one in flight has its own connection."""
+
+    @contextlib.contextmanager
+    def txraft(self, checkout: pathlib.Path, seconds: float) -> Iterator[Turn]:
+        with calls.plugin(checkout, self.is_embedded, self.encrypts) as callers:
+            yield calling(callers, self.in_flight, seconds)
+
+
+@attrs.frozen
 class OrderRow:
     """
     Orders or reads of them, beside Postgres with two standbys. Both callers are in a process of their own.
 
     :ivar form: how Postgres gets an order, as one "statement" or as a "transaction" of four.
+    :ivar clients: how many clients share txraft's calls in flight. Each has one connection.
     """
 
     name: str
     in_flight: int
     form: str = "statement"
     load: str = "order"
+    clients: int = 1
     network: servers.Network = servers.LOOPBACK
     encrypts: bool = False
     peer_name = "Postgres"
 
     @contextlib.contextmanager
     def txraft(self, checkout: pathlib.Path, seconds: float) -> Iterator[Turn]:
-        with orders.in_txraft(checkout, self.load, self.network, self.encrypts) as callers:
+        with orders.in_txraft(checkout, self.load, self.clients, self.network, self.encrypts) as callers:
             yield calling(callers, self.in_flight, seconds)
 
     @contextlib.contextmanager
@@ -323,6 +335,8 @@ class FrozenRow:
 
 Row = StoreRow | CallRow | OrderRow | PgbenchRow | FailOver | FrozenRow
 ROWS: dict[str, Row] = {
+    "proposals": PluginRow("a plugin, 256 proposals in flight", 256),
+    "proposal": PluginRow("a plugin, one proposal in flight", 1),
     "embedded": CallRow("256 embedded calls in flight", 256),
     "calls": CallRow("256 calls in flight, from another process", 256, is_embedded=False),
     "unsynced": CallRow("256 embedded calls in flight, without syncs", 256, syncs=False),
@@ -371,6 +385,12 @@ LEASED = {
 """These rows run with `read_lease=100ms`."""
 ROWS |= LEASED
 DISTANT |= {key: row for key, row in LEASED.items() if key.removesuffix("-lease") in DISTANT}
+UNLISTED = {
+    "plugin-connections": PluginRow("a plugin, 64 connections", 64, is_embedded=False),
+    "order-connections": OrderRow("orders from 64 connections, as one statement each", 64, clients=64),
+}
+"""These rows run only if they are named. They are meant for `--against`, and the manual doesn't list them."""
+ROWS |= UNLISTED
 
 
 def title_of(key: str) -> str:
@@ -401,7 +421,7 @@ def draw(ratios: dict[str, float], path: pathlib.Path) -> None:
     import matplotlib.patches
 
     titles = {
-        ("PySyncObj", False): "Typed calls, as a multiple of PySyncObj",
+        ("PySyncObj", False): "Plugins and typed calls, as a multiple of PySyncObj",
         ("Postgres", False): "Rows and jobs, as a multiple of Postgres",
         ("Postgres", True): "Rows and jobs, with a round trip of 1 ms",
         ("etcd", False): "Key-value store, as a multiple of etcd",
@@ -488,7 +508,8 @@ def _options() -> argparse.Namespace:
 
 def main() -> None:
     options = _options()
-    rows = {key: ROWS[key] for key in options.row or ROWS if options.row or not (options.against and key in LEASED)}
+    left_out = UNLISTED | (LEASED if options.against else {})
+    rows = {key: ROWS[key] for key in options.row or ROWS if options.row or key not in left_out}
     peers = set() if options.against or options.alone else {row.peer_name for row in rows.values()}
     if "etcd" in peers:
         etcd_client()

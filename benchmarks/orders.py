@@ -32,19 +32,19 @@ ORDER = "INSERT INTO orders (customer, amount) VALUES ($1, $2) RETURNING id"
 
 
 class InTxraft:
-    """All calls in flight share one client, and so one connection."""
+    """The calls in flight share these clients, each of which has one connection."""
 
-    def __init__(self, client: AsyncClient[Shop]) -> None:
-        self._client = client
+    def __init__(self, clients: list[AsyncClient[Shop]]) -> None:
+        self._clients = clients
 
     async def order(self, lane: int, customer: str) -> object:
-        return await self._client.call(Shop.order, customer, 20)
+        return await self._clients[lane % len(self._clients)].call(Shop.order, customer, 20)
 
     async def find(self, lane: int, id: int) -> Any:
-        return await self._client.call(Shop.find, id)
+        return await self._clients[lane % len(self._clients)].call(Shop.find, id)
 
     async def counts(self) -> Any:
-        return await self._client.call(Shop.counts)
+        return await self._clients[0].call(Shop.counts)
 
 
 class InOneStatement:
@@ -76,10 +76,12 @@ class InTransaction(InOneStatement):
 
 
 @contextlib.contextmanager
-def in_txraft(checkout: pathlib.Path, load: str, network: servers.Network, encrypts: bool) -> Iterator[callers.Callers]:
-    """Start three servers, and a client in a fourth process. `load` is "order" or "read"."""
+def in_txraft(
+    checkout: pathlib.Path, load: str, clients: int, network: servers.Network, encrypts: bool
+) -> Iterator[callers.Callers]:
+    """Start three servers, and the clients in a fourth process. `load` is "order" or "read"."""
     with servers.typed_cluster("shop:Shop", checkout, network, encrypts) as cluster:
-        arguments = ["txraft", servers.client_options(cluster), load, "1"]
+        arguments = ["txraft", servers.client_options(cluster), load, str(clients)]
         with _calling(arguments, [server.process for server in cluster], checkout) as calling:
             yield calling
 
@@ -111,8 +113,9 @@ def _calling(arguments: list[str], others: list[Any], checkout: pathlib.Path) ->
 @contextlib.asynccontextmanager
 async def _connected(form: str, where: str, lanes: int) -> AsyncIterator[InTxraft | InOneStatement]:
     if form == "txraft":
-        async with AsyncClient(Shop, **json.loads(where)) as client:
-            yield InTxraft(client)
+        async with contextlib.AsyncExitStack() as stack:
+            clients = [AsyncClient(Shop, **json.loads(where)) for _ in range(lanes)]
+            yield InTxraft([await stack.enter_async_context(client) for client in clients])
         return
     import asyncpg
 

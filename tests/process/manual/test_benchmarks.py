@@ -66,6 +66,8 @@ needs_go_client = pytest.mark.skipif(
     ("arguments", "encrypted"),
     [
         pytest.param("call --alone", {"txraft"}, id="alone"),
+        pytest.param("proposal --alone", {"txraft"}, marks=pytest.mark.soak, id="plugin"),
+        pytest.param("plugin-connections --alone", {"txraft"}, marks=pytest.mark.soak, id="plugin's port"),
         pytest.param("order", {"txraft", "Postgres"}, marks=needs("pg_ctlcluster", "asyncpg"), id="Postgres"),
         pytest.param("read", {"txraft", "etcd"}, marks=[*needs("etcd"), needs_go_client], id="etcd"),
     ],
