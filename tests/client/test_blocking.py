@@ -30,7 +30,7 @@ from txraft.client import AsyncClient, disconnect
 from txraft.client.blocking import _Client, _Method, connect
 from txraft.client.connection import CONNECT_S
 from txraft.client.driver import result_of
-from txraft.client.protocol import Ready
+from txraft.client.protocol import ClientSettings, Ready
 from txraft.errors import CommandTooLarge, OutcomeUnknown, Unavailable
 from txraft.typed.calls.methods import encode_result, signature_of
 from txraft.typed.calls.wire import (
@@ -56,7 +56,7 @@ def client() -> Iterator[_Client]:
     """A client of a server that answers the n-th deposit of a connection with n."""
     with socket.create_server(("127.0.0.1", 0)) as listener:
         threading.Thread(target=serve, args=(listener,), daemon=True).start()
-        client = _Client(f"127.0.0.1:{listener.getsockname()[1]}", 30.0, None)
+        client = _Client(ClientSettings(f"127.0.0.1:{listener.getsockname()[1]}", 30.0))
         yield client
         client.close()
 
@@ -124,7 +124,7 @@ def test_a_fork_without_the_hooks_of_python_is_noticed(client: _Client, monkeypa
 
 
 def test_the_tasks_of_a_pool_share_one_copy_of_a_pickled_client(client: _Client) -> None:
-    with connect(Bank, client.servers) as bank:
+    with connect(Bank, client.settings.servers) as bank:
         assert bank.deposit("ann", 1) == 1
         for _ in range(2):
             assert pickle.loads(pickle.dumps(bank.deposit))("ann", 1) == 1
@@ -174,7 +174,7 @@ def test_an_attempt_that_is_noticed_late_gets_no_more_time(client: _Client) -> N
 
 
 def test_a_connection_without_with_stays_open(client: _Client) -> None:
-    bank = connect(Bank, client.servers)
+    bank = connect(Bank, client.settings.servers)
     gc.collect()
     assert [bank.deposit("ann", 1), bank.deposit("ann", 1)] == [1, 2]
     with bank as same:
@@ -187,7 +187,7 @@ def test_the_timeout_also_counts_while_other_threads_call() -> None:
     """Else the threads of a web server would wait for each other's timeouts while the cluster is down."""
     with socket.socket() as unused:
         unused.bind(("127.0.0.1", 0))
-        client = _Client(f"127.0.0.1:{unused.getsockname()[1]}", 1.0, None)
+        client = _Client(ClientSettings(f"127.0.0.1:{unused.getsockname()[1]}", 1.0))
         began = monotonic()
         outcomes: list[Any] = []
         call = partial(client.outcome, Bank.balance, ("ann",), {})
@@ -228,7 +228,7 @@ class Door(Machine):
 
 @pytest.mark.parametrize("close", [disconnect, lambda bank: bank.close()])
 def test_a_client_is_closed_without_with(client, close):
-    bank = connect(Bank, client.servers)
+    bank = connect(Bank, client.settings.servers)
     assert bank.deposit("ann", 1) == 1
     close(bank)
     close(bank)
@@ -237,7 +237,7 @@ def test_a_client_is_closed_without_with(client, close):
 
 
 def test_a_command_with_the_name_close_stays_a_command_and_a_part_has_no_close(client):
-    door = connect(Door, client.servers)
+    door = connect(Door, client.settings.servers)
     assert (door.close(), door.close()) == (1, 2)
     assert not hasattr(door.bank, "close")
     disconnect(door)
@@ -366,7 +366,7 @@ def test_a_thread_that_is_interrupted_while_it_handles_another_call_neither_lose
 
 def test_a_call_whose_outcome_an_interruption_has_lost_ends_as_unknown(slow, monkeypatch):
     monkeypatch.setattr("txraft.client.blocking_connection.LOST_S", 0.01)
-    client = _Client(slow.address, 0.2, None)
+    client = _Client(ClientSettings(slow.address, 0.2))
     ready = client.protocol.ready
     client.protocol.ready = lambda now: msgspec.structs.replace(ready(now), outcomes=())
     assert isinstance(client.outcome(Bank.deposit, ("ann", 1), {}), OutcomeUnknown)

@@ -11,7 +11,7 @@ import pytest
 
 from tests.support.clients import HELLO, Client
 from txraft.client.connection import CHECK_S, CONNECT_S, DRAIN_S, MIN_CHECK_S, REFRESH_S, SILENCE_S
-from txraft.client.protocol import ClientProtocol
+from txraft.client.protocol import ClientProtocol, ClientSettings
 from txraft.errors import AnswerNotKept, CommandTooLarge, OutcomeUnknown, Refusal, Unavailable
 from txraft.typed.calls.wire import (
     MAX_PENDING,
@@ -651,7 +651,7 @@ def test_the_error_names_a_server_that_says_nothing() -> None:
 
 def test_a_python_list_of_servers_is_refused_with_an_example() -> None:
     with pytest.raises(TypeError, match="use a text, such as"):
-        ClientProtocol(["10.0.0.1"], random.Random())  # type: ignore[arg-type]
+        ClientProtocol(ClientSettings(["10.0.0.1"]), random.Random())  # type: ignore[arg-type]
 
 
 def test_a_server_with_another_version_is_left() -> None:

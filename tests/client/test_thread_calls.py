@@ -7,6 +7,7 @@ import pytest
 
 from txraft import Machine, command
 from txraft.client.driver import Driver
+from txraft.client.protocol import ClientSettings
 from txraft.client.threads import ThreadCall
 from txraft.errors import Unavailable
 
@@ -25,7 +26,9 @@ class Never:
 @pytest.fixture
 def driver():
     """A driver whose timers never fire, and whose server never answers."""
-    return Driver(Bank, "127.0.0.1:1", 30, lambda: 0.0, lambda *_: Never(), lambda _: Never(), lambda *_: None)
+    return Driver(
+        Bank, ClientSettings("127.0.0.1:1"), lambda: 0.0, lambda *_: Never(), lambda _: Never(), lambda *_: None
+    )
 
 
 def deposit(driver, call_from_thread, amount=1):

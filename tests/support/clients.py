@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 from typing import Any
 
-from txraft.client.protocol import ClientProtocol
+from txraft.client.protocol import ClientProtocol, ClientSettings
 from txraft.client.scout import Scout
 from txraft.formats.framing import Splitter
 from txraft.typed.calls.wire import (
@@ -40,7 +40,9 @@ class Client:
     def __init__(
         self, servers: str = "a:1,b:1,c:1", window: int = 100, timeout_s: float = 30.0, encrypts: bool = False
     ) -> None:
-        self.protocol = ClientProtocol(servers, random.Random(1), timeout_s, encrypts=encrypts)
+        self.protocol = ClientProtocol(
+            ClientSettings(servers, timeout_s, "tls" if encrypts else None), random.Random(1)
+        )
         self.now = 0.0
         self.window = window
         self.address = ""

@@ -14,6 +14,7 @@ from twisted.python.failure import Failure
 from tests.support.client_bank import Bank
 from txraft import Machine
 from txraft.client.driver import Driver, Link, news_of, result_of
+from txraft.client.protocol import ClientSettings
 from txraft.frontend import Connection, ConnectionFactory, Host
 from txraft.testing.checks.machine_truth import Witness
 from txraft.testing.world.cluster import Cluster
@@ -160,7 +161,7 @@ class Network:
         """Return a client's driver. Its protocol object and that of the servers are the real ones."""
         clock, rng = self.cluster.clock, random.Random(self.rng.getrandbits(64))
         times = clock.seconds, clock.callLater, partial(clock.callLater, 0)
-        return Driver(machine, servers, timeout_s, *times, self.connect, rng, login)
+        return Driver(machine, ClientSettings(servers, timeout_s, None, login), *times, self.connect, rng)
 
 
 class Site:

@@ -15,7 +15,7 @@ from txraft.client.blocking_connection import RECEIVE_BYTES
 from txraft.client.blocking_pool import BlockingPool
 from txraft.client.connection import SERVER_CLOSED
 from txraft.client.driver import Driver, Link, Methods, in_turn, news_of, result_of
-from txraft.client.protocol import TIMEOUT_S
+from txraft.client.protocol import TIMEOUT_S, ClientSettings
 from txraft.client.remote import LoopCaller, part_for
 from txraft.client.signatures import AnyClient, AsyncioClient, typed_like
 from txraft.client.threads import HomeLoop
@@ -51,10 +51,9 @@ class AsyncClient(Generic[M]):
         user: str = "",
         password: str = "",
     ) -> None:
-        self._arguments = (machine, servers, timeout)
-        self._login = user, password
+        self._machine = machine
+        self._settings = ClientSettings(servers, timeout, tls_dir, (user, password))
         self._tls = make_context(tls_dir)
-        self._tls_dir = tls_dir
         self._methods = Methods(machine)
         self._driver: Driver | None = None
         self._attempts: set[asyncio.Task[None]] = set()
@@ -62,9 +61,8 @@ class AsyncClient(Generic[M]):
     async def __aenter__(self) -> AsyncClient[M]:
         self._home = HomeLoop()
         loop = self._home.loop
-        clock = loop.time, loop.call_later, loop.call_soon
-        self._driver = Driver(*self._arguments, *clock, self._connect, login=self._login, encrypts=bool(self._tls))
-        self._pool = BlockingPool(*self._arguments[1:], self._tls_dir, self._login, self._driver.protocol)
+        self._driver = Driver(self._machine, self._settings, loop.time, loop.call_later, loop.call_soon, self._connect)
+        self._pool = BlockingPool(self._settings, self._driver.protocol)
         return self
 
     async def __aexit__(self, *_: object) -> None:
@@ -120,7 +118,7 @@ class AsyncClient(Generic[M]):
         caller = LoopCaller(
             self._outcome, asyncio.sleep, time.monotonic, self._pool.caller, lambda: protocol.is_closed, is_asyncio=True
         )
-        return part_for(self._arguments[0], part, caller)
+        return part_for(self._machine, part, caller)
 
     def _outcome(
         self, method: Any, args: Any, kwargs: Any, seen: bytes | None = None, timeout_s: float | None = None

@@ -31,7 +31,7 @@ from typing import Any
 
 from txraft.client.connection import CONNECT_S, SERVER_CLOSED
 from txraft.client.driver import Driver, Link, OnOutcome, in_turn
-from txraft.client.protocol import ClientProtocol
+from txraft.client.protocol import ClientProtocol, ClientSettings
 from txraft.net.client_tls import Encryption, make_context
 from txraft.net.lookups import find_addresses
 from txraft.util.green import original
@@ -84,21 +84,12 @@ class Background:
     :ivar before_stop: coroutine functions that an embedded server awaits before it stops. They give things back.
     """
 
-    def __init__(
-        self,
-        servers: str,
-        timeout_s: float,
-        tls_dir: str | None,
-        login: tuple[str, str],
-        known: Callable[[], ClientProtocol],
-    ) -> None:
+    def __init__(self, settings: ClientSettings, known: Callable[[], ClientProtocol]) -> None:
         self.keeper: Any = None
         self.before_stop: dict[Callable[[], Any], None] = {}
-        self._tls_dir, self._known = tls_dir, known
+        self._tls_dir, self._known = settings.tls_dir, known
         later = partial(self._add, is_own=True)
-        self._driver = Driver(
-            object, servers, timeout_s, monotonic, later, partial(later, 0), self._connect, login=login
-        )
+        self._driver = Driver(object, settings, monotonic, later, partial(later, 0), self._connect)
         self._call_count = 0
         self._connections: dict[int, _Connection] = {}  # By file. The second one is a scout's.
         self._numbers = count()

@@ -16,7 +16,7 @@ import attrs
 from txraft.client.blocking_connection import BlockingConnection
 from txraft.client.blocking_pool import BlockingCaller, BlockingPool
 from txraft.client.driver import news_of, result_of
-from txraft.client.protocol import TIMEOUT_S
+from txraft.client.protocol import TIMEOUT_S, ClientSettings
 from txraft.client.remote import Caller, StandIn
 from txraft.typed.model.machine import name_parts
 from txraft.typed.model.numbering import Numbering
@@ -65,7 +65,8 @@ def connect(
     :param user: the user as which this client logs in, with this `password`. Empty: the cluster has no users.
     :raises ValueError: `servers` isn't a list of addresses, or a file in `tls_dir` can't be used.
     """
-    return proxy_for(machine, _Client(servers, timeout, tls_dir, (user, password), Numbering.of(machine)))
+    settings = ClientSettings(servers, timeout, tls_dir, (user, password))
+    return proxy_for(machine, _Client(settings, Numbering.of(machine)))
 
 
 def disconnect(client: object) -> None:
@@ -166,7 +167,7 @@ class _Client(BlockingConnection):
     """The program's own connection, and a pool of further ones for the calls of helpers."""
 
     def on_begin(self) -> None:
-        self._pool = BlockingPool(self.servers, self.timeout_s, self.tls_dir, self.login, self.protocol)
+        self._pool = BlockingPool(self.settings, self.protocol)
         self._helping = self._pool.caller()
         if self.is_closed:
             self._helping.close()
@@ -181,14 +182,14 @@ class _Client(BlockingConnection):
         return self._helping
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return _unpickled, (self.servers, self.timeout_s, self.tls_dir, self.login, self.protocol.calls.numbering)
+        return _unpickled, (*attrs.astuple(self.settings), self.protocol.calls.numbering)
 
 
 _unpickled_clients: dict[tuple[Any, ...], _Client] = {}
 
 
-def _unpickled(*settings: Any) -> _Client:
+def _unpickled(*fields: Any) -> _Client:
     """Return an open client. A pool unpickles one for each task, and these shouldn't each open a session."""
-    if settings not in _unpickled_clients or _unpickled_clients[settings].is_closed:
-        _unpickled_clients[settings] = _Client(*settings)
-    return _unpickled_clients[settings]
+    if fields not in _unpickled_clients or _unpickled_clients[fields].is_closed:
+        _unpickled_clients[fields] = _Client(ClientSettings(*fields[:4]), *fields[4:])
+    return _unpickled_clients[fields]

@@ -25,7 +25,7 @@ from txraft.client.calls import Goodbye, margin_s
 from txraft.client.connection import CONNECT_S, SERVER_CLOSED, SILENCE_S
 from txraft.client.deadlines import Timed
 from txraft.client.driver import begin
-from txraft.client.protocol import ClientProtocol, Ready
+from txraft.client.protocol import ClientProtocol, ClientSettings, Ready
 from txraft.client.scout import Scout
 from txraft.errors import OutcomeUnknown, Unavailable
 from txraft.net.client_tls import make_context
@@ -98,19 +98,9 @@ class BlockingConnection:
     uWSGI, fork without Python's hooks.
     """
 
-    def __init__(
-        self,
-        servers: str,
-        timeout_s: float,
-        tls_dir: str | None,
-        login: tuple[str, str] = ("", ""),
-        numbering: Numbering | None = None,
-    ) -> None:
-        self.servers = servers
-        self.timeout_s = timeout_s
-        self.tls = make_context(tls_dir)
-        self.login = login
-        self.tls_dir = tls_dir and os.path.abspath(tls_dir)
+    def __init__(self, settings: ClientSettings, numbering: Numbering | None = None) -> None:
+        self.settings = settings
+        self.tls = make_context(settings.tls_dir)
         self._locks: dict[int, threading.Lock] = {}
         self._socket: socket.socket | None = None
         self._dialling: _Dialling | None = None
@@ -130,7 +120,7 @@ class BlockingConnection:
     def _begin(self, numbering: Numbering) -> None:
         """Begin without a connection, a session and calls."""
         self._disconnect()
-        self.protocol = ClientProtocol(self.servers, random.Random(), self.timeout_s, self.login, bool(self.tls))
+        self.protocol = ClientProtocol(self.settings, random.Random())
         self.protocol.calls.numbering = numbering
         self.protocol.patience.max_excuses = 0
         if self.is_closed:
@@ -182,7 +172,7 @@ class BlockingConnection:
 
         :param seen: see `begin`. This and `limit` are only for a client that no other thread uses meanwhile.
         """
-        timeout_s = self.timeout_s
+        timeout_s = self.settings.timeout_s
         if type(method) is Timed:
             timeout_s = method.timeout_s
             method = method.function

@@ -14,7 +14,7 @@ from typing import Any
 
 from txraft.client.background import Background
 from txraft.client.blocking_connection import CLOSED, BlockingConnection, Flag, Limit
-from txraft.client.protocol import ClientProtocol
+from txraft.client.protocol import ClientProtocol, ClientSettings
 from txraft.errors import Unavailable
 from txraft.util.real_time import monotonic
 
@@ -31,10 +31,8 @@ class BlockingPool:
     :param known: the client's own protocol object, which has learned the other servers.
     """
 
-    def __init__(
-        self, servers: str, timeout_s: float, tls_dir: str | None, login: tuple[str, str], known: ClientProtocol
-    ) -> None:
-        self._settings = servers, timeout_s, tls_dir and os.path.abspath(tls_dir), login
+    def __init__(self, settings: ClientSettings, known: ClientProtocol) -> None:
+        self._settings = settings
         self._known = known
         self._idle: list[BlockingConnection] = []
         self._backgrounds: dict[int, Background] = {}
@@ -48,7 +46,7 @@ class BlockingPool:
         """Return the client's thread in this process. A forked child lacks that of its parent."""
         pid = os.getpid()
         if pid not in self._backgrounds:
-            self._backgrounds.setdefault(pid, Background(*self._settings, lambda: self._known))
+            self._backgrounds.setdefault(pid, Background(self._settings, lambda: self._known))
         return self._backgrounds[pid]
 
     @contextlib.contextmanager
@@ -57,7 +55,7 @@ class BlockingPool:
         try:
             client = self._idle.pop()
         except IndexError:
-            client = BlockingConnection(*self._settings)
+            client = BlockingConnection(self._settings)
             client.protocol.learn_from(self._known)
         try:
             yield client

@@ -15,7 +15,7 @@ from twisted.python.threadable import isInIOThread
 
 from txraft.client.blocking_pool import BlockingPool
 from txraft.client.driver import Driver, Link, Start, in_turn, news_of, result_of
-from txraft.client.protocol import TIMEOUT_S
+from txraft.client.protocol import TIMEOUT_S, ClientSettings
 from txraft.client.remote import LoopCaller, part_for
 from txraft.client.signatures import AnyClient, TwistedClient, typed_like
 from txraft.net.tcp import host_endpoint, tune, why_lost, why_not_connected, write_now
@@ -58,10 +58,10 @@ class DeferredClient(Generic[M]):
         self._reactor = reactor
         self._secure = _unchanged if tls_dir is None else _tls(tls_dir, reactor)
         clock = reactor.seconds, reactor.callLater, partial(reactor.callLater, 0)
-        login = user, password
-        self._driver = Driver(machine, servers, timeout, *clock, self._connect, login=login, encrypts=bool(tls_dir))
+        settings = ClientSettings(servers, timeout, tls_dir, (user, password))
+        self._driver = Driver(machine, settings, *clock, self._connect)
         self._machine = machine
-        self._pool = BlockingPool(servers, timeout, tls_dir, login, self._driver.protocol)
+        self._pool = BlockingPool(settings, self._driver.protocol)
         if not getattr(reactor, "running", True):
             # twistd reads a .tac file, and then forks to become a daemon.
             self._driver.pid = None

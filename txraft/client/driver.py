@@ -13,7 +13,7 @@ from typing import Any, Protocol, cast
 
 from txraft.client.calls import COMMAND, QUERY, WATCH, Goodbye, Narrow, margin_s
 from txraft.client.deadlines import Timed
-from txraft.client.protocol import ClientProtocol, Ready
+from txraft.client.protocol import ClientProtocol, ClientSettings, Ready
 from txraft.client.scout import Scout
 from txraft.client.stale_queries import max_age_ms, require_not_stale, with_bound
 from txraft.errors import Unavailable
@@ -159,24 +159,21 @@ class Driver:
     def __init__(
         self,
         machine: type,
-        servers: str,
-        timeout_s: float,
+        settings: ClientSettings,
         seconds: Callable[[], float],
         call_later: Callable[[float, Callable[[], Any]], Timer],
         call_soon: Callable[[Callable[[], None]], Timer],
         connect: Callable[[Link, str, int], None],
         rng: random.Random | None = None,
-        login: tuple[str, str] = ("", ""),
-        encrypts: bool = False,
     ) -> None:
-        self.protocol = ClientProtocol(servers, rng or random.Random(), timeout_s, login, encrypts)
+        self.protocol = ClientProtocol(settings, rng or random.Random())
         self.protocol.calls.numbering = Numbering.of(machine)
         self.seconds = seconds
         self.link: Link | None = None
         self._scouting = Link(self)
         self.pid: int | None = os.getpid()
         self.methods = Methods(machine)
-        self.login = login
+        self.login = settings.login
         self.own_reads: OwnReads | None = None
         self.outsiders: dict[object, OnOutcome] = {}
         self._call_later = call_later

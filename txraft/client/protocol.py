@@ -13,10 +13,12 @@ present `ServerConnection`. When a connection ends, it begins the next one, whic
 
 from __future__ import annotations
 
+import os
 import random
 from collections.abc import Callable, Sequence
 from math import inf
 
+import attrs
 import msgspec
 
 from txraft.client.call_table import CallTable
@@ -31,6 +33,25 @@ from txraft.typed.calls.wire import VERSION, Hello, encode
 
 TIMEOUT_S = 30.0
 """How long a call may take, unless the user says otherwise."""
+
+
+def _absolute(directory: str | None) -> str | None:
+    return directory and os.path.abspath(directory)
+
+
+@attrs.frozen
+class ClientSettings:
+    """
+    The arguments of `connect`, which all connections of a client share.
+
+    :ivar tls_dir: an absolute path, because the program may change its working directory.
+    :ivar login: the user and the password; empty if the cluster has no users.
+    """
+
+    servers: str
+    timeout_s: float = TIMEOUT_S
+    tls_dir: str | None = attrs.field(default=None, converter=_absolute)
+    login: tuple[str, str] = attrs.field(default=("", ""), repr=False)
 
 
 class Ready(msgspec.Struct):
@@ -59,31 +80,20 @@ class ClientProtocol:
     """
     A client without its connection. All times are seconds, on a clock that nobody can set.
 
-    :param servers: some of the cluster's servers, as `host:port,host:port`. The client learns the others.
     :param rng: for pauses, and for the order in which servers are tried.
-    :param timeout_s: how long each call may take.
-    :param login: the user and the password; empty if the cluster has no users.
-    :param encrypts: whether the driver uses TLS, which makes a connection costly.
-    :raises ValueError: `servers` isn't a list of addresses.
+    :raises ValueError: `settings.servers` isn't a list of addresses.
     :raises TypeError: it isn't a text.
     """
 
-    def __init__(
-        self,
-        servers: str,
-        rng: random.Random,
-        timeout_s: float = TIMEOUT_S,
-        login: tuple[str, str] = ("", ""),
-        encrypts: bool = False,
-    ) -> None:
-        self.calls = CallTable(rng, timeout_s)
+    def __init__(self, settings: ClientSettings, rng: random.Random) -> None:
+        self.calls = CallTable(rng, settings.timeout_s)
         """A driver begins calls here, or with the methods below. It gives them up here, too."""
         self.patience = Patience()
         self.home: Callable[[], str] = str
         """Returns the address of the server in this process while that is ready. It is preferred to the leader."""
-        self._choice = ServerChoice(servers, rng, encrypts)
+        self._choice = ServerChoice(settings.servers, rng, settings.tls_dir is not None)
         self._rng = rng
-        self._hello = encode(Hello(VERSION, True, *login, packs=True, scouts=True, withdraws=True))
+        self._hello = encode(Hello(VERSION, True, *settings.login, packs=True, scouts=True, withdraws=True))
         self._connection: ServerConnection | None = None
         self._must_disconnect = False
         self._last_words = b""

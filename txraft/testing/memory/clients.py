@@ -17,6 +17,7 @@ from txraft.client.aio import AsyncClient
 from txraft.client.background import Background
 from txraft.client.deadlines import untimed
 from txraft.client.driver import Methods, OnOutcome, result_of
+from txraft.client.protocol import ClientSettings
 from txraft.client.remote import LoopCaller, part_for
 from txraft.client.threads import require_other_thread
 from txraft.errors import Stopped, Unavailable
@@ -91,7 +92,7 @@ class _Background(Background):
     """The thread of a real client, with its timers. Its calls go to the replica, so it never connects."""
 
     def __init__(self, replica: Replica) -> None:
-        super().__init__("localhost", inf, None, ("", ""), lambda: self._driver.protocol)
+        super().__init__(ClientSettings("localhost", inf), lambda: self._driver.protocol)
         self._replica = replica
         self.extra = timedelta()  # See `Shared.renew_leases`.
 
