@@ -21,12 +21,13 @@ from typing import Any
 
 import msgspec
 import pytest
+from twisted.internet.task import Clock
 
 from tests.support.client_bank import Bank
 from tests.support.processes import wait_until
 from tests.support.socket_server import MAX_COMMAND_BYTES, answer, listening, serve, until_reset
 from txraft import Machine, command
-from txraft.client import AsyncClient, disconnect
+from txraft.client import AsyncClient, DeferredClient, disconnect
 from txraft.client.blocking import _Client, _Method, connect
 from txraft.client.connection import CONNECT_S
 from txraft.client.driver import result_of
@@ -47,6 +48,7 @@ from txraft.typed.calls.wire import (
     Welcome,
     encode,
 )
+from txraft.typed.model.numbering import Numbering
 
 LONG = "x" * MAX_COMMAND_BYTES
 
@@ -463,3 +465,37 @@ def test_calls_go_on_at_a_follower_until_the_leader_answers_and_then_use_that_co
         wait_until(lambda: deposit() == 1, "the leader gets a call")
         lease.cancel()
         assert accepted.empty()
+
+
+def test_clones_pools_and_pickles_inherit_spread() -> None:
+    with connect(Bank, "a:1,b:1", spread=True) as bank, pickle.loads(pickle.dumps(bank)) as copy:
+        client = vars(bank)["txraft_client"]
+        with client._pool.borrowed() as borrowed:
+            derived = [client.clone(), borrowed, client._pool.background()._driver, copy.txraft_client]
+            assert all(each.protocol._choice.spreads for each in derived)
+
+
+def test_a_pickle_without_spread_has_the_form_of_earlier_releases() -> None:
+    with connect(Bank, "a:1", 5, user="ann", password="secret") as bank:
+        load, fields = vars(bank)["txraft_client"].__reduce__()
+    assert fields == ("a:1", 5, None, ("ann", "secret"), Numbering.of(Bank))
+    # Before release 0.5, there was no numbering.
+    for each in (fields, fields[:4]):
+        assert load(*each).settings == ClientSettings("a:1", 5, None, ("ann", "secret"), spread=False)
+
+
+def test_forked_processes_pick_their_servers_independently(monkeypatch: pytest.MonkeyPatch) -> None:
+    client = _Client(ClientSettings("a:1,b:1", spread=True))
+    picked = set()
+    for pid in range(40):
+        monkeypatch.setattr(os, "getpid", partial(int, pid))
+        client.notice_fork()
+        picked.add(client.protocol._choice.own)
+    assert picked == {"a:1", "b:1"}
+
+
+@pytest.mark.parametrize("make", [connect, AsyncClient, partial(DeferredClient, Clock())])
+@pytest.mark.parametrize("spread", ["no", 1, None])
+def test_spread_must_be_a_bool(make: Any, spread: object) -> None:
+    with pytest.raises(TypeError, match=f"spread is {spread!r}; use True or False"):
+        make(Bank, "a:1", spread=spread)

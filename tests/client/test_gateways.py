@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.support.client_bank import Bank
-from tests.support.clients import Client
+from tests.support.clients import Client, no_probe
 from tests.support.simulated_clients import Site
 from txraft.client import stale
 from txraft.client.connection import SILENCE_S
@@ -209,7 +209,9 @@ def tunnelled(servers):
 def test_a_client_keeps_to_its_tunnel_if_another_cluster_has_the_advertised_port():
     client = tunnelled("127.0.0.1:9")
     [scout] = client.scouts
-    scout.received(encode(Welcome(VERSION, LOOPBACK, "", 1000, cluster_id="theirs", term=9, address=LOOPBACK[0])))
+    scout.received(
+        encode(Welcome(VERSION, LOOPBACK, "", 1000, cluster_id="theirs", term=9, address=LOOPBACK[0])), no_probe
+    )
     client.run()
     assert (scout.address, client.address) == (LOOPBACK[0], "127.0.0.1:9")
     client.lose()

@@ -9,7 +9,7 @@ from math import inf
 
 import pytest
 
-from tests.support.clients import HELLO, Client
+from tests.support.clients import HELLO, Client, no_probe
 from txraft.client.connection import CHECK_S, CONNECT_S, DRAIN_S, MIN_CHECK_S, REFRESH_S, SILENCE_S
 from txraft.client.protocol import ClientProtocol, ClientSettings
 from txraft.errors import AnswerNotKept, CommandTooLarge, OutcomeUnknown, Refusal, Unavailable
@@ -250,7 +250,7 @@ def test_the_client_stays_if_the_scout_finds_an_unfit_server(answer: bytes) -> N
     client.run()
     client.reply(Welcome(VERSION, (), "d:7", 1000, cluster_id="ours"))
     [scout] = client.scouts
-    scout.received(answer)
+    scout.received(answer, no_probe)
     client.run()
     assert (client.address, client.protocol.ready(0).scout) == ("a:1", None)
 

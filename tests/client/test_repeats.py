@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.support.clients import HELLO, Client
+from tests.support.clients import HELLO, Client, no_probe
 from txraft.client.connection import CHECK_S, MIN_CHECK_S, SILENCE_S
 from txraft.client.protocol import TIMEOUT_S
 from txraft.errors import Unavailable
@@ -56,7 +56,7 @@ class Tempted(Client):
             self.greet()
         elif scout is not None and scout.welcome is None and self.reason != "timeout":
             self._term += 1
-            scout.received(encode(self._welcome(scout.address)))
+            scout.received(encode(self._welcome(scout.address)), no_probe)
             self.run()
         else:
             return False

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.support.client_bank import Bank
-from tests.support.clients import HELLO, Client
+from tests.support.clients import HELLO, Client, no_probe
 from tests.support.simulated_clients import Site, Watcher
 from txraft.client import stale
 from txraft.client.connection import CONNECT_S, SILENCE_S
@@ -179,7 +179,7 @@ def test_only_a_later_leader_is_a_reason_to_leave_a_silent_one(witness, moves):
     client = waiting_client(welcome(term=5, cluster_id="ours"), "name:1")
     scout = next_scout(client)
     assert scout.address == "b:1"
-    scout.received(encode(witness))
+    scout.received(encode(witness), no_probe)
     client.run()
     while client.wake_at < 1 and client.address == "name:1":
         client.sleep()

@@ -28,6 +28,11 @@ from txraft.typed.calls.wire import (
 HELLO = Hello(VERSION, joins=True, packs=True, scouts=True, withdraws=True)
 
 
+def no_probe(data: bytes) -> None:
+    """Stand in for the connection of a scout, which only writes after `Hello` if its client has `spread`."""
+    raise AssertionError(f"the scout has sent {data!r}")
+
+
 class Client:
     """
     Drives a `ClientProtocol`.
@@ -82,7 +87,7 @@ class Client:
             if scout.address in self.down:
                 scout.is_lost = True
             elif scout.address not in self.silent:
-                scout.received(encode(Welcome(VERSION, self._servers, "", 1000)))
+                scout.received(encode(Welcome(VERSION, self._servers, "", 1000)), no_probe)
             self.run()
         if ready.connect is not None:
             host, port = ready.connect

@@ -20,22 +20,22 @@ Deposit = Callable[[], int]
 
 
 @contextlib.contextmanager
-def blocking(servers: str, timeout: float) -> Iterator[Deposit]:
-    with connect(Bank, servers, timeout) as bank:
+def blocking(servers: str, timeout: float, spread: bool = False) -> Iterator[Deposit]:
+    with connect(Bank, servers, timeout, spread=spread) as bank:
         yield lambda: bank.deposit("ann", 1)
 
 
 @contextlib.contextmanager
-def of_helpers(servers: str, timeout: float) -> Iterator[Deposit]:
+def of_helpers(servers: str, timeout: float, spread: bool = False) -> Iterator[Deposit]:
     """The connection of a lock's waiter or of a worker."""
     bank: Any
-    with connect(Bank, servers, timeout) as bank:
+    with connect(Bank, servers, timeout, spread=spread) as bank:
         remote = Remote.of(bank)
         yield lambda: remote.run(remote.call(bank.deposit, "ann", 1))
 
 
 @contextlib.contextmanager
-def of_leases(servers: str, timeout: float) -> Iterator[Deposit]:
+def of_leases(servers: str, timeout: float, spread: bool = False) -> Iterator[Deposit]:
     """The thread that renews leases."""
     outcomes: SimpleQueue[bytes | Exception] = SimpleQueue()
 
@@ -43,7 +43,7 @@ def of_leases(servers: str, timeout: float) -> Iterator[Deposit]:
         background.call(Bank.deposit, ("ann", 1), None, outcomes.put)
         return result_of(Bank.deposit, outcomes.get())
 
-    with connect(Bank, servers, timeout) as bank:
+    with connect(Bank, servers, timeout, spread=spread) as bank:
         background = Remote.of(bank)._background()
         lease = background.call_later(600, lambda: None)
         try:
@@ -53,9 +53,9 @@ def of_leases(servers: str, timeout: float) -> Iterator[Deposit]:
 
 
 @contextlib.contextmanager
-def in_asyncio(servers: str, timeout: float) -> Iterator[Deposit]:
+def in_asyncio(servers: str, timeout: float, spread: bool = False) -> Iterator[Deposit]:
     with asyncio.Runner() as runner:
-        client = runner.run(AsyncClient(Bank, servers, timeout).__aenter__())
+        client = runner.run(AsyncClient(Bank, servers, timeout, spread=spread).__aenter__())
         try:
             yield lambda: runner.run(client.call(Bank.deposit, "ann", 1))
         finally:
@@ -63,11 +63,11 @@ def in_asyncio(servers: str, timeout: float) -> Iterator[Deposit]:
 
 
 @contextlib.contextmanager
-def in_twisted(servers: str, timeout: float) -> Iterator[Deposit]:
+def in_twisted(servers: str, timeout: float, spread: bool = False) -> Iterator[Deposit]:
     # Not the global reactor, which runs only once in a process.
     reactor: Any = SelectReactor()
     reactor._registerAsIOThread = False
-    client = DeferredClient(reactor, Bank, servers, timeout)
+    client = DeferredClient(reactor, Bank, servers, timeout, spread=spread)
     thread = threading.Thread(target=reactor.run, args=(False,), daemon=True)
     thread.start()
     try:

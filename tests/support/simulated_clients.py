@@ -28,7 +28,7 @@ class Wire:
     def __init__(self, network: Network, server_id: str, link: Link) -> None:
         self.server_id = server_id
         self._network = network
-        self._link = link
+        self.link = link
         self._is_open = True
         self._arrivals = {True: 0.0, False: 0.0}
         self._server: Connection = network.factories[server_id].buildProtocol(None)
@@ -53,7 +53,7 @@ class Wire:
         elif self._is_open and to_server:
             self._server.dataReceived(data)
         elif self._is_open:
-            self._link.received(data)
+            self.link.received(data)
 
     def abortConnection(self) -> None:
         """Close it. Data under way is lost."""
@@ -61,7 +61,7 @@ class Wire:
             self._is_open = False
             self._network.wires.discard(self)
             self._server.connectionLost(Failure(ConnectionLost()))
-            self._link.lost("broken")
+            self.link.lost("broken")
 
     def registerProducer(self, producer: object, streaming: bool) -> None: ...
 
@@ -157,22 +157,23 @@ class Network:
         machine: type[Machine] = Bank,
         login: tuple[str, str] = ("", ""),
         servers: str = "s1:1,s2:1,s3:1",
+        spread: bool = False,
     ) -> Driver:
         """Return a client's driver. Its protocol object and that of the servers are the real ones."""
         clock, rng = self.cluster.clock, random.Random(self.rng.getrandbits(64))
         times = clock.seconds, clock.callLater, partial(clock.callLater, 0)
-        return Driver(machine, ClientSettings(servers, timeout_s, None, login), *times, self.connect, rng)
+        return Driver(machine, ClientSettings(servers, timeout_s, None, login, spread), *times, self.connect, rng)
 
 
 class Site:
-    """Three servers of the bank, with a leader. `balances` has the results of `deposit`."""
+    """Servers of the bank, with a leader. `balances` has the results of `deposit`."""
 
-    def __init__(self, seed=0):
-        self.cluster = Cluster(seed, machine=lambda: TypedStateMachine(Bank))
+    def __init__(self, seed=0, size=3):
+        self.cluster = Cluster(seed, size, machine=lambda: TypedStateMachine(Bank))
         self.network = Network(self.cluster, seed)
         self.cluster.start()
         self.leader = self.cluster.elect().settings.server_id
-        self.follower, self.third = self.others(self.leader)
+        self.follower, self.third, *_ = self.others(self.leader)
         self.cluster.run(0.5)
         self.balances = []
 
@@ -193,15 +194,16 @@ class Watcher:
     """
     Watches the balance.
 
-    `values` has what it was told. It asks for the next value after up to `pause_s`, at random.
+    `values` has what it was told. It asks for the next value after up to `pause_s`, at random. `options` are for
+    `Network.client`.
     """
 
-    def __init__(self, network: Network, pause_s: float = 0.0) -> None:
+    def __init__(self, network: Network, pause_s: float = 0.0, **options: Any) -> None:
         self.values: list[int] = []
         self.error: Exception | None = None
         self._network = network
         self._pause_s = pause_s
-        self.client = network.client()
+        self.client = network.client(**options)
         self._ask(b"")
 
     def _ask(self, seen: bytes) -> None:

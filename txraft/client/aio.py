@@ -40,6 +40,7 @@ class AsyncClient(Generic[M]):
     :param servers: some of the cluster's servers. See `txraft.client.connect`, also for the errors of calls.
     :param timeout: how many seconds a call may take.
     :param tls_dir: directory with this client's certificate, as for `connect`. So are `user` and `password`.
+    :param spread: use one of the listed `servers`, chosen at random, instead of the leader. See `connect`.
     """
 
     def __init__(
@@ -50,9 +51,11 @@ class AsyncClient(Generic[M]):
         tls_dir: str | None = None,
         user: str = "",
         password: str = "",
+        *,
+        spread: bool = False,
     ) -> None:
         self._machine = machine
-        self._settings = ClientSettings(servers, timeout, tls_dir, (user, password))
+        self._settings = ClientSettings(servers, timeout, tls_dir, (user, password), spread)
         self._tls = make_context(tls_dir)
         self._methods = Methods(machine)
         self._driver: Driver | None = None

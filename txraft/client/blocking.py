@@ -34,6 +34,8 @@ def connect(
     tls_dir: str | None = None,
     user: str = "",
     password: str = "",
+    *,
+    spread: bool = False,
 ) -> M:
     """
     Return an object that has the machine's commands, queries, helpers and parts.
@@ -63,9 +65,12 @@ def connect(
     :param tls_dir: directory with this client's certificate, which `raftctl certs --client NAME` has made. None: the
         servers don't encrypt.
     :param user: the user as which this client logs in, with this `password`. Empty: the cluster has no users.
+    :param spread: use one of the listed `servers`, chosen at random, instead of the leader, so that many clients
+        spread their queries over the cluster. Queries remain linearizable, and commands still run exactly once. See
+        docs/clients.md#spread-queries-over-the-servers.
     :raises ValueError: `servers` isn't a list of addresses, or a file in `tls_dir` can't be used.
     """
-    settings = ClientSettings(servers, timeout, tls_dir, (user, password))
+    settings = ClientSettings(servers, timeout, tls_dir, (user, password), spread)
     return proxy_for(machine, _Client(settings, Numbering.of(machine)))
 
 
@@ -182,14 +187,20 @@ class _Client(BlockingConnection):
         return self._helping
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return _unpickled, (*attrs.astuple(self.settings), self.protocol.calls.numbering)
+        *fields, spread = attrs.astuple(self.settings)
+        # Earlier releases can load the pickle unless it needs `spread`.
+        return _unpickled, (*fields, self.protocol.calls.numbering, *([spread] if spread else []))
 
 
 _unpickled_clients: dict[tuple[Any, ...], _Client] = {}
 
 
 def _unpickled(*fields: Any) -> _Client:
-    """Return an open client. A pool unpickles one for each task, and these shouldn't each open a session."""
+    """
+    Return an open client. A pool unpickles one for each task, and these shouldn't each open a session.
+
+    :param fields: the first four of `ClientSettings`, and optionally the `Numbering` and `spread`.
+    """
     if fields not in _unpickled_clients or _unpickled_clients[fields].is_closed:
-        _unpickled_clients[fields] = _Client(ClientSettings(*fields[:4]), *fields[4:])
+        _unpickled_clients[fields] = _Client(ClientSettings(*fields[:4], *fields[5:]), *fields[4:5])
     return _unpickled_clients[fields]

@@ -536,7 +536,7 @@ def _ask(connection: socket.socket, scout: Scout) -> None:
     while not (is_answered or scout.is_lost):
         if not (data := connection.recv(RECEIVE_BYTES)):
             raise ConnectionError(SERVER_CLOSED)
-        is_answered = scout.received(data)
+        is_answered = scout.received(data, connection.sendall)
 
 
 def _wait_s(wake_at: float, limit: Limit | None, acted_at: float) -> float:

@@ -3,7 +3,8 @@ A client's connection to one server: the greeting, the checks that the server is
 
 One server gets all calls: the leader, if possible. If that server is a follower, or is cut off from the leader, a
 `Scout` tries another one. The client moves only when that one has answered, so a server that is out of reach delays no
-call. A scout also asks another server if this one falls silent; see `txraft.client.silence`. There is no I/O here.
+call. A client with `spread` scouts for its own server instead of the leader; see `txraft.client.server_choice`. A scout
+also asks another server if this one falls silent; see `txraft.client.silence`. There is no I/O here.
 """
 
 from __future__ import annotations
@@ -51,6 +52,8 @@ REFRESH_S = 30.0
 
 DRAIN_S = 0.5
 """How long a client waits for a follower's answers before it repeats the calls at a better server."""
+UNREADY_S = 0.5
+"""How long a new client with `spread` waits for a follower's first answer. The follower may be restoring a snapshot."""
 
 SERVER_CLOSED = "the server has closed the connection"
 
@@ -79,6 +82,7 @@ class ServerConnection:
     :ivar silence: None until an answer is overdue, and again when the server has sent something.
     :ivar is_made: whether it is more than an attempt.
     :ivar welcome: the newest answer to `Hello`. Before the first one, no requests are sent.
+    :ivar is_lagging: whether another server may answer sooner, according to `Welcome.is_cut_off` or `UNREADY_S`.
     :ivar wants_better: whether another server should be tried.
     :ivar leave_at: when to go to the scout's server at the latest. While this is finite, no requests are sent.
     """
@@ -103,9 +107,10 @@ class ServerConnection:
         self.sent_at = now
         self.overdue_at = now + patience.seconds
         self.silence: Silence | None = None
-        self.wants_better = False
+        self.is_lagging = self.wants_better = False
         self.scout: Scout | None = None
         self.leave_at = inf
+        self._unready_at = inf
         self._calls = calls
         self._choice = choice
         self._patience = patience
@@ -164,7 +169,7 @@ class ServerConnection:
             # Most replies are results, and `isinstance` is only fast if it finds the exact type.
             if isinstance(reply, Result):
                 self._calls.take(reply, now)
-                self._choice.moves = 0
+                self._choice.moves, self._unready_at = 0, inf
             else:
                 why = self._take(reply, now, home)
                 reason = reason or why
@@ -184,9 +189,9 @@ class ServerConnection:
             return ""
         self._calls.take(reply, now)
         if not isinstance(reply, Refused):
-            self._choice.moves = 0
+            self._choice.moves, self._unready_at = 0, inf
         elif reply.reason is Reason.NOT_LEADER:
-            self._choice.prefer(reply.leader)
+            self._choice.follow(reply.leader)
             return reply.text or "not the leader"
         return ""
 
@@ -198,10 +203,14 @@ class ServerConnection:
         self._calls.judge_suspects(welcome)
         in_flight = self._calls.in_flight
         self.hello_at = now + (self.check_s if in_flight.pending or in_flight.watches else REFRESH_S)
-        has_better = self._choice.find_better(self.address, home(), now) or welcome.is_cut_off
-        if not self._calls.needs_leader:
-            has_better = self._choice.find_deserted(self.address, now)
-        self.wants_better = has_better and not welcome.no_queries
+        choice, needs_leader = self._choice, self._calls.needs_leader
+        if before is None and choice.spreads and not choice.moves:
+            self._unready_at = now + UNREADY_S
+        self.is_lagging = (now >= self._unready_at and welcome.leader != "") or welcome.is_cut_off
+        has_better = choice.find_better(self.address, home(), now)
+        if choice.spreads or not needs_leader:
+            has_better = choice.find_own(self.address, welcome, now)
+        self.wants_better = (has_better or (self.is_lagging and needs_leader)) and not welcome.no_queries
         if not self.wants_better or (before and before.leader != welcome.leader):
             self.scout, self.leave_at = None, inf
         return ""
@@ -229,23 +238,24 @@ class ServerConnection:
 
     def _scout(self, now: float) -> float:
         """Look for a better server, and set `leave_at` when one has answered. Return when to go on with that."""
-        assert self.welcome is not None
-        choice, is_cut_off = self._choice, self.welcome.is_cut_off
+        choice, is_lagging = self._choice, self.is_lagging
         if (scout := self.scout) is not None:
             if (welcome := scout.welcome) is None or scout.is_lost:
                 dead_at = scout.dead_at + (SILENCE_S if scout.is_made else 0)
                 if now < dead_at and not scout.is_lost:
                     return dead_at
                 is_refused = now < scout.dead_at and not scout.is_made
-                choice.avoid(scout.address, now, REFUSED_S if is_refused else MIN_AVOID_S)
+                choice.avoid(scout.wanted or scout.address, now, REFUSED_S if is_refused else MIN_AVOID_S)
             elif not (welcome.is_cut_off or self._why_unfit(scout.address, welcome, now)):
-                drain_s = DRAIN_S if self._calls.in_flight.pending and not is_cut_off else 0
+                drain_s = DRAIN_S if self._calls.in_flight.pending and not is_lagging else 0
                 self.leave_at = min(self.leave_at, now + drain_s)
                 return self.leave_at
-            self.scout, self.leave_at, self.wants_better = None, inf, is_cut_off
+            self.scout, self.leave_at, self.wants_better = None, inf, is_lagging
         if not (self._calls.by_id and self.wants_better):
             return inf
-        if now >= choice.scout_at and (address := choice.next_scouted(self.address, now)):
+        if choice.spreads and not is_lagging:
+            self.scout = Scout(choice.next_route(), self._hello, now + CONNECT_S, wanted=choice.own)
+        elif now >= choice.scout_at and (address := choice.next_scouted(self.address, now)):
             self.scout = Scout(address, self._hello, now + CONNECT_S)
         return self.scout.dead_at if self.scout else choice.scout_at
 

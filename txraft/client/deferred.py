@@ -42,6 +42,7 @@ class DeferredClient(Generic[M]):
     :param servers: some of the cluster's servers. See `txraft.client.connect`, also for the errors of calls.
     :param timeout: how many seconds a call may take.
     :param tls_dir: directory with this client's certificate, as for `connect`. So are `user` and `password`.
+    :param spread: use one of the listed `servers`, chosen at random, instead of the leader. See `connect`.
     :raises ValueError: `servers` isn't a list of addresses, or a file in `tls_dir` can't be used.
     """
 
@@ -54,11 +55,13 @@ class DeferredClient(Generic[M]):
         tls_dir: str | None = None,
         user: str = "",
         password: str = "",
+        *,
+        spread: bool = False,
     ) -> None:
         self._reactor = reactor
         self._secure = _unchanged if tls_dir is None else _tls(tls_dir, reactor)
         clock = reactor.seconds, reactor.callLater, partial(reactor.callLater, 0)
-        settings = ClientSettings(servers, timeout, tls_dir, (user, password))
+        settings = ClientSettings(servers, timeout, tls_dir, (user, password), spread)
         self._driver = Driver(machine, settings, *clock, self._connect)
         self._machine = machine
         self._pool = BlockingPool(settings, self._driver.protocol)

@@ -130,7 +130,7 @@ class Link:
             driver.protocol.received(data, now)
             driver.run(now)
         elif self.scout is not None:
-            self.scout.received(data)
+            self.scout.received(data, self.write)
             driver.run()
 
     def lost(self, why: str, cause: BaseException | None = None) -> None:

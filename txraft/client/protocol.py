@@ -46,12 +46,18 @@ class ClientSettings:
 
     :ivar tls_dir: an absolute path, because the program may change its working directory.
     :ivar login: the user and the password; empty if the cluster has no users.
+    :raises TypeError: `spread` isn't a bool.
     """
 
     servers: str
     timeout_s: float = TIMEOUT_S
     tls_dir: str | None = attrs.field(default=None, converter=_absolute)
     login: tuple[str, str] = attrs.field(default=("", ""), repr=False)
+    spread: bool = False
+
+    def __attrs_post_init__(self) -> None:
+        if not isinstance(self.spread, bool):
+            raise TypeError(f"spread is {self.spread!r}; use True or False")
 
 
 class Ready(msgspec.Struct):
@@ -91,7 +97,7 @@ class ClientProtocol:
         self.patience = Patience()
         self.home: Callable[[], str] = str
         """Returns the address of the server in this process while that is ready. It is preferred to the leader."""
-        self._choice = ServerChoice(settings.servers, rng, settings.tls_dir is not None)
+        self._choice = ServerChoice(settings.servers, rng, settings.tls_dir is not None, settings.spread)
         self._rng = rng
         self._hello = encode(Hello(VERSION, True, *settings.login, packs=True, scouts=True, withdraws=True))
         self._connection: ServerConnection | None = None
@@ -153,7 +159,7 @@ class ClientProtocol:
         self.calls.numbering = other.calls.numbering
         connection = other._connection
         self._choice.learn_from(other._choice)
-        if connection and (welcome := connection.welcome):
+        if connection and (welcome := connection.welcome) and not self._choice.spreads:
             # The leader may be out of reach. But a server in this process stands still while the program blocks.
             is_embedded = other.home is not str
             may_follow = is_embedded or ((scout := connection.scout) and scout.welcome)
@@ -261,7 +267,7 @@ class ClientProtocol:
             self.calls.problem = problem
         else:
             if connection.welcome is not None:
-                self._choice.deserted = self._choice.deserted or connection.address
+                self._choice.own = self._choice.own or connection.address
             self._lose(connection.why_silent(), now)
         return self._connect(connection.scout.address, now)
 

@@ -2,11 +2,20 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 import attrs
 
 from txraft.errors import ProtocolError
 from txraft.net.addresses import parse_address
-from txraft.typed.calls.wire import MAX_JOINED_BYTES, Reader, Reply, Welcome
+from txraft.typed.calls.wire import MAX_JOINED_BYTES, Query, Reader, Reply, Result, Welcome, encode
+
+PROBE = encode(Query(0, b""))
+"""
+A query that calls no method. Like any other, it gets its `Result` only from a server that is up to date.
+
+`Welcome` doesn't show that: a server that has restarted already greets clients while it restores its snapshot.
+"""
 
 
 @attrs.define(eq=False)
@@ -15,6 +24,8 @@ class Scout:
     The driver connects to `host_and_port`, sends `hello`, and reports here. It may do that in another thread.
 
     :ivar dead_at: when to give the server up, unless the connection is made.
+    :ivar wanted: if not empty, the scout `is_lost` unless it reaches this server, and the server answers `PROBE`.
+    :ivar welcome: None until the server has answered, including the probe.
     :ivar must_ask: whether the driver should send `hello` once more. It then resets this.
     :ivar is_made: the driver sets this, and `is_lost` if the connection is lost or couldn't be made.
     """
@@ -22,10 +33,12 @@ class Scout:
     address: str
     hello: bytes
     dead_at: float
+    wanted: str = ""
     welcome: Welcome | None = None
     is_made: bool = False
     is_lost: bool = False
     must_ask: bool = False
+    _unproven: Welcome | None = None
     _reader: Reader[Reply] = attrs.field(factory=lambda: Reader(Reply, MAX_JOINED_BYTES))
 
     @property
@@ -36,16 +49,36 @@ class Scout:
         """Drop the answer, and get a new one on the same connection."""
         self.welcome, self.dead_at, self.must_ask = None, dead_at, True
 
-    def received(self, data: bytes) -> bool:
-        """Take bytes from the server. Return whether they complete its answer."""
+    def received(self, data: bytes, write: Callable[[bytes], object]) -> bool:
+        """Take bytes from the server, and `write` the probe if it is needed. Return whether the answer is complete."""
         try:
-            welcomes = [reply for reply in self._reader.feed(data) if isinstance(reply, Welcome)]
+            replies = self._reader.feed(data)
         except ProtocolError:
             self.is_lost = True
             return False
-        if welcomes:
-            self.welcome = welcomes[-1]
-        return bool(welcomes)
+        welcome = None
+        for reply in replies:
+            if self.wanted:
+                welcome = self._probe(reply, write)
+            elif isinstance(reply, Welcome):
+                welcome = reply
+        if welcome is not None:
+            self.welcome = welcome
+        return welcome is not None
+
+    def _probe(self, reply: Reply, write: Callable[[bytes], object]) -> Welcome | None:
+        """Return the server's `Welcome` if this reply is the result of the probe."""
+        if isinstance(reply, Result):
+            return self._unproven
+        if isinstance(reply, Welcome) and self._unproven is None and self._is_promising(reply):
+            self._unproven = reply
+            write(PROBE)
+        else:
+            self.is_lost = True
+        return None
+
+    def _is_promising(self, welcome: Welcome) -> bool:
+        return self.wanted in (self.address, welcome.address) and not welcome.is_cut_off
 
     def has_reached(self, server: tuple[str, int] | None) -> bool:
         """Return whether this connection can serve as the one that `Ready.connect` asks for."""

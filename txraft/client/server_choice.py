@@ -1,6 +1,10 @@
 """
 Which server a client connects to, and when: the leader if it can be reached, else each known server in turn.
 
+Two kinds of clients stay away from the leader, and return to their *own server* whenever they have had to leave it. A
+client with `spread` picks its own server at random from the configured addresses, and prefers the other configured
+addresses as substitutes. For a client that makes only stale queries, it is the server that it left during a silence.
+
 A *gateway* is a configured address that is no member's: a load balancer, a tunnel, a mapped port or a second name. It
 may be the only way to the servers, and may lead to another one each time. So once a gateway has worked, the gateways
 come before the members' addresses that never have. Scouts try those, while the calls stay at a gateway.
@@ -27,6 +31,10 @@ MIN_AVOID_S, MAX_AVOID_S = 2.0, 600.0
 """How long a client stays at a follower if it can't reach the leader. This doubles each time, too."""
 REFUSED_S = 0.1
 """It begins with this if the connection was refused. The server may be starting, and another attempt costs little."""
+MAX_RETURN_S = 10.0
+"""Replaces `MAX_AVOID_S` for a client with `spread`, so that the load evens out soon after a long outage."""
+STABLE_S = 30.0
+"""Such a client resets a server's backoff only after this long, because a server that greets it may fail again."""
 
 FIRST_SCOUT_S = 0.05
 """With TLS, a new client stays at a follower for this long. Many are closed by then, which saves a handshake."""
@@ -37,23 +45,26 @@ GATEWAY_ATTEMPTS = 4
 
 class ServerChoice:
     """
-    What one client knows about the servers. `ClientProtocol` explains the arguments.
+    What one client knows about the servers. `ClientSettings` explains the arguments.
 
     :ivar members: the addresses that a server has named last.
     :ivar leader: the address to try next; empty if none is preferred.
-    :ivar deserted: the server that a client with only stale queries has left early, until it is back there.
+    :ivar own: the server to return to, or empty. With `spread`, it is a configured address until a server answers
+        there. From then on, it is that server's advertised address, because a name may resolve to several servers.
     :ivar moves: how often the client has left a server since its last result. Set it to 0 at each result.
     :ivar connect_at: the earliest time for the next attempt. `scout_at` is that for the next scout.
     """
 
-    def __init__(self, servers: str, rng: random.Random, encrypts: bool = False) -> None:
+    def __init__(self, servers: str, rng: random.Random, encrypts: bool = False, spreads: bool = False) -> None:
         if not isinstance(servers, str):
             raise TypeError(f"servers is {servers!r}; use a text, such as '10.0.0.1:29921,10.0.0.2:29921'")
         self._configured = [format_address(*parse_address(each.strip(), DEFAULT_PORT)) for each in servers.split(",")]
         rng.shuffle(self._configured)
         self._rng = rng
         self._encrypts = encrypts
-        self.cluster_id = self.leader = self.deserted = ""
+        self.spreads = spreads
+        self.own = self._configured[0] if spreads else ""
+        self.cluster_id = self.leader = ""
         self.members: list[str] = []
         self.moves = 0
         self.connect_at = self.scout_at = -inf
@@ -89,7 +100,8 @@ class ServerChoice:
             addresses = [each for each in addresses if each in self._worked or each in self.gateways]
             # Before the first move, another client has chosen the server. See `ClientProtocol.learn_from`.
             leader = leader if leader in addresses or not self.moves else ""
-        return self._next_of([leader] if leader else addresses)
+        listed = self._substitutes(now) if self.moves < len(self._configured) else []
+        return self._next_of([leader] if leader else listed or addresses)
 
     def next_witness(self, connected: str, silent: str, now: float) -> str:
         """Return the server to ask about a silent one, or an empty string. `silent` is its own name for `connected`."""
@@ -101,7 +113,11 @@ class ServerChoice:
             return self._next_of(self.gateways)
         others = self._reachable(members, now) or [each for each in [*self._configured, *members] if each != silent]
         # The only address may turn out to be a gateway.
-        return self._next_of(others or [silent])
+        return self._next_of(self._substitutes(now, connected, silent) or others or [silent])
+
+    def _substitutes(self, now: float, *excluded: str) -> list[str]:
+        """Return the configured addresses that a client with `spread` should try first. Other clients have none."""
+        return self._reachable([each for each in self._configured if self.spreads and each not in excluded], now)
 
     def _needs_gateway(self, failed: Iterable[str]) -> bool:
         """Return whether there are gateways, and one of these addresses is no gateway and has never worked."""
@@ -122,11 +138,20 @@ class ServerChoice:
         gateways = [each for each in self.gateways if self._scouted[each] < len(self.members)]
         others = [each for each in self._known() if each != connected or each not in self.members]
         leader = self._take_leader(now)
-        address = self._next_of([leader] if leader else self._reachable(gateways, now) or others)
+        listed = self._substitutes(now, connected, *self._scouted)
+        address = self._next_of([leader] if leader else listed or self._reachable(gateways, now) or others)
         has_tried_all = is_search and {*self.members} <= {connected, address, *self._scouted}
         self.scout_at = now + pause_s(self._rng, _MAX_DOUBLINGS if has_tried_all else self._scouted.total())
         self._scouted[address] += 1
         return address
+
+    def next_route(self) -> str:
+        """
+        Return the address at which a client with `spread` looks for its own server this time.
+
+        The advertised address may be unreachable, and the configured one may lead to a different server each time.
+        """
+        return self._next_of([self._rng.choice([self.own, self._configured[0]])])
 
     def _known(self) -> list[str]:
         return [*dict.fromkeys([*self.members, *self._configured])]
@@ -149,8 +174,10 @@ class ServerChoice:
         # Scouts may have tried all other servers meanwhile. Those still come first.
         self._next_of([address])
         period_s, until = self._avoided.get(address, (avoid_s / 2, -inf))
+        if self.spreads and now >= until + STABLE_S:
+            period_s = avoid_s / 2
         if now >= until:
-            period_s = min(2 * period_s, MAX_AVOID_S)
+            period_s = min(2 * period_s, MAX_RETURN_S if self.spreads else MAX_AVOID_S)
             self._avoided[address] = period_s, now + period_s
 
     def left(self, now: float) -> None:
@@ -161,6 +188,10 @@ class ServerChoice:
     def prefer(self, address: str) -> None:
         """Try this server next, if the text is an address."""
         self.leader = _valid_address(address)
+
+    def follow(self, leader: str) -> None:
+        """Prefer the leader that a server has named, unless this client spreads."""
+        self.prefer("" if self.spreads else leader)
 
     def accept(self, address: str, welcome: Welcome, now: float) -> bool:
         """
@@ -174,7 +205,10 @@ class ServerChoice:
             self.avoid(address, now, MIN_AVOID_S)
             return False
         self.cluster_id = welcome.cluster_id or self.cluster_id
-        self._avoided.pop(address, None)
+        if self.spreads and address == self.own:
+            self.own = _valid_address(welcome.address) or address
+        if not (self.spreads and address == self.own):
+            self._avoided.pop(address, None)
         if self._encrypts and not (self._worked or welcome.is_cut_off):
             self.scout_at = now + FIRST_SCOUT_S
         self._worked.add(address)
@@ -182,7 +216,9 @@ class ServerChoice:
             # If this connection fails, the server's own address is the least promising one.
             self._next_of([welcome.address])
         self.members = list(filter(None, map(_valid_address, welcome.servers)))
-        self.leader = _valid_address(welcome.leader)
+        if self.spreads:
+            self._rng.shuffle(self.members)  # Otherwise, all clients of a failed server would pick the same substitute.
+        self.follow(welcome.leader)
         return True
 
     def find_better(self, address: str, home: str, now: float) -> bool:
@@ -194,12 +230,18 @@ class ServerChoice:
         # A tunnel to a follower may have the very address that the leader advertises.
         return self._may_follow(self.leader, now) and address not in (home, self.leader)
 
-    def find_deserted(self, address: str, now: float) -> bool:
-        """Return whether to try `deserted` now. The user may have named it because it is the nearest server."""
-        if self.deserted == address:
-            self.deserted = ""
-        self.leader = self.deserted or self.leader
-        return self._may_follow(self.deserted, now)
+    def find_own(self, address: str, welcome: Welcome, now: float) -> bool:
+        """Return whether to try `own` now, instead of the connected server, which has sent `welcome`."""
+        if self.own in (address, welcome.address):
+            self.own = self.own if self.spreads else ""
+            return False
+        if self.spreads and self.moves:
+            # The client has just moved. Start the backoff, whatever the reason was, and let the calls finish here.
+            self.avoid(self.own, now, MIN_AVOID_S)
+        elif self.spreads and self.own not in self.members and self._avoided.get(self.own, (0,))[0] >= MAX_RETURN_S:
+            self.own = self._configured[0]  # The server has been replaced, or has a new address.
+        self.leader = self.own or self.leader
+        return self._may_follow(self.own, now)
 
 
 def pause_s(rng: random.Random, attempts: int) -> float:
