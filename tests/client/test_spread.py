@@ -128,6 +128,7 @@ def test_a_further_connection_of_a_client_makes_its_own_choice():
         crowd.deposit(further)
     assert crowd.has_deposits(12, 0.1)
     assert {*crowd.places()} == {*crowd.cluster.servers}
+    assert len(crowd.network.attempts) == len(crowd.clients)
 
 
 # -- faults
@@ -182,6 +183,25 @@ def test_a_client_that_lists_only_its_own_server_uses_the_others_meanwhile(fault
     crowd.cluster.run(1)
     repair()
     assert crowd.reaches([crowd.follower], 5)
+
+
+@pytest.mark.parametrize("fault", [crash, freeze, cut_off])
+def test_clients_prefer_a_listed_server_to_the_other_members(fault):
+    crowd = Crowd(size=5)
+    for _ in range(6):
+        crowd.add_at(crowd.follower, f"{crowd.follower}:1,{crowd.third}:1")
+    fault(crowd, crowd.follower)
+    assert crowd.leaves(crowd.follower, 1.3)
+    assert {*crowd.places()} == {crowd.third}
+
+
+def test_a_client_waits_before_it_tries_a_server_that_it_has_left_by_its_own_choice():
+    crowd = Crowd()
+    crowd.add_at(crowd.follower)
+    crowd.cut_off(crowd.follower)
+    assert crowd.leaves(crowd.follower, 1.3)
+    crowd.cluster.run(1.5)
+    assert crowd.network.attempts.count(crowd.follower) == 1
 
 
 def test_a_client_leaves_the_listed_servers_if_all_of_them_are_cut_off():
